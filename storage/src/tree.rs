@@ -132,8 +132,8 @@ pub(crate) struct TreeState<D: Disk> {
     log_time_ms: Cell<u64>,
     /// Whether the memtable had all keys of the last pass over some, and each key of it is the tree's.
     is_in_memtable: Cell<bool>,
-    /// Whether anybody looked for anything since the last flush.
-    is_read: Cell<bool>,
+    /// Keys that were looked for since the last flush, about.
+    looked_for: Cell<usize>,
     /// Flushes and installs go one at a time, in the order they were called.
     flushing: Gate,
     /// Merges go one at a time.
@@ -166,7 +166,7 @@ impl<D: Disk> TreeState<D> {
             next_frozen: Cell::new(1),
             log_time_ms: Cell::new(version.at.as_ref().map_or(0, |at| at.log_time_ms)),
             is_in_memtable: Cell::default(),
-            is_read: Cell::default(),
+            looked_for: Cell::default(),
             version: RefCell::new(Rc::new(version)),
             wanted: Cell::default(),
             inside: RefCell::default(),
@@ -287,10 +287,11 @@ impl<D: Disk> Tree<D> {
     /// When `keys` or `each` writes to the tree.
     pub fn look<'k>(&self, keys: impl IntoIterator<Item = Sought<'k>>, each: impl FnMut(Lookup<'_>)) {
         let keys = keys.into_iter();
-        self.state.is_read.set(true);
+        let most = keys.size_hint().1;
+        self.state.looked_for.set(self.state.looked_for.get().saturating_add(most.unwrap_or(1)));
         // What is laid out for many costs a single one dearly.
-        match keys.size_hint() {
-            (_, Some(1)) => self.look_by::<1>(keys, each),
+        match most {
+            Some(1) => self.look_by::<1>(keys, each),
             _ if self.state.is_in_memtable.get() => self.look_ahead(keys, each),
             _ => self.look_by::<SIDE_BY_SIDE>(keys, each),
         }

@@ -91,6 +91,12 @@ impl<D: Disk> Made<D> {
         self.tables.iter().map(|(member, _)| member.entry.place.bytes).sum()
     }
 
+    /// Their blocks.
+    pub(crate) fn blocks(&self) -> usize {
+        let tables = self.tables.iter().filter_map(|(member, _)| member.table.as_ref().ok());
+        tables.map(|table| table.footer().blocks as usize).sum()
+    }
+
     /// The manifest names them now.
     pub(crate) fn keep(self) {
         self.tables.into_iter().for_each(|(_, unborn)| unborn.keep());

@@ -96,7 +96,8 @@ impl<D: Disk> Tree<D> {
         let run = self.state.version().next_run();
         let written = write(self.flush_shape(run, at.log_time_ms)).await?;
         let made = Made::open(&self.engine, written).await?;
-        if self.state.is_read.take() {
+        // Reads that are fewer than the blocks leave most of them where they are.
+        if self.state.looked_for.take() >= made.blocks() {
             self.bring_near(&made, Work::Flush).await;
         }
         let edit = self.engine.manifest.edit().await;

@@ -69,11 +69,12 @@ mod tests {
     fn what_is_read_stays_in_memory_through_flushes_and_merges() {
         let (disk, options) = (FaultDisk::new(3), EngineOptions::default());
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
-        let (read, unread) = (engine.tree(ShardId(1)), engine.tree(ShardId(2)));
+        let (read, hardly_read) = (engine.tree(ShardId(1)), engine.tree(ShardId(2)));
         assert_eq!(far(&read), 0);
+        hardly_read.look([Sought::new(OWN, b"one")], |_| {});
         write_and_flush(&read, 1);
-        write_and_flush(&unread, 1);
-        assert_eq!((far(&read), far(&unread)), (0, 2_000), "nobody had read the other");
+        write_and_flush(&hardly_read, 1);
+        assert_eq!((far(&read), far(&hardly_read)), (0, 2_000));
         write_and_flush(&read, 2);
         block_on(read.settle()).expect("merges");
         assert!(engine.stats().merges > 0);
