@@ -41,8 +41,8 @@ use version::{SIDE_BY_SIDE, Search, Version};
 /// A memtable smaller than this is copied for an iterator; a larger one is frozen.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
-/// How many keys [`Tree::warm`] is ahead of the one whose record it fetches.
-const WARM_AHEAD: usize = 16;
+/// Keys whose memory [`Tree::warm`] asks for in one pass.
+const WARMED_TOGETHER: usize = 32;
 
 /// A key that is looked for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -365,12 +365,20 @@ impl<D: Disk> Tree<D> {
     /// Fetches the memory of keys that are written next, side by side.
     pub fn warm<'k>(&self, keys: impl IntoIterator<Item = Sought<'k>>) {
         let active = self.state.active.borrow();
-        let mut ahead = [None; WARM_AHEAD];
-        let end = [None; WARM_AHEAD];
-        for (at, key) in keys.into_iter().map(Some).chain(end).enumerate() {
-            key.iter().for_each(|key| active.prepare(key.hash));
-            if let Some(key) = std::mem::replace(&mut ahead[at % (WARM_AHEAD)], key) {
-                active.hint(key.hash);
+        let (mut keys, mut hashes) = (keys.into_iter(), [0; WARMED_TOGETHER]);
+        loop {
+            // All hashes first: only addresses that are given one right behind the other are looked up side by side.
+            let mut count = 0;
+            for (hash, key) in hashes.iter_mut().zip(&mut keys) {
+                *hash = key.hash;
+                count += 1;
+            }
+            hashes[..count].iter().for_each(|hash| active.prepare(*hash));
+            for hash in &hashes[..count] {
+                active.hint(*hash);
+            }
+            if count < WARMED_TOGETHER {
+                return;
             }
         }
     }
