@@ -109,18 +109,20 @@ impl Core {
         dirty.len()
     }
 
-    fn living(&self) -> Vec<Rc<Inner>> {
-        self.stores.borrow().iter().filter_map(Weak::upgrade).filter(|store| !store.closed.get()).collect()
+    /// The stores that have not ended. Asked several times a turn.
+    fn living(&self) -> impl Iterator<Item = Rc<Inner>> {
+        let count = self.stores.borrow().len();
+        (0..count).filter_map(|at| self.stores.borrow()[at].upgrade()).filter(|store| !store.closed.get())
     }
 
     fn wake_due(&self, now_ns: u64) -> usize {
-        self.living().iter().filter(|store| store.wake_if_due(now_ns)).count()
+        self.living().filter(|store| store.wake_if_due(now_ns)).count()
     }
 
     /// How long the core may nap: not at all while a store is at work on something else than waiting.
     fn nap(&self, now_ns: u64) -> Option<Duration> {
         let free = !self.ended.get() && self.dirty.borrow().is_empty();
-        let waiting = free && self.living().iter().all(|store| store.waits());
+        let waiting = free && self.living().all(|store| store.waits());
         let left = Duration::from_nanos(self.earliest_ns().saturating_sub(now_ns));
         waiting.then_some(left.min(NAP)).filter(|left| !left.is_zero())
     }
@@ -143,7 +145,7 @@ impl Core {
     }
 
     fn earliest_ns(&self) -> u64 {
-        self.living().iter().map(|store| store.waits_until_ns()).min().unwrap_or(u64::MAX)
+        self.living().map(|store| store.waits_until_ns()).min().unwrap_or(u64::MAX)
     }
 
     /// Sleeps until the ring has completions, somebody has work for it, or a store's time has come.
