@@ -6,8 +6,9 @@ use crate::socket::{Connected, Socket};
 use bytes::Bytes;
 use ringkv_session::{Actions, ConnKey, Now, Session, SessionConfig};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::pin::pin;
-use std::task::{Poll, Wake};
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -32,6 +33,19 @@ pub(crate) fn start(config: SessionConfig, spin: Duration) -> (Calls, impl Futur
         spin,
     };
     (calls, driver.run())
+}
+
+/// Lets the tasks run that are ready. The runtime's own way to yield asks the kernel for events too, a system call before each send.
+async fn behind_others() {
+    let mut waited = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 struct Driver {
@@ -63,12 +77,12 @@ impl Driver {
             }
             if news.is_of_stores() {
                 // Who has an answer now often calls again at once.
-                let now = clock::now();
-                self.hear(now, &mut news);
-                self.turn(now);
+                self.hear(clock::now(), &mut news);
+                self.session.take_done(&mut self.actions.done);
+                self.seat.complete(&mut self.actions.done);
             }
             // Whatever else is there already travels in the same turn; tasks that are ready may add to it.
-            tokio::task::yield_now().await;
+            behind_others().await;
             let (mut now, mut keys) = (clock::now(), 0);
             self.seat.take_more(&mut news);
             self.hear(now, &mut news);
@@ -137,7 +151,7 @@ impl Driver {
                 Poll::Ready(Err(why)) => return self.closed(now, key, why),
             }
         }
-        self.seat.bell(key).wake();
+        socket.ring();
     }
 
     fn closed(&mut self, now: Now, key: ConnKey, why: &'static str) {

@@ -97,6 +97,11 @@ impl Socket {
         }
     }
 
+    /// Has the driver come back to it.
+    pub fn ring(&self) {
+        self.bell.wake_by_ref();
+    }
+
     /// What has come; rings when more does. An error says why there will be nothing more.
     pub fn receive(&mut self) -> Poll<Result<Bytes, &'static str>> {
         let Some(stream) = &mut self.stream else { return Poll::Pending };

@@ -1,5 +1,6 @@
 //! Connections: one per store, made when first needed, and a few to seeds until there is a map.
 
+use crate::gather::Gather;
 use crate::item::Part;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
@@ -31,6 +32,8 @@ pub(crate) struct Conn {
     pub out: Vec<u8>,
     /// Empty between turns.
     pub next_read: NextRead,
+    pub reads: Gather,
+    pub writes: Gather,
 }
 
 /// The next read of a connection, while a turn gathers it.
@@ -92,6 +95,8 @@ impl Conns {
             heard_ns: 0,
             out: Vec::new(),
             next_read: NextRead::default(),
+            reads: Gather::READS,
+            writes: Gather::WRITES,
         };
         self.table.insert(key, conn);
         if let Some(store) = store {

@@ -8,7 +8,8 @@
 //!
 //! All calls submitted before a turn travel together: writes in one request per shard, reads in one per store, with no timer to
 //! wait for company.
-//! While a shard or a connection has its window full, calls collect, so that requests grow with the load.
+//! Where many keys are under way, calls collect until the newest request is answered, as they do while a shard or a connection has
+//! its window full: requests grow with the load.
 //!
 //! **Exactly once** (PROTOCOL.md §8). An operation gets a sequence and an expiry when it is first sent, and keeps both
 //! through every retry, until it is decided or given up. What is given up is never tried again, so the floor may pass it.
@@ -19,6 +20,7 @@ mod calls;
 mod config;
 mod conns;
 mod error;
+mod gather;
 mod held;
 mod item;
 mod keys;

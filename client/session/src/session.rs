@@ -67,6 +67,8 @@ pub struct Session {
     busy: Vec<usize>,
     /// Connections whose next read this turn gathers.
     reading: Vec<ConnKey>,
+    /// When the first keys that gather behind a request leave although it is not answered, ns.
+    gathered_ns: u64,
     /// What waits for the first map.
     unrouted: Vec<Item>,
     /// Status calls not yet sent.
@@ -100,6 +102,7 @@ impl Session {
             finder: Finder::default(),
             busy: Vec::new(),
             reading: Vec::new(),
+            gathered_ns: u64::MAX,
             unrouted: Vec::new(),
             asks: Vec::new(),
             map_calls: Vec::new(),
@@ -155,19 +158,15 @@ impl Session {
                 let answers = Answers::new(keys.len());
                 self.take_read(keyspace, keys, Completion::GotMany(answers), level, times)
             }
-            Ask::Put { keyspace, key, value } => self.take_writes(
-                Completion::Written(Err(Error::NEVER)),
-                keyspace,
-                OpKind::Put,
-                vec![(key, value)],
-                times,
-            ),
+            Ask::Put { keyspace, key, value } => {
+                self.take_writes(Completion::Written(Err(Error::NEVER)), keyspace, OpKind::Put, [(key, value)], times)
+            }
             Ask::PutMany { keyspace, pairs } => {
                 let results = repeat_with(|| Err(Error::NEVER)).take(pairs.len()).collect();
                 self.take_writes(Completion::WrittenMany(results), keyspace, OpKind::Put, pairs, times)
             }
             Ask::Delete { keyspace, key } => {
-                let pairs = vec![(key, Bytes::new())];
+                let pairs = [(key, Bytes::new())];
                 self.take_writes(Completion::Written(Err(Error::NEVER)), keyspace, OpKind::Delete, pairs, times)
             }
             Ask::Map => {
@@ -220,11 +219,11 @@ impl Session {
         results: Completion,
         keyspace: KeyspaceId,
         kind: OpKind,
-        pairs: Vec<(Bytes, Bytes)>,
+        pairs: impl AsRef<[(Bytes, Bytes)]> + IntoIterator<Item = (Bytes, Bytes)>,
         times: Times,
     ) -> CallId {
-        let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + KEY_OVERHEAD_BYTES).sum();
-        let call = self.calls.open(Subject::Other(pairs.len()), results, bytes, times, self.cause());
+        let bytes = pairs.as_ref().iter().map(|(key, value)| key.len() + value.len() + KEY_OVERHEAD_BYTES).sum();
+        let call = self.calls.open(Subject::Other(pairs.as_ref().len()), results, bytes, times, self.cause());
         let room = self.room(bytes);
         for (at, (key, value)) in pairs.into_iter().enumerate() {
             let at = at as u32;
@@ -325,6 +324,11 @@ impl Session {
         self.calls.take_done(&mut out.done);
     }
 
+    /// Gives the calls that are done, as a turn would, and sends nothing: what their callers ask next can travel with what waits.
+    pub fn take_done(&mut self, done: &mut Vec<(CallId, Completion)>) {
+        self.calls.take_done(done);
+    }
+
     /// When [`Session::turn`] is to be called at the latest, though nothing comes in: boot time, ns.
     pub fn next_deadline_ns(&self) -> u64 {
         let attempts = self.timeouts.first().map_or(u64::MAX, |t| t.0);
@@ -333,6 +337,7 @@ impl Session {
         let asks = reaches.filter(|r| r.conn.is_none()).map(|r| r.retry_ns).min();
         [
             attempts,
+            self.gathered_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_connect_due_ns(),
             self.map.due_ns(),

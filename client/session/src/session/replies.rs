@@ -1,7 +1,7 @@
 //! What answers, and the lack of them, mean for the keys that were asked about.
 
 use super::Session;
-use super::requests::What;
+use super::requests::{Request, What};
 use crate::call::{Completion, Written};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
@@ -156,7 +156,7 @@ impl Session {
     /// Takes the part of a read that an answer is about out of its request, which ends with its last one.
     fn answered_part(&mut self, id: u64, header: &StatusHeader, results: usize) -> Result<Part, WireError> {
         let stranger = || WireError::Value { what: "shard of the answer", got: u64::from(header.shard.0) };
-        let Some(What::Read(parts)) = self.requests.get_mut(id).map(|request| &mut request.what) else {
+        let Some(Request { conn, what: What::Read(parts), .. }) = self.requests.get_mut(id) else {
             return Err(stranger());
         };
         // Mostly they are answered in their order.
@@ -165,6 +165,9 @@ impl Session {
         let part = parts.remove(at).ok_or_else(stranger)?;
         let last = parts.is_empty();
         self.shards[part.shard].reads.in_flight -= 1;
+        if let Some(conn) = self.conns.table.get_mut(conn) {
+            conn.reads.ended(id, part.items.len());
+        }
         if last {
             self.end_request(id);
         }

@@ -4,6 +4,7 @@ use super::{Session, check_key};
 use crate::call::CallId;
 use crate::conns::{Conn, ConnKey, NextRead, Way};
 use crate::error::{Cause, Error};
+use crate::gather::Gather;
 use crate::item::{Item, Part};
 use crate::tokens::{LogClock, Sequences};
 use ringkv_wire::entry::{Operation, Operations};
@@ -153,6 +154,17 @@ pub(crate) enum What {
     Status(StoreId, CallId),
 }
 
+impl What {
+    /// Where a connection counts its keys, and how many are not answered.
+    fn keys_in<'c>(&self, conn: &'c mut Conn) -> Option<(&'c mut Gather, usize)> {
+        match self {
+            What::Read(parts) => Some((&mut conn.reads, parts.iter().map(|part| part.items.len()).sum())),
+            What::Write(part) => Some((&mut conn.writes, part.items.len())),
+            What::Map | What::Status(..) => None,
+        }
+    }
+}
+
 impl Request {
     pub fn new(conn: ConnKey, now: Now, what: What) -> Request {
         Request { conn, sent_ns: now.boot_ns, due_ns: 0, bytes: 0, what }
@@ -271,6 +283,7 @@ impl Session {
     /// Sends what is queued, as far as windows and waiting times allow.
     pub(super) fn send_queued(&mut self, now: Now) {
         let mut busy = std::mem::take(&mut self.busy);
+        self.gathered_ns = u64::MAX;
         // Not always the same shard first: a connection's window is shared by all of them.
         let start = (self.chance.next() % busy.len().max(1) as u64) as usize;
         busy.rotate_left(start);
@@ -304,7 +317,8 @@ impl Session {
     /// False when there is nothing to send or no way.
     fn send_one(&mut self, now: Now, s: usize, write: bool) -> bool {
         let lane = self.shards[s].lane(write);
-        if lane.queue.is_empty() || lane.in_flight >= LANE_WINDOW {
+        let queued = lane.queue.len();
+        if queued == 0 || lane.in_flight >= LANE_WINDOW {
             return false;
         }
         let Some(key) = self.way_for(now, s) else { return false };
@@ -317,6 +331,11 @@ impl Session {
         let Some(conn) = self.conns.table.get(&key) else { return false };
         let joins = !write && conn.next_read.keys > 0;
         if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
+            return false;
+        }
+        let gather = if write { &conn.writes } else { &conn.reads };
+        if let Some(until_ns) = gather.until_ns(now.boot_ns, queued).filter(|_| !joins) {
+            self.gathered_ns = self.gathered_ns.min(until_ns);
             return false;
         }
         if write {
@@ -464,8 +483,11 @@ impl Session {
         let due_ns = request.due_ns;
         let id = self.requests.insert(request);
         self.timeouts.insert((due_ns, id));
-        if let Some(conn) = self.requests.get(id).and_then(|r| self.conns.table.get_mut(&r.conn)) {
-            frame::encode(kind, id, body, &mut conn.out);
+        frame::encode(kind, id, body, &mut conn.out);
+        if let Some(request) = self.requests.get(id)
+            && let Some((gather, keys)) = request.what.keys_in(conn)
+        {
+            gather.sent(now.boot_ns, id, keys);
         }
     }
 
@@ -476,6 +498,9 @@ impl Session {
         if let Some(conn) = self.conns.table.get_mut(&request.conn) {
             conn.requests -= 1;
             conn.bytes -= request.bytes;
+            if let Some((gather, keys)) = request.what.keys_in(conn) {
+                gather.ended(id, keys);
+            }
         }
         match &request.what {
             What::Write(part) => self.shards[part.shard].writes.in_flight -= 1,

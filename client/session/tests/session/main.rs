@@ -1,6 +1,7 @@
 //! The session, driven from outside: step by step, and through chaos.
 
 mod chaos;
+mod gather;
 mod outcomes;
 mod seeds;
 mod steps;

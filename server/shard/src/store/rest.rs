@@ -6,7 +6,7 @@ use super::Store;
 use crate::host::Host;
 
 /// For each record logged, beyond a few. A store that logs one less often does not rest in effect: its turns are further apart than that.
-const RECORD_NS: u64 = 40_000;
+const RECORD_NS: u64 = 150_000;
 /// Who writes one after the other waits for nothing.
 const RECORDS_FREE: usize = 4;
 /// Nobody rests who was read from so recently: the next read would wait.
@@ -52,7 +52,7 @@ mod tests {
             rest.logged = logged;
             rest.earned_ns(now_ms * 1_000_000, reads).map(|ns| ns / 1_000)
         };
-        assert_eq!([earned_us(1, 0, 0), earned_us(1, 4, 0), earned_us(2, 14, 0)], [Some(0), Some(0), Some(400)]);
-        assert_eq!([earned_us(3, 14, 1), earned_us(12, 14, 1), earned_us(13, 14, 1)], [None, None, Some(400)]);
+        assert_eq!([earned_us(1, 0, 0), earned_us(1, 4, 0), earned_us(2, 14, 0)], [Some(0), Some(0), Some(1_500)]);
+        assert_eq!([earned_us(3, 14, 1), earned_us(12, 14, 1), earned_us(13, 14, 1)], [None, None, Some(1_500)]);
     }
 }
