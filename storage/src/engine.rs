@@ -5,7 +5,7 @@ pub(crate) mod maker;
 
 use crate::cache::BlockCache;
 use crate::compaction::choose::{LAST_LEVEL, Policy};
-use crate::compaction::pace::{Weight, felt, turns_left, wait_beside_ns_per_byte, wait_ns_per_byte};
+use crate::compaction::pace::{Weight, felt, part_for_jobs, turns_left, wait_beside_ns_per_byte, wait_ns_per_byte};
 use crate::disk::Disk;
 use crate::error::{DiskError, StorageError};
 use crate::gate::Share;
@@ -297,6 +297,12 @@ impl<D: Disk> Engine<D> {
         state.filled.set(filled);
         state.share_out();
         wait_ns_per_byte(felt, filled)
+    }
+
+    /// The part of the thread's time that each flush or merge needs, above 0 and at most 1, with memtables as full as
+    /// [`Engine::wait_ns_per_byte`] last saw them. Whoever polls the jobs may hold them to it.
+    pub fn part_for_jobs(&self) -> f64 {
+        part_for_jobs(self.0.pressure(), self.0.filled.get())
     }
 
     /// [`Engine::wait_ns_per_byte`] for whoever keeps memtables of his own and writes on another thread: bytes written since this was

@@ -10,6 +10,7 @@ mod commit;
 mod conns;
 mod intake;
 mod jobs;
+mod leisure;
 mod links;
 mod pace;
 mod reads;
@@ -142,6 +143,7 @@ struct Store<H: Host> {
     delay_ns: u64,
     paced: pace::Paced,
     rest: rest::Rest,
+    leisure: leisure::Leisure,
 }
 
 /// Runs a store until it is asked to stop.
@@ -221,6 +223,7 @@ impl<H: Host> Store<H> {
         self.links.flush(&self.host);
         self.conns.flush(&self.host);
         self.rest();
+        self.allow_jobs();
     }
 
     /// When the next turn is due although nothing happened, boot ns.
@@ -234,6 +237,7 @@ impl<H: Host> Store<H> {
             self.links.next_ns(),
             self.ships.next_ns(),
             self.paced.next_ns(),
+            self.leisure.next_ns(),
             care,
             self.stop_by_ns.unwrap_or(u64::MAX),
         ];

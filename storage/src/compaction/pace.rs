@@ -52,6 +52,17 @@ pub fn turns_left(pressure: f64, filled: f64) -> (usize, usize) {
 /// merges take meanwhile.
 const FILLED_HURRIED: f64 = 0.2;
 
+/// The part of its thread's time that a flush or a merge is to take where the thread also serves, above 0 and at most 1: little while
+/// little is owed, all of it before writers wait. Arguments as of [`turns_left`].
+pub fn part_for_jobs(pressure: f64, filled: f64) -> f64 {
+    let haste = (pressure / PRESSURE_HURRIED).max(filled / FILLED_HURRIED);
+    (PART_LEAST + haste.powi(3)).min(1.0)
+}
+
+/// The part that a job has at least, and the pressure at which it has all.
+const PART_LEAST: f64 = 0.05;
+const PRESSURE_HURRIED: f64 = 0.3;
+
 /// What a byte takes that is written, flushed and merged by one thread, about, ns: who writes one in so much leaves the jobs their time.
 const JOBS_NS: f64 = 14.0;
 /// The pressure, and how full the memory behind a running flush is, at which a writer does.
@@ -137,6 +148,16 @@ mod tests {
         assert_eq!(weight(500, 0, 500).pressure(MIB), 0.0, "nothing lies above the last level");
         assert!(weight(4, 2, 4).pressure(64 * MIB) < 0.05, "a little is soon done");
         assert_eq!(weight(200, 100, 200).pressure(MIB), 1.0);
+    }
+
+    #[test]
+    fn jobs_have_all_the_time_before_writers_wait_much() {
+        assert_eq!(part_for_jobs(0.0, -1.0), PART_LEAST);
+        for (pressure, filled) in (0..100).flat_map(|n| [(f64::from(n) / 100.0, -0.5), (0.0, f64::from(n) / 100.0)]) {
+            let (part, wait_ns) = (part_for_jobs(pressure, filled), wait_ns_per_byte(pressure, filled));
+            assert!((PART_LEAST..=1.0).contains(&part));
+            assert!(part == 1.0 || wait_ns < JOBS_NS / 5.0, "{pressure}, {filled}: {part} and {wait_ns} ns");
+        }
     }
 
     #[test]

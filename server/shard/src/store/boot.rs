@@ -25,15 +25,9 @@ use std::rc::Rc;
 
 /// Opens the store's files and makes its replicas. Nothing is served or voted before it returns.
 pub(super) async fn open<H: Host>(host: H, config: StoreConfig, control: Control) -> Result<Store<H>, StoreError> {
-    let disk = host.disk();
     let id = config.id;
     let failed = |source: StorageError| StoreError::Storage { store: id, source };
-    disk.create_dir(&config.dir).await.map_err(|e| failed(e.into()))?;
-    let options = engine_options(&config, host.random());
-    let engine = Engine::open(disk.clone(), &config.dir, options).await.map_err(failed)?;
-    let log_dir = format!("{}/log", config.dir);
-    let (log, recovered) = Log::open(disk, &log_dir, log_options(&config)).await.map_err(failed)?;
-    tracing::info!(store = %config.id, report = ?recovered.report, "log recovered");
+    let (engine, log, recovered) = recover(&host, &config).await.map_err(failed)?;
     check_made(&config, &recovered)?;
     let mut counters = StoreCounters::recovered(&recovered.report);
     let mut found: BTreeMap<_, _> = recovered.shards.into_iter().map(|s| (s.state.shard, s)).collect();
@@ -92,7 +86,21 @@ pub(super) async fn open<H: Host>(host: H, config: StoreConfig, control: Control
         delay_ns: 0,
         paced: Default::default(),
         rest: Default::default(),
+        leisure: Default::default(),
     })
+}
+
+/// The store's tables and its log, with what that holds.
+async fn recover<H: Host>(
+    host: &H,
+    config: &StoreConfig,
+) -> Result<(Engine<H::Disk>, Log<H::Disk>, Recovered), StorageError> {
+    let disk = host.disk();
+    disk.create_dir(&config.dir).await?;
+    let engine = Engine::open(disk.clone(), &config.dir, engine_options(config, host.random())).await?;
+    let (log, recovered) = Log::open(disk, &format!("{}/log", config.dir), log_options(config)).await?;
+    tracing::info!(store = %config.id, report = ?recovered.report, "log recovered");
+    Ok((engine, log, recovered))
 }
 
 /// No shard may be left over that the map does not place here.

@@ -114,6 +114,7 @@ impl<H: Host> Store<H> {
         let pressing = self.log.pins_beyond(keep);
         let pressed = !pressing.is_empty();
         for (shard, index) in pressing {
+            self.hurry_jobs();
             if !self.flush_up_to(now, shard, index) {
                 self.carry(shard, index);
             }
@@ -181,10 +182,10 @@ impl<H: Host> Store<H> {
         let index = at.index;
         let flush = replica.tree.flush(at, sealed);
         let mailbox = self.mailbox.clone();
-        self.after_commits(async move {
+        self.after_commits(self.at_leisure(async move {
             let result = flush.await;
             mailbox.post(Done::Flushed { shard, index, result });
-        });
+        }));
     }
 
     pub(super) fn flushed(&mut self, now: Now, shard: ShardId, index: u64, result: Result<(), StorageError>) {
@@ -223,11 +224,11 @@ impl<H: Host> Store<H> {
         let replica = &mut self.replicas[slot];
         (replica.merging, replica.settling) = (true, busy.is_none());
         let (shard, tree, mailbox) = (replica.shard, replica.tree.clone(), self.mailbox.clone());
-        self.host.spawn(async move {
+        self.host.spawn(self.at_leisure(async move {
             // One merge at a time: another tree may need the next more.
             let merged = if busy.is_some() { tree.merge().await.map(|()| true) } else { tree.settle_once().await };
             mailbox.post(Done::Merged { shard, merged });
-        });
+        }));
     }
 
     /// `merged`: whether anything was.

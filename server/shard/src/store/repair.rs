@@ -191,8 +191,11 @@ impl<H: Host> Store<H> {
         if sound && flushed >= index {
             return self.offer_snapshot(now, slot, from);
         }
-        if sound && replica.applied >= index && self.flushable(now, slot) && self.may_flush() {
-            self.flush(slot);
+        if sound && replica.applied >= index {
+            self.hurry_jobs();
+            if self.flushable(now, slot) && self.may_flush() {
+                self.flush(slot);
+            }
         }
         self.send_ship(from, &SnapshotMessage { shard, generation, snapshot, body: SnapshotBody::Gone });
     }

@@ -20,6 +20,8 @@ pub(super) struct Rest {
     /// Keys ever read, then, and when there was one more, boot ns.
     reads: u64,
     read_ns: u64,
+    /// When something was last read or logged, boot ns.
+    pub(super) served_ns: u64,
 }
 
 impl Rest {
@@ -29,6 +31,7 @@ impl Rest {
         if std::mem::replace(&mut self.reads, reads) != reads {
             self.read_ns = now_ns;
         }
+        self.served_ns = if logged > 0 { now_ns } else { self.served_ns.max(self.read_ns) };
         let is_read = self.reads > 0 && now_ns < self.read_ns + READ_NS;
         (!is_read).then_some(logged.saturating_sub(RECORDS_FREE) as u64 * RECORD_NS)
     }

@@ -48,10 +48,10 @@ impl<H: Host> Store<H> {
         self.scrub.running = true;
         let scrub = replica.tree.scrub(self.scrub.place, self.step_bytes());
         let mailbox = self.mailbox.clone();
-        self.host.spawn(async move {
+        self.host.spawn(self.at_leisure(async move {
             let (next, bytes) = scrub.await;
             mailbox.post(Done::Scrubbed { next, bytes });
-        });
+        }));
     }
 
     pub(super) fn scrubbed(&mut self, now: Now, next: Option<ScrubPlace>, bytes: u64) {

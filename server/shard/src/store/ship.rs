@@ -127,6 +127,7 @@ impl<H: Host> Store<H> {
         let waits = |peer: &&PeerStatus| peer.store == to && peer.state == PeerState::Snapshot;
         if replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
             // The log reaches the follower and is damaged there: what it needs must come into tables first.
+            self.hurry_jobs();
             if self.flushable(now, slot) && self.may_flush() {
                 self.flush(slot);
             }
