@@ -1,5 +1,6 @@
 //! The threads that make the calls, and a run of them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
@@ -124,7 +125,8 @@ fn member<S: Source>(number: usize, source: &S, crew: &Crew, ready: oneshot::Sen
                 Err(error) => return drop(ready.send(Err(error))),
             }
         }
-        let (handle, lane) = Lane::new(number, threads, targets);
+        let (handle, mut lane) = Lane::new(number, threads, targets);
+        lane.has_own_cpu = crew.pin.iter().take(threads).collect::<BTreeSet<_>>().len() == threads;
         drop(ready.send(Ok(handle)));
         lane.serve().await;
     };

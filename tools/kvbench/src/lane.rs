@@ -76,6 +76,8 @@ pub(crate) struct Lane<T> {
     number: usize,
     /// Lanes in all.
     lanes: usize,
+    /// Its thread is pinned, and no other lane's to the same CPU.
+    pub has_own_cpu: bool,
     targets: Vec<T>,
     orders: mpsc::UnboundedReceiver<Order>,
     answered: Arc<AtomicU64>,
@@ -89,7 +91,7 @@ impl<T: Target> Lane<T> {
         let (sender, orders) = mpsc::unbounded_channel();
         let answered = Arc::new(AtomicU64::new(0));
         let handle = LaneHandle { orders: sender, answered: answered.clone() };
-        (handle, Lane { number, lanes, targets, orders, answered })
+        (handle, Lane { number, lanes, has_own_cpu: false, targets, orders, answered })
     }
 
     /// Carries out orders until nobody is left who could give one. Needs a runtime that takes tasks of one thread.
@@ -121,7 +123,7 @@ impl<T: Target> Lane<T> {
             callers.spawn_local(caller::run(shift.clone(), target.clone(), who));
         }
         let pacer = match &shift.feed {
-            Feed::Open(_) => Some(spawn_local(pace::pace(shift.clone()))),
+            Feed::Open(_) => Some(spawn_local(pace::pace(shift.clone(), self.has_own_cpu))),
             Feed::Closed(_) => None,
         };
         let mut second = 0;

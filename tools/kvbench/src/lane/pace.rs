@@ -20,13 +20,20 @@ const GRAIN: Duration = Duration::from_micros(50);
 /// Of writes, which take milliseconds, and on a machine that runs the stores too.
 const WRITES_GRAIN: Duration = Duration::from_micros(250);
 
-/// Lets calls out at their times, to the end.
-pub async fn pace(shift: Rc<Shift>) {
+/// Lets calls out at their times, to the end. A lane that `has_own_cpu` sets no timer for a read that is due within the grain: the timers
+/// alone would keep it nearly as busy as looking at the clock does, and their cost would stand in every latency.
+pub async fn pace(shift: Rc<Shift>, has_own_cpu: bool) {
     let Feed::Open(gate) = &shift.feed else { return };
-    let grain = if matches!(shift.kind, Kind::Load | Kind::Put | Kind::Delete) { WRITES_GRAIN } else { GRAIN };
+    let writes = matches!(shift.kind, Kind::Load | Kind::Put | Kind::Delete);
+    let grain = if writes { WRITES_GRAIN } else { GRAIN };
     let timer = Timer::new();
-    while let Some(next) = gate.open(shift.look()) {
-        timer.wait(next, grain).await;
+    loop {
+        let now = shift.look();
+        match gate.open(now) {
+            Some(next) if has_own_cpu && !writes && next < now + grain => tokio::task::yield_now().await,
+            Some(next) => timer.wait(next, grain).await,
+            None => break,
+        }
     }
     if let Some(ends) = gate.ends() {
         timer.wait(ends, grain).await;
@@ -60,15 +67,9 @@ impl Timer {
         let value = Timespec { tv_sec: left.as_secs().try_into().ok()?, tv_nsec: left.subsec_nanos().into() };
         let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
         timerfd_settime(fd.get_ref(), TimerfdTimerFlags::empty(), &once).ok()?;
-        let mut expirations = [0; 8];
-        loop {
-            let mut ready = fd.readable().await.ok()?;
-            let read = ready.try_io(|fd| Ok(rustix::io::read(fd.get_ref(), &mut expirations)?));
-            match read {
-                Ok(read) => return read.ok().map(drop),
-                Err(_not_yet) => {}
-            }
-        }
+        // Not read: to set it again forgets that it rang, and saves two system calls.
+        fd.readable().await.ok()?.clear_ready();
+        Some(())
     }
 }
 
