@@ -18,7 +18,7 @@ Needs two CPUs, jq, and: cargo build --release -p kvnode -p kvbench. Ends with 2
 TEXT
 }
 
-work=reads,writes,mix rounds=5 seconds=4 port=17400 keys=1000000 value_bytes=100
+work=reads,writes,mix rounds=5 seconds=4 port=17400 keys=1000000 value_bytes=100 peak=0
 out=$root/target/targets/$(date +%Y-%m-%dT%H%M%S) bin=$root/target/release
 while [ $# -gt 0 ]; do
     case $1 in
@@ -69,6 +69,9 @@ reads() {
 
 writes() {
     cluster 0,1 taskset -c 0,1 "$bin/kvbench"
+    # Until a log has its length each segment is written twice, first with zeros; from then on they are used again.
+    run "put, 2048 callers, young log" put --tasks 2048
+    seconds=120 run "put_many(64), 64 callers, young log" put --batch 64 --ops 6000000
     peak=0
     run "put, open at 100 K/s" put --rate 100k --tasks 4096
     for tasks in 1024 2048 4096; do run "put, $tasks callers" put --tasks "$tasks"; done
