@@ -12,6 +12,8 @@
 //! The client holds the cluster map, hashes each key itself and asks the store that leads the key's shard: no proxy, no
 //! second hop. It is cheap to clone; clones share connections. Calls made at the same time travel together, reads in one request per
 //! store, writes in one per shard, without a timer: **for throughput make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`]**.
+//! Once eight keys are under way to a store, further ones wait for the newest request to be answered: where that takes long, for 0.25 ms (writes: 2 ms)
+//! and the grain of the runtime's timer.
 //!
 //! # Errors are one of three
 //! [`Error::outcome`] says what became of a write: applied, not applied, or unknown; [`Error::advice`] says what to do. The
