@@ -6,6 +6,7 @@ use crate::error::{Cause, Error, Failure};
 use crate::keys::Keys;
 use crate::slab::Slab;
 use bytes::Bytes;
+use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::status::Outcome;
 use smallvec::{SmallVec, smallvec};
@@ -69,8 +70,10 @@ pub(crate) struct Times {
 pub(crate) enum Subject {
     /// The keys of a read: they stay here until all are answered.
     Read(KeyspaceId, Keys),
-    /// So many keys, which the writes themselves have; or 1 for what has no key.
-    Other(usize),
+    /// Writes, likewise. A single one takes no memory of its own.
+    Write(SmallVec<[Operation; 1]>),
+    /// What has no key.
+    Other,
 }
 
 #[derive(Debug)]
@@ -88,7 +91,7 @@ struct CallState {
 
 impl CallState {
     fn writes(&self) -> bool {
-        matches!(self.results, Completion::Written(_) | Completion::WrittenMany(_))
+        matches!(self.subject, Subject::Write(_))
     }
 }
 
@@ -98,6 +101,13 @@ pub(crate) struct Sought<'c> {
     pub progress: &'c mut Progress,
     pub keyspace: KeyspaceId,
     pub key: &'c [u8],
+}
+
+/// A write that still waits.
+pub(crate) struct Pending<'c> {
+    pub times: Times,
+    pub progress: &'c mut Progress,
+    pub op: &'c mut Operation,
 }
 
 /// Calls that end at the same time: those of one turn, mostly.
@@ -131,7 +141,8 @@ impl Calls {
     pub fn open(&mut self, subject: Subject, results: Completion, bytes: usize, times: Times, cause: Cause) -> CallId {
         let keys = match &subject {
             Subject::Read(_, keys) => keys.len(),
-            Subject::Other(keys) => *keys,
+            Subject::Write(ops) => ops.len(),
+            Subject::Other => 1,
         };
         let progress = smallvec![Some(Progress::new(cause)); keys];
         let id = self.table.insert(CallState { times, subject, results, progress, left: keys, bytes });
@@ -164,13 +175,22 @@ impl Calls {
 
     /// What is known of a key that still waits.
     pub fn progress(&mut self, call: CallId, at: u32) -> Option<&mut Progress> {
-        self.timed(call, at).map(|(_, progress)| progress)
+        self.table.get_mut(call.0)?.progress.get_mut(at as usize)?.as_mut()
     }
 
-    /// The same, and the call's times.
-    pub fn timed(&mut self, call: CallId, at: u32) -> Option<(Times, &mut Progress)> {
-        let state = self.table.get_mut(call.0)?;
-        Some((state.times, state.progress.get_mut(at as usize)?.as_mut()?))
+    /// A write, unless nobody waits for it any more.
+    #[inline]
+    pub fn pending(&mut self, call: CallId, at: u32) -> Option<Pending<'_>> {
+        let CallState { times, subject, progress, .. } = self.table.get_mut(call.0)?;
+        let Subject::Write(ops) = subject else { return None };
+        let (progress, op) = (progress.get_mut(at as usize)?.as_mut()?, ops.get_mut(at as usize)?);
+        Some(Pending { times: *times, progress, op })
+    }
+
+    /// What a write of a call that is not done asks for.
+    pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
+        let Subject::Write(ops) = &self.table.get(call.0)?.subject else { return None };
+        ops.get(at as usize)
     }
 
     /// A key of a read, unless nobody waits for it any more.
@@ -187,7 +207,7 @@ impl Calls {
         let state = self.table.get_mut(call.0);
         let sought = state.and_then(|CallState { subject, progress, .. }| match subject {
             Subject::Read(_, keys) => Some(keys.iter().zip(progress.iter_mut().flatten())),
-            Subject::Other(_) => None,
+            Subject::Write(_) | Subject::Other => None,
         });
         sought.into_iter().flatten()
     }
@@ -325,7 +345,7 @@ mod tests {
         let mut calls = Calls::new();
         let open = |calls: &mut Calls| {
             let times = Times { since_ns: 0, deadline_ns: u64::MAX };
-            calls.open(Subject::Other(1), Completion::Got(Ok(None)), 1, times, Cause::NotSent)
+            calls.open(Subject::Other, Completion::Got(Ok(None)), 1, times, Cause::NotSent)
         };
         let slow = open(&mut calls);
         for _ in 0..10_000 {

@@ -18,7 +18,7 @@ use crate::stats::SessionStats;
 use bytes::Bytes;
 use map::MapState;
 use requests::{Request, Shard};
-use ringkv_wire::entry::OpKind;
+use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::hello::{Answer, Hello};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::limits;
@@ -170,20 +170,18 @@ impl Session {
                 self.take_writes(Completion::Written(Err(Error::NEVER)), keyspace, OpKind::Delete, pairs, times)
             }
             Ask::Map => {
-                let id = self.calls.open(Subject::Other(1), Completion::Map(Err(Error::NEVER)), 0, times, self.cause());
+                let id = self.calls.open(Subject::Other, Completion::Map(Err(Error::NEVER)), 0, times, self.cause());
                 self.map_calls.push(id);
                 self.answer_map_calls();
                 id
             }
             Ask::Stats => {
-                let id =
-                    self.calls.open(Subject::Other(1), Completion::Stats(Err(Error::NEVER)), 0, times, self.cause());
+                let id = self.calls.open(Subject::Other, Completion::Stats(Err(Error::NEVER)), 0, times, self.cause());
                 self.calls.told(id, Completion::Stats(Ok(Box::new(self.stats()))));
                 id
             }
             Ask::Status { store } => {
-                let id =
-                    self.calls.open(Subject::Other(1), Completion::Status(Err(Error::NEVER)), 0, times, self.cause());
+                let id = self.calls.open(Subject::Other, Completion::Status(Err(Error::NEVER)), 0, times, self.cause());
                 self.asks.push((store, id));
                 id
             }
@@ -223,12 +221,14 @@ impl Session {
         times: Times,
     ) -> CallId {
         let bytes = pairs.as_ref().iter().map(|(key, value)| key.len() + value.len() + KEY_OVERHEAD_BYTES).sum();
-        let call = self.calls.open(Subject::Other(pairs.as_ref().len()), results, bytes, times, self.cause());
+        let count = pairs.as_ref().len() as u32;
+        let ops = pairs.into_iter().map(|(key, value)| Operation { seq: 0, expiry_ms: 0, keyspace, kind, key, value });
+        let call = self.calls.open(Subject::Write(ops.collect()), results, bytes, times, self.cause());
         let room = self.room(bytes);
-        for (at, (key, value)) in pairs.into_iter().enumerate() {
-            let at = at as u32;
-            match check_key(&key).and(check_value(&value)).and(room.clone()) {
-                Ok(()) => self.route(Item::write(call, at, keyspace, kind, key, value)),
+        for at in 0..count {
+            let Some(op) = self.calls.operation(call, at) else { break };
+            match check_key(&op.key).and(check_value(&op.value)).and(room.clone()) {
+                Ok(()) => self.route(Item::write(call, at)),
                 Err(error) => self.calls.fail(call, at, error),
             }
         }

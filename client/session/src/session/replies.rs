@@ -121,12 +121,12 @@ impl Session {
         let cause = Cause::Answered(result.status);
         let step = match result.status {
             Status::Ok => {
-                self.shards[s].sequences.finish(item.seq());
+                self.shards[s].sequences.finish(item.seq);
                 self.calls.written(item.call, item.at, Written { version: result.version });
                 return None;
             }
             Status::AnswerGone => {
-                self.shards[s].sequences.finish(item.seq());
+                self.shards[s].sequences.finish(item.seq);
                 self.note(item.call, item.at, cause, false);
                 if let Some(mut failure) = self.calls.failure(item.call, item.at) {
                     failure.outcome = Outcome::Applied;
@@ -135,22 +135,26 @@ impl Session {
                 return None;
             }
             // Its token has expired; or is ahead of a new leader's log time, which catches up in a moment.
-            Status::ExpiryWindow if item.undecided && item.expiry_ms() <= log_time_ms => Next::GiveUp,
+            Status::ExpiryWindow if item.undecided && self.has_expired(&item, log_time_ms) => Next::GiveUp,
             Status::ExpiryWindow if item.undecided => Next::Later,
             status => next(status),
         };
         item.undecided |= result.status == Status::Unknown;
         self.note(item.call, item.at, cause, item.undecided);
         if step == Next::GiveUp {
-            self.shards[s].sequences.finish(item.seq());
+            self.shards[s].sequences.finish(item.seq);
             self.calls.refuse(item.call, item.at, Error::Refused);
             return None;
         }
-        if let (Next::NewExpiry, Some(op)) = (step, &mut item.write) {
-            op.expiry_ms = self.shards[s].clock.expiry_ms(now);
+        if let (Next::NewExpiry, Some(write)) = (step, self.calls.pending(item.call, item.at)) {
+            write.op.expiry_ms = self.shards[s].clock.expiry_ms(now);
         }
         let step = if step == Next::NewExpiry && item.attempts >= EXPIRIES_MAX { Next::Later } else { step };
         Some((item, step))
+    }
+
+    fn has_expired(&self, write: &Item, log_time_ms: u64) -> bool {
+        self.calls.operation(write.call, write.at).is_none_or(|op| op.expiry_ms <= log_time_ms)
     }
 
     /// Takes the part of a read that an answer is about out of its request, which ends with its last one.
@@ -250,7 +254,7 @@ impl Session {
         if items.is_empty() {
             return;
         }
-        let writes = items[0].write.is_some();
+        let writes = items[0].is_write();
         self.requeue(s, items);
         let Some(step) = worst.filter(|_| heard.sent_ns >= self.shards[s].changed_ns) else { return };
         let hint = heard.header.leader.filter(|&l| Some(l) != heard.from);
@@ -305,7 +309,7 @@ impl Session {
     fn fail_part(&mut self, now: Now, part: Part, sent_ns: u64, cause: Cause) {
         let Part { shard: s, mut items, .. } = part;
         for item in &mut items {
-            item.undecided = item.write.is_some();
+            item.undecided = item.is_write();
             self.note(item.call, item.at, cause, item.undecided);
         }
         self.requeue(s, items);

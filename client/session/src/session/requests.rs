@@ -2,12 +2,13 @@
 
 use super::{Session, check_key};
 use crate::call::CallId;
+use crate::calls::Pending;
 use crate::conns::{Conn, ConnKey, NextRead, Way};
 use crate::error::{Cause, Error};
 use crate::gather::Gather;
 use crate::item::{Item, Part};
 use crate::tokens::{LogClock, Sequences};
-use ringkv_wire::entry::{Operation, Operations};
+use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::limits;
@@ -32,19 +33,6 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// Takes from the front the writes that one request may hold: no more bytes than there may be.
-    fn take_writes(&mut self) -> Vec<Item> {
-        let mut bytes = 0;
-        let fits = |(at, item): &(usize, &Item)| {
-            bytes += item.write_bytes();
-            *at == 0 || (*at < limits::OPERATIONS_MAX && bytes <= REQUEST_BYTES)
-        };
-        let count = self.queue.iter().enumerate().take_while(fits).count();
-        let items = self.queue.drain(..count).collect();
-        self.shrink();
-        items
-    }
-
     /// Lets go of the memory that many once needed.
     fn shrink(&mut self) {
         if self.queue.is_empty() && self.queue.capacity() > QUEUE_KEPT {
@@ -229,14 +217,12 @@ impl Session {
             self.unrouted.push(item);
             return;
         }
-        let found = match &item.write {
-            Some(op) => Some((op.keyspace, self.finder.find(op.keyspace, &op.key))),
-            None => {
-                self.calls.sought(item.call, item.at).map(|of| (of.keyspace, self.finder.find(of.keyspace, of.key)))
-            }
+        let found = match item.is_write() {
+            true => self.calls.operation(item.call, item.at).map(|op| (op.keyspace, &op.key[..])),
+            false => self.calls.sought(item.call, item.at).map(|of| (of.keyspace, of.key)),
         };
-        let Some((keyspace, at)) = found else { return };
-        let Some(&s) = at.and_then(|at| self.route.get(at)) else {
+        let Some((keyspace, key)) = found else { return };
+        let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.route.get(at)) else {
             self.map.want(true);
             return self.calls.fail(item.call, item.at, no_keyspace(keyspace));
         };
@@ -247,7 +233,7 @@ impl Session {
                 progress.cause = Cause::NotSent;
             }
         }
-        shard.lane(item.write.is_some()).queue.push_back(item);
+        shard.lane(item.is_write()).queue.push_back(item);
         shard.mark(s, &mut self.busy);
     }
 
@@ -255,27 +241,25 @@ impl Session {
     pub(super) fn requeue(&mut self, s: usize, items: Vec<Item>) {
         for mut item in items.into_iter().rev() {
             if self.calls.progress(item.call, item.at).is_none() {
-                self.shards[s].sequences.finish(item.seq());
+                self.shards[s].sequences.finish(item.seq);
                 continue;
             }
             let shard = &mut self.shards[s];
             if !shard.gone {
-                let queue = &mut shard.lane(item.write.is_some()).queue;
+                let queue = &mut shard.lane(item.is_write()).queue;
                 // A request's sequences increase (PROTOCOL.md §4): what was sent before stands first, in order.
-                let place = queue.partition_point(|i| (1..item.seq()).contains(&i.seq()));
+                let place = queue.partition_point(|i| (1..item.seq).contains(&i.seq));
                 queue.insert(place, item);
                 shard.mark(s, &mut self.busy);
                 continue;
             }
             // A token holds for its shard alone: only what is surely not applied may get another.
-            shard.sequences.finish(item.seq());
+            shard.sequences.finish(item.seq);
             if item.undecided {
                 self.calls.refuse(item.call, item.at, Error::Refused);
                 continue;
             }
-            if let Some(op) = &mut item.write {
-                op.seq = 0;
-            }
+            item.seq = 0;
             self.route(item);
         }
     }
@@ -357,7 +341,8 @@ impl Session {
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
         WriteRequest::encode_header(&header, &mut body);
-        let ops: Vec<&Operation> = items.iter().filter_map(|item| item.write.as_deref()).collect();
+        let mut ops: Vec<&Operation> = Vec::with_capacity(items.len());
+        ops.extend(items.iter().filter_map(|item| self.calls.operation(item.call, item.at)));
         let shard = &mut self.shards[s];
         Operations::encode_each(self.config.client, shard.sequences.floor(), ops.into_iter(), &mut body);
         shard.writes.in_flight += 1;
@@ -374,7 +359,7 @@ impl Session {
         let (target, queue) = (shard.target, &mut shard.reads.queue);
         let most = limits::OPERATIONS_MAX - next.keys;
         let mut items: Vec<Item> = Vec::with_capacity(queue.len().min(most));
-        let (mut latest_ns, mut queued_ns, mut attempt, mut level) = (0, 0, 0, ReadLevel::default());
+        let (mut latest_ns, mut queued_ns, mut attempt, mut level) = (0, 0, 0, None);
         let mut part = PartWriter::begin(&mut next.body);
         while let Some(mut item) = queue.pop_front() {
             let Some(sought) = self.calls.sought(item.call, item.at) else { continue };
@@ -394,7 +379,7 @@ impl Session {
         }
         shard.reads.shrink();
         let keys = items.len();
-        part.end(&shard.header(epoch, self.config.left_ms(now, latest_ns), attempt), level);
+        part.end(&shard.header(epoch, self.config.left_ms(now, latest_ns), attempt), level.unwrap_or_default());
         if keys == 0 {
             return;
         }
@@ -427,22 +412,30 @@ impl Session {
     fn gather_writes(&mut self, now: Now, s: usize) -> (Vec<Item>, u64, u64) {
         let shard = &mut self.shards[s];
         let (target, expiry_ms) = (shard.target, shard.clock.expiry_ms(now));
-        let mut items = shard.writes.take_writes();
-        let (mut latest_ns, mut queued_ns) = (0, 0);
-        items.retain_mut(|item| {
-            let Some((times, progress)) = self.calls.timed(item.call, item.at) else {
-                shard.sequences.finish(item.seq());
-                return false;
+        let queue = &mut shard.writes.queue;
+        let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
+        let (mut latest_ns, mut queued_ns, mut bytes) = (0, 0, 0);
+        while let Some(mut item) = queue.pop_front() {
+            let Some(Pending { times, progress, op }) = self.calls.pending(item.call, item.at) else {
+                shard.sequences.finish(item.seq);
+                continue;
             };
+            bytes += OPERATION_HEADER_BYTES + op.key.len() + op.value.len();
+            if items.len() == limits::OPERATIONS_MAX || (bytes > REQUEST_BYTES && !items.is_empty()) {
+                queue.push_front(item);
+                break;
+            }
             latest_ns = latest_ns.max(times.deadline_ns);
             queued_ns += now.boot_ns - times.since_ns;
             item.attempts = progress.send(target);
             self.stats.retries += u64::from(item.attempts > 0);
-            if let Some(op) = item.write.as_mut().filter(|op| op.seq == 0) {
-                (op.seq, op.expiry_ms) = (shard.sequences.take(), expiry_ms);
+            if item.seq == 0 {
+                item.seq = shard.sequences.take();
+                (op.seq, op.expiry_ms) = (item.seq, expiry_ms);
             }
-            true
-        });
+            items.push(item);
+        }
+        shard.writes.shrink();
         (items, latest_ns, queued_ns)
     }
 
@@ -550,7 +543,7 @@ impl Session {
                 lane.queue.retain(|item| {
                     let waits = calls.progress(item.call, item.at).is_some();
                     if !waits {
-                        shard.sequences.finish(item.seq());
+                        shard.sequences.finish(item.seq);
                     }
                     waits
                 });

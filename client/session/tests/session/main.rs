@@ -2,6 +2,7 @@
 
 mod chaos;
 mod gather;
+mod memory;
 mod outcomes;
 mod seeds;
 mod steps;
