@@ -1,10 +1,11 @@
 //! The handle that applications hold.
 
 use crate::bytes::IntoBytes;
-use crate::desk::Calls;
+use crate::desk::{Answer, Calls};
 use crate::options::CallOptions;
 use crate::{Answers, Builder, ClusterMap, Error, KeyspaceId, NodeId, Outcome, SessionStats, StoreId, Value, Written};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use ringkv_session::{Ask, Completion, Keys};
 use std::sync::Arc;
 
@@ -35,40 +36,50 @@ impl Client {
         Ok(Client { calls: self.calls.clone(), keyspace: found.id })
     }
 
+    // Calls of single keys are no `async fn`: see `Answer`.
+
     /// The value of a key, or `None`. Reflects every write acknowledged before the call.
-    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Value>, Error> {
-        self.get_with(key, &CallOptions::new()).await
+    pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
+        self.get_with(key, &CallOptions::USUAL)
     }
 
     /// [`Client::get`] with options.
-    pub async fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error> {
-        got(self.ask(Ask::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).await)
+    pub fn get_with(
+        &self,
+        key: impl IntoBytes,
+        options: &CallOptions,
+    ) -> impl Future<Output = Result<Option<Value>, Error>> {
+        self.ask(Ask::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(got)
     }
 
     /// Sets a key. When it returns `Ok`, a majority of the key's replicas have it on disk.
-    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Written, Error> {
-        self.put_with(key, value, &CallOptions::new()).await
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<Written, Error>> {
+        self.put_with(key, value, &CallOptions::USUAL)
     }
 
     /// [`Client::put`] with options.
-    pub async fn put_with(
+    pub fn put_with(
         &self,
         key: impl IntoBytes,
         value: impl IntoBytes,
         options: &CallOptions,
-    ) -> Result<Written, Error> {
+    ) -> impl Future<Output = Result<Written, Error>> {
         let (keyspace, key, value) = (self.keyspace, key.into_bytes(), value.into_bytes());
-        written(self.ask(Ask::Put { keyspace, key, value }, options).await)
+        self.ask(Ask::Put { keyspace, key, value }, options).map(written)
     }
 
     /// Removes a key, whether it is there or not.
-    pub async fn delete(&self, key: impl IntoBytes) -> Result<Written, Error> {
-        self.delete_with(key, &CallOptions::new()).await
+    pub fn delete(&self, key: impl IntoBytes) -> impl Future<Output = Result<Written, Error>> {
+        self.delete_with(key, &CallOptions::USUAL)
     }
 
     /// [`Client::delete`] with options.
-    pub async fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Written, Error> {
-        written(self.ask(Ask::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).await)
+    pub fn delete_with(
+        &self,
+        key: impl IntoBytes,
+        options: &CallOptions,
+    ) -> impl Future<Output = Result<Written, Error>> {
+        self.ask(Ask::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(written)
     }
 
     /// The values of many keys: for each, in the order given, its own result. Each is read linearizably; together they are
@@ -141,8 +152,8 @@ impl Client {
         status(self.ask(Ask::Status { store }, &CallOptions::new()).await)
     }
 
-    async fn ask(&self, ask: Ask, options: &CallOptions) -> Option<Completion> {
-        self.calls.make(options.call(ask)).await
+    fn ask(&self, ask: Ask, options: &CallOptions) -> Answer<'_> {
+        self.calls.make(options.call(ask))
     }
 }
 

@@ -48,6 +48,20 @@ impl Desk {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Leaves a call for the driver and wakes it. Gives the call's place; none when the driver is gone.
+    fn submit(&self, call: Call, waker: Waker) -> Option<usize> {
+        let mut book = self.book();
+        if book.closed {
+            return None;
+        }
+        let place = book.take_place(waker);
+        book.news.calls.push((call, Taken(place)));
+        let driver = book.driver.take();
+        drop(book);
+        driver.into_iter().for_each(Waker::wake);
+        Some(place)
+    }
+
     /// Leaves something for the driver and wakes it, unless it is gone.
     fn tell(&self, leave: impl FnOnce(&mut News)) {
         let mut book = self.book();
@@ -156,42 +170,27 @@ impl Book {
 
 impl Calls {
     /// Has the driver carry out a call. `None` when the driver is gone. Dropping the future abandons the call.
-    pub async fn make(&self, call: Call) -> Option<Completion> {
-        // Whom to wake goes in with the call, so that the answer's first poll has nothing to do.
-        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        self.submit(call, waker)?.await
-    }
-
-    fn submit(&self, call: Call, waker: Waker) -> Option<Answer<'_>> {
-        let desk = &*self.0.0;
-        let mut book = desk.book();
-        if book.closed {
-            return None;
-        }
-        let place = book.take_place(waker);
-        book.news.calls.push((call, Taken(place)));
-        let driver = book.driver.take();
-        drop(book);
-        driver.into_iter().for_each(Waker::wake);
-        Some(Answer { desk, place: Some(place), polled: false })
+    pub fn make(&self, call: Call) -> Answer<'_> {
+        Answer { desk: &self.0.0, call: Some(call), place: None }
     }
 }
 
-/// What comes of a call. It must first be polled by the task whose waker was given.
-struct Answer<'a> {
+/// What comes of a call, which is made at the first poll. Written by hand: each `async fn` on the way would hold a copy of the call,
+/// and thousands of callers would find none of that in the processor's caches.
+pub(crate) struct Answer<'a> {
     desk: &'a Desk,
+    call: Option<Call>,
     place: Option<usize>,
-    polled: bool,
 }
 
 impl Future for Answer<'_> {
     type Output = Option<Completion>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Completion>> {
-        let Some(place) = self.place else { return Poll::Ready(None) };
-        if !mem::replace(&mut self.polled, true) {
-            return Poll::Pending;
-        }
+        let Some(place) = self.place else {
+            self.place = self.call.take().and_then(|call| self.desk.submit(call, cx.waker().clone()));
+            return if self.place.is_some() { Poll::Pending } else { Poll::Ready(None) };
+        };
         let mut book = self.desk.book();
         if !book.closed
             && let State::Waiting(waker) = &mut book.places[place]

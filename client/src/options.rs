@@ -11,6 +11,8 @@ pub struct CallOptions {
 }
 
 impl CallOptions {
+    pub(crate) const USUAL: CallOptions = CallOptions { timeout: None, level: None };
+
     /// The client's defaults.
     pub fn new() -> CallOptions {
         CallOptions::default()

@@ -27,6 +27,18 @@ async fn put_get_delete() {
 }
 
 #[tokio::test]
+async fn calls_of_one_key_are_small_and_not_made_before_they_are_awaited() {
+    let (_fake, client) = connected().await;
+    let (put, delete) = (client.put("key", "10"), client.delete("key"));
+    let bytes = [size_of_val(&put), size_of_val(&delete), size_of_val(&client.get("key"))];
+    assert!(bytes.iter().all(|bytes| *bytes <= 128), "two cache lines: {bytes:?}");
+    client.put("key", "9").await.expect("put");
+    put.await.expect("put");
+    drop(delete);
+    assert_eq!(client.get("key").await.expect("get").as_deref(), Some(&b"10"[..]));
+}
+
+#[tokio::test]
 async fn keyspaces_are_apart() {
     let (fake, client) = connected().await;
     let other = client.keyspace("other").await.expect("it exists");

@@ -20,7 +20,7 @@ pub struct Stalls {
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// Beginning and end, ns; apart from each other.
+    /// Beginning and end, ns; apart from each other, oldest first.
     recent: VecDeque<(u64, u64)>,
     total_ns: u64,
 }
@@ -49,7 +49,8 @@ impl Stalls {
             }
             apart
         });
-        seen.recent.push_back((from, to));
+        let place = seen.recent.partition_point(|&(begin, _)| begin < from);
+        seen.recent.insert(place, (from, to));
         if seen.recent.len() > KEPT {
             seen.recent.pop_front();
         }
@@ -67,7 +68,7 @@ impl Stalls {
         let to = self.ns(to);
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = |&(begin, end): &(u64, u64)| end.min(to).saturating_sub(begin.max(from));
-        Duration::from_nanos(seen.recent.iter().map(shared).sum())
+        Duration::from_nanos(seen.recent.iter().rev().take_while(|(_, end)| *end > from).map(shared).sum())
     }
 
     /// All of them.

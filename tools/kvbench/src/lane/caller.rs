@@ -1,9 +1,12 @@
 //! One caller: takes a call, makes it, judges what comes back.
+//!
+//! What calls of many keys need is boxed: thousands of callers of single keys are as fast as they are small.
 
 use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::feed::Slot;
 use super::shift::Shift;
@@ -26,7 +29,7 @@ struct Caller<T> {
     target: T,
     who: Who,
     /// The keys of the present call.
-    numbers: Vec<u64>,
+    numbers: SmallVec<[u64; 1]>,
     /// Values written under a history.
     writes: u64,
 }
@@ -34,7 +37,7 @@ struct Caller<T> {
 /// Makes calls until there are none left.
 pub async fn run<T: Target>(shift: Rc<Shift>, target: T, who: Who) {
     let rest = shift.workload.rest;
-    let mut caller = Caller { shift: shift.clone(), target, who, numbers: Vec::new(), writes: 0 };
+    let mut caller = Caller { shift: shift.clone(), target, who, numbers: SmallVec::new(), writes: 0 };
     let mut now = Instant::now();
     while let Some(slot) = shift.feed.next(now).await {
         let act = shift.act();
@@ -60,7 +63,7 @@ pub async fn run<T: Target>(shift: Rc<Shift>, target: T, who: Who) {
         shift.answered(caller.numbers.len() as u64, meant, until);
         now = until;
         if !rest.is_zero() {
-            tokio::time::sleep(rest).await;
+            Box::pin(tokio::time::sleep(rest)).await;
             now = Instant::now();
         }
     }
@@ -109,7 +112,7 @@ impl<T: Target> Caller<T> {
             let number = unanswered.next();
             number.into_iter().for_each(|number| self.got(*number, self.asked(from, until), &answer));
         };
-        let until = self.target.get_many(keys, see).await;
+        let until = Box::pin(self.target.get_many(keys, see)).await;
         self.count_unanswered(self.numbers.len() - unanswered.len());
         until
     }
@@ -117,7 +120,7 @@ impl<T: Target> Caller<T> {
     /// Writes; gives when the answer was there.
     async fn put(&mut self, from: Instant) -> Instant {
         if self.shift.notes.borrow().is_some() {
-            return self.put_noted(from).await;
+            return Box::pin(self.put_noted(from)).await;
         }
         if let [number] = self.numbers[..] {
             let answer = self.target.put(self.name(number), self.shift.values.of(number)).await;
@@ -126,7 +129,7 @@ impl<T: Target> Caller<T> {
             return until;
         }
         let pairs = self.pairs();
-        let answers = self.target.put_many(pairs).await;
+        let answers = Box::pin(self.target.put_many(pairs)).await;
         let until = Instant::now();
         let mut answered = 0;
         for answer in answers.take(self.numbers.len()) {

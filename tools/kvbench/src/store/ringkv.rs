@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use ringkv::{Client, Error, Outcome, SessionStats, Written};
 
 use super::{Failure, Found, Seen, Source, Target};
@@ -28,17 +29,19 @@ impl Target for Client {
         Client::stats(self).await.ok()
     }
 
-    async fn get(&self, key: Name) -> Result<Option<Found<Bytes>>, Failure> {
-        let value = Client::get(self, key).await.map_err(|error| Failure::from(&error))?;
-        Ok(value.map(|value| Found { bytes: value.value, version: value.version }))
+    fn get(&self, key: Name) -> impl Future<Output = Result<Option<Found<Bytes>>, Failure>> {
+        Client::get(self, key).map(|answer| {
+            let value = answer.map_err(|error| Failure::from(&error))?;
+            Ok(value.map(|value| Found { bytes: value.value, version: value.version }))
+        })
     }
 
-    async fn put(&self, key: Name, value: Bytes) -> Result<u64, Failure> {
-        version(Client::put(self, key, value).await)
+    fn put(&self, key: Name, value: Bytes) -> impl Future<Output = Result<u64, Failure>> {
+        Client::put(self, key, value).map(version)
     }
 
-    async fn delete(&self, key: Name) -> Result<u64, Failure> {
-        version(Client::delete(self, key).await)
+    fn delete(&self, key: Name) -> impl Future<Output = Result<u64, Failure>> {
+        Client::delete(self, key).map(version)
     }
 
     async fn get_many(
