@@ -32,6 +32,13 @@ pub struct Hint {
     place: u32,
 }
 
+/// A value as a part of a block, of which a share is taken only when the value is large.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lent<'v> {
+    pub bytes: &'v [u8],
+    pub whole: &'v Bytes,
+}
+
 /// Writes not yet in a table.
 #[derive(Clone, Debug, Default)]
 pub struct Memtable {
@@ -68,25 +75,38 @@ impl Memtable {
     /// Writes a value that is gone from log time `expiry_ms` on, or a tombstone, which stays. Answers by how many bytes the
     /// memtable grew.
     pub fn write_until(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) -> isize {
+        let value = value.as_ref().map(|whole| Lent { bytes: whole, whole });
+        self.write_lent(version, key, key_hash(key.0, key.1), value, expiry_ms)
+    }
+
+    /// The same; `hash` is the key's.
+    pub(crate) fn write_lent(
+        &mut self,
+        version: u64,
+        key: TreeKey<'_>,
+        hash: u64,
+        value: Option<Lent<'_>>,
+        expiry_ms: u64,
+    ) -> isize {
         assert!(self.sorted.get().is_none(), "who walks it has frozen it");
         let before = self.bytes;
-        let tag = self.index.tag(key_hash(key.0, key.1));
+        let tag = self.index.tag(hash);
         let found = self.index.find(tag, |place| self.arena.at(place).key() == key);
         if let Some((_, place)) = found {
             self.drop_large(place);
         }
-        let fits = |value: &Bytes| value.len() < LARGE_BYTES;
-        let small = value.as_ref().filter(|value| fits(value));
+        let fits = |value: &Lent<'_>| value.bytes.len() < LARGE_BYTES;
+        let small = value.filter(fits);
         let kind = if value.is_some() { Kind::Value } else { Kind::Deleted };
         let expiry_ms = if value.is_some() { expiry_ms } else { NEVER_MS };
-        let what = Written { version, value: small.map_or(&[], |value| &value[..]), expiry_ms };
+        let what = Written { version, value: small.map_or(&[], |value| value.bytes), expiry_ms };
         match found {
             Some((_, place)) if small.is_some() == value.is_some() && what.room() <= self.room(place) => {
                 self.arena.overwrite(place, kind, &what);
             }
             _ => {
                 let place = match &value {
-                    Some(value) if !fits(value) => self.append_large(key, value, &what),
+                    Some(value) if !fits(value) => self.append_large(key, value.whole.slice_ref(value.bytes), &what),
                     _ => self.append(kind, key, &what, None),
                 };
                 match found {
@@ -116,9 +136,9 @@ impl Memtable {
     }
 
     /// Appends a record whose value is a block of its own.
-    fn append_large(&mut self, key: TreeKey<'_>, value: &Bytes, what: &Written<'_>) -> u32 {
+    fn append_large(&mut self, key: TreeKey<'_>, value: Bytes, what: &Written<'_>) -> u32 {
         self.bytes += value.len();
-        self.large.push(value.clone());
+        self.large.push(value);
         self.append(Kind::Large, key, what, Some(self.large.len() as u32 - 1))
     }
 

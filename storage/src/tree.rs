@@ -26,14 +26,14 @@ use crate::gate::Gate;
 use crate::iter::MergeIter;
 use crate::manifest::TreeRecord;
 use crate::memory::PagePool;
-use crate::memtable::{Hint, Memtable};
+use crate::memtable::{Hint, Lent, Memtable};
 use crate::sst::reader::{Found, Table};
 use crate::sst::{NEVER_MS, Record, TreeKey};
 use crate::tree::together::Together;
 use bytes::Bytes;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 use version::{SIDE_BY_SIDE, Search, Version};
@@ -41,8 +41,8 @@ use version::{SIDE_BY_SIDE, Search, Version};
 /// A memtable smaller than this is copied for an iterator; a larger one is frozen.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
-/// Keys whose memory [`Tree::warm`] asks for in one pass.
-const WARMED_TOGETHER: usize = 32;
+/// Keys whose memory [`Tree::write_all`] asks for in one pass.
+const WRITTEN_TOGETHER: usize = 32;
 
 /// A key that is looked for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -271,13 +271,56 @@ impl<D: Disk> Tree<D> {
         self.state.inside.replace(Some(Arc::new(move |(keyspace, key)| inside(keyspace, key))));
     }
 
+    /// Puts and deletes (`None`) at one log index, in their order. The memory of several keys is fetched side by side. Values are
+    /// parts of `whole`: small ones are copied, large ones keep it.
+    ///
+    /// # Panics
+    /// As [`Tree::put`]; when a large value is no part of `whole`; when `writes` uses the tree.
+    pub fn write_all<'w>(
+        &self,
+        index: u64,
+        whole: &Bytes,
+        writes: impl Iterator<Item = (Sought<'w>, Option<&'w [u8]>)>,
+    ) {
+        let mut active = self.active_at(index);
+        let (mut writes, mut together) = (writes, [(Sought::default(), None); WRITTEN_TOGETHER]);
+        let (mut bytes, mut grown, mut count) = (0, 0, WRITTEN_TOGETHER);
+        while count == WRITTEN_TOGETHER {
+            // Step by step for all: only addresses that are given one right behind the other are looked up side by side.
+            count = 0;
+            for (place, write) in together.iter_mut().zip(&mut writes) {
+                *place = write;
+                count += 1;
+            }
+            together[..count].iter().for_each(|(key, _)| active.prepare(key.hash));
+            for (key, _) in &together[..count] {
+                active.hint(key.hash);
+            }
+            for (key, value) in &together[..count] {
+                bytes += key.key.len() + value.map_or(0, <[u8]>::len);
+                let value = value.map(|bytes| Lent { bytes, whole });
+                grown += active.write_lent(index, key.tree_key(), key.hash, value, NEVER_MS);
+            }
+        }
+        self.count_written(bytes, grown);
+    }
+
     fn write(&self, index: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) {
+        let bytes = key.1.len() + value.as_ref().map_or(0, Bytes::len);
+        let grown = self.active_at(index).write_until(index, key, value, expiry_ms);
+        self.count_written(bytes, grown);
+    }
+
+    /// The memtable that takes a write at this log index.
+    fn active_at(&self, index: u64) -> RefMut<'_, Memtable> {
         let flushed = self.state.version.borrow().at.as_ref().map_or(0, |at| at.index);
         assert!(index > flushed, "redo begins behind the flushed index {flushed}, not at {index}");
-        let bytes = key.1.len() + value.as_ref().map_or(0, Bytes::len);
+        self.state.active.borrow_mut()
+    }
+
+    fn count_written(&self, bytes: usize, grown_bytes: isize) {
         self.engine.fresh_bytes.set(self.engine.fresh_bytes.get() + bytes as u64);
-        let grown = self.state.active.borrow_mut().write_until(index, key, value, expiry_ms);
-        self.engine.count_memtable(grown);
+        self.engine.count_memtable(grown_bytes);
     }
 
     /// Looks keys up in memtables, filters and the block cache; `each` hears of each in their order. Never waits. Keys are looked
@@ -359,27 +402,6 @@ impl<D: Disk> Tree<D> {
         version.search(&cache, keys, &mut found);
         for (slot, found) in slots.iter().zip(&found).take(keys.len()) {
             each(slot.map_or_else(|| found.lookup(log_time_ms), |slot| Lookup::of(slot, log_time_ms)));
-        }
-    }
-
-    /// Fetches the memory of keys that are written next, side by side.
-    pub fn warm<'k>(&self, keys: impl IntoIterator<Item = Sought<'k>>) {
-        let active = self.state.active.borrow();
-        let (mut keys, mut hashes) = (keys.into_iter(), [0; WARMED_TOGETHER]);
-        loop {
-            // All hashes first: only addresses that are given one right behind the other are looked up side by side.
-            let mut count = 0;
-            for (hash, key) in hashes.iter_mut().zip(&mut keys) {
-                *hash = key.hash;
-                count += 1;
-            }
-            hashes[..count].iter().for_each(|hash| active.prepare(*hash));
-            for hash in &hashes[..count] {
-                active.hint(*hash);
-            }
-            if count < WARMED_TOGETHER {
-                return;
-            }
         }
     }
 

@@ -131,11 +131,13 @@ impl Reader {
     }
     /// Refuses bytes behind the end.
     pub fn finish(self) -> Result<(), WireError> {
-        if self.left() == 0 {
-            return Ok(());
-        }
-        Err(WireError::Value { what: "bytes behind the end", got: self.left() as u64 })
+        ended(self.left())
     }
+}
+
+/// Refuses bytes that are `left` behind the end.
+pub(crate) fn ended(left: usize) -> Result<(), WireError> {
+    if left == 0 { Ok(()) } else { Err(WireError::Value { what: "bytes behind the end", got: left as u64 }) }
 }
 
 /// Appends fields to a message.

@@ -1,6 +1,6 @@
 //! The entry: the same bytes between stores and in the log (PROTOCOL.md §4).
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, ended};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
@@ -157,9 +157,9 @@ pub enum OpKind {
     Delete = 2,
 }
 
-/// One operation of a client, inside an entry's body.
+/// One operation of a client, inside an entry's body. Key and value are its own, or borrowed: see [`Operations::read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation {
+pub struct Operation<B = Bytes> {
     /// The client's own sequence for this shard, from 1.
     pub seq: u64,
     /// Expiry in the shard's log time, ms.
@@ -169,9 +169,9 @@ pub struct Operation {
     /// What it does.
     pub kind: OpKind,
     /// The key, 1..=65,535 bytes.
-    pub key: Bytes,
+    pub key: B,
     /// The value; empty for a delete.
-    pub value: Bytes,
+    pub value: B,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -205,13 +205,13 @@ pub const OPERATIONS_HEADER_BYTES: usize = 32;
 
 /// The body of an entry of kind `Operations`, verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operations {
+pub struct Operations<B = Bytes> {
     /// Who asked.
     pub client: ClientId,
     /// The lowest sequence the client has unfinished in this shard.
     pub floor: u64,
     /// 1..=1024 operations, applied in order.
-    pub ops: Vec<Operation>,
+    pub ops: Vec<Operation<B>>,
 }
 
 impl Operations {
@@ -255,35 +255,54 @@ impl Operations {
         }
     }
 
-    /// Reads and checks a whole body: counts, lengths, kinds, nothing behind the end.
+    /// [`Operations::read`], with keys and values that share the body's memory.
     pub fn decode(body: Bytes) -> Result<Operations, WireError> {
-        let mut r = Reader::new(body);
-        let header: OperationsHeader = r.layout()?;
+        let Operations { client, floor, ops } = Operations::read(&body)?;
+        let share = |Operation { seq, expiry_ms, keyspace, kind, key, value }| {
+            let (key, value) = (body.slice_ref(key), body.slice_ref(value));
+            Operation { seq, expiry_ms, keyspace, kind, key, value }
+        };
+        Ok(Operations { client, floor, ops: ops.into_iter().map(share).collect() })
+    }
+
+    /// Reads and checks a whole body: counts, lengths, kinds, nothing behind the end. Keys and values are borrowed: to count shares of
+    /// the body would cost more than all the rest.
+    pub fn read(mut body: &[u8]) -> Result<Operations<&[u8]>, WireError> {
+        let header: &OperationsHeader = layout(&mut body)?;
         zeros(header.zero.as_bytes())?;
         let count = header.count.get() as usize;
         limit("operations", count, limits::OPERATIONS_MAX)?;
         if count == 0 {
             return Err(WireError::Value { what: "operations", got: 0 });
         }
-        zero("operations header", header.zero.get())?;
         let floor = header.floor.get();
         let mut least = floor;
-        let mut ops = Vec::with_capacity(count.min(r.left() / OPERATION_HEADER_BYTES + 1));
+        let mut ops = Vec::with_capacity(count.min(body.len() / OPERATION_HEADER_BYTES + 1));
         for _ in 0..count {
-            let op = decode_operation(&mut r)?;
+            let op = read_operation(&mut body)?;
             if op.seq < least || op.seq == 0 {
                 return Err(WireError::Value { what: "sequence", got: op.seq });
             }
             least = op.seq.saturating_add(1);
             ops.push(op);
         }
-        r.finish()?;
+        ended(body.len())?;
         Ok(Operations { client: ClientId(header.client), floor, ops })
     }
 }
 
-fn decode_operation(r: &mut Reader) -> Result<Operation, WireError> {
-    let header: OperationHeader = r.layout()?;
+fn take<'b>(bytes: &mut &'b [u8], wanted: usize) -> Result<&'b [u8], WireError> {
+    let left = bytes.len();
+    bytes.split_off(..wanted).ok_or(WireError::Short { wanted, left })
+}
+
+fn layout<'b, T: FromBytes + KnownLayout + Immutable + Unaligned>(bytes: &mut &'b [u8]) -> Result<&'b T, WireError> {
+    let wanted = size_of::<T>();
+    T::ref_from_bytes(take(bytes, wanted)?).map_err(|_| WireError::Short { wanted, left: 0 })
+}
+
+fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireError> {
+    let header: &OperationHeader = layout(bytes)?;
     let kind = match header.kind {
         1 => OpKind::Put,
         2 => OpKind::Delete,
@@ -294,7 +313,6 @@ fn decode_operation(r: &mut Reader) -> Result<Operation, WireError> {
     }
     zeros(header.zero.as_bytes())?;
     let (key_bytes, value_bytes) = (usize::from(header.key_bytes.get()), header.value_bytes.get() as usize);
-    zero("operation header", header.zero.get())?;
     if header.keyspace.get() == 0 {
         return Err(WireError::Value { what: "keyspace", got: 0 });
     }
@@ -310,8 +328,8 @@ fn decode_operation(r: &mut Reader) -> Result<Operation, WireError> {
         expiry_ms: header.expiry_ms.get(),
         keyspace: KeyspaceId(header.keyspace.get()),
         kind,
-        key: r.take(key_bytes)?,
-        value: r.take(value_bytes)?,
+        key: take(bytes, key_bytes)?,
+        value: take(bytes, value_bytes)?,
     })
 }
 

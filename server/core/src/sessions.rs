@@ -13,6 +13,7 @@ use ringkv_wire::ids::ClientId;
 use ringkv_wire::limits::EXPIRY_WINDOW_MS;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a leader may do with an operation before proposing it.
@@ -62,29 +63,12 @@ impl Sessions {
     /// [`Sessions::apply_one`] to the table as it is; entries on their way may change what apply says.
     pub fn check(&self, client: ClientId, floor: u64, seq: u64, expiry_ms: u64, log_time_ms: u64) -> Check {
         let now = log_time_ms.max(self.log_time_ms);
-        match self.decide(client, floor, seq, expiry_ms, now) {
+        match decide(self.clients.get(&client), floor, seq, expiry_ms, now) {
             Applied::Repeat(result) => Check::Answer(result),
             Applied::Refused(status) => Check::Refuse(status),
             Applied::Run if self.bytes >= self.budget_bytes => Check::Refuse(Status::Busy),
             Applied::Run => Check::Propose,
         }
-    }
-
-    /// The rules, in order: below the floor; known; outside the window; new.
-    fn decide(&self, client: ClientId, floor: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> Applied {
-        let record = self.clients.get(&client).filter(|record| record.highest_expiry_ms > now_ms);
-        if seq < record.map_or(floor, |record| record.floor.max(floor)) {
-            return Applied::Refused(Status::BelowFloor);
-        }
-        let known = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
-        if let Some(outcome) = known {
-            return Applied::Repeat(outcome.result);
-        }
-        // Expiry in (L, L + window].
-        if expiry_ms <= now_ms || expiry_ms - now_ms > EXPIRY_WINDOW_MS {
-            return Applied::Refused(Status::ExpiryWindow);
-        }
-        Applied::Run
     }
 
     /// An entry of this client begins: its floor holds for all its operations. `log_time_ms`: the entry's.
@@ -107,13 +91,14 @@ impl Sessions {
     /// One operation of the entry, after [`Sessions::begin`] for this client. `index`: the entry's.
     pub fn apply_one(&mut self, client: ClientId, seq: u64, expiry_ms: u64, log_time_ms: u64, index: u64) -> Applied {
         let now = self.log_time_ms.max(log_time_ms);
-        let floor = self.clients.get(&client).map_or(0, |record| record.floor);
-        let decided = self.decide(client, floor, seq, expiry_ms, now);
+        let place = self.clients.entry(client);
+        let known = if let Entry::Occupied(record) = &place { Some(record.get()) } else { None };
+        let decided = decide(known, known.map_or(0, |record| record.floor), seq, expiry_ms, now);
         if decided != Applied::Run {
             return decided;
         }
         let result = WriteResult { status: Status::Ok, version: index };
-        let record = self.clients.entry(client).or_insert_with(|| {
+        let record = place.or_insert_with(|| {
             self.bytes += record::RECORD_BYTES;
             Record::default()
         });
@@ -167,4 +152,21 @@ impl Sessions {
     fn live(&self) -> impl Iterator<Item = (&ClientId, &Record)> {
         self.clients.iter().filter(|(_, record)| record.highest_expiry_ms > self.log_time_ms)
     }
+}
+
+/// The rules, in order: below the floor; known; outside the window; new.
+fn decide(record: Option<&Record>, floor: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> Applied {
+    let record = record.filter(|record| record.highest_expiry_ms > now_ms);
+    if seq < record.map_or(floor, |record| record.floor.max(floor)) {
+        return Applied::Refused(Status::BelowFloor);
+    }
+    let known = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
+    if let Some(outcome) = known {
+        return Applied::Repeat(outcome.result);
+    }
+    // Expiry in (L, L + window].
+    if expiry_ms <= now_ms || expiry_ms - now_ms > EXPIRY_WINDOW_MS {
+        return Applied::Refused(Status::ExpiryWindow);
+    }
+    Applied::Run
 }

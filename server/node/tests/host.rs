@@ -4,7 +4,7 @@ mod stand;
 
 use kvnode::host::HostKind;
 use kvnode::host::core::{Limits, Seated, Tenant, ToCore};
-use ringkv_shard::host::Host;
+use ringkv_shard::host::{Host, NetEvent};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{Answer, Hello, Role};
@@ -145,6 +145,48 @@ fn what_comes_in_gathers_while_a_store_rests() {
         core.wait_closed(200);
         let (rested, waits) = (core.seen.opened.load(Ordering::SeqCst), core.seen.closed.load(Ordering::SeqCst));
         assert!(kind == HostKind::Plain || rested * 2 > waits, "{kind:?}: left alone in {rested} of {waits} waits");
+    }
+}
+
+/// Rests for its first turns and is in a hurry then. Counts turns, and notes the most bytes of one: `backlog` before, `opened` after.
+#[derive(Clone, Default)]
+struct Sink(Arc<Seen>);
+
+const SINK_TURNS: u64 = 100;
+
+impl Tenant for Sink {
+    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
+        let seen = self.0.clone();
+        with_file(host, store, async move |host, _, ended| {
+            let mut events = Vec::new();
+            while !ended.get() {
+                let rests = seen.closed.load(Ordering::SeqCst) < SINK_TURNS;
+                host.rest(rests.then_some(REST_NS));
+                host.wait(host.now().boot_ns + REST_NS).await;
+                host.take_events(&mut events);
+                let bytes = |event| if let NetEvent::Received { bytes, .. } = event { bytes.len() as u64 } else { 0 };
+                let bytes = events.drain(..).map(bytes).sum();
+                if rests { &seen.backlog } else { &seen.opened }.fetch_max(bytes, Ordering::SeqCst);
+                seen.closed.fetch_add(u64::from(bytes > 0), Ordering::SeqCst);
+            }
+        })
+    }
+}
+
+#[test]
+fn a_store_that_rests_is_given_more_of_a_client_at_once_until_it_is_in_a_hurry() {
+    for kind in kinds().into_iter().filter(|kind| *kind != HostKind::Plain) {
+        let sink = Sink::default();
+        let core = Core::with(kind, 1, Limits::default(), sink.0.clone(), sink);
+        let mut socket = TcpStream::connect(core.addresses[0]).unwrap();
+        socket.write_all(&hello(Role::Client).encode()).unwrap();
+        wait_until(|| {
+            socket.write_all(&vec![0; 1 << 20]).unwrap();
+            core.seen.closed.load(Ordering::SeqCst) > 2 * SINK_TURNS
+        });
+        let [resting, hurried] = [&core.seen.backlog, &core.seen.opened].map(|most| most.load(Ordering::SeqCst) >> 10);
+        // A share, and the piece of 64 KiB at most in which it ends.
+        assert!(hurried <= 80 && (81..=320).contains(&resting), "{resting} and {hurried} KiB");
     }
 }
 

@@ -100,9 +100,15 @@ impl Memtable {
         self.sorted.get_or_init(|| order).clone()
     }
 
+    #[inline]
     fn compare(&self, a: Mark, b: Mark) -> Ordering {
         let order = (a.keyspace, a.prefix).cmp(&(b.keyspace, b.prefix));
-        order.then_with(|| self.arena.at(a.place).key().cmp(&self.arena.at(b.place).key()))
+        order.then_with(|| self.compare_keys(a.place, b.place))
+    }
+
+    #[inline(never)]
+    fn compare_keys(&self, a: u32, b: u32) -> Ordering {
+        self.arena.at(a).key().cmp(&self.arena.at(b).key())
     }
 }
 
@@ -130,17 +136,20 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
         run.sort_unstable_by(|a, b| memtable.compare(*a, *b));
         pace.rest().await;
     }
-    let (mut from, mut run) = (marks, RUN);
+    // Two lists by turns: fresh memory for each pass would cost a page fault for each 256 records.
+    let (mut from, mut merged, mut run) = (marks, Vec::new(), RUN);
     while run < from.len() {
-        from = merge_pairs(memtable, &from, run, &mut pace).await;
+        merge_pairs(memtable, &from, run, &mut merged, &mut pace).await;
+        std::mem::swap(&mut from, &mut merged);
         run *= 2;
     }
     from.into_iter().map(|mark| mark.place).collect()
 }
 
 /// Merges each two neighbouring sorted runs of this length.
-async fn merge_pairs(memtable: &Memtable, from: &[Mark], run: usize, pace: &mut Pace) -> Vec<Mark> {
-    let mut merged = Vec::with_capacity(from.len());
+async fn merge_pairs(memtable: &Memtable, from: &[Mark], run: usize, merged: &mut Vec<Mark>, pace: &mut Pace) {
+    merged.clear();
+    merged.reserve(from.len());
     for pair in from.chunks(2 * run) {
         let (mut left, mut right) = pair.split_at(run.min(pair.len()));
         while let (Some((a, after_a)), Some((b, after_b))) = (left.split_first(), right.split_first()) {
@@ -156,5 +165,4 @@ async fn merge_pairs(memtable: &Memtable, from: &[Mark], run: usize, pace: &mut 
         merged.extend_from_slice(left);
         merged.extend_from_slice(right);
     }
-    merged
 }

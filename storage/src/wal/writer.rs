@@ -298,6 +298,7 @@ impl<D: Disk> State<D> {
         let room = self.room().0;
         let spare = self.kept_from(self.queue.front().and_then(|commit| commit.items.front()));
         let mut fill = Filling::new(room.saturating_sub(spare).min(most) as usize);
+        fill.expect(self.queued_bytes);
         let (mut finished, mut failed) = (Vec::new(), false);
         while let Some(mut commit) = self.queue.pop_front() {
             match self.fill_from(&mut commit, &mut fill) {

@@ -157,3 +157,28 @@ fn lookups_tell_the_same_whatever_was_looked_for_before() {
         assert!(absent().all(|looked| looked == Looked::Absent), "every block is in the cache");
     }
 }
+
+#[test]
+fn writes_of_one_index_are_done_in_their_order_and_only_large_values_keep_their_message() {
+    for count in [0, 1, 31, 32, 33, 64, 100] {
+        let engines = [open(&FaultDisk::new(1), 1), open(&FaultDisk::new(1), 1)];
+        let [together, singly] = engines.each_ref().map(|engine| engine.tree(SHARD));
+        let whole = Bytes::from_iter((0..100_000).map(|n| n as u8));
+        let keys: Vec<String> = (0..count).map(|n| (n % 23).to_string()).collect();
+        let writes = keys
+            .iter()
+            .enumerate()
+            .map(|(n, key)| (Sought::new(K, key.as_bytes()), (n % 5 < 4).then(|| &whole[n..2 * n])));
+        together.write_all(1, &whole, writes.clone());
+        writes.for_each(|(key, value)| match value {
+            Some(value) => singly.put(1, K, key.key, Bytes::copy_from_slice(value)),
+            None => singly.delete(1, K, key.key),
+        });
+        keys.iter().for_each(|key| assert_eq!(get(&together, key), get(&singly, key), "{key} of {count}"));
+        assert_eq!(engines[0].memtable_bytes(), engines[1].memtable_bytes());
+        assert!(whole.is_unique());
+        together.write_all(2, &whole, [(Sought::new(K, b"large"), Some(&whole[7..]))].into_iter());
+        assert_eq!(get(&together, "large"), Some((whole[7..].to_vec(), 2)));
+        assert!(!whole.is_unique());
+    }
+}

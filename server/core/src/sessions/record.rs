@@ -37,6 +37,7 @@ impl Record {
         RECORD_BYTES + self.outcomes.len() * OUTCOME_BYTES
     }
 
+    #[inline]
     fn place(&self, seq: u64) -> usize {
         // Nearly always at the end: clients count upwards.
         if self.outcomes.back().is_none_or(|last| last.seq < seq) {
@@ -57,6 +58,10 @@ impl Record {
     pub fn insert(&mut self, outcome: Outcome) -> usize {
         self.highest_expiry_ms = self.highest_expiry_ms.max(outcome.expiry_ms);
         let place = self.place(outcome.seq);
+        if place == self.outcomes.len() {
+            self.outcomes.push_back(outcome);
+            return OUTCOME_BYTES;
+        }
         match self.outcomes.get_mut(place).filter(|known| known.seq == outcome.seq) {
             Some(expired) => {
                 *expired = outcome;

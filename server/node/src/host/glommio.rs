@@ -82,6 +82,8 @@ struct Inner {
     until_ns: Cell<u64>,
     /// What comes in may gather for so long, at the next nap; none: the store is in a hurry.
     rest_ns: Cell<Option<u64>>,
+    /// It has rested since it was last in a hurry.
+    rested: Cell<bool>,
     /// Connections that hold bytes back, or are not read from, until the store has taken its events.
     held: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
@@ -198,6 +200,7 @@ impl GlommioHost {
             waiter: Cell::new(None),
             until_ns: Cell::new(u64::MAX),
             rest_ns: Cell::new(Some(0)),
+            rested: Cell::new(false),
             held: RefCell::default(),
             conns: RefCell::default(),
             clients: Cell::new(0),
@@ -415,6 +418,7 @@ impl Host for GlommioHost {
     }
 
     fn rest(&self, ns: Option<u64>) {
+        self.0.rested.set(self.0.rested.get() && ns.is_some());
         self.0.rest_ns.set(ns.map(|ns| ns + self.0.rest_ns.get().unwrap_or(0)));
     }
 

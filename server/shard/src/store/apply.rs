@@ -5,7 +5,7 @@ use crate::host::Host;
 use ringkv_core::effects::Committed;
 use ringkv_core::sessions::Applied;
 use ringkv_storage::tree::Sought;
-use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
@@ -36,6 +36,7 @@ impl<H: Host> Store<H> {
             EntryKind::Operations => self.apply_operations(slot, entry),
             EntryKind::Empty | EntryKind::Configuration | EntryKind::Tick => Vec::new(),
         };
+        self.rest.applied += results.len() as u64;
         if let Some(witness) = self.witness.as_ref().filter(|_| !redone) {
             witness.applied(entry, &results);
         }
@@ -54,34 +55,29 @@ impl<H: Host> Store<H> {
     fn apply_operations(&mut self, slot: usize, entry: &Entry) -> Vec<WriteResult> {
         let replica = &mut self.replicas[slot];
         // The leader decoded this body before it proposed it, and every copy proved its checksum since.
-        let Ok(body) = Operations::decode(entry.body.clone()) else {
+        let Ok(body) = Operations::read(&entry.body) else {
             tracing::error!(shard = %entry.shard, index = entry.index, "a committed body cannot be read; skipped by all");
             return Vec::new();
         };
         if entry.generation != replica.generation {
             return body.ops.iter().map(|_| WriteResult { status: Status::Moved, version: 0 }).collect();
         }
-        replica.tree.warm(body.ops.iter().map(|op| Sought::new(op.keyspace, &op.key)));
         replica.sessions.begin(body.client, body.floor, entry.log_time_ms);
         let mut results = Vec::with_capacity(body.ops.len());
-        for op in body.ops {
+        let run = body.ops.iter().filter(|op| {
             let verdict = replica.sessions.apply_one(body.client, op.seq, op.expiry_ms, entry.log_time_ms, entry.index);
             results.push(match verdict {
-                Applied::Run => {
-                    run(&replica.tree, entry.index, op);
-                    WriteResult { status: Status::Ok, version: entry.index }
-                }
+                Applied::Run => WriteResult { status: Status::Ok, version: entry.index },
                 Applied::Repeat(result) => result,
                 Applied::Refused(status) => WriteResult { status, version: 0 },
             });
-        }
+            verdict == Applied::Run
+        });
+        let writes = run.map(|op| match op.kind {
+            OpKind::Put => (Sought::new(op.keyspace, op.key), Some(op.value)),
+            OpKind::Delete => (Sought::new(op.keyspace, op.key), None),
+        });
+        replica.tree.write_all(entry.index, &entry.body, writes);
         results
-    }
-}
-
-fn run<D: ringkv_storage::disk::Disk>(tree: &ringkv_storage::tree::Tree<D>, index: u64, op: Operation) {
-    match op.kind {
-        OpKind::Put => tree.put(index, op.keyspace, &op.key, op.value),
-        OpKind::Delete => tree.delete(index, op.keyspace, &op.key),
     }
 }

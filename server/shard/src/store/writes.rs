@@ -24,12 +24,12 @@ impl<H: Host> Store<H> {
             Ok(slot) => slot,
             Err((slot, status)) => return self.refuse_with(asker, self.header(slot, status)),
         };
-        let Ok(ops) = Operations::decode(request.body.clone()) else { return self.refuse(asker, Status::Malformed) };
+        let Ok(ops) = Operations::read(&request.body) else { return self.refuse(asker, Status::Malformed) };
         if header.deadline_ms == 0 {
             return self.refuse_with(asker, self.header(Some(slot), Status::Expired));
         }
         let (replica, map) = (&self.replicas[slot], &self.config.map);
-        let places = ops.ops.iter().map(|op| Sought::new(op.keyspace, &op.key));
+        let places = ops.ops.iter().map(|op| Sought::new(op.keyspace, op.key));
         if let Some(status) = places.filter_map(|place| replica.misplaced(map, place)).next() {
             return self.refuse_with(asker, self.header(Some(slot), status));
         }
@@ -44,7 +44,7 @@ impl<H: Host> Store<H> {
         if self.crowded(slot) {
             return self.refuse_with(asker, self.header(Some(slot), Status::Busy));
         }
-        self.propose(now, slot, asker, request.body, ops.ops.len());
+        self.propose(now, slot, asker, &request.body, ops.ops.len());
     }
 
     /// The slot of a shard that this replica leads, or why the request is refused.
@@ -90,7 +90,7 @@ impl<H: Host> Store<H> {
 
     /// `Err` holds the answers when nothing is left to be proposed. The whole body is one entry: it is proposed when one of
     /// its operations is new, and apply then answers each for itself.
-    fn check_sessions(&self, now: Now, slot: usize, ops: &Operations) -> Result<(), Vec<WriteResult>> {
+    fn check_sessions(&self, now: Now, slot: usize, ops: &Operations<&[u8]>) -> Result<(), Vec<WriteResult>> {
         let replica = &self.replicas[slot];
         let log_time_ms = replica.raft.log_time_now(now);
         let mut results = Vec::new();
@@ -115,10 +115,10 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn propose(&mut self, now: Now, slot: usize, asker: Asker, body: Bytes, ops: usize) {
+    fn propose(&mut self, now: Now, slot: usize, asker: Asker, body: &[u8], ops: usize) {
         let token = self.token();
         // A copy of its own: the log's window and the memtable keep it long after the receive buffer should be gone.
-        let body = Bytes::copy_from_slice(&body);
+        let body = Bytes::copy_from_slice(body);
         let body_crc = ringkv_wire::checksum(&body);
         self.taken_bytes += body.len();
         self.replicas[slot].writes.insert(token, (asker, ops));
@@ -135,10 +135,8 @@ impl<H: Host> Store<H> {
         self.counters.writes += results.len() as u64;
         let mut header = self.header(Some(slot), Status::Ok);
         header.store_us = asker.waited_us(self.host.now());
-        let mut body = Vec::with_capacity(48 + 16 * results.len());
-        encode_write_reply(&header, results, &mut body);
         if let Some(out) = self.conns.buffer(asker.conn) {
-            frame::encode(Kind::WriteReply, asker.id, &body, out);
+            frame::encode_with(Kind::WriteReply, asker.id, out, |body| encode_write_reply(&header, results, body));
         }
     }
 }

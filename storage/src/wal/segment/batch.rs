@@ -71,6 +71,11 @@ impl Filling {
         Filling { payload: vec![0; HEADER_BYTES], records: 0, capacity: capacity_of(bytes) }
     }
 
+    /// Takes memory for entries of so many bytes, as far as they fit: to grow step by step would copy all of them once more.
+    pub(crate) fn expect(&mut self, bytes: usize) {
+        self.payload.reserve(self.left().min(bytes + bytes / ENTRY_HEADER_BYTES * RECORD_HEADER_BYTES));
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.records == 0
     }
@@ -154,11 +159,11 @@ impl Stream {
         payload[..HEADER_BYTES].copy_from_slice(header.as_bytes());
         let mut buf = DiskBuf::for_writing(sectors * SECTOR_BYTES);
         let first = (offset / SECTOR_BYTES as u64) as u32;
-        let mut parts = payload.chunks(PAYLOAD_BYTES);
         let (all, _) = buf.as_chunks_mut::<SECTOR_BYTES>();
-        for (at, sector) in all.iter_mut().enumerate() {
-            let part = parts.next().unwrap_or_default();
+        for (sector, part) in all.iter_mut().zip(payload.chunks(PAYLOAD_BYTES)) {
             sector[..part.len()].copy_from_slice(part);
+        }
+        for (at, sector) in all.iter_mut().enumerate() {
             sector::seal(sector, self.next, first + at as u32, at == 0, self.seed);
         }
         self.next += 1;

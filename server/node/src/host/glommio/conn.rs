@@ -26,7 +26,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// a reset overtakes what was sent last.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
-/// What may have arrived beyond that before nothing more is read.
+/// A client's share at a store that rests: what has gathered is to be one commit. Answers to writes are short, and the first read
+/// ends it.
+const RESTED_SHARE_BYTES: usize = 256 << 10;
+/// What may have arrived beyond its share before nothing more is read.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;
 
 const RECEIVE: u32 = 0;
@@ -283,7 +286,11 @@ impl Conn {
         if inbox.given_at != self.host.takes.get() {
             (inbox.given_at, inbox.given_bytes) = (self.host.takes.get(), 0);
         }
-        let share = if self.client { SHARE_BYTES } else { usize::MAX };
+        let share = match (self.client, self.host.rested.get()) {
+            (true, false) => SHARE_BYTES,
+            (true, true) => RESTED_SHARE_BYTES,
+            (false, _) => usize::MAX,
+        };
         while inbox.given_bytes < share && !self.clogged() {
             let Some(bytes) = inbox.queue.pop_front() else { return };
             inbox.bytes -= bytes.len();

@@ -141,6 +141,7 @@ impl Core {
         }
         let began_ns = clock::now().boot_ns;
         std::thread::sleep(rest);
+        self.living().for_each(|store| store.rested.set(true));
         Duration::from_nanos(clock::now().boot_ns - began_ns)
     }
 
