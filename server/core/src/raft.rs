@@ -52,6 +52,8 @@ pub struct Raft {
     /// Configurations with their indexes: the last one at or below the commit index, then later ones. The last is active.
     configs: VecDeque<(u64, Configuration)>,
     commit: u64,
+    /// As [`Raft::set_applied`] was told.
+    applied: u64,
     /// Encoded bytes behind the commit index.
     uncommitted: usize,
     tickets: tickets::Tickets,
@@ -105,6 +107,7 @@ impl Raft {
             log,
             configs,
             commit,
+            applied: u64::MAX,
             timer: election::Timer::new(now.boot_ns),
             votes: BTreeMap::new(),
             lead: leader::Leading::default(),
@@ -113,7 +116,7 @@ impl Raft {
             now,
             random,
         };
-        raft.log.trim(commit);
+        raft.log.trim(commit, commit);
         raft.reset_timer();
         raft
     }
@@ -211,7 +214,12 @@ impl Raft {
         if self.role == Role::Leader {
             self.maybe_commit(out);
         }
-        self.log.trim(self.commit.min(self.tickets.durable_index()));
+        self.trim_log();
+    }
+
+    fn trim_log(&mut self) {
+        let all_have = self.lead.peers.values().map(|peer| peer.matched).fold(self.applied, u64::min);
+        self.log.trim(self.commit.min(self.tickets.durable_index()), all_have);
     }
 
     fn retire(&mut self, out: &mut Effects) {
@@ -328,6 +336,12 @@ impl Raft {
     /// Tells the measured scheduling delay of this core: elections slow down when it exceeds a third of the base timeout.
     pub fn set_delay(&mut self, delay_ns: u64) {
         self.timer.delay_ns = delay_ns;
+    }
+
+    /// Tells how far the state machine is, if that may be behind what was handed out: [`Raft::entry`] keeps the entries after
+    /// `index` for it, as many as for a follower that is behind.
+    pub fn set_applied(&mut self, index: u64) {
+        self.applied = index;
     }
 
     /// Whether a read at `now` would be granted by the lease.

@@ -324,6 +324,7 @@ impl<H: Host> Store<H> {
     fn step(&mut self, slot: usize, now: Now, input: Input) {
         let random = self.host.random();
         let replica = &mut self.replicas[slot];
+        replica.raft.set_applied(replica.applied);
         replica.raft.step(now, random, input, &mut replica.effects);
         if let Some(witness) = &self.witness {
             witness.stepped(&replica.raft);

@@ -135,7 +135,7 @@ impl Raft {
         while self.configs.get(1).is_some_and(|next| next.0 <= self.commit) {
             self.configs.pop_front();
         }
-        self.log.trim(self.commit.min(self.tickets.durable_index()));
+        self.trim_log();
     }
 
     pub(super) fn on_installed(

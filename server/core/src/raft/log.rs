@@ -6,6 +6,9 @@ use std::collections::VecDeque;
 /// Entries kept in memory for followers that are a little behind, encoded bytes. What is not yet applied and durable is
 /// kept beyond it.
 pub(super) const MEMORY_BYTES: usize = 4 << 20;
+/// The same while nobody is known to lack them: for who may lead next. More would only push all that comes in through memory that no
+/// cache of the processor holds, with megabytes for each shard.
+const SPARE_BYTES: usize = 128 << 10;
 
 /// The log behind `floor`.
 #[derive(Debug)]
@@ -151,9 +154,11 @@ impl Log {
         self.entries.iter().rev().take_while(|entry| entry.index > index).map(Entry::encoded_bytes).sum()
     }
 
-    /// Forgets the content of old entries at or below `up_to` (applied and durable) while memory is over its budget.
-    pub fn trim(&mut self, up_to: u64) {
-        while self.bytes > MEMORY_BYTES && self.entries.front().is_some_and(|entry| entry.index <= up_to) {
+    /// Forgets the content of old entries at or below `up_to` (applied and durable) while memory is over its budget. Nobody
+    /// waits for those up to `spare`.
+    pub fn trim(&mut self, up_to: u64, spare: u64) {
+        let budget = |entry: &Entry| if entry.index <= spare { SPARE_BYTES } else { MEMORY_BYTES };
+        while self.entries.front().is_some_and(|entry| entry.index <= up_to && self.bytes > budget(entry)) {
             self.forget_first();
         }
     }
@@ -236,14 +241,26 @@ mod tests {
     }
 
     #[test]
+    fn little_is_kept_of_what_no_follower_lacks() {
+        let mut log = Log::new((0, 0), 0);
+        (1..=50).for_each(|index| log.push(entry(index, 1, 60 << 10)));
+        log.trim(50, 20);
+        assert_eq!(log.first_in_memory(), 21);
+        log.trim(30, u64::MAX);
+        assert_eq!(log.first_in_memory(), 31, "what is not applied stays");
+        log.trim(50, u64::MAX);
+        assert_eq!(log.first_in_memory(), 49);
+    }
+
+    #[test]
     fn trim_forgets_bodies_but_not_terms() {
         let mut log = Log::new((0, 0), 0);
         for index in 1..=10 {
             log.push(entry(index, index / 3, 1 << 20));
         }
-        log.trim(4);
+        log.trim(4, 0);
         assert_eq!(log.first_in_memory(), 5, "what is not applied stays, whatever the budget");
-        log.trim(10);
+        log.trim(10, 0);
         assert!(log.bytes() <= MEMORY_BYTES);
         assert_eq!((log.term_at(2), log.log_time_ms()), (Some(0), 100));
         assert_eq!(log.slice(9, 1).len(), 1, "one entry at least");

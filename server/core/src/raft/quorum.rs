@@ -2,6 +2,7 @@
 
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::config::{Configuration, Replica};
+use smallvec::SmallVec;
 
 fn halves(config: &Configuration) -> impl Iterator<Item = &[Replica]> {
     let outgoing = Some(config.outgoing.as_slice()).filter(|outgoing| !outgoing.is_empty());
@@ -47,7 +48,7 @@ pub(super) fn reached(config: &Configuration, value: impl Fn(StoreId) -> u64) ->
         return 0;
     }
     let of = |half: &[Replica]| {
-        let mut values: Vec<u64> = half.iter().map(|replica| value(replica.store)).collect();
+        let mut values: SmallVec<[u64; 8]> = half.iter().map(|replica| value(replica.store)).collect();
         values.sort_unstable();
         values[(values.len() - 1) / 2]
     };
@@ -61,7 +62,7 @@ pub(super) fn lower_median(config: &Configuration, value: impl Fn(StoreId) -> Op
     }
     let mut least = u64::MAX;
     for half in halves(config) {
-        let mut values: Vec<u64> = half.iter().filter_map(|replica| value(replica.store)).collect();
+        let mut values: SmallVec<[u64; 8]> = half.iter().filter_map(|replica| value(replica.store)).collect();
         if values.len() <= half.len() / 2 {
             return None;
         }

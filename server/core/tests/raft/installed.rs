@@ -1,4 +1,4 @@
-//! What an installed snapshot leaves of the log.
+//! What an installed snapshot leaves of the log, and what is kept for the redo behind one.
 
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Persist};
@@ -107,5 +107,18 @@ fn a_restored_state_that_contradicts_itself_never_votes() {
         raft.step(Now { boot_ns: 1_000_000_000, wall_ms: 1 }, 0, input, &mut out);
         assert_eq!(out, Effects::default());
         assert!(raft.status().retired && raft.next_deadline_ns() == u64::MAX);
+    }
+}
+
+#[test]
+fn entries_stay_in_memory_for_a_tree_that_is_behind() {
+    for (applied, first_kept) in [(10, 11), (25, 25)] {
+        let (mut raft, mut out, now) = (follower(), Effects::default(), Now { boot_ns: 2, wall_ms: 2 });
+        raft.set_applied(applied);
+        let entries = (6..=25).map(|index| Entry { body: vec![0; 100 << 10].into(), ..entry(index, 2) }).collect();
+        let body = PeerBody::Append { round: 1, prev_index: 5, prev_term: 1, commit: 25, entries };
+        raft.step(now, 0, Input::Message { from: StoreId::new(2, 0), term: 2, body }, &mut out);
+        raft.step(now, 0, Input::Persisted { ticket: out.ticket }, &mut out);
+        assert_eq!((1..=25).find(|index| raft.entry(*index).is_some()), Some(first_kept));
     }
 }
