@@ -102,7 +102,11 @@ impl<H: Host> Store<H> {
     /// Ends a turn: jobs have all the time there is when they are waited for, or nobody else needs it.
     pub(super) fn allow_jobs(&self) {
         let now_ns = self.turn_began.boot_ns;
-        let is_waited_for = now_ns < self.leisure.hurried_until_ns || self.disk_full || self.stop_by_ns.is_some();
+        // A snapshot is not installed before the old tree's jobs have ended, and its sender does not wait for long.
+        let is_waited_for = !self.ships.incoming.is_empty()
+            || now_ns < self.leisure.hurried_until_ns
+            || self.disk_full
+            || self.stop_by_ns.is_some();
         let is_idle = now_ns > self.rest.served_ns + IDLE_NS;
         self.leisure.allow(now_ns, if is_waited_for || is_idle { 1.0 } else { self.engine.part_for_jobs() });
     }

@@ -64,7 +64,9 @@ impl Rest {
 impl<H: Host> Store<H> {
     /// Ends a turn.
     pub(super) fn rest(&mut self) {
-        self.host.rest(self.rest.earned_ns(self.turn_began.boot_ns, self.counters.reads));
+        let earned_ns = self.rest.earned_ns(self.turn_began.boot_ns, self.counters.reads);
+        // Who has put off some of what came is in a hurry: the host then has clients take turns in small shares.
+        self.host.rest(earned_ns.filter(|_| self.intake.is_empty()));
     }
 }
 

@@ -27,7 +27,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 /// A client's share at a store that rests: what has gathered is to be one commit. Answers to writes are short, and the first read
-/// ends it.
+/// ends it, as does more than a turn can take.
 const RESTED_SHARE_BYTES: usize = 256 << 10;
 /// What may have arrived beyond its share before nothing more is read.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;
