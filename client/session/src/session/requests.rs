@@ -266,7 +266,18 @@ impl Session {
 
     /// Sends what is queued, as far as windows and waiting times allow.
     pub(super) fn send_queued(&mut self, now: Now) {
-        let mut busy = std::mem::take(&mut self.busy);
+        if self.send_lanes(now) && self.gathered_ns < u64::MAX {
+            // Keys that gathered leave beside those of a shard that was looked at after theirs: else they would wait anew behind these.
+            self.send_lanes(now);
+        }
+        while let Some(key) = self.reading.pop() {
+            self.send_read(now, key);
+        }
+    }
+
+    /// Looks at each shard that has something queued; whether any of it left.
+    fn send_lanes(&mut self, now: Now) -> bool {
+        let (mut busy, mut any) = (std::mem::take(&mut self.busy), false);
         self.gathered_ns = u64::MAX;
         // Not always the same shard first: a connection's window is shared by all of them.
         let start = (self.chance.next() % busy.len().max(1) as u64) as usize;
@@ -281,7 +292,9 @@ impl Session {
                     let lane = self.shards[s].lane(write);
                     if lane.ready_ns <= now.boot_ns {
                         lane.ready_ns = 0;
-                        while self.send_one(now, s, write) {}
+                        while self.send_one(now, s, write) {
+                            any = true;
+                        }
                     }
                 }
             }
@@ -292,9 +305,7 @@ impl Session {
         // What was put back meanwhile.
         busy.append(&mut self.busy);
         self.busy = busy;
-        while let Some(key) = self.reading.pop() {
-            self.send_read(now, key);
-        }
+        any
     }
 
     /// Sends keys of a shard's lane: writes in a request of their own, reads in one with those of other shards of the same store.

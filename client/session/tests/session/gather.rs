@@ -60,3 +60,31 @@ fn nobody_waits_long_behind_a_slow_request() {
         assert_eq!(keys(write, &w.ask()), 1);
     }
 }
+
+#[test]
+fn keys_of_a_quiet_shard_leave_with_those_of_a_busy_one() {
+    let first_asked = |key: &str| {
+        let w = &mut World::ready();
+        w.get(key);
+        w.turn();
+        let asked = w.ask();
+        (key.to_owned(), asked.store, asked.read().header.shard)
+    };
+    let places: Vec<_> = (0..40).map(|n| first_asked(&n.to_string())).collect();
+    let mut pairs = places.iter().flat_map(|one| places.iter().map(move |other| (one, other)));
+    let (busy, quiet) =
+        pairs.find(|(one, other)| one.1 == other.1 && one.2 != other.2).expect("eight shards, six stores");
+    for (write, turns) in [false, true].into_iter().flat_map(|write| (0..8).map(move |turns| (write, turns))) {
+        let w = &mut World::ready();
+        // Which shard is looked at first is chance.
+        (0..turns).for_each(|_| w.turn());
+        for (key, calls, requests) in [(&busy.0, 20, 1), (&quiet.0, 1, 1), (&busy.0, 64, 3)] {
+            w.now.boot_ns += 10_000;
+            for _ in 0..calls {
+                let _call = if write { w.put(key, "v") } else { w.get(key) };
+            }
+            w.turn();
+            assert_eq!(w.asked.len(), requests, "write {write}, after {turns} turns");
+        }
+    }
+}
