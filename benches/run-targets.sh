@@ -74,7 +74,7 @@ writes() {
     seconds=120 run "put_many(64), 64 callers, young log" put --batch 64 --ops 6000000
     peak=0
     run "put, open at 100 K/s" put --rate 100k --tasks 4096
-    for tasks in 1024 2048 4096; do run "put, $tasks callers" put --tasks "$tasks"; done
+    for tasks in 1024 1536 2048 4096; do run "put, $tasks callers" put --tasks "$tasks"; done
     run "put, open at 80%" put --rate $((peak * 8 / 10)) --tasks 4096
 }
 

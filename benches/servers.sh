@@ -22,11 +22,12 @@ stop() {
 trap 'exit 143' TERM INT HUP
 trap 'stop; rm -rf "$dir"' EXIT
 
-# spawn NAME COMMAND..: a server, on its CPUs.
+# spawn NAME COMMAND..: a server, on its CPUs, and in a session of its own, as a daemon is: where the kernel shares time between sessions,
+# all servers and the load would else weigh no more than any one of its threads.
 spawn() {
     local log=$dir/$1.log
     shift
-    taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
+    setsid taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
     pids+=($!)
 }
 
