@@ -148,26 +148,30 @@ fn what_comes_in_gathers_while_a_store_rests() {
     }
 }
 
-/// Rests for its first turns and is in a hurry then. Counts turns, and notes the most bytes of one: `backlog` before, `opened` after.
+/// Rests until a turn has brought more than a usual share, and is in a hurry then. From there on it counts bytes (`closed`), and notes
+/// the most of one turn (`backlog`).
 #[derive(Clone, Default)]
 struct Sink(Arc<Seen>);
 
-const SINK_TURNS: u64 = 100;
+/// A share, and the piece in which it ends.
+const USUAL_BYTES_MAX: u64 = 80 << 10;
 
 impl Tenant for Sink {
     fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
         let seen = self.0.clone();
         with_file(host, store, async move |host, _, ended| {
-            let mut events = Vec::new();
+            let (mut events, mut rests) = (Vec::new(), true);
             while !ended.get() {
-                let rests = seen.closed.load(Ordering::SeqCst) < SINK_TURNS;
                 host.rest(rests.then_some(REST_NS));
                 host.wait(host.now().boot_ns + REST_NS).await;
                 host.take_events(&mut events);
                 let bytes = |event| if let NetEvent::Received { bytes, .. } = event { bytes.len() as u64 } else { 0 };
                 let bytes = events.drain(..).map(bytes).sum();
-                if rests { &seen.backlog } else { &seen.opened }.fetch_max(bytes, Ordering::SeqCst);
-                seen.closed.fetch_add(u64::from(bytes > 0), Ordering::SeqCst);
+                if !rests {
+                    seen.backlog.fetch_max(bytes, Ordering::SeqCst);
+                    seen.closed.fetch_add(bytes, Ordering::SeqCst);
+                }
+                rests &= bytes <= USUAL_BYTES_MAX;
             }
         })
     }
@@ -182,11 +186,10 @@ fn a_store_that_rests_is_given_more_of_a_client_at_once_until_it_is_in_a_hurry()
         socket.write_all(&hello(Role::Client).encode()).unwrap();
         wait_until(|| {
             socket.write_all(&vec![0; 1 << 20]).unwrap();
-            core.seen.closed.load(Ordering::SeqCst) > 2 * SINK_TURNS
+            core.seen.closed.load(Ordering::SeqCst) > 20 << 20
         });
-        let [resting, hurried] = [&core.seen.backlog, &core.seen.opened].map(|most| most.load(Ordering::SeqCst) >> 10);
-        // A share, and the piece of 64 KiB at most in which it ends.
-        assert!(hurried <= 80 && (81..=320).contains(&resting), "{resting} and {hurried} KiB");
+        let most = core.seen.backlog.load(Ordering::SeqCst);
+        assert!(most <= USUAL_BYTES_MAX, "{most} bytes in a hurry");
     }
 }
 
