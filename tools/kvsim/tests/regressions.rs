@@ -42,3 +42,10 @@ fn a_store_that_failed_while_installing_is_not_digested() {
 fn a_follower_that_starts_again_is_offered_its_snapshot_again() {
     clean_for(200_018, 60);
 }
+
+/// A short write poisoned the log while it was cared for. The store, which had nothing to commit, did not say that it had failed, and
+/// so nobody started it again.
+#[test]
+fn a_quiet_store_says_at_once_that_its_log_is_poisoned() {
+    assert_eq!(run(9, &Options { tiny: true, ..Options::default() }).wrong, Vec::<String>::new());
+}

@@ -55,6 +55,10 @@ impl<H: Host> Store<H> {
 
     pub(super) fn maintained(&mut self, now: Now, result: Result<(), StorageError>) {
         self.maintaining = false;
+        // By a record of the log's own: a quiet store would seem sound until its next commit.
+        if let Err(error @ StorageError::Poisoned { .. }) = result {
+            return self.fail(now, error);
+        }
         if let Err(error) = &result {
             tracing::warn!(store = %self.config.id, %error, "the log's next segment cannot be prepared");
         }
