@@ -46,7 +46,7 @@ impl RequestHeader {
 pub struct WriteRequest {
     /// Where it goes.
     pub header: RequestHeader,
-    /// The entry's body. Not yet checked: [`Operations::decode`] is the check.
+    /// The entry's body. Not yet checked: [`Operations::read`] is the check.
     pub body: Bytes,
 }
 

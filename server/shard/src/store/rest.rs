@@ -7,10 +7,10 @@ use crate::host::Host;
 
 /// For each record logged, beyond a few. A store that logs one less often does not rest in effect: its turns are further apart than that.
 const RECORD_NS: u64 = 150_000;
-/// Who writes one after the other waits for nothing.
+/// Who writes one key after the other waits for nothing.
 const RECORDS_FREE: usize = 4;
 /// A store is busy that applied so many operations in a stretch of time, ns: 80,000 a second. Records alone do not tell that. Clients gather
-/// dozens of operations in each, and a turn of five records earned a rest so short that a virtual processor did not even halt.
+/// dozens of operations in each, and a turn of five records earned a rest too short to keep a virtual machine within its quota.
 const BUSY_OPERATIONS: u64 = 1_600;
 const STRETCH_NS: u64 = 20_000_000;
 /// For each record that a busy store logs, from the first.
