@@ -1,15 +1,16 @@
 //! The ringkv server.
 
+mod heap;
+
 use clap::Parser;
 use kvnode::boot;
 use kvnode::config::{Config, Flags};
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
+    // SAFETY: there is no other thread yet.
+    unsafe { heap::keep_memory() };
     let flags = Flags::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false);

@@ -22,8 +22,13 @@ use args::{Args, ReadBy};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+/// `mi_option_purge_delay` of mimalloc.h, which the bindings do not name.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 fn main() -> ExitCode {
+    // Memory is never given back: that stops a lane for milliseconds, which would stand in the store's latencies.
+    // SAFETY: there is no other thread yet that could read the option.
+    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     match measure(&Args::parse()) {
