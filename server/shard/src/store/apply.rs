@@ -36,7 +36,6 @@ impl<H: Host> Store<H> {
             EntryKind::Operations => self.apply_operations(slot, entry),
             EntryKind::Empty | EntryKind::Configuration | EntryKind::Tick => Vec::new(),
         };
-        self.rest.applied += results.len() as u64;
         if let Some(witness) = self.witness.as_ref().filter(|_| !redone) {
             witness.applied(entry, &results);
         }

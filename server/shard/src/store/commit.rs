@@ -163,7 +163,7 @@ impl<H: Host> Store<H> {
             }
             return;
         }
-        self.rest.logged += records.len();
+        self.rest.logged(&records);
         let number = self.commits.next;
         self.commits.next += 1;
         self.commits.waiting.push_back((number, turn));
