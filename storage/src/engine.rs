@@ -300,9 +300,10 @@ impl<D: Disk> Engine<D> {
     }
 
     /// The part of the thread's time that each flush or merge needs, above 0 and at most 1, with memtables as full as
-    /// [`Engine::wait_ns_per_byte`] last saw them. Whoever polls the jobs may hold them to it.
-    pub fn part_for_jobs(&self) -> f64 {
-        part_for_jobs(self.0.pressure(), self.0.filled.get())
+    /// [`Engine::wait_ns_per_byte`] last saw them. Whoever polls the jobs may hold them to it. `lateness`: of flushes
+    /// that he wants for reasons of his own, from 0, in time, to 1, when they are waited for.
+    pub fn part_for_jobs(&self, lateness: f64) -> f64 {
+        part_for_jobs(self.0.pressure(), self.0.filled.get(), lateness)
     }
 
     /// [`Engine::wait_ns_per_byte`] for whoever keeps memtables of his own and writes on another thread: bytes written since this was

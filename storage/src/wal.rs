@@ -24,6 +24,7 @@ use crate::disk::Disk;
 use crate::error::StorageError;
 use bytes::Bytes;
 use hub::{Hub, Outcome, Ticket};
+pub use reclaim::Unflushed;
 pub use recover::inspect;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
@@ -343,6 +344,18 @@ impl<D: Disk> Log<D> {
         if let Some(log) = self.shared.state.borrow_mut().mirror.shards.get_mut(&shard) {
             log.state.flushed_index = log.state.flushed_index.max(index);
         }
+    }
+
+    /// Where the next batch will stand, bytes: as if all segments that there ever were had today's length, and lay one behind the other.
+    /// Differences tell how much the log has grown.
+    pub fn position(&self) -> u64 {
+        let state = self.shared.state.borrow();
+        reclaim::position(&state, state.here())
+    }
+
+    /// From where on each shard needs the log, the oldest first. Shards of which all is flushed are left out.
+    pub fn pins(&self) -> Vec<Unflushed> {
+        reclaim::pins(&self.shared.state.borrow())
     }
 
     /// Shards that need more of the log than its newest `keep` bytes (on a full disk: than its last segment): each with the

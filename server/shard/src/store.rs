@@ -17,6 +17,7 @@ mod reads;
 mod redo;
 pub(crate) mod repair;
 mod rest;
+mod rota;
 mod scrub;
 mod ship;
 mod status;
@@ -130,8 +131,8 @@ struct Store<H: Host> {
     /// The log is looked after no sooner, boot ns.
     maintain_from_ns: u64,
     next_balance_ns: u64,
-    /// No tree is flushed ahead of need before this, boot ns.
-    next_early_flush_ns: u64,
+    /// Where the log ended when the last flush began: see [`Log::position`].
+    flush_position: u64,
     /// The log failed: nothing is served until the store is opened again.
     failed: Option<StorageError>,
     stop_by_ns: Option<u64>,

@@ -53,9 +53,9 @@ pub fn turns_left(pressure: f64, filled: f64) -> (usize, usize) {
 const FILLED_HURRIED: f64 = 0.2;
 
 /// The part of its thread's time that a flush or a merge is to take where the thread also serves, above 0 and at most 1: little while
-/// little is owed, all of it before writers wait. Arguments as of [`turns_left`].
-pub fn part_for_jobs(pressure: f64, filled: f64) -> f64 {
-    let haste = (pressure / PRESSURE_HURRIED).max(filled / FILLED_HURRIED);
+/// little is owed, all of it before writers wait. Arguments as of [`turns_left`]; `lateness` is 1 when the log waits for flushes.
+pub fn part_for_jobs(pressure: f64, filled: f64, lateness: f64) -> f64 {
+    let haste = (pressure / PRESSURE_HURRIED).max(filled / FILLED_HURRIED).max(lateness);
     (PART_LEAST + haste.powi(3)).min(1.0)
 }
 
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn jobs_have_all_the_time_before_writers_wait_much() {
-        assert_eq!(part_for_jobs(0.0, -1.0), PART_LEAST);
+        assert_eq!(part_for_jobs(0.0, -1.0, 0.0), PART_LEAST);
         for (pressure, filled) in (0..100).flat_map(|n| [(f64::from(n) / 100.0, -0.5), (0.0, f64::from(n) / 100.0)]) {
-            let (part, wait_ns) = (part_for_jobs(pressure, filled), wait_ns_per_byte(pressure, filled));
+            let (part, wait_ns) = (part_for_jobs(pressure, filled, 0.0), wait_ns_per_byte(pressure, filled));
             assert!((PART_LEAST..=1.0).contains(&part));
             assert!(part == 1.0 || wait_ns < JOBS_NS / 5.0, "{pressure}, {filled}: {part} and {wait_ns} ns");
         }

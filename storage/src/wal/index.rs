@@ -132,8 +132,12 @@ impl ShardLog {
 
     /// The oldest segment that holds an unflushed entry.
     pub(crate) fn pinned(&self) -> Option<u64> {
-        let at = self.spans.partition_point(|span| span.last <= self.state.flushed_index);
-        self.spans.get(at).map(|span| span.at.segment)
+        self.first_unflushed().map(|span| span.at.segment)
+    }
+
+    /// The oldest span that holds an unflushed entry.
+    pub(crate) fn first_unflushed(&self) -> Option<&Span> {
+        self.spans.get(self.spans.partition_point(|span| span.last <= self.state.flushed_index))
     }
 
     /// Spans with entries at `from` and above, in order, when the log holds `from`.

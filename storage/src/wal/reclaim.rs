@@ -1,6 +1,6 @@
 //! Keeping segments coming: what nobody needs becomes the next one.
 
-use super::index::Mirror;
+use super::index::{Mirror, Place};
 use super::record::Logged;
 use super::segment::{self, Handle};
 use super::writer::{Item, State};
@@ -57,6 +57,32 @@ pub(crate) fn pins_beyond<D: Disk>(state: &State<D>, keep: u64) -> Vec<(ShardId,
     }
     let pins = state.mirror.shards.iter();
     pins.filter_map(|(shard, log)| log.unflushed_below(kept).map(|index| (*shard, index))).collect()
+}
+
+/// The oldest entries of a shard that are in no table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unflushed {
+    /// Whose they are.
+    pub shard: ShardId,
+    /// The last of those that begin in one batch.
+    pub index: u64,
+    /// Where that batch begins, as [`Log::position`] counts.
+    pub position: u64,
+}
+
+pub(crate) fn position<D: Disk>(state: &State<D>, at: Place) -> u64 {
+    let bytes = state.options.segment_bytes;
+    at.segment.saturating_mul(bytes).saturating_add(at.offset.min(bytes))
+}
+
+pub(crate) fn pins<D: Disk>(state: &State<D>) -> Vec<Unflushed> {
+    let pins = state.mirror.shards.iter().filter_map(|(&shard, log)| {
+        let span = log.first_unflushed()?;
+        Some(Unflushed { shard, index: span.last, position: position(state, span.at) })
+    });
+    let mut pins: Vec<_> = pins.collect();
+    pins.sort_by_key(|pin| pin.position);
+    pins
 }
 
 pub(crate) fn stats<D: Disk>(state: &State<D>) -> LogStats {

@@ -379,7 +379,7 @@ impl<D: Disk> State<D> {
     }
 
     /// Where the next batch will stand.
-    fn here(&self) -> Place {
+    pub(crate) fn here(&self) -> Place {
         let offset = self.segments.values().next_back().map_or(0, |segment| segment.end);
         Place { segment: self.current(), offset, number: self.stream.next }
     }

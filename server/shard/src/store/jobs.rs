@@ -1,5 +1,6 @@
 //! What runs beside the loop: flush, merge, care of the log, balance of leadership.
 
+use super::rota::Rota;
 use super::{Done, MAINTAIN_IDLE_NS, MAINTAIN_NS, Store};
 use crate::host::Host;
 use crate::replica::{Replica, seal_sessions};
@@ -12,8 +13,6 @@ use std::cmp::Reverse;
 
 /// Flushes of one store that may run at once.
 const FLUSHES_MAX: usize = 2;
-/// Between two flushes that are only to have room in the log in time, at least, ns.
-const EARLY_FLUSH_NS: u64 = 1_000_000_000;
 /// A leadership is not handed on again before this, ns.
 const TRANSFER_PAUSE_NS: u64 = 10_000_000_000;
 /// One that comes back so soon was not taken, ns: it is offered half as often then.
@@ -26,15 +25,6 @@ const MERGE_RETRY_NS: u64 = 60_000_000_000;
 const SETTLE_NS: u64 = 30_000_000_000;
 /// Ticks of one shard are at least this far apart, ns.
 const TICK_NS: u64 = 100_000_000;
-
-/// How much log a tree may keep until it is flushed early, bytes, when so many of all trees are `waiting`: keep more than half of
-/// `keep`. The fewer still do the longer the next one may wait, so that the flushes spread over the time in which the log fills.
-fn early_keep_bytes(keep: u64, segment: u64, waiting: usize, trees: usize) -> u64 {
-    // The log is counted in whole segments: who waits for a part of one waits until all of it is too much.
-    let whole = if keep < segment { keep } else { keep - keep % segment.max(1) };
-    let flushed = trees.saturating_sub(waiting) as u64;
-    whole / 2 + whole / 2 * flushed / trees.max(1) as u64
-}
 
 impl<H: Host> Store<H> {
     pub(super) fn maintain(&mut self, now: Now) {
@@ -111,8 +101,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Flushes what keeps old log segments from being reused. From half of what the log may keep on, tree by tree, while the log
-    /// grows: a store whose trees all have to be flushed at once serves little else for seconds.
+    /// Flushes what keeps old log segments from being reused; before it comes to that, the tree whose turn it is.
     fn flush_for_log(&mut self, now: Now) {
         let keep = self.config.budgets.log_keep_bytes;
         let pressing = self.log.pins_beyond(keep);
@@ -123,15 +112,16 @@ impl<H: Host> Store<H> {
                 self.carry(shard, index);
             }
         }
-        let idle = now.boot_ns >= self.next_early_flush_ns && self.replicas.iter().all(|replica| !replica.flushing);
-        if pressed || !idle {
+        let rota = Rota::new(keep, self.config.budgets.segment_bytes, self.replicas.len());
+        let (end, pins) = (self.log.position(), self.log.pins());
+        let ages: Vec<u64> = pins.iter().map(|pin| end.saturating_sub(pin.position)).collect();
+        self.leisure.lateness = rota.lateness(&ages);
+        let is_free = !pressed && self.replicas.iter().all(|replica| !replica.flushing);
+        if !is_free || !rota.is_due(&ages, end.saturating_sub(self.flush_position)) {
             return;
         }
-        self.next_early_flush_ns = now.boot_ns + EARLY_FLUSH_NS;
-        let (segment, trees) = (self.config.budgets.segment_bytes, self.replicas.len());
-        let waiting = self.log.pins_beyond(early_keep_bytes(keep, segment, trees, trees)).len();
-        for (shard, index) in self.log.pins_beyond(early_keep_bytes(keep, segment, waiting, trees)) {
-            if self.flush_up_to(now, shard, index) {
+        for (pin, age) in pins.iter().zip(ages) {
+            if age < rota.least_bytes || self.flush_up_to(now, pin.shard, pin.index) {
                 return;
             }
         }
@@ -179,6 +169,7 @@ impl<H: Host> Store<H> {
     /// like an installed snapshot.
     pub(super) fn flush(&mut self, slot: usize) {
         let is_alone = !self.has_peers(slot);
+        self.flush_position = self.log.position();
         let replica = &mut self.replicas[slot];
         replica.flushing = true;
         let (shard, at) = (replica.shard, replica.flush_point());
@@ -292,43 +283,6 @@ impl<H: Host> Store<H> {
                 self.step(slot, now, Input::Transfer { to: Some(preferred) });
                 return;
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// When trees are flushed, as the log grows by `step` between two looks at it. All have written since it began.
-    fn flushes(keep: u64, segment: u64, trees: usize, step: usize) -> Vec<u64> {
-        let (mut since, mut flushes) = (vec![0; trees], Vec::new());
-        for log in (0..10 * keep).step_by(step) {
-            let kept_from = |keep: u64| (log / segment).saturating_sub(keep / segment) * segment;
-            assert!(since.iter().all(|&from| from >= kept_from(keep)), "all are flushed in time");
-            let pins = |since: &[u64], keep| since.iter().filter(|&&from| from < kept_from(keep)).count();
-            let waiting = pins(&since, early_keep_bytes(keep, segment, trees, trees));
-            if pins(&since, early_keep_bytes(keep, segment, waiting, trees)) > 0 {
-                *since.iter_mut().min().expect("some") = log;
-                flushes.push(log);
-            }
-        }
-        flushes
-    }
-
-    #[test]
-    fn trees_are_flushed_for_the_log_one_after_the_other_while_it_fills() {
-        let (keep, trees) = (1_000_000, 16);
-        let flushes = flushes(keep, 1_000, trees, 1_000);
-        assert!(flushes.len() > 150, "each tree again and again");
-        let apart = keep / 2 / trees as u64;
-        assert!(flushes.windows(2).all(|two| two[1] - two[0] > apart - 2_000), "{flushes:?}");
-    }
-
-    #[test]
-    fn no_tree_waits_for_a_part_of_a_segment_that_the_log_may_keep() {
-        for keep in [32, 48, 63, 80, 128, 814] {
-            assert!(!flushes(keep << 20, 32 << 20, 16, 1 << 20).is_empty(), "{keep}");
         }
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct Leisure {
     shared: Rc<Shared>,
     /// Jobs do not sleep before this, boot ns.
     hurried_until_ns: u64,
+    /// How far flushes were behind the log when it was last cared for: see [`super::rota`].
+    pub(super) lateness: f64,
 }
 
 #[derive(Default)]
@@ -108,7 +110,10 @@ impl<H: Host> Store<H> {
             || self.disk_full
             || self.stop_by_ns.is_some();
         let is_idle = now_ns > self.rest.served_ns + IDLE_NS;
-        self.leisure.allow(now_ns, if is_waited_for || is_idle { 1.0 } else { self.engine.part_for_jobs() });
+        self.leisure.allow(
+            now_ns,
+            if is_waited_for || is_idle { 1.0 } else { self.engine.part_for_jobs(self.leisure.lateness) },
+        );
     }
 }
 

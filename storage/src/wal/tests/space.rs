@@ -15,6 +15,21 @@ fn fill(log: &Log<FaultDisk>, from: u64, count: u64) {
 }
 
 #[test]
+fn pins_tell_how_much_was_logged_since_each_shards_oldest_unflushed_entry() {
+    let log = with_shards(&FaultDisk::new(1), 3);
+    let pins = || log.pins().iter().map(|pin| (pin.shard.0, pin.index, pin.position)).collect::<Vec<_>>();
+    let first = log.position();
+    block_on(log.commit(vec![logged(2, 1, 1, 100), logged(2, 2, 1, 100)])).unwrap();
+    let second = log.position();
+    fill(&log, 1, 100);
+    assert_eq!(pins(), [(2, 2, first), (1, 1, second)]);
+    log.note_flushed(ShardId(2), 2);
+    log.note_flushed(ShardId(1), 50);
+    let [(1, 51, position)] = pins()[..] else { panic!("{:?}", pins()) };
+    assert!((50 * 8000..50 * 16000).contains(&(log.position() - position)), "over several segments");
+}
+
+#[test]
 fn what_is_flushed_is_recycled_and_what_is_not_pins_its_segment() {
     let disk = FaultDisk::new(1);
     let log = with_shards(&disk, 2);
