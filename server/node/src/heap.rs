@@ -40,6 +40,6 @@ mod tests {
         // SAFETY: this is the program's only test, for which the other thread waits.
         unsafe { keep_memory() };
         let (first, second) = (faults_of_a_burst(), faults_of_a_burst());
-        assert!(second <= first / 4, "{first} faults, then {second}");
+        assert!(second < first / 4, "{first} faults, then {second}");
     }
 }

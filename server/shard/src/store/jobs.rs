@@ -112,8 +112,12 @@ impl<H: Host> Store<H> {
                 self.carry(shard, index);
             }
         }
-        let rota = Rota::new(keep, self.config.budgets.segment_bytes, self.replicas.len());
-        let (end, pins) = (self.log.position(), self.log.pins());
+        let Some(rota) = Rota::new(keep, self.config.budgets.segment_bytes, self.replicas.len()) else { return };
+        let (end, mut pins) = (self.log.position(), self.log.pins());
+        // No haste, and no flush of another tree, helps one that waits for a majority or for tables.
+        pins.retain(|pin| {
+            self.slot(pin.shard).is_some_and(|slot| self.replicas[slot].flushing || self.frees(now, slot, pin.index))
+        });
         let ages: Vec<u64> = pins.iter().map(|pin| end.saturating_sub(pin.position)).collect();
         self.leisure.lateness = rota.lateness(&ages);
         let is_free = !pressed && self.replicas.iter().all(|replica| !replica.flushing);
@@ -143,14 +147,19 @@ impl<H: Host> Store<H> {
     /// Flushes a tree that holds an entry, if it may be; whether it does.
     fn flush_up_to(&mut self, now: Now, shard: ShardId, index: u64) -> bool {
         let Some(slot) = self.slot(shard) else { return false };
-        let replica = &self.replicas[slot];
-        // Of a tree that awaits tables the log keeps what is flushed: to do it again would give nothing back.
-        let holds = replica.applied >= index && replica.tree.flushed().is_none_or(|at| at.index < index);
-        let may = holds && self.flushable(now, slot) && self.may_flush();
+        let may = self.frees(now, slot, index) && self.may_flush();
         if may {
             self.flush(slot);
         }
         may
+    }
+
+    /// Whether a tree can be flushed now, so that the log needs this entry no more.
+    fn frees(&self, now: Now, slot: usize, index: u64) -> bool {
+        let replica = &self.replicas[slot];
+        // Of a tree that awaits tables the log keeps what is flushed: to do it again would give nothing back.
+        let holds = replica.applied >= index && replica.tree.flushed().is_none_or(|at| at.index < index);
+        holds && self.flushable(now, slot)
     }
 
     pub(super) fn may_flush(&self) -> bool {

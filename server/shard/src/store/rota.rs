@@ -16,12 +16,13 @@ pub(super) struct Rota {
 }
 
 impl Rota {
-    /// For a log that may keep so much, in segments of that length.
-    pub(super) fn new(keep_bytes: u64, segment_bytes: u64, trees: usize) -> Rota {
+    /// For a log that may keep so much, in segments of that length. None when that is less than one: the segment in use stays, however
+    /// often its trees are flushed.
+    pub(super) fn new(keep_bytes: u64, segment_bytes: u64, trees: usize) -> Option<Rota> {
         // Only whole segments are kept.
-        let part = if keep_bytes < segment_bytes { 0 } else { keep_bytes % segment_bytes.max(1) };
-        let most_bytes = keep_bytes - part;
-        Rota { least_bytes: most_bytes / 2, aim_bytes: most_bytes / 8 * 7, most_bytes, trees: trees.max(1) as u64 }
+        let most_bytes = keep_bytes - keep_bytes % segment_bytes.max(1);
+        let (least_bytes, aim_bytes) = (most_bytes / 2, most_bytes / 8 * 7);
+        (most_bytes > 0).then_some(Rota { least_bytes, aim_bytes, most_bytes, trees: trees.max(1) as u64 })
     }
 
     /// Whether the next flush is to begin, `since_bytes` after the last one did: at any wider distance some tree would come too late.
@@ -62,7 +63,7 @@ mod tests {
     /// Where in the log flushes begin, and the largest part of the time that one got. All trees are written to all the time; with all of the
     /// time a flush takes as long as the log needs for `work_bytes`.
     fn flushes(keep: u64, work_bytes: u64) -> (Vec<u64>, f64) {
-        let rota = Rota::new(keep, SEGMENT, TREES);
+        let rota = Rota::new(keep, SEGMENT, TREES).expect("whole segments");
         let (mut pins, mut begun, mut left, mut most) = (VecDeque::from([0; TREES]), vec![0], 0.0, 0.0_f64);
         for log in (0..10 * keep).step_by(STEP as usize) {
             assert!(pins[0] / SEGMENT + keep / SEGMENT >= log / SEGMENT, "a segment is kept at {log} of {keep}");
@@ -80,6 +81,11 @@ mod tests {
             }
         }
         (begun.split_off(1), most)
+    }
+
+    #[test]
+    fn a_log_that_keeps_no_whole_segment_has_nothing_flushed_early() {
+        assert!([0, MIB, SEGMENT - 1].iter().all(|keep| Rota::new(*keep, SEGMENT, TREES).is_none()));
     }
 
     #[test]
@@ -106,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_log_that_has_stopped_growing_leaves_no_haste_behind() {
-        let rota = Rota::new(800 * MIB, SEGMENT, TREES);
+        let rota = Rota::new(800 * MIB, SEGMENT, TREES).expect("whole segments");
         let mut ages = vec![600 * MIB; TREES];
         assert!(rota.lateness(&ages) > 1.0);
         while rota.is_due(&ages, 0) {
