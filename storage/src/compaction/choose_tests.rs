@@ -53,16 +53,13 @@ fn a_group_is_merged_when_it_is_ripe_and_only_that_group() {
 
 /// Else all of a small tree is written again after every flush or two.
 #[test]
-fn above_less_than_four_flushes_three_to_five_are_merged_at_once() {
-    let flushes = [2, 3, 4, 5, 6].map(|number| fact(number, 0, number, 4, (b"b", b"y")));
-    let mut trees = [0; 7];
-    for number in 10..100 {
-        let below = fact(number, 6, 0, 15, (b"a", b"z"));
-        let merge = (1..=5).find_map(|count| chosen(&[&flushes[..count], &[below]].concat())).expect("some time");
-        trees[merge.0.len() - 1] += 1;
-    }
-    assert!(matches!(trees, [0, 0, 0, 20..=40, 20..=40, 20..=40, 0]), "not all in one round: {trees:?}");
-    let more = fact(1, 6, 0, 16, (b"a", b"z"));
+fn above_less_than_four_flushes_four_are_merged_at_once() {
+    let below = fact(1, 6, 0, 15, (b"a", b"z"));
+    let flushes = [2, 3, 4, 5].map(|number| fact(number, 0, number, 4, (b"b", b"y")));
+    let with = |count: usize| [&flushes[..count], &[below]].concat();
+    assert_eq!(chosen(&with(3)), None, "12 MiB above 15");
+    assert_eq!(chosen(&with(4)), Some((vec![1, 2, 3, 4, 5], 6, true, false)));
+    let more = Facts { bytes: 16 * MIB, ..below };
     assert_eq!(chosen(&[&flushes[..3], &[more]].concat()), Some((vec![1, 2, 3, 4], 6, true, false)), "a part of 75%");
 }
 
