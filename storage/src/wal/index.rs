@@ -1,9 +1,14 @@
 //! What the log knows in memory: per shard its state and, per batch, which entries stand where. Small: one span per shard
 //! and batch, one run per term.
 
+mod spans;
+
+pub(crate) use spans::Span;
+
 use super::record::Logged;
 use super::{HardState, ShardState};
 use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
+use spans::Spans;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Where a batch stands.
@@ -17,39 +22,29 @@ pub struct Place {
     pub number: u64,
 }
 
-/// Consecutive entries of one shard that begin in one batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Span {
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    pub(crate) at: Place,
-    /// The batch in which the last of them ends.
-    pub(crate) done: u64,
-}
-
 /// One shard's part of the log.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardLog {
     pub(crate) state: ShardState,
     /// By index, without gaps.
-    spans: VecDeque<Span>,
+    spans: Spans,
     /// (first index, term) of each run of one term.
     terms: VecDeque<(u64, u64)>,
 }
 
 impl ShardLog {
     pub(crate) fn new(state: ShardState) -> ShardLog {
-        ShardLog { state, spans: VecDeque::new(), terms: VecDeque::new() }
+        ShardLog { state, spans: Spans::default(), terms: VecDeque::new() }
     }
 
     /// Index of the last entry; the floor when there is none.
     pub(crate) fn last(&self) -> u64 {
-        self.spans.back().map_or(self.state.floor_index, |span| span.last)
+        self.spans.last().unwrap_or(self.state.floor_index)
     }
 
     /// Index of the first entry, when there is one.
     pub(crate) fn first(&self) -> Option<u64> {
-        self.spans.front().map(|span| span.first)
+        self.spans.first()
     }
 
     /// The term of an entry, or of the floor.
@@ -65,10 +60,7 @@ impl ShardLog {
     /// Adds an entry that begins at `at` and ends in batch `done`; cuts what stands at its index and above first.
     pub(crate) fn append(&mut self, index: u64, term: u64, at: Place, done: u64) {
         self.truncate_from(index);
-        match self.spans.back_mut() {
-            Some(span) if span.at == at && span.done == done && span.last + 1 == index => span.last = index,
-            _ => self.spans.push_back(Span { first: index, last: index, at, done }),
-        }
+        self.spans.push(index, at, done);
         if self.terms.back().is_none_or(|(_, last)| *last != term) {
             self.terms.push_back((index, term));
         }
@@ -76,12 +68,7 @@ impl ShardLog {
 
     /// Removes the entries at `index` and above.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while self.spans.back().is_some_and(|span| span.first >= index) {
-            self.spans.pop_back();
-        }
-        if let Some(span) = self.spans.back_mut() {
-            span.last = span.last.min(index.saturating_sub(1));
-        }
+        self.spans.remove_from(index);
         while self.terms.back().is_some_and(|(first, _)| *first >= index) {
             self.terms.pop_back();
         }
@@ -93,16 +80,11 @@ impl ShardLog {
             return;
         }
         (self.state.floor_index, self.state.floor_term) = (index, term);
-        while self.spans.front().is_some_and(|span| span.last <= index) {
-            self.spans.pop_front();
-        }
-        if let Some(span) = self.spans.front_mut() {
-            span.first = span.first.max(index.saturating_add(1));
-        }
+        self.spans.remove_up_to(index);
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index.saturating_add(1)) {
             self.terms.pop_front();
         }
-        if self.spans.is_empty() {
+        if self.first().is_none() {
             self.terms.clear();
         }
     }
@@ -119,8 +101,7 @@ impl ShardLog {
 
     /// What the floor becomes when every segment below `segment` goes; `None` when none of its entries is there.
     pub(crate) fn floor_below(&self, segment: u64) -> Option<(u64, u64)> {
-        let below = self.spans.partition_point(|span| span.at.segment < segment).checked_sub(1)?;
-        let index = self.spans.get(below)?.last;
+        let index = self.spans.last_below(segment)?;
         Some((index, self.term_of(index)?))
     }
 
@@ -136,15 +117,14 @@ impl ShardLog {
     }
 
     /// The oldest span that holds an unflushed entry.
-    pub(crate) fn first_unflushed(&self) -> Option<&Span> {
-        self.spans.get(self.spans.partition_point(|span| span.last <= self.state.flushed_index))
+    pub(crate) fn first_unflushed(&self) -> Option<Span> {
+        self.spans.reaching(self.state.flushed_index.checked_add(1)?).next()
     }
 
     /// Spans with entries at `from` and above, in order, when the log holds `from`.
     pub(crate) fn spans_from(&self, from: u64) -> impl Iterator<Item = Span> {
         let held = self.first().is_some_and(|first| first <= from);
-        let at = if held { self.spans.partition_point(|span| span.last < from) } else { self.spans.len() };
-        self.spans.iter().skip(at).copied()
+        self.spans.reaching(from).take_while(move |_| held)
     }
 }
 
@@ -206,7 +186,7 @@ mod tests {
         for index in 1..=100 {
             log.append(index, 1 + index / 60, at(1, 1 + index / 50), 1 + index / 50);
         }
-        assert_eq!((log.spans.len(), log.terms.len()), (3, 2));
+        assert_eq!((log.spans_from(1).count(), log.terms.len()), (3, 2));
         assert_eq!((log.term_of(59), log.term_of(60), log.term_of(101)), (Some(1), Some(2), None));
         log.append(55, 3, at(2, 9), 9);
         assert_eq!((log.last(), log.term_of(54), log.term_of(55)), (55, Some(1), Some(3)));
