@@ -8,7 +8,7 @@ root=$(dirname "$here")
 usage() {
     cat <<TEXT
 usage: benches/run-targets.sh [options]
-  --work LIST   reads (nodes on CPU 0, kvbench on CPU 1), writes (all on both), mix (five minutes, once)   [$work]
+  --work LIST   reads (nodes on CPU 0, kvbench on CPU 1), writes (all on both), mix (ten minutes, once)    [$work]
   --rounds N    how often each is measured; medians are told                                               [$rounds]
   --seconds S   how long each run takes                                                                    [$seconds]
   --port N      the first of about ten ports on 127.0.0.1                                                  [$port]
@@ -46,11 +46,21 @@ cluster() {
     bench load --batch 64
 }
 
+# What each node has in memory now, MiB, as a JSON array.
+rss_mib() {
+    local pid
+    for pid in "${pids[@]}"; do awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$pid/status"; done | jq -cs .
+}
+
 # run NAME ARGUMENTS..: notes one run; `peak` is the highest rate since it was set to 0.
 run() {
+    local before
+    before=$(rss_mib)
     bench --seconds "$seconds" --warmup 0.5 "${@:2}"
-    jq -c --arg name "$1" --arg command "kvbench ${*:2}" '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $least
-        | {$name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us}' \
+    jq -c --arg name "$1" --arg command "kvbench ${*:2}" --argjson before "$before" --argjson after "$(rss_mib)" \
+        '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $least
+        | {$name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
+            rss_mib: {$before, $after}}' \
         "$dir/run.json" >>"$out/runs.jsonl"
     peak=$(jq "[$peak, .phases[0].keys_per_s] | max | round" "$dir/run.json")
 }
@@ -74,25 +84,29 @@ writes() {
     seconds=120 run "put_many(64), 64 callers, young log" put --batch 64 --ops 6000000
     peak=0
     run "put, open at 100 K/s" put --rate 100k --tasks 4096
-    for tasks in 1024 1536 2048 4096; do run "put, $tasks callers" put --tasks "$tasks"; done
+    for tasks in 1024 1280 1536 2048 4096; do run "put, $tasks callers" put --tasks "$tasks"; done
     run "put, open at 80%" put --rate $((peak * 8 / 10)) --tasks 4096
 }
 
 mix() {
     [ "$round" = "$rounds" ] || return 0
     cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
-    peak=0
-    seconds=20 run "mixed, 512 callers" mixed --tasks 512
-    seconds=300 run "mixed, open at 70%" mixed --rate $((peak * 7 / 10))
+    # In the first minutes all keys move from memtables to tables, and the block cache and the log fill.
+    for age in ", young store" ""; do
+        peak=0
+        seconds=20 run "mixed, 512 callers$age" mixed --tasks 512
+        seconds=300 run "mixed, open at 70%$age" mixed --rate $((peak * 7 / 10))
+    done
 }
 
 for ((round = 1; round <= rounds; round++)); do
     echo "round $round of $rounds" >&2
     for one in ${work//,/ }; do "$one"; done
 done
-echo "| medians | K keys/s | least second | p50, us | p99 | p99.9 | p99 less standstills | hiccups, p99 | a flush, p50 |"
-echo "|---|---|---|---|---|---|---|---|---|"
+echo "| medians | K keys/s | least second | p50, us | p99 | p99.9 | p99 less standstills | hiccups, p99 | a flush, p50 | largest RSS before, MiB | after |"
+echo "|---|---|---|---|---|---|---|---|---|---|---|"
 jq -rs 'def mid(f): map(f | values) | sort | .[length / 2 | floor] | if . then round else "" end;
     group_by(.name)[] | [.[0].name, mid(.keys_per_s / 1000), mid(.least_second | values / 1000), mid(.latency_us.p50), mid(.latency_us.p99),
-        mid(.latency_us.p999), mid(.unstalled_us.p99), mid(.hiccup_us.p99), mid(.fdatasync_us.p50)]
+        mid(.latency_us.p999), mid(.unstalled_us.p99), mid(.hiccup_us.p99), mid(.fdatasync_us.p50), mid(.rss_mib.before | max),
+        mid(.rss_mib.after | max)]
     | "| " + (map(tostring) | join(" | ")) + " |"' "$out/runs.jsonl"
