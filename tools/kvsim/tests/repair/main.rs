@@ -2,6 +2,7 @@
 
 mod behind;
 mod outage;
+mod rota;
 mod scene;
 
 use scene::{KEYS, Scene};

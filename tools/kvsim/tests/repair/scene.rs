@@ -47,12 +47,8 @@ impl Scene {
         Scene::of((seed, 5, 8), 0)
     }
 
-    fn of((seed, nodes, shards): (u64, usize, usize), scrub_bytes_per_s: u64) -> Scene {
-        let options = Options { nodes: Some(nodes), shards: Some(shards), calm: true, ..Options::default() };
-        let mut plan = Plan::new(seed, &options);
-        (plan.stores, plan.replicas) = (1, 3.min(nodes as u8));
-        plan.lan = Quality::LAN;
-        plan.budgets = Budgets {
+    fn of(shape: (u64, usize, usize), scrub_bytes_per_s: u64) -> Scene {
+        let budgets = Budgets {
             memtable_bytes: 4 << 10,
             cache_bytes: 16 << 10,
             table_bytes: 512,
@@ -61,6 +57,15 @@ impl Scene {
             scrub_bytes_per_s,
             ..Budgets::default()
         };
+        Scene::within(shape, budgets)
+    }
+
+    /// Stores that have these budgets.
+    pub fn within((seed, nodes, shards): (u64, usize, usize), budgets: Budgets) -> Scene {
+        let options = Options { nodes: Some(nodes), shards: Some(shards), calm: true, ..Options::default() };
+        let mut plan = Plan::new(seed, &options);
+        (plan.stores, plan.replicas) = (1, 3.min(nodes as u8));
+        (plan.lan, plan.budgets) = (Quality::LAN, budgets);
         let exec = Executor::new(seed);
         let world = exec.group();
         let cluster = Rc::new(Cluster::new(exec.clone(), plan, shipped()));
