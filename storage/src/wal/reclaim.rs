@@ -64,7 +64,7 @@ pub(crate) fn pins_beyond<D: Disk>(state: &State<D>, keep: u64) -> Vec<(ShardId,
 pub struct Unflushed {
     /// Whose they are.
     pub shard: ShardId,
-    /// The last of those that begin in one batch.
+    /// One of those that begin in the oldest batch.
     pub index: u64,
     /// Where that batch begins, as [`Log::position`] counts.
     pub position: u64,

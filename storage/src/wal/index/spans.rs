@@ -111,7 +111,9 @@ impl Spans {
 
     /// Those with entries at `index` and above, in order.
     pub(super) fn reaching(&self, index: u64) -> impl Iterator<Item = Span> {
-        let stretches = self.stretches.range(self.stretches.partition_point(|stretch| stretch.last() < index)..);
+        // By their origins: the marks of each lie elsewhere, in no cache.
+        let begun = self.stretches.partition_point(|stretch| stretch.origin.first <= index);
+        let stretches = self.stretches.range(begun.saturating_sub(1)..);
         stretches
             .flat_map(move |stretch| (stretch.count_below(index)..stretch.marks.len()).map(|nth| stretch.span(nth)))
     }
