@@ -8,6 +8,7 @@ use super::{Log, LogStats};
 use crate::disk::{ALIGN, Disk, OpenMode};
 use crate::error::{DiskError, StorageError};
 use ringkv_wire::ids::ShardId;
+use std::borrow;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -225,7 +226,7 @@ async fn recycle<D: Disk>(log: &Log<D>, welcome: bool) -> Result<bool, StorageEr
         (old, next_sequence(&state), state.options.segment_bytes)
     };
     if !welcome || old.bytes != bytes {
-        disk.remove(&old.path).await?;
+        remove(disk, old).await?;
         disk.sync_dir(dir).await?;
         log.shared.state.borrow_mut().stats.removed += 1;
         return Ok(true);
@@ -233,7 +234,7 @@ async fn recycle<D: Disk>(log: &Log<D>, welcome: bool) -> Result<bool, StorageEr
     let path = format!("{dir}/{}", segment::name(sequence));
     let growing = log.shared.retired.borrow_mut().growing.take();
     if let Some(growing) = growing {
-        disk.remove(&growing.handle.path).await?;
+        remove(disk, growing.handle).await?;
     }
     disk.rename(&old.path, &path).await?;
     disk.sync_dir(dir).await?;
@@ -241,6 +242,14 @@ async fn recycle<D: Disk>(log: &Log<D>, welcome: bool) -> Result<bool, StorageEr
     admit(log, Handle { file, sequence, path, bytes });
     log.shared.state.borrow_mut().stats.recycled += 1;
     Ok(true)
+}
+
+/// Closes a segment before its name goes. Else it is closing that frees its blocks, on this thread: tens of milliseconds where the file
+/// system tells the disk of them.
+async fn remove<D: Disk>(disk: &D, handle: impl borrow::Borrow<Handle<D::File>>) -> Result<(), DiskError> {
+    let path = handle.borrow().path.clone();
+    drop(handle);
+    disk.remove(&path).await
 }
 
 /// Makes a new segment file up to `due` bytes; it stands ready when these are all. `false`: there is no space, or it is too early to ask
@@ -314,7 +323,7 @@ async fn grown<D: Disk>(
     }
     if let Err(error) = made {
         // What was taken of the space goes back to tables and to whoever filled the disk.
-        disk.remove(&handle.path).await?;
+        remove(disk, handle).await?;
         return Err(error);
     }
     Ok(Growing { handle, zeros: due })
