@@ -1,10 +1,10 @@
 use crate::disk::fault::testing::Tasks;
-use crate::disk::fault::{FaultDisk, block_on};
+use crate::disk::fault::{FaultDisk, OpKind, block_on};
 use crate::wal::testing::{entry, hard, indexes, logged, open, options, segments, with_shards};
 use crate::wal::{Log, Record};
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 /// Appends entries from `from` on until the log holds `segments` more, flushing none.
 fn fill(log: &Log<FaultDisk>, from: u64, count: u64) {
@@ -381,4 +381,24 @@ fn a_crash_at_any_change_loses_nothing_that_goes_along() {
         }
     }
     assert!(carried >= 9, "{carried} went along");
+}
+
+#[test]
+fn a_segment_is_closed_before_it_is_removed() {
+    let disk = FaultDisk::new(1);
+    let log = with_shards(&disk, 1);
+    fill(&log, 1, 100);
+    log.note_flushed(ShardId(1), 100);
+    let handles: Vec<_> = log.shared.state.borrow().segments.values().map(|s| Rc::downgrade(&s.handle)).collect();
+    let (seen, removing) = (disk.clone(), Cell::new(false));
+    disk.set_scheduler(Rc::new(move |kind| {
+        if removing.replace(kind == OpKind::Remove) {
+            for open in handles.iter().filter_map(Weak::upgrade) {
+                assert!(seen.paths().contains(&open.path), "{} is open and has no name", open.path);
+            }
+        }
+        Box::pin(std::future::ready(()))
+    }));
+    block_on(log.maintain()).unwrap();
+    assert!(log.stats().removed > 2, "{:?}", log.stats());
 }
