@@ -5,12 +5,13 @@
 //! decides who stays, hears of hits later, some at each insertion.
 
 use crate::error::StorageError;
-use crate::memory::{Pages, copy_past_caches, prefetch};
+use crate::memory::{Pages, copy_past_caches};
 use crate::mix::mix;
 use crate::sst::block::Block;
 use crate::sst::view::View;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
+use ringkv_wire::prefetch::prefetch;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hasher};

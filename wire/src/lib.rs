@@ -10,6 +10,7 @@ pub mod hello;
 pub mod ids;
 pub mod limits;
 pub mod msg;
+pub mod prefetch;
 pub mod ring;
 pub mod status;
 

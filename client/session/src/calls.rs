@@ -3,6 +3,7 @@
 use crate::answers::{Found, found};
 use crate::call::{CallId, Completion, Written};
 use crate::error::{Cause, Error, Failure};
+use crate::item::Item;
 use crate::keys::Keys;
 use crate::slab::Slab;
 use bytes::Bytes;
@@ -171,6 +172,12 @@ impl Calls {
 
     pub fn next_deadline_ns(&self) -> u64 {
         if self.done.is_empty() { self.deadlines.first_key_value().map_or(u64::MAX, |d| *d.0) } else { 0 }
+    }
+
+    /// Asks for the memory of calls whose keys are about to be looked at one by one: of thousands under way, none is in a near cache.
+    pub fn prefetch<'i>(&self, items: impl IntoIterator<Item = &'i Item>) {
+        // The keys of a batch share their call.
+        items.into_iter().filter(|item| item.at == 0).for_each(|item| self.table.prefetch(item.call.0));
     }
 
     /// What is known of a key that still waits.

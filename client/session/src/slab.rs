@@ -1,5 +1,7 @@
 //! A table whose names are never given twice: an index and how often it was used before.
 
+use ringkv_wire::prefetch::prefetch_whole;
+
 /// Values by a 64-bit name.
 #[derive(Debug)]
 pub(crate) struct Slab<T> {
@@ -32,6 +34,11 @@ impl<T> Slab<T> {
     pub fn get_mut(&mut self, name: u64) -> Option<&mut T> {
         let (uses, value) = self.slots.get_mut(name as u32 as usize)?;
         value.as_mut().filter(|_| u64::from(*uses) == name >> 32)
+    }
+
+    /// Asks for the memory of a value that is about to be used.
+    pub fn prefetch(&self, name: u64) {
+        prefetch_whole(self.slots.get(name as u32 as usize));
     }
 
     pub fn remove(&mut self, name: u64) -> Option<T> {

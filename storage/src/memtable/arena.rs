@@ -1,8 +1,9 @@
 //! Records one behind the other, in chunks; a place names one for as long as the memtable lives.
 
-use crate::memory::{PagePool, Pages, prefetch};
+use crate::memory::{PagePool, Pages};
 use crate::sst::{NEVER_MS, TreeKey};
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::prefetch::prefetch;
 use std::rc::Rc;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

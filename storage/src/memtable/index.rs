@@ -3,8 +3,9 @@
 //! A slot is one word, tag and place. A tag's upper bits are its home, so that a table twice as large has its entries in the
 //! same order, and growing is one pass over both.
 
-use crate::memory::{PagePool, Pages, prefetch};
+use crate::memory::{PagePool, Pages};
 use crate::mix::mix;
+use ringkv_wire::prefetch::prefetch;
 
 /// log2 of the slots that a table begins with.
 const FIRST_BITS: u32 = 5;

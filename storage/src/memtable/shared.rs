@@ -9,12 +9,13 @@ mod order;
 
 pub(crate) use order::Walk;
 
+use crate::memory::Pages;
 use crate::memory::shared::SharedWords;
-use crate::memory::{Pages, prefetch};
 use crate::mix::mix;
 use crate::sst::{NEVER_MS, Record, TreeKey};
 use order::Order;
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::prefetch::prefetch;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,7 @@
 //! Where to begin a search in an index: a guess from the key's first bytes, as good as keys are spread evenly over those bytes that
 //! there are. So it makes no difference whether keys are random bytes, decimal digits or words of a few letters.
 
-use crate::memory::prefetch;
+use ringkv_wire::prefetch::prefetch;
 use zerocopy::little_endian::U64;
 
 /// Indexes with fewer blocks have none: their search is short, and lies in few cache lines.

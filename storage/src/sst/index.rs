@@ -1,10 +1,10 @@
 //! The sparse index: one fixed-size entry per block, searched where it is mapped (FORMAT.md §2.2).
 
-use crate::memory::prefetch;
 use crate::sst::TreeKey;
 use crate::sst::chapter::Guides;
 use crate::sst::guide::Guide;
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::prefetch::prefetch;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

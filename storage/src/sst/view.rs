@@ -1,10 +1,10 @@
 //! Looking into a block, wherever its bytes stand.
 
-use crate::memory::prefetch;
 use crate::sst::{NEVER_MS, Record, TreeKey, short, varint};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::KEY_BYTES_MAX;
+use ringkv_wire::prefetch::prefetch;
 use std::cmp::Ordering;
 
 /// What an entry costs besides its bytes: offset and tag.

@@ -95,6 +95,7 @@ impl Session {
     fn write_reply(&mut self, now: Now, id: u64, heard: Heard, results: &[WriteResult]) {
         let Some(What::Write(part)) = self.end_request(id).map(|request| request.what) else { return };
         let Part { shard: s, items, queued_ns } = part;
+        self.calls.prefetch(&items);
         self.account(now, &heard, items.len(), queued_ns);
         self.heed(now, s, &heard);
         let (mut again, mut worst) = (Vec::new(), None);
@@ -180,6 +181,7 @@ impl Session {
 
     fn read_reply(&mut self, now: Now, part: Part, heard: &Heard, results: &ReadResults) {
         let Part { shard: s, items, queued_ns } = part;
+        self.calls.prefetch(&items);
         self.account(now, heard, items.len(), queued_ns);
         self.heed(now, s, heard);
         let (mut again, mut worst) = (Vec::new(), None);

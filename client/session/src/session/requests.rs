@@ -13,6 +13,7 @@ use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{PartWriter, ReadLevel, RequestHeader, WriteRequest};
+use ringkv_wire::prefetch::prefetch;
 use ringkv_wire::ring::topology::ShardInfo;
 use std::collections::VecDeque;
 
@@ -369,6 +370,7 @@ impl Session {
         let (shard, next) = (&mut self.shards[s], &mut conn.next_read);
         let (target, queue) = (shard.target, &mut shard.reads.queue);
         let most = limits::OPERATIONS_MAX - next.keys;
+        self.calls.prefetch(queue.iter().take(most));
         let mut items: Vec<Item> = Vec::with_capacity(queue.len().min(most));
         let (mut latest_ns, mut queued_ns, mut attempt, mut level) = (0, 0, 0, None);
         let mut part = PartWriter::begin(&mut next.body);
@@ -426,6 +428,7 @@ impl Session {
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
         let (mut latest_ns, mut queued_ns, mut bytes) = (0, 0, 0);
+        self.calls.prefetch(queue.iter().take(limits::OPERATIONS_MAX));
         while let Some(mut item) = queue.pop_front() {
             let Some(Pending { times, progress, op }) = self.calls.pending(item.call, item.at) else {
                 shard.sequences.finish(item.seq);
@@ -436,6 +439,7 @@ impl Session {
                 queue.push_front(item);
                 break;
             }
+            [op.key.first(), op.value.first()].into_iter().for_each(prefetch);
             latest_ns = latest_ns.max(times.deadline_ns);
             queued_ns += now.boot_ns - times.since_ns;
             item.attempts = progress.send(target);
