@@ -22,8 +22,6 @@ const RETRY_LONGEST_NS: u64 = 500_000_000;
 const LINK_BACKLOG_BYTES: usize = 1 << 20;
 /// Above this many unsent bytes a bulk link takes nothing.
 const BULK_BACKLOG_BYTES: usize = 16 << 20;
-/// Messages of one frame are gathered up to this.
-const GATHER_BYTES: usize = limits::FRAME_BYTES_MAX - frame::FRAME_HEADER_BYTES;
 
 enum State {
     Down { retry_ns: u64 },
@@ -36,9 +34,11 @@ struct Lane {
     failures: u32,
     /// It had too much unsent when last looked at.
     congested: bool,
-    /// Encoded peer messages of this turn.
-    gathered: Vec<u8>,
+    /// Frames of this turn, and where the one begins that takes further peer messages.
     out: Vec<u8>,
+    open: Option<usize>,
+    /// How long they were in the last turn that sent something: the next one gets room for twice as much.
+    last_out: usize,
 }
 
 /// Links to all peers.
@@ -57,8 +57,9 @@ impl Links {
             state: State::Down { retry_ns: now.boot_ns },
             failures: 0,
             congested: false,
-            gathered: Vec::new(),
             out: Vec::new(),
+            open: None,
+            last_out: 0,
         };
         let lanes = peers.iter().flat_map(|&p| [((p, Link::Control), lane()), ((p, Link::Bulk), lane())]).collect();
         Links { lanes, next_ns: now.boot_ns, welcomed: Vec::new(), peers: peers.to_vec() }
@@ -125,7 +126,7 @@ impl Links {
         lane.congested = false;
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         lane.state = State::Down { retry_ns };
-        lane.gathered.clear();
+        lane.open = None;
         lane.out.clear();
         self.next_ns = self.next_ns.min(retry_ns);
     }
@@ -134,14 +135,18 @@ impl Links {
     pub(super) fn send(&mut self, to: StoreId, message: &PeerMessage) {
         let Some(lane) = self.lanes.get_mut(&(to, Link::Control)) else { return };
         // Also within a turn: all groups of a peer that has come back want their entries at once.
-        let full = lane.congested || lane.out.len() + lane.gathered.len() > LINK_BACKLOG_BYTES;
+        let full = lane.congested || lane.out.len() > LINK_BACKLOG_BYTES;
         if !matches!(lane.state, State::Up { .. }) || (full && brings_entries(&message.body)) {
             return;
         }
-        if !lane.gathered.is_empty() && lane.gathered.len() + message.encoded_bytes() > GATHER_BYTES {
+        if lane.open.is_some_and(|start| lane.out.len() - start + message.encoded_bytes() > limits::FRAME_BYTES_MAX) {
             lane.close_frame();
         }
-        message.encode(&mut lane.gathered);
+        if lane.out.is_empty() {
+            lane.out.reserve((2 * lane.last_out).min(limits::FRAME_BYTES_MAX));
+        }
+        lane.open.get_or_insert_with(|| frame::begin(&mut lane.out));
+        message.encode(&mut lane.out);
     }
 
     /// Queues a whole message on the bulk link; `false` when it is down.
@@ -160,6 +165,7 @@ impl Links {
             lane.close_frame();
             let State::Up { conn } = lane.state else { continue };
             if !lane.out.is_empty() {
+                lane.last_out = lane.out.len();
                 host.send(conn, Bytes::from(std::mem::take(&mut lane.out)));
             } else if !lane.congested {
                 continue;
@@ -176,9 +182,8 @@ fn brings_entries(body: &PeerBody) -> bool {
 
 impl Lane {
     fn close_frame(&mut self) {
-        if !self.gathered.is_empty() {
-            frame::encode(Kind::Peer, 0, &self.gathered, &mut self.out);
-            self.gathered.clear();
+        if let Some(start) = self.open.take() {
+            frame::finish(Kind::Peer, 0, start, &mut self.out);
         }
     }
 }
