@@ -75,6 +75,8 @@ reads() {
     peak=0
     for tasks in 24 50; do run "get_many(64), $tasks callers" get --batch 64 --tasks "$tasks"; done
     run "get_many(64), open at 50%" get --batch 64 --rate $((peak / 2))
+    # As many as an open loop has under way when it is behind: it catches up at this rate.
+    run "get_many(64), 1024 callers" get --batch 64 --tasks 1024
 }
 
 writes() {

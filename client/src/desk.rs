@@ -6,6 +6,8 @@
 
 use crate::socket::Connected;
 use ringkv_session::{Call, CallId, Completion, ConnKey};
+use ringkv_wire::prefetch::{prefetch, prefetch_whole};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
 use std::pin::Pin;
@@ -55,7 +57,7 @@ impl Desk {
             return None;
         }
         let place = book.take_place(waker);
-        book.news.calls.push((call, Taken(place)));
+        book.news.calls.push_back((call, Taken(place)));
         let driver = book.driver.take();
         drop(book);
         driver.into_iter().for_each(Waker::wake);
@@ -84,7 +86,7 @@ impl std::fmt::Debug for Desk {
 /// What the driver has yet to look at.
 #[derive(Default)]
 pub(crate) struct News {
-    pub calls: Vec<(Call, Taken)>,
+    pub calls: VecDeque<(Call, Taken)>,
     /// What came of connecting.
     pub connected: Vec<(ConnKey, Connected)>,
     /// Sockets that may have something to read, or room for more. Each waits for one reading and one writing: named twice at most.
@@ -321,7 +323,10 @@ impl Seat {
     pub fn complete(&mut self, done: &mut Vec<(CallId, Completion)>) {
         let mut done = done.drain(..);
         while done.len() > 0 {
+            let next = done.as_slice().iter().take(TOLD_AT_ONCE).map(|(call, _)| self.waiting.get(call.slot()));
+            next.clone().for_each(prefetch);
             let mut book = self.desk.book();
+            next.flatten().flatten().for_each(|(_, Taken(place))| prefetch_whole(book.places.get(*place)));
             for (call, completion) in done.by_ref().take(TOLD_AT_ONCE) {
                 let waits =
                     self.waiting.get_mut(call.slot()).and_then(|waits| waits.take_if(|(waits, _)| *waits == call));

@@ -14,9 +14,11 @@ use tokio::time::Instant;
 
 /// Reads of one socket before others are looked at.
 const READS_AT_ONCE: usize = 16;
-/// Keys that are sent before more calls are looked at: stores work on these while the rest is routed. A turn of everything that
-/// waits would have this side and theirs work by turns.
+/// Keys that are sent before answers are looked for again. What is begun is finished first, while it is in the processor's caches: a client
+/// that began all that waited did half as much as soon as it was behind, and at half of its peak never caught up.
 const SLICE_KEYS: usize = 512;
+/// Calls wait for their slice for about so long at most, ns: before it neither their deadline nor the session's bound on memory holds.
+const WAIT_NS: u64 = 50_000_000;
 /// The driver never sleeps longer: the timer's clock may stand still while the machine sleeps.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
@@ -48,6 +50,12 @@ async fn behind_others() {
     .await;
 }
 
+/// How many of the calls that wait are to be begun after so long a time, however many keys they have: as many as take all of them
+/// within [`WAIT_NS`]. Other tasks may keep the thread for long, or call faster than anybody answers.
+fn overdue(calls: usize, passed_ns: u64) -> usize {
+    (calls as u64 * passed_ns.min(WAIT_NS) / WAIT_NS) as usize
+}
+
 struct Driver {
     session: Session,
     seat: Seat,
@@ -58,22 +66,29 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self) {
-        let mut news = News::default();
+        let (mut news, mut sliced_ns) = (News::default(), 0);
         let (mut timer, mut timer_ns) = (pin!(tokio::time::sleep(Duration::ZERO)), u64::MAX);
         self.turn(clock::now());
         loop {
-            self.spin().await;
-            // Set for the earliest of what was ever due, and not for each call: it goes off in vain now and then.
-            let due_ns = self.session.next_deadline_ns();
-            if due_ns < timer_ns || timer.is_elapsed() {
-                let wait = Duration::from_nanos(due_ns.saturating_sub(clock::now().boot_ns)).min(SLEEP_MAX);
-                timer.as_mut().reset(Instant::now() + wait);
-                timer_ns = due_ns;
-            }
-            tokio::select! {
-                biased;
-                some = self.seat.take(&mut news) => if !some { break },
-                () = &mut timer => {}
+            let is_behind = !news.calls.is_empty();
+            if is_behind {
+                // Has the runtime ask the kernel for what the stores said.
+                tokio::task::yield_now().await;
+                self.seat.take_more(&mut news);
+            } else {
+                self.spin().await;
+                // Set for the earliest of what was ever due, and not for each call: it goes off in vain now and then.
+                let due_ns = self.session.next_deadline_ns();
+                if due_ns < timer_ns || timer.is_elapsed() {
+                    let wait = Duration::from_nanos(due_ns.saturating_sub(clock::now().boot_ns)).min(SLEEP_MAX);
+                    timer.as_mut().reset(Instant::now() + wait);
+                    timer_ns = due_ns;
+                }
+                tokio::select! {
+                    biased;
+                    some = self.seat.take(&mut news) => if !some { break },
+                    () = &mut timer => {}
+                }
             }
             if news.is_of_stores() {
                 // Who has an answer now often calls again at once.
@@ -83,23 +98,29 @@ impl Driver {
             }
             // Whatever else is there already travels in the same turn; tasks that are ready may add to it.
             behind_others().await;
-            let (mut now, mut keys) = (clock::now(), 0);
+            let now = clock::now();
             self.seat.take_more(&mut news);
             self.hear(now, &mut news);
-            for (call, taken) in news.calls.drain(..) {
-                keys += call.ask.keys();
-                let name = self.session.submit(now, call);
-                self.seat.seat(name, taken);
-                if keys >= SLICE_KEYS {
-                    self.turn(now);
-                    (now, keys) = (clock::now(), 0);
-                }
-            }
+            let overdue = if is_behind { overdue(news.calls.len(), now.boot_ns.saturating_sub(sliced_ns)) } else { 0 };
+            self.submit_slice(now, &mut news, overdue);
+            sliced_ns = now.boot_ns;
             self.turn(now);
         }
         tracing::debug!("the last client is gone");
         self.session.shut();
         self.turn(clock::now());
+    }
+
+    /// Gives the session the oldest calls: a slice of keys, and at least so many calls.
+    fn submit_slice(&mut self, now: Now, news: &mut News, least_calls: usize) {
+        let (mut calls, mut keys) = (0, 0);
+        while (keys < SLICE_KEYS || calls < least_calls)
+            && let Some((call, taken)) = news.calls.pop_front()
+        {
+            (calls, keys) = (calls + 1, keys + call.ask.keys());
+            let name = self.session.submit(now, call);
+            self.seat.seat(name, taken);
+        }
     }
 
     /// Lets the sockets be looked at, again and again, for as long as nothing comes and the time to spin has not passed.

@@ -23,7 +23,8 @@
 //!
 //! # Deadlines
 //! A call takes at most 10 s ([`Builder::call_timeout`], [`CallOptions::timeout`]). Dropping a call's future stops
-//! its retries, but does not take back a write that was sent.
+//! its retries, but does not take back a write that was sent. A client that is called faster than its thread can work finishes
+//! the calls it has begun before it begins others; the time of these counts from then on, some 50 ms later at most.
 //!
 //! # Without async
 //! [`blocking::Client`] has the same calls and types. It has no thread of its own: calls are carried out by the threads that wait.

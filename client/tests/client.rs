@@ -266,3 +266,52 @@ fn blocking() {
     assert_eq!(fake.state().seen.iter().filter(|s| s.kind == Kind::Write).map(|s| s.keys).sum::<usize>(), 403);
     assert!(ringkv::blocking::Client::connect(Client::builder()).is_err());
 }
+
+/// Calls of 64 keys each, all made before the driver runs again.
+fn crowd(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::Answers>> {
+    // A set of many futures would poll some of them only, and give way.
+    let mut crowd: Vec<_> = (0..calls).map(|_| Box::pin(client.get_many((0..64u8).map(|key| [key])))).collect();
+    let mut nobody = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(crowd.iter_mut().all(|call| call.as_mut().poll(&mut nobody).is_pending()));
+    futures_util::future::join_all(crowd)
+}
+
+/// Keys of a crowd that were answered when the call behind it was begun.
+async fn answered_before_the_last(client: &Client) -> u64 {
+    let before = client.stats().await.expect("told").stages.keys;
+    let (answers, last) = tokio::join!(crowd(client, 400), client.stats());
+    assert!(answers.iter().flatten().all(|found| found == Ok(None)));
+    last.expect("told").stages.keys - before
+}
+
+#[tokio::test]
+async fn of_many_calls_the_first_are_answered_before_the_last_are_begun() {
+    let (_fake, client) = connected().await;
+    crowd(&client, 1).await;
+    // A thread that loses its processor for long begins them all.
+    for _ in 0..10 {
+        if answered_before_the_last(&client).await > 0 {
+            return;
+        }
+    }
+    panic!("all calls were begun at once");
+}
+
+#[tokio::test]
+async fn a_thread_that_is_busy_with_other_tasks_begins_more_than_a_slice_of_calls() {
+    let (_fake, client) = connected().await;
+    let (_crowd, last) = (crowd(&client, 400), client.stats());
+    let mut turns = 0;
+    let busy = async {
+        loop {
+            std::thread::sleep(Duration::from_millis(50));
+            turns += 1;
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        last = last => drop(last.expect("told")),
+        () = busy => {}
+    }
+    assert!(turns < 10, "{turns} turns, where a slice in each would take 50");
+}
