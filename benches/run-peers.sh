@@ -48,12 +48,6 @@ done
 out=${out:-$root/target/peers/$(date +%Y-%m-%dT%H%M%S)}
 source "$here/servers.sh"
 
-start_redis() {
-    spawn redis redis-server --bind 127.0.0.1 --port $((port + 1)) --dir "$dir/data" --save '' --daemonize no "$@"
-    ready $((port + 1))
-    target=(--target "redis://127.0.0.1:$((port + 1))")
-}
-
 # etcd MEMBERS: calls go to the first; what must go to the leader it hands on.
 start_etcd() {
     local i client peer members=()

@@ -9,6 +9,7 @@ usage() {
     cat <<TEXT
 usage: benches/run-targets.sh [options]
   --work LIST   reads (nodes on CPU 0, kvbench on CPU 1), writes (all on both), mix (ten minutes, once)    [$work]
+  --store NAME  ringkv3, or redis: one server in their place, which flushes each write before its answer   [$store]
   --rounds N    how often each is measured; medians are told                                               [$rounds]
   --seconds S   how long each run takes                                                                    [$seconds]
   --port N      the first of about ten ports on 127.0.0.1                                                  [$port]
@@ -18,16 +19,17 @@ Needs two CPUs, jq, and: cargo build --release -p kvnode -p kvbench. Ends with 2
 TEXT
 }
 
-work=reads,writes,mix rounds=5 seconds=4 port=17400 keys=1000000 value_bytes=100 peak=0
+store=ringkv3 work=reads,writes,mix rounds=5 seconds=4 port=17400 keys=1000000 value_bytes=100 peak=0
 out=$root/target/targets/$(date +%Y-%m-%dT%H%M%S) bin=$root/target/release
 while [ $# -gt 0 ]; do
     case $1 in
-        --work | --rounds | --seconds | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 wants a value}"; shift 2 ;;
+        --store | --work | --rounds | --seconds | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 wants a value}"; shift 2 ;;
         -h | --help) usage; exit 0 ;;
         *) echo "what is $1?" >&2; usage >&2; exit 2 ;;
     esac
 done
 [[ $work, =~ ^((reads|writes|mix),)+$ ]] || { echo "what is --work $work?" >&2; usage >&2; exit 2; }
+[[ $store =~ ^(ringkv3|redis)$ ]] || { echo "what is --store $store?" >&2; usage >&2; exit 2; }
 command -v jq >/dev/null || { echo "jq is not installed" >&2; exit 2; }
 source "$here/servers.sh"
 
@@ -42,7 +44,11 @@ cluster() {
     need_ports
     server_cpus=$1 kvbench=("${@:2}")
     rm -rf "$dir/data" && mkdir "$dir/data"
-    start_ringkv 3
+    case $store in
+        ringkv3) start_ringkv 3 ;;
+        # It is spared the rewriting of its log, for which it forks.
+        redis) start_redis --appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0 ;;
+    esac
     bench load --batch 64
 }
 
@@ -57,9 +63,9 @@ run() {
     local before
     before=$(rss_mib)
     bench --seconds "$seconds" --warmup 0.5 "${@:2}"
-    jq -c --arg name "$1" --arg command "kvbench ${*:2}" --argjson before "$before" --argjson after "$(rss_mib)" \
+    jq -c --arg store "$store" --arg name "$1" --arg command "kvbench ${*:2}" --argjson before "$before" --argjson after "$(rss_mib)" \
         '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $least
-        | {$name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
+        | {$store, $name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
             rss_mib: {$before, $after}}' \
         "$dir/run.json" >>"$out/runs.jsonl"
     peak=$(jq "[$peak, .phases[0].keys_per_s] | max | round" "$dir/run.json")
@@ -69,7 +75,7 @@ reads() {
     cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
     peak=0
     run "get, 1 caller" get --tasks 1
-    run "get, 512 callers, read index" get --tasks 512 --read-level readindex
+    [ "$store" = redis ] || run "get, 512 callers, read index" get --tasks 512 --read-level readindex
     run "get, 512 callers" get --tasks 512
     run "get, open at 50%" get --rate $((peak / 2))
     peak=0

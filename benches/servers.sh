@@ -55,6 +55,12 @@ start_ringkv() {
     target=(--seeds "127.0.0.1:$((port + 2))")
 }
 
+start_redis() {
+    spawn redis redis-server --bind 127.0.0.1 --port $((port + 1)) --dir "$dir/data" --save '' --daemonize no "$@"
+    ready $((port + 1))
+    target=(--target "redis://127.0.0.1:$((port + 1))")
+}
+
 need_ports() {
     local i
     for i in $(seq "$port" $((port + 8))); do
