@@ -17,7 +17,7 @@ const READS_AT_ONCE: usize = 16;
 /// Keys that are sent before answers are looked for again. What is begun is finished first, while it is in the processor's caches: a client
 /// that began all that waited did half as much as soon as it was behind, and at half of its peak never caught up.
 const SLICE_KEYS: usize = 512;
-/// Calls wait for their slice for about so long at most, ns: before it neither their deadline nor the session's bound on memory holds.
+/// The mean wait of calls for their slice stays below this, ns: until then neither their deadline nor the session's bound on memory holds.
 const WAIT_NS: u64 = 50_000_000;
 /// The driver never sleeps longer: the timer's clock may stand still while the machine sleeps.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
@@ -50,8 +50,8 @@ async fn behind_others() {
     .await;
 }
 
-/// How many of the calls that wait are to be begun after so long a time, however many keys they have: as many as take all of them
-/// within [`WAIT_NS`]. Other tasks may keep the thread for long, or call faster than anybody answers.
+/// How many of the calls that wait are to be begun after so long a time, however many keys they have: at this rate all of them
+/// would be within [`WAIT_NS`]. Other tasks may keep the thread for long, or call faster than anybody answers.
 fn overdue(calls: usize, passed_ns: u64) -> usize {
     (calls as u64 * passed_ns.min(WAIT_NS) / WAIT_NS) as usize
 }

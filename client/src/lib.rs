@@ -24,7 +24,7 @@
 //! # Deadlines
 //! A call takes at most 10 s ([`Builder::call_timeout`], [`CallOptions::timeout`]). Dropping a call's future stops
 //! its retries, but does not take back a write that was sent. A client that is called faster than its thread can work finishes
-//! the calls it has begun before it begins others; the time of these counts from then on, some 50 ms later at most.
+//! the calls it has begun before it begins others, whose time counts from then on. It keeps the mean of that wait below 50 ms.
 //!
 //! # Without async
 //! [`blocking::Client`] has the same calls and types. It has no thread of its own: calls are carried out by the threads that wait.
