@@ -134,12 +134,14 @@ impl Scene {
         (0..KEYS).for_each(|n| assert!(self.put(&format!("k{n}"), bytes), "k{n}"));
     }
 
-    /// Until every node has so many tables.
+    /// Until every node has so many tables, and none that is half written.
     pub fn fill_tables(&self, tables: usize) {
         let few = |n: usize| self.tables(n).len() < tables;
         for _ in 0..20 {
             self.fill(700);
             if !(0..self.cluster.nodes.len()).any(few) {
+                let whole = |n: usize| self.tables(n).iter().all(|path| self.footer(n, path).is_some());
+                assert!(self.until(SOON_MS, || (0..self.cluster.nodes.len()).all(whole)), "tables are finished");
                 return;
             }
         }
@@ -167,10 +169,15 @@ impl Scene {
         found().expect("just seen").id.node.0 as usize - 1
     }
 
+    /// None while the table is being written.
+    fn footer(&self, n: usize, path: &str) -> Option<Footer> {
+        let bytes = self.disk(n).peek(path)?;
+        Footer::decode(&bytes[bytes.len().checked_sub(FOOTER_BYTES)?..], bytes.len() as u64, path).ok()
+    }
+
     /// Rots the data blocks of a table.
     pub fn rot_blocks(&self, n: usize, path: &str) {
-        let bytes = self.disk(n).peek(path).expect("there");
-        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, path).expect("sound");
+        let footer = self.footer(n, path).expect("a whole table");
         (0..footer.blocks_bytes).step_by(512).for_each(|offset| assert!(self.disk(n).flip_bit(path, offset, 3)));
     }
 
