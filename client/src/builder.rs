@@ -21,6 +21,7 @@ pub struct Builder {
     call_timeout: Duration,
     attempt_timeout: Duration,
     read_level: ReadLevel,
+    connections: usize,
     spin: Duration,
 }
 
@@ -33,6 +34,7 @@ impl Default for Builder {
             call_timeout: Duration::from_secs(10),
             attempt_timeout: Duration::from_secs(1),
             read_level: ReadLevel::Linearizable,
+            connections: 4,
             spin: Duration::ZERO,
         }
     }
@@ -71,6 +73,13 @@ impl Builder {
         Builder { read_level: level, ..self }
     }
 
+    /// How many connections the client may have to one store, 1 to 16; 4 when not said. It has one until a MiB or 64 requests are under
+    /// way there, and again ten seconds after that. More of them carry more where the network limits each flow, and short calls do not
+    /// wait behind long ones.
+    pub fn connections(self, most: usize) -> Builder {
+        Builder { connections: most, ..self }
+    }
+
     /// How long the client looks for answers before it lets its thread sleep; not at all when not said. Waking a thread costs
     /// 50 to 130 us on many machines: a client with a core of its own saves that on every answer, and keeps the core busy. Of
     /// use only where a thread runs little else.
@@ -105,6 +114,7 @@ impl Builder {
             call_timeout_ms: ms(self.call_timeout),
             attempt_timeout_ms: ms(self.attempt_timeout),
             read_level: self.read_level,
+            connections: self.connections,
             ..SessionConfig::new(seeds, ClientId(rand::random()))
         })
     }

@@ -15,6 +15,9 @@ pub struct SessionConfig {
     pub call_timeout_ms: u64,
     /// How long one attempt or one connect may take before another is made, ms.
     pub attempt_timeout_ms: u64,
+    /// Connections to one store at most, 1..=16. It gets more than one while that one's window of requests is full, or a sixteenth of
+    /// `window_bytes` is under way there, expected answers included.
+    pub connections: usize,
     /// Requests in flight on one connection, 1..=64.
     pub window_requests: usize,
     /// Bytes of requests in flight on one connection. One request is always let through.
@@ -35,6 +38,7 @@ impl SessionConfig {
             client,
             call_timeout_ms: 10_000,
             attempt_timeout_ms: 1_000,
+            connections: 4,
             window_requests: 64,
             window_bytes: 16 << 20,
             held_bytes_max: 256 << 20,

@@ -1,4 +1,4 @@
-//! Connections: one per store, made when first needed, and a few to seeds until there is a map.
+//! Connections: one per store, made when first needed, further ones while that is crowded, and a few to seeds until there is a map.
 
 use crate::gather::Gather;
 use crate::item::Part;
@@ -45,13 +45,37 @@ pub(crate) struct NextRead {
 }
 
 /// What is known of reaching a store.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Reach {
     pub conn: Option<ConnKey>,
+    /// More of them, open or coming, only beside an open first one.
+    pub further: Vec<ConnKey>,
+    /// Which of them was last given to a shard's writes.
+    pub turn: usize,
+    /// Until when they are needed, ns.
+    pub wide_until_ns: u64,
+    /// None is made before this, ns.
+    pub widen_from_ns: u64,
+    /// What its answers to reads took lately, bytes a key.
+    pub answer_bytes: usize,
     /// Connects that failed in a row.
     pub failures: u32,
     /// No connect before this, ns.
     pub retry_ns: u64,
+}
+
+impl Reach {
+    /// Its connections, the first one first.
+    pub fn all(&self) -> impl Iterator<Item = ConnKey> {
+        self.conn.iter().chain(&self.further).copied()
+    }
+
+    /// An answer of so many bytes had the results of so many keys.
+    pub fn answered(&mut self, bytes: usize, keys: usize) {
+        if let Some(each) = bytes.checked_div(keys) {
+            self.answer_bytes = (3 * self.answer_bytes + each) / 4;
+        }
+    }
 }
 
 /// Whether requests can go to a store.
@@ -99,10 +123,26 @@ impl Conns {
             writes: Gather::WRITES,
         };
         self.table.insert(key, conn);
-        if let Some(store) = store {
-            self.stores.entry(store).or_default().conn = Some(key);
-        }
         key
+    }
+
+    /// The open connections to a store, the first one first.
+    pub fn open_to(&self, store: StoreId) -> impl Iterator<Item = (ConnKey, &Conn)> {
+        let keys = self.stores.get(&store).into_iter().flat_map(Reach::all);
+        keys.filter_map(|key| Some((key, self.table.get(&key).filter(|conn| conn.open)?)))
+    }
+
+    /// Bytes of a connection's requests, and of the answers that its reads are likely to get.
+    pub fn load_bytes(&self, store: StoreId, conn: &Conn) -> usize {
+        let each = self.stores.get(&store).map_or(0, |reach| reach.answer_bytes);
+        conn.bytes.saturating_add((conn.reads.keys() + conn.next_read.keys).saturating_mul(each))
+    }
+
+    /// Further connections with nothing under way, and until when they are needed, ns.
+    pub fn spare(&self) -> impl Iterator<Item = (ConnKey, u64)> {
+        let further =
+            self.stores.values().flat_map(|reach| reach.further.iter().map(|&key| (key, reach.wide_until_ns)));
+        further.filter(|(key, _)| self.table.get(key).is_some_and(|conn| conn.requests == 0))
     }
 
     /// The way to a store as it is now; does not connect.
@@ -132,13 +172,16 @@ impl Conns {
     /// Takes a connection out of the tables.
     pub fn remove(&mut self, key: ConnKey) -> Option<Conn> {
         let conn = self.table.remove(&key)?;
-        if let Some(reach) = conn.store.and_then(|store| self.stores.get_mut(&store)).filter(|r| r.conn == Some(key)) {
-            reach.conn = None;
+        if let Some(reach) = conn.store.and_then(|store| self.stores.get_mut(&store)) {
+            reach.conn.take_if(|first| *first == key);
+            reach.further.retain(|further| *further != key);
         }
         Some(conn)
     }
 
-    pub fn next_connect_due_ns(&self) -> u64 {
-        self.table.values().filter(|c| !c.open).map(|c| c.connect_due_ns).min().unwrap_or(u64::MAX)
+    /// When a connect is given up, or a further connection closed, ns.
+    pub fn next_due_ns(&self) -> u64 {
+        let connects = self.table.values().filter(|c| !c.open).map(|c| c.connect_due_ns);
+        connects.chain(self.spare().map(|(_, until_ns)| until_ns)).min().unwrap_or(u64::MAX)
     }
 }

@@ -26,6 +26,11 @@ impl Gather {
     pub const READS: Gather = Gather { most_ns: READS_NS, newest: None, keys: 0 };
     pub const WRITES: Gather = Gather { most_ns: WRITES_NS, ..Gather::READS };
 
+    /// Keys that were sent and are not answered.
+    pub fn keys(&self) -> usize {
+        self.keys
+    }
+
     /// A request of so many keys leaves.
     pub fn sent(&mut self, now_ns: u64, request: u64, keys: usize) {
         self.newest = Some((request, now_ns));

@@ -13,7 +13,7 @@ pub struct Held {
     pub waiting_keys: usize,
     /// Keys in queues: those that wait and are not on their way, and those of ended calls until the next sweep.
     pub queued_keys: usize,
-    /// Connections: one per store, and a few to seeds.
+    /// Connections: at most `connections` per store, and a few to seeds.
     pub conns: usize,
     /// Requests on their way over the busiest connection: at most `window_requests` for keys, and those for map and status.
     pub requests: usize,

@@ -3,12 +3,13 @@
 mod map;
 mod replies;
 mod requests;
+mod spread;
 
 use crate::answers::Answers;
 use crate::call::{Ask, Call, CallId, Completion};
 use crate::calls::{Calls, Subject, Times};
 use crate::config::SessionConfig;
-use crate::conns::{ConnKey, Conns};
+use crate::conns::{ConnKey, Conns, Way};
 use crate::error::{Cause, Error};
 use crate::item::Item;
 use crate::keys::Keys;
@@ -33,6 +34,8 @@ use std::sync::Arc;
 const SWEEP_NS: u64 = 100_000_000;
 /// No attempt waits longer, ms, whatever is asked for: none is meant by that.
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
+/// No store gets more connections, whatever is asked for.
+const CONNECTIONS_MAX: usize = 16;
 /// What a key costs beside its bytes, about.
 const KEY_OVERHEAD_BYTES: usize = 128;
 
@@ -89,7 +92,9 @@ impl Session {
     /// A session that knows nothing yet: its first turn connects to seeds. `random` decides with which to begin.
     pub fn new(config: SessionConfig, now: Now, random: u64) -> Session {
         let attempt_timeout_ms = config.attempt_timeout_ms.min(ATTEMPT_MAX_MS);
-        let config = SessionConfig { attempt_timeout_ms, ..config };
+        let (window_requests, connections) =
+            (config.window_requests.clamp(1, 64), config.connections.min(CONNECTIONS_MAX));
+        let config = SessionConfig { attempt_timeout_ms, window_requests, connections, ..config };
         Session {
             calls: Calls::new(),
             map: MapState::new(now, random),
@@ -312,6 +317,7 @@ impl Session {
         }
         self.expire_attempts(now);
         self.expire_connects(now);
+        self.narrow(now);
         self.seek_map(now);
         self.send_asks(now);
         self.send_queued(now);
@@ -339,7 +345,7 @@ impl Session {
             attempts,
             self.gathered_ns,
             self.calls.next_deadline_ns(),
-            self.conns.next_connect_due_ns(),
+            self.conns.next_due_ns(),
             self.map.due_ns(),
             queued.unwrap_or(u64::MAX),
             asks.unwrap_or(u64::MAX),
@@ -363,8 +369,17 @@ impl Session {
         }
     }
 
-    /// Forgets a connection; what was on its way has no answer, and its store is left alone for a moment.
+    /// Forgets a connection; what was on its way has no answer, and its store is left alone for a moment. The store's other
+    /// connections go with it: each would take its own time to find out the same. That a further one cannot be made means nothing.
     fn lose_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
+        let Some(conn) = self.conns.table.get(&key) else { return };
+        let reach = conn.store.and_then(|store| self.conns.stores.get(&store));
+        if !conn.open && reach.is_some_and(|reach| reach.further.contains(&key)) {
+            self.conns.remove(key);
+            return;
+        }
+        let its = reach.filter(|reach| reach.all().any(|its| its == key));
+        let others: Vec<ConnKey> = its.iter().flat_map(|reach| reach.all()).filter(|other| *other != key).collect();
         let Some(conn) = self.conns.remove(key) else { return };
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
             reach.failures += 1;
@@ -374,25 +389,36 @@ impl Session {
         if conn.seed.is_some() {
             self.map.seed_lost(now, self.chance.next());
         }
-        let lost: Vec<u64> = self.requests.iter().filter(|(_, r)| r.conn == key).map(|(id, _)| id).collect();
+        for &other in &others {
+            self.conns.remove(other);
+            self.out.close.push(other);
+        }
+        let is_lost = |request: &Request| request.conn == key || others.contains(&request.conn);
+        let lost: Vec<u64> = self.requests.iter().filter(|(_, r)| is_lost(r)).map(|(id, _)| id).collect();
         lost.into_iter().for_each(|id| self.fail(now, id, cause));
     }
 
     /// The way to a store, connecting when there is none.
-    fn reach(&mut self, now: Now, store: StoreId) -> crate::conns::Way {
-        use crate::conns::Way;
+    fn reach(&mut self, now: Now, store: StoreId) -> Way {
         if let Some(way) = self.conns.way(store, now.boot_ns) {
             return way;
         }
-        let Some(map) = &self.map.current else { return Way::Down(now.boot_ns + 100_000_000) };
+        let Some(key) = self.connect(now, store) else { return Way::Down(now.boot_ns + 100_000_000) };
+        self.conns.stores.entry(store).or_default().conn = Some(key);
+        Way::Coming
+    }
+
+    /// Begins a connection to a store, if the map says where it is.
+    fn connect(&mut self, now: Now, store: StoreId) -> Option<ConnKey> {
+        let map = self.map.current.as_ref()?;
         let Some(address) = map.address(store) else {
             self.map.want(true);
-            return Way::Down(now.boot_ns + 100_000_000);
+            return None;
         };
         let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
         let key = self.conns.add(Some(store), None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
         self.out.connect.push((key, address, hello));
-        Way::Coming
+        Some(key)
     }
 }
 

@@ -40,14 +40,25 @@ pub struct SessionStats {
     pub unknown: u64,
     /// Maps asked for beyond the first.
     pub map_refetches: u64,
+    /// Connections begun to a store because one was crowded.
+    pub further_connects: u64,
     /// Where the time went.
     pub stages: Stages,
 }
 
 impl SessionStats {
     /// Each counter with its name.
-    pub fn named(&self) -> [(&'static str, u64); 6] {
-        let SessionStats { redirects, retries, lost, late_answers, unknown, map_refetches, stages: _ } = *self;
+    pub fn named(&self) -> [(&'static str, u64); 7] {
+        let SessionStats {
+            redirects,
+            retries,
+            lost,
+            late_answers,
+            unknown,
+            map_refetches,
+            further_connects,
+            stages: _,
+        } = *self;
         [
             ("client_redirects", redirects),
             ("client_retries", retries),
@@ -55,6 +66,7 @@ impl SessionStats {
             ("client_late_answers", late_answers),
             ("client_unknown", unknown),
             ("client_map_refetches", map_refetches),
+            ("client_further_connects", further_connects),
         ]
     }
 }

@@ -94,6 +94,9 @@ pub struct Args {
     /// Clients over all threads, each with its own connections [default: one for each thread].
     #[arg(long, help_heading = "Client")]
     pub clients: Option<usize>,
+    /// Connections of a client to one store at most; it makes more than one while that is crowded.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
+    pub connections: u8,
     /// What reads lean on: the leader's lease where it has one, or always a round to its followers. Both are linearizable.
     #[arg(long, value_enum, default_value_t = ReadBy::Lease, help_heading = "Client")]
     pub read_level: ReadBy,

@@ -112,7 +112,7 @@ async fn etcd(_url: &str, _asked: &Asked<'_>, _recorder: Option<&mut Recorder>) 
 async fn ringkv(asked: &Asked<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
     let (keyspace, timeout) = (asked.args.keyspace.as_str(), asked.args.timeout());
     let builder = Client::builder().seeds(&asked.args.seeds).keyspace(keyspace);
-    let builder = builder.connect_timeout(timeout).call_timeout(timeout);
+    let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(asked.args.connections.into());
     let level = match asked.args.read_level {
         ReadBy::Lease => ReadLevel::Linearizable,
         ReadBy::ReadIndex => ReadLevel::ReadIndex,
@@ -122,7 +122,7 @@ async fn ringkv(asked: &Asked<'_>, mut recorder: Option<&mut Recorder>) -> anyho
     let map = client.map().await.context("asking for the cluster's map")?;
     drop(client);
     let mut report = on(&builder, asked, recorder.as_deref_mut()).await?;
-    report.conditions.more.extend(cluster(&map, asked.crew.clients));
+    report.conditions.more.extend(cluster(&map, asked.crew.clients * usize::from(asked.args.connections)));
     report.conditions.more.insert("read_level".to_owned(), Value::from(level as u8));
     report.conditions.more.insert("spin_us".to_owned(), Value::from(asked.args.spin_us));
     report.conditions.more.insert("keyspace".to_owned(), Value::from(keyspace));
@@ -167,13 +167,13 @@ fn line(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
 }
 
 /// What the cluster's map says about it. A client has one connection to each store.
-fn cluster(map: &ClusterMap, clients: usize) -> BTreeMap<String, Value> {
+fn cluster(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
     let stores: usize = map.nodes.iter().map(|node| node.stores.len()).sum();
     let figures = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
         ("shards", map.shards.len()),
-        ("connections_at_most", clients * stores),
+        ("connections_at_most", connections_per_store * stores),
     ];
     figures.map(|(name, figure)| (name.to_owned(), Value::from(figure))).into()
 }

@@ -35,6 +35,9 @@ struct Inner {
     calls: RefCell<BTreeMap<CallId, Wait>>,
 }
 
+/// The window of one client in four, bytes: the little that it asks crowds a connection, and it makes further ones.
+const NARROW_BYTES: usize = 4 << 10;
+
 /// A handle to a client. Clones are cheap.
 #[derive(Clone)]
 pub struct Client(Rc<Inner>);
@@ -48,6 +51,9 @@ impl Client {
         let mut config = SessionConfig::new(seeds, ClientId(id));
         let by_chance = ATTEMPTS_MS[(host.random() % ATTEMPTS_MS.len() as u64) as usize];
         config.attempt_timeout_ms = attempt_ms.unwrap_or(by_chance);
+        if attempt_ms.is_none() && id[0].is_multiple_of(4) {
+            config.window_bytes = NARROW_BYTES;
+        }
         let session = Session::new(config, host.now(), host.random());
         let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default() };
         let client = Client(Rc::new(inner));

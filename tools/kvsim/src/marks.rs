@@ -13,7 +13,7 @@ const OPERATIONS_PER_S: u64 = 50;
 const ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Marks that counters tell: name, and the counters (of stores, logs, clients, disks) that add up to it.
-const MARKS: [(&str, &[&str]); 34] = [
+const MARKS: [(&str, &[&str]); 35] = [
     ("election won", &["elections_won"]),
     ("candidacy timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote refused", &["pre_votes_refused"]),
@@ -29,6 +29,7 @@ const MARKS: [(&str, &[&str]); 34] = [
     ("expired operation refused", &["expired"]),
     ("unknown outcome told to a caller", &["client_unknown"]),
     ("map asked for again", &["client_map_refetches"]),
+    ("further connection to a store", &["client_further_connects"]),
     ("overload refused", &["busy"]),
     ("clients waited for the next turn", &["put_off"]),
     ("store admitted at its first boot", &["admitted"]),

@@ -51,9 +51,14 @@ impl Session {
                 self.write_reply(now, message.id, Heard { header, from, sent_ns }, &results);
             }
             (What::Read(_), Kind::ReadReply) => {
+                let (bytes, mut keys) = (message.body.len(), 0);
                 for (header, results) in decode_read_reply(message.body)? {
+                    keys += results.len() - results.ask_again();
                     let part = self.answered_part(message.id, &header, results.len())?;
                     self.read_reply(now, part, &Heard { header, from, sent_ns }, &results);
+                }
+                if let Some(reach) = from.and_then(|store| self.conns.stores.get_mut(&store)) {
+                    reach.answered(bytes, keys);
                 }
             }
             (What::Read(_), Kind::Refused) => {

@@ -52,6 +52,8 @@ pub(crate) struct Shard {
     pub target: StoreId,
     pub reads: Lane,
     pub writes: Lane,
+    /// The connection that its writes take.
+    pub writes_conn: Option<ConnKey>,
     pub sequences: Sequences,
     pub clock: LogClock,
     /// Failures since the last success.
@@ -79,6 +81,7 @@ impl Shard {
             target: info.replicas.first().copied().unwrap_or_default(),
             reads: Lane::default(),
             writes: Lane::default(),
+            writes_conn: None,
             sequences: Sequences::new(),
             clock: LogClock::default(),
             failures: 0,
@@ -317,13 +320,8 @@ impl Session {
         if queued == 0 || lane.in_flight >= LANE_WINDOW {
             return false;
         }
-        let Some(key) = self.way_for(now, s) else { return false };
-        let window = self.config.window_requests.clamp(1, 64);
-        let is_twice = |conn: &Conn| conn.next_read.parts.back().is_some_and(|part| part.shard == s);
-        if !write && self.conns.table.get(&key).is_some_and(is_twice) {
-            // An answer names its shard alone.
-            self.send_read(now, key);
-        }
+        let Some(key) = self.way_for(now, s).and_then(|first| self.spread(now, s, write, first)) else { return false };
+        let window = self.config.window_requests;
         let Some(conn) = self.conns.table.get(&key) else { return false };
         let joins = !write && conn.next_read.keys > 0;
         if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
@@ -358,6 +356,7 @@ impl Session {
         let shard = &mut self.shards[s];
         Operations::encode_each(self.config.client, shard.sequences.floor(), ops.into_iter(), &mut body);
         shard.writes.in_flight += 1;
+        shard.writes_conn = Some(key);
         let part = Part { shard: s, items, queued_ns };
         self.send_request(now, Request::new(key, now, What::Write(part)), Kind::Write, &body);
         self.scratch = body;
@@ -402,7 +401,8 @@ impl Session {
         next.keys += keys;
         next.parts.push_back(Part { shard: s, items, queued_ns });
         shard.reads.in_flight += 1;
-        if next.keys == limits::OPERATIONS_MAX || next.body.len() >= REQUEST_BYTES {
+        // What is left of the shard may not get into the same read: an answer names its shard alone.
+        if next.keys == limits::OPERATIONS_MAX || next.body.len() >= REQUEST_BYTES || !shard.reads.queue.is_empty() {
             self.send_read(now, key);
         }
     }

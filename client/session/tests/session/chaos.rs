@@ -78,7 +78,9 @@ struct Chaos {
 
 impl Chaos {
     fn new(seed: u64) -> Chaos {
-        let w = World::ready_with(|c| c.call_timeout_ms = 4_000);
+        // With a small window it has further connections.
+        let window_bytes = if seed.is_multiple_of(2) { 2 << 10 } else { 16 << 20 };
+        let w = World::ready_with(|c| (c.call_timeout_ms, c.window_bytes) = (4_000, window_bytes));
         let mut chaos = Chaos {
             groups: BTreeMap::new(),
             w,
@@ -282,6 +284,7 @@ fn run(seed: u64) -> (u64, [usize; 3]) {
     chaos.put_many(vec![(bytes("after"), bytes("all"))]);
     (0..100).for_each(|_| chaos.step(false));
     assert_eq!(chaos.told.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: alive after the faults");
+    assert!(!seed.is_multiple_of(2) || chaos.w.session.stats().further_connects > 100);
     (chaos.trace, counts)
 }
 

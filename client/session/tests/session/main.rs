@@ -5,5 +5,6 @@ mod gather;
 mod memory;
 mod outcomes;
 mod seeds;
+mod spread;
 mod steps;
 mod world;

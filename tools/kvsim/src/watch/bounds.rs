@@ -25,7 +25,7 @@ const COMMITS: usize = 512;
 const SEGMENTS: u64 = 4;
 /// Keys of calls that have ended since a session last swept its queues: ten times a second.
 const SWEPT_KEYS: usize = 1_024;
-/// A session's connections beside one to each store: three seeds at a time, and one that was given up and not yet closed.
+/// A session's connections beside those to each store: three seeds at a time, and one that was given up and not yet closed.
 const OTHER_CONNS: usize = 4;
 /// A session's requests on one connection: its window of 64, and those for map and status.
 const REQUESTS: usize = 64 + 2;
@@ -43,7 +43,7 @@ pub fn session_beyond(held: &Held, asked: usize, stores: usize) -> Vec<String> {
         ("calls that nobody waits for", held.calls, asked),
         ("bytes of calls", held.bytes, usual.held_bytes_max),
         ("queued keys", held.queued_keys, held.waiting_keys + SWEPT_KEYS),
-        ("connections", held.conns, stores + OTHER_CONNS),
+        ("connections", held.conns, stores * usual.connections + OTHER_CONNS),
         ("requests on one connection", held.requests, REQUESTS),
         ("bytes of requests on one connection", held.request_bytes, usual.window_bytes + MESSAGE_BYTES_MAX),
     ];
@@ -131,7 +131,7 @@ mod tests {
             ("nobody waits for", Held { calls: 4, ..fine }),
             ("bytes of calls", Held { bytes: 1 << 30, ..fine }),
             ("queued keys", Held { queued_keys: 1_030, ..fine }),
-            ("connections", Held { conns: 8, ..fine }),
+            ("connections", Held { conns: 17, ..fine }),
             ("requests on one", Held { requests: 67, ..fine }),
             ("bytes of requests", Held { request_bytes: 1 << 30, ..fine }),
         ];
