@@ -518,8 +518,8 @@ impl Session {
         Some(request)
     }
 
-    /// Attempts whose time is up, unless their answer is coming in: it would have to come once more, and take as long. A store that has said nothing at all since costs its connection: everything under way
-    /// there is tried elsewhere at once.
+    /// Attempts whose time is up, unless their answer is coming in: it would have to come once more, and take as long. A store that has
+    /// said nothing at all since, on any connection, loses them: everything under way there is tried elsewhere at once.
     pub(super) fn expire_attempts(&mut self, now: Now) {
         let attempt_ns = self.config.attempt_timeout_ms * 1_000_000;
         while let Some(&(due_ns, id)) = self.timeouts.first() {
@@ -540,7 +540,9 @@ impl Session {
                 self.timeouts.insert((more_by_ns, id));
                 continue;
             }
-            if conn.is_some_and(|conn| conn.heard_ns <= sent_ns) {
+            let beside = conn.and_then(|conn| conn.store).into_iter().flat_map(|store| self.conns.open_to(store));
+            let heard_ns = beside.map(|(_, other)| other).chain(conn).map(|conn| conn.heard_ns).max();
+            if heard_ns.is_some_and(|heard_ns| heard_ns <= sent_ns) {
                 self.drop_conn(now, key, Cause::TimedOut);
             }
             self.fail(now, id, Cause::TimedOut);

@@ -23,7 +23,7 @@ impl Session {
         if self.is_crowded(store, self.conns.open_to(store)) {
             self.widen(now, store);
         }
-        if !self.conns.stores.get(&store).is_some_and(|reach| !reach.further.is_empty()) {
+        if self.conns.stores.get(&store).is_none_or(|reach| reach.further.is_empty()) {
             return Some(first);
         }
         if write { self.for_writes(now, s, first) } else { self.for_reads(now, store).or(Some(first)) }

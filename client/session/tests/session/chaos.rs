@@ -77,9 +77,7 @@ struct Chaos {
 }
 
 impl Chaos {
-    fn new(seed: u64) -> Chaos {
-        // With a small window it has further connections.
-        let window_bytes = if seed.is_multiple_of(2) { 2 << 10 } else { 16 << 20 };
+    fn new(seed: u64, window_bytes: usize) -> Chaos {
         let w = World::ready_with(|c| (c.call_timeout_ms, c.window_bytes) = (4_000, window_bytes));
         let mut chaos = Chaos {
             groups: BTreeMap::new(),
@@ -259,8 +257,9 @@ impl Chaos {
     }
 }
 
-fn run(seed: u64) -> (u64, [usize; 3]) {
-    let mut chaos = Chaos::new(seed);
+/// Its trace, how many writes were applied, not applied and unknown, and how many further connections were made.
+fn run(seed: u64, window_bytes: usize) -> (u64, [usize; 3], u64) {
+    let mut chaos = Chaos::new(seed, window_bytes);
     for _ in 0..2_500 {
         chaos.step(true);
     }
@@ -284,21 +283,29 @@ fn run(seed: u64) -> (u64, [usize; 3]) {
     chaos.put_many(vec![(bytes("after"), bytes("all"))]);
     (0..100).for_each(|_| chaos.step(false));
     assert_eq!(chaos.told.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: alive after the faults");
-    assert!(!seed.is_multiple_of(2) || chaos.w.session.stats().further_connects > 100);
-    (chaos.trace, counts)
+    (chaos.trace, counts, chaos.w.session.stats().further_connects)
 }
 
 #[test]
 fn what_calls_are_told_is_true() {
     let mut all = [0; 3];
     for seed in 0..8 {
-        let (trace, counts) = run(seed);
+        let (trace, counts, further) = run(seed, 16 << 20);
         if seed == 0 {
-            assert_eq!(run(seed), (trace, counts), "seed {seed}: the same seed, another trace");
+            assert_eq!(run(seed, 16 << 20), (trace, counts, further), "seed {seed}: the same seed, another trace");
         }
         all.iter_mut().zip(counts).for_each(|(a, c)| *a += c);
     }
     println!("applied, not applied, unknown: {all:?}");
     assert!(all[0] > 10 * (all[1] + all[2]), "most succeed: {all:?}");
     assert!(all[1] > 0 && all[2] > 0, "the faults are felt: {all:?}");
+}
+
+#[test]
+fn so_it_is_over_further_connections() {
+    for seed in 0..8 {
+        let (_, [applied, not_applied, unknown], further) = run(seed, 2 << 10);
+        assert!(further > 6 * 3, "seed {seed}: {further}, none of the six stores' was made again");
+        assert!(applied > not_applied + unknown, "seed {seed}: most succeed");
+    }
 }

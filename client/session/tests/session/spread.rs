@@ -2,6 +2,7 @@
 
 use crate::world::*;
 use ringkv_session::{ConnKey, Status, StoreId};
+use ringkv_wire::hello::{Answer, Hello};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A window of which one long value is more than a sixteenth.
@@ -163,6 +164,47 @@ fn with_one_connection_of_a_store_all_are_lost() {
         w.pass(200);
         assert!(w.asked.len() >= 2 && w.asked.iter().all(|asked| asked.store != before[0].store));
     }
+}
+
+#[test]
+fn a_write_without_an_answer_does_not_end_the_reads_of_its_store() {
+    let w = &mut world();
+    let before = crowd(w, "key");
+    acknowledge(w, &before);
+    let unanswered = put(w, "key", "v").expect("at once");
+    w.pass(500);
+    let read = get(w, "key");
+    w.answer_read(&read, &[found("v", 1)]);
+    w.pass(600);
+    assert_eq!((conns(w, unanswered.store).len(), w.session.stats().lost), (4, 1));
+}
+
+#[test]
+fn writes_stay_until_all_further_connections_have_come() {
+    let w = &mut world();
+    let first = put(w, "key", &long()).expect("at once");
+    w.mute.insert(first.store);
+    let second = put(w, "key", &long()).expect("at once");
+    // Connections are numbered in turn.
+    let newest = w.open.keys().chain(&w.closed).max().expect("some").0;
+    let welcome = Hello { answer: Answer::Welcome, cluster: w.map.cluster, ..Hello::client(CLIENT, first.store) };
+    w.session.opened(w.now, ConnKey(newest + 1), &welcome);
+    assert_eq!(put(w, "key", "v").map(|asked| asked.conn), Some(second.conn));
+}
+
+#[test]
+fn of_crowded_connections_a_read_takes_the_least() {
+    let w = &mut World::ready_with(|config| (config.window_bytes, config.connections) = (WINDOW_BYTES, 2));
+    let before = crowd(w, "key");
+    let lesser = get(w, &same_shard_and_long(w, "key"));
+    assert_ne!(lesser.conn, before[0].conn);
+    assert_eq!(get(w, "key").conn, lesser.conn);
+}
+
+/// A key that crowds a connection by itself, less than two long values do.
+fn same_shard_and_long(w: &World, key: &str) -> String {
+    let shard = |key: &str| w.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").id;
+    (0..).map(|n| format!("{}{n}", long())).find(|long| shard(long) == shard(key)).expect("some key")
 }
 
 #[test]
