@@ -2,8 +2,8 @@
 //!
 //! One stream moves no more than a socket's buffer in a round trip, or what the network allows a flow, and a short answer waits behind all
 //! that is before it. So a store gets more of them when much is under way. Reads take the first that is not crowded. Writes leave the
-//! first connection to reads, and those of one shard never travel on two at a time: a write that was given up is not overtaken by the
-//! next one of its key.
+//! first connection to reads, and those of one shard never travel on two at a time: a write that its caller gave up is not overtaken by the
+//! next one of its key, unless its attempt has timed out as well.
 
 use super::Session;
 use crate::conns::{Conn, ConnKey};
