@@ -74,8 +74,8 @@ impl Builder {
     }
 
     /// How many connections the client may have to one store, 1 to 16; 4 when not said. It has one until a MiB or 64 requests are under
-    /// way there, and again ten seconds after that. More of them carry more where the network limits each flow, and short calls do not
-    /// wait behind long ones.
+    /// way there, and again ten seconds after that. More of them carry more where the network limits each flow, and reads go
+    /// around long writes.
     pub fn connections(self, most: usize) -> Builder {
         Builder { connections: most, ..self }
     }

@@ -166,7 +166,7 @@ fn line(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
     )
 }
 
-/// What the cluster's map says about it. A client has one connection to each store.
+/// What the cluster's map says about it. `connections_per_store`: of all clients together, at most.
 fn cluster(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
     let stores: usize = map.nodes.iter().map(|node| node.stores.len()).sum();
     let figures = [
