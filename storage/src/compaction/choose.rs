@@ -8,6 +8,7 @@
 use crate::mix::mix;
 use crate::sst::TreeKey;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 /// The last level, where nothing is older. The levels above it come into use as the tree grows.
 pub const LAST_LEVEL: u8 = 6;
@@ -16,9 +17,11 @@ const FANOUT: u64 = 10;
 /// A group is merged when the bytes above are a part of those below that lies between these: less writes more, more takes more
 /// space. Each group has its own, and another one after each merge: were it the same for all, keys that are written evenly would make
 /// all groups ripe in one moment, after a time in which there is nothing to do.
-const RIPE_PERCENT: std::ops::RangeInclusive<u64> = 35..=75;
-/// Above less than so many flushes, as many are merged at once: else all of it would be written again after every flush or two.
+const RIPE_PERCENT: RangeInclusive<u64> = 35..=75;
+/// Above less than so many flushes, about as many are merged at once: else all of it would be written again after every flush or two.
 const FEW_FLUSHES: u64 = 4;
+/// How many exactly is drawn likewise. The trees of a store are flushed in turn: with one number for all, every fourth round had all merges.
+const RIPE_FLUSHES: RangeInclusive<u64> = 2..=6;
 /// Tables of the last level that a tree is cut into, when they are not too small or too large then.
 const TABLES_OF_TREE: u64 = 16;
 /// Largest table that merges aim at, bytes.
@@ -226,13 +229,13 @@ fn from_flushes(tables: &[Facts<'_>], group: &[&Facts<'_>], base: u8, policy: &P
         return among_flushes(&above, crowd, policy);
     }
     let weight_above: u64 = above.iter().map(|t| t.weight()).sum();
-    let ripe = (weight_above.saturating_mul(100) / bytes_below.max(1)).saturating_mul(100) / ripe_percent(&below);
+    let ripe = (weight_above.saturating_mul(100) / bytes_below.max(1)).saturating_mul(100) / draw(RIPE_PERCENT, &below);
     let few = bytes_below * (runs.len() as u64) < bytes_above * FEW_FLUSHES;
     let urgency = match runs.len() as u64 {
         // Above nothing, flushes are merged only when they are many: each would be written again and again.
         2.. if below.is_empty() => crowd,
         // Above little, when they are some.
-        flushes if few && !below.is_empty() => crowd.max(flushes * 100 / FEW_FLUSHES),
+        flushes if few && !below.is_empty() => crowd.max(flushes * 100 / draw(RIPE_FLUSHES, &below)),
         _ => crowd.max(ripe),
     };
     if above.is_empty() || (urgency < 100 && !policy.settle) {
@@ -254,10 +257,10 @@ fn from_flushes(tables: &[Facts<'_>], group: &[&Facts<'_>], base: u8, policy: &P
     Some((urgency.max(1), choice))
 }
 
-/// When a group with these tables below is ripe.
-fn ripe_percent(below: &[&Facts<'_>]) -> u64 {
+/// The lot of a group with these tables below: the same until they are merged.
+fn draw(from: RangeInclusive<u64>, below: &[&Facts<'_>]) -> u64 {
     let lot = mix(below.iter().map(|t| t.number).min().unwrap_or_default());
-    RIPE_PERCENT.start() + lot % (RIPE_PERCENT.end() - RIPE_PERCENT.start() + 1)
+    from.start() + lot % (from.end() - from.start() + 1)
 }
 
 /// Something older cannot be read: of what is newer, tables are made fewer, so that they do not pile up.

@@ -51,16 +51,37 @@ fn a_group_is_merged_when_it_is_ripe_and_only_that_group() {
     assert_eq!(chosen(&[z, y, x, above_low, above_high, low, damaged]), None, "it cannot be read");
 }
 
+/// After how many flushes of 4 MiB a table of this number and size is merged with them.
+fn flushes_until_merged(number: u64, mib: u64) -> u64 {
+    let mut tables = vec![fact(number, 6, 0, mib, (b"a", b"z"))];
+    while chosen(&tables).is_none() {
+        let run = tables.len() as u64;
+        tables.insert(0, fact(number + run, 0, run, 4, (b"b", b"y")));
+    }
+    assert_eq!(chosen(&tables).map(|(inputs, ..)| inputs.len()), Some(tables.len()));
+    tables.len() as u64 - 1
+}
+
 /// Else all of a small tree is written again after every flush or two.
 #[test]
-fn above_less_than_four_flushes_four_are_merged_at_once() {
-    let below = fact(1, 6, 0, 15, (b"a", b"z"));
-    let flushes = [2, 3, 4, 5].map(|number| fact(number, 0, number, 4, (b"b", b"y")));
-    let with = |count: usize| [&flushes[..count], &[below]].concat();
-    assert_eq!(chosen(&with(3)), None, "12 MiB above 15");
-    assert_eq!(chosen(&with(4)), Some((vec![1, 2, 3, 4, 5], 6, true, false)));
-    let more = Facts { bytes: 16 * MIB, ..below };
-    assert_eq!(chosen(&[&flushes[..3], &[more]].concat()), Some((vec![1, 2, 3, 4], 6, true, false)), "a part of 75%");
+fn above_less_than_four_flushes_four_are_merged_at_once_on_average() {
+    let flushes = |mib| (0..100).map(|number| flushes_until_merged(number, mib)).sum::<u64>();
+    assert!((370..430).contains(&flushes(15)), "{}", flushes(15));
+    assert!(flushes(16) <= 300, "35 to 75% of what is below: {}", flushes(16));
+}
+
+/// A store flushes its trees in turn. They were all merged in every fourth round, and writes waited twice as long then.
+#[test]
+fn small_trees_that_are_flushed_in_turn_are_not_merged_in_one_round() {
+    let (mut merges, mut numbers) = ([0; 100], 0..);
+    for _tree in 0..16 {
+        let mut round = 0;
+        while let Some(count) = merges.get_mut(round) {
+            *count += 1;
+            round += flushes_until_merged(numbers.next().expect("endless"), 4) as usize;
+        }
+    }
+    assert!(merges[1..].iter().all(|count| *count <= 10), "{merges:?}");
 }
 
 #[test]
