@@ -150,3 +150,17 @@ async fn resolve(seeds: &[String], mut until: Instant) -> Vec<SocketAddr> {
     }
     found
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_session_gets_what_was_asked_for() {
+        let builder = Client::builder().connections(7).read_level(ReadLevel::ReadIndex);
+        let builder = builder.call_timeout(Duration::from_secs(3)).attempt_timeout(Duration::from_micros(10));
+        let config = builder.config(vec![SocketAddr::from(([127, 0, 0, 1], 1))]).expect("there is a seed");
+        assert_eq!((config.connections, config.read_level), (7, ReadLevel::ReadIndex));
+        assert_eq!((config.call_timeout_ms, config.attempt_timeout_ms), (3_000, 1));
+    }
+}
