@@ -23,6 +23,9 @@ use crate::stalls::Stalls;
 const NAP: Duration = Duration::from_millis(1);
 /// How long the probe rests between two flushes: few enough to cost the stores little.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
+/// The same beside reads alone, where its flushes are the only ones. A host may count them against a virtual machine whose processors are
+/// all at work, and stop it for a millisecond: twenty a second were a third of the reads that took longer than that.
+const PROBE_EVERY_BESIDE_READS: Duration = Duration::from_secs(1);
 /// Bytes of one probe.
 const PROBE_BYTES: usize = 4096;
 /// A lateness from which on the machine stood still.
@@ -54,8 +57,8 @@ pub struct BesideReport {
 }
 
 impl Beside {
-    /// Starts the meters, and the probe when `probe_dir` is given.
-    pub fn start(probe_dir: Option<&Path>) -> Beside {
+    /// Starts the meters, and the probe when `probe_dir` is given: twenty flushes a second beside a load that `writes`, else one.
+    pub fn start(probe_dir: Option<&Path>, writes: bool) -> Beside {
         let (stop, stalls) = (Arc::new(AtomicBool::new(false)), Arc::<Stalls>::default());
         let meters = watched_cpus().into_iter().map(|cpu| {
             let (stop, stalls) = (stop.clone(), stalls.clone());
@@ -64,7 +67,8 @@ impl Beside {
         let meters = meters.collect();
         let probe = probe_dir.map(|dir| {
             let (stop, dir) = (stop.clone(), dir.to_owned());
-            thread::spawn(move || probe(&dir, &stop))
+            let every = if writes { PROBE_EVERY } else { PROBE_EVERY_BESIDE_READS };
+            thread::spawn(move || probe(&dir, every, &stop))
         });
         Beside { stop, began: Instant::now(), stalls, meters, probe }
     }
@@ -77,6 +81,7 @@ impl Beside {
     /// Ends them. A probe that failed tells nothing.
     pub fn stop(self) -> BesideReport {
         self.stop.store(true, Ordering::Relaxed);
+        self.probe.iter().for_each(|probe| probe.thread().unpark());
         let (mut late, mut all_first) = (Latencies::default(), true);
         for meter in self.meters {
             let Ok((own, first)) = meter.join() else { continue };
@@ -163,7 +168,7 @@ fn missed(late: Duration) -> impl Iterator<Item = Duration> {
     std::iter::successors(Some(late), |late| late.checked_sub(NAP).filter(|left| !left.is_zero()))
 }
 
-fn probe(dir: &Path, stop: &AtomicBool) -> io::Result<Latencies> {
+fn probe(dir: &Path, every: Duration, stop: &AtomicBool) -> io::Result<Latencies> {
     let path = dir.join(format!("kvbench-probe-{}", std::process::id()));
     let file = File::options().create(true).truncate(true).write(true).open(&path)?;
     fs::remove_file(&path)?; // the open file lives on, and nothing is left behind
@@ -180,7 +185,7 @@ fn probe(dir: &Path, stop: &AtomicBool) -> io::Result<Latencies> {
         if stop.load(Ordering::Relaxed) {
             return Ok(flushes);
         }
-        thread::sleep(PROBE_EVERY);
+        thread::park_timeout(every);
     }
 }
 
@@ -191,12 +196,25 @@ mod tests {
     #[test]
     fn meter_and_probe_measure_something_and_leave_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let beside = Beside::start(Some(dir.path()));
+        let beside = Beside::start(Some(dir.path()), true);
         thread::sleep(Duration::from_millis(30));
         let told = beside.stop();
         assert!(told.hiccup_us.max > 0.0, "{told:?}");
         assert!(told.fdatasync_us.is_some_and(|flush| flush.max > 0.0), "{told:?}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn beside_reads_alone_the_disk_is_flushed_once_a_second() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut beside = Beside::start(Some(dir.path()), false);
+        thread::sleep(Duration::from_millis(400));
+        let (began, probe) = (beside.began, beside.probe.take().unwrap());
+        beside.stop();
+        probe.thread().unpark();
+        let flushes = probe.join().unwrap().unwrap().count();
+        // One at the beginning and one at the end.
+        assert!((1..=2 + began.elapsed().as_secs()).contains(&flushes), "{flushes}");
     }
 
     #[test]
@@ -209,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_probe_without_a_folder_tells_nothing() {
-        let beside = Beside::start(Some(Path::new("/nonexistent-folder")));
+        let beside = Beside::start(Some(Path::new("/nonexistent-folder")), true);
         assert_eq!(beside.stop().fdatasync_us, None);
     }
 }

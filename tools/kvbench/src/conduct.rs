@@ -57,7 +57,7 @@ impl Conductor<'_> {
             };
             early = self.stretch(&warm, rate, "warm-up").await.tally.errors;
         }
-        let beside = Beside::start(self.surroundings.probe_dir.as_deref());
+        let beside = Beside::start(self.surroundings.probe_dir.as_deref(), phase.kind.writes());
         self.stalls = beside.stalls();
         let mut report = match self.workload.pace {
             Pace::Rate(rate) if !each_once => self.at_rate(phase, rate).await,

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 /// Longest latency told apart, ns: ten minutes.
 const LONGEST_NS: u64 = 600_000_000_000;
 
-/// A histogram of latencies with three significant digits.
+/// A histogram of latencies with three significant digits. It is only as long as its slowest needs: histograms are added up and read each
+/// second, perhaps on a lane's processor.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Latencies {
     histogram: Histogram<u64>,
@@ -16,7 +17,7 @@ pub struct Latencies {
 
 impl Default for Latencies {
     fn default() -> Self {
-        let histogram = Histogram::new_with_bounds(1, LONGEST_NS, 3).expect("these bounds are valid");
+        let histogram = Histogram::new(3).expect("three digits are possible");
         Latencies { histogram }
     }
 }
@@ -25,12 +26,12 @@ impl Latencies {
     /// Adds one. What lies beyond ten minutes counts as ten minutes.
     pub fn record(&mut self, took: Duration) {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.histogram.saturating_record(ns.clamp(1, LONGEST_NS));
+        self.histogram.record(ns.clamp(1, LONGEST_NS)).expect("it grows");
     }
 
     /// Adds all of `other`.
     pub fn merge(&mut self, other: &Latencies) {
-        self.histogram.add(&other.histogram).expect("both have the same bounds");
+        self.histogram.add(&other.histogram).expect("it grows");
     }
 
     /// Takes out `gone`, all of which were recorded here, and adds `come`.
@@ -49,9 +50,14 @@ impl Latencies {
         &self.histogram
     }
 
+    /// What such a part of them, 0 to 1, took at most; zero when nothing was recorded.
+    pub fn quantile_us(&self, quantile: f64) -> f64 {
+        self.histogram.value_at_quantile(quantile) as f64 / 1_000.0
+    }
+
     /// The usual percentiles; zeros when nothing was recorded.
     pub fn percentiles(&self) -> Percentiles {
-        let at = |quantile: f64| self.histogram.value_at_quantile(quantile) as f64 / 1_000.0;
+        let at = |quantile: f64| self.quantile_us(quantile);
         if self.histogram.is_empty() {
             return Percentiles::default();
         }
@@ -111,5 +117,17 @@ mod tests {
         assert!((990.0..993.0).contains(&told.p99), "{told:?}");
         assert!((5.9e8..6.1e8).contains(&told.max), "{told:?}");
         assert_eq!(Latencies::default().percentiles(), Percentiles::default());
+        assert_eq!(Latencies::default().quantile_us(0.99), 0.0);
+    }
+
+    #[test]
+    fn short_latencies_take_few_counters() {
+        let (mut latencies, mut short) = (Latencies::default(), Latencies::default());
+        short.record(Duration::from_millis(1));
+        assert!(short.histogram().distinct_values() < 12_000, "{}", short.histogram().distinct_values());
+        latencies.record(Duration::from_secs(5));
+        latencies.merge(&short);
+        latencies.replace(&short, &Latencies::default());
+        assert_eq!((latencies.count(), (latencies.quantile_us(0.0) / 1e6).round()), (1, 5.0));
     }
 }

@@ -142,13 +142,12 @@ pub struct SecondReport {
 impl SecondReport {
     /// Of a tally of `width` seconds that ended at `second`.
     pub fn new(second: f64, width: f64, tally: &Tally) -> SecondReport {
-        let latency = tally.latencies.percentiles();
         SecondReport {
             second,
             keys_per_s: tally.keys as f64 / width,
-            p50_us: latency.p50,
-            p99_us: latency.p99,
-            max_us: latency.max,
+            p50_us: tally.latencies.quantile_us(0.5),
+            p99_us: tally.latencies.quantile_us(0.99),
+            max_us: tally.latencies.quantile_us(1.0),
             errors: tally.errors.total(),
         }
     }

@@ -157,6 +157,12 @@ impl Kind {
         matches!(self, Kind::Load | Kind::Verify)
     }
 
+    /// Whether any of its calls may write.
+    pub fn writes(self) -> bool {
+        // The last of a hundred calls does, if any.
+        self.act(0, || 99) != Act::Get
+    }
+
     /// How keys are chosen when the workload does not say.
     pub fn distribution(self) -> Distribution {
         match self {
@@ -307,6 +313,13 @@ mod tests {
         }
         let climb = Climb { from: 1_000.0, p99_us: f64::NAN };
         assert_eq!(Workload { pace: Pace::Climb(climb), ..small() }.check(), Err(WorkloadError::Rate));
+    }
+
+    #[test]
+    fn a_kind_writes_unless_all_its_calls_read() {
+        let mixed = |reads_percent| Kind::Mixed { reads_percent };
+        assert!(![Kind::Get, Kind::Verify, Kind::Ycsb(Ycsb::C), mixed(100)].into_iter().any(Kind::writes));
+        assert!([Kind::Load, Kind::Put, Kind::Delete, Kind::Ycsb(Ycsb::D), mixed(99)].into_iter().all(Kind::writes));
     }
 
     #[test]

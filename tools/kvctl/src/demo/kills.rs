@@ -63,7 +63,7 @@ impl Kills {
 /// Kills and tells. Exit code 0 only when every shard was served again after every kill and no read was stale.
 pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, story: Story) -> anyhow::Result<ExitCode> {
     let dir = cluster.dir().to_owned();
-    let beside = Beside::start(Some(&dir));
+    let beside = Beside::start(Some(&dir), true);
     let told = measure(&mut cluster, kills, args, &story).await;
     let beside = beside.stop();
     story.end();
