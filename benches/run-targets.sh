@@ -12,6 +12,7 @@ usage: benches/run-targets.sh [options]
   --store NAME  ringkv3, or redis: one server in their place, which flushes each write before its answer   [$store]
   --rounds N    how often each is measured; medians are told                                               [$rounds]
   --seconds S   how long each run takes                                                                    [$seconds]
+  --nice N      of servers and kvbench; below 0 (as root) they come before the machine's other threads     [$nice]
   --port N      the first of about ten ports on 127.0.0.1                                                  [$port]
   --out DIR     where runs.jsonl goes, a line for each run                                                 [target/targets/DATE]
   --bin DIR     where kvnode and kvbench are                                                               [target/release]
@@ -19,17 +20,18 @@ Needs two CPUs, jq, and: cargo build --release -p kvnode -p kvbench. Ends with 2
 TEXT
 }
 
-store=ringkv3 work=reads,writes,mix rounds=5 seconds=4 port=17400 keys=1000000 value_bytes=100 peak=0
+store=ringkv3 work=reads,writes,mix rounds=5 seconds=4 nice=0 port=17400 keys=1000000 value_bytes=100 peak=0
 out=$root/target/targets/$(date +%Y-%m-%dT%H%M%S) bin=$root/target/release
 while [ $# -gt 0 ]; do
     case $1 in
-        --store | --work | --rounds | --seconds | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 wants a value}"; shift 2 ;;
+        --store | --work | --rounds | --seconds | --nice | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 wants a value}"; shift 2 ;;
         -h | --help) usage; exit 0 ;;
         *) echo "what is $1?" >&2; usage >&2; exit 2 ;;
     esac
 done
 [[ $work, =~ ^((reads|writes|mix),)+$ ]] || { echo "what is --work $work?" >&2; usage >&2; exit 2; }
 [[ $store =~ ^(ringkv3|redis)$ ]] || { echo "what is --store $store?" >&2; usage >&2; exit 2; }
+[[ $nice =~ ^-?1?[0-9]$ ]] || { echo "what is --nice $nice?" >&2; usage >&2; exit 2; }
 command -v jq >/dev/null || { echo "jq is not installed" >&2; exit 2; }
 source "$here/servers.sh"
 
@@ -42,7 +44,7 @@ bench() {
 cluster() {
     stop
     need_ports
-    server_cpus=$1 kvbench=("${@:2}")
+    server_cpus=$1 kvbench=(${ranked[@]+setsid --wait "${ranked[@]}"} "${@:2}")
     rm -rf "$dir/data" && mkdir "$dir/data"
     case $store in
         ringkv3) start_ringkv 3 ;;
@@ -63,9 +65,10 @@ run() {
     local before
     before=$(rss_mib)
     bench --seconds "$seconds" --warmup 0.5 "${@:2}"
-    jq -c --arg store "$store" --arg name "$1" --arg command "kvbench ${*:2}" --argjson before "$before" --argjson after "$(rss_mib)" \
+    jq -c --arg store "$store" --argjson nice "$nice" --arg name "$1" --arg command "kvbench ${*:2}" \
+        --argjson before "$before" --argjson after "$(rss_mib)" \
         '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $least
-        | {$store, $name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
+        | {$store, $nice, $name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
             rss_mib: {$before, $after}}' \
         "$dir/run.json" >>"$out/runs.jsonl"
     peak=$(jq "[$peak, .phases[0].keys_per_s] | max | round" "$dir/run.json")

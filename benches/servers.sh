@@ -22,12 +22,19 @@ stop() {
 trap 'exit 143' TERM INT HUP
 trap 'stop; rm -rf "$dir"' EXIT
 
+# What begins a command at priority `nice`, if that is set. Where the kernel shares time between sessions, only the session's counts.
+ranked=()
+if [ "${nice:-0}" != 0 ]; then
+    [ "$(id -u)" = 0 ] || { echo "--nice needs root" >&2; exit 2; }
+    ranked=(nice -n "$nice" sh -c '[ ! -e /proc/self/autogroup ] || echo "$0" >/proc/self/autogroup && exec "$@"' "$nice")
+fi
+
 # spawn NAME COMMAND..: a server, on its CPUs, and in a session of its own, as a daemon is: where the kernel shares time between sessions,
 # all servers and the load would else weigh no more than any one of its threads.
 spawn() {
     local log=$dir/$1.log
     shift
-    setsid taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
+    setsid ${ranked[@]+"${ranked[@]}"} taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
     pids+=($!)
 }
 
