@@ -24,7 +24,7 @@ const NAP: Duration = Duration::from_millis(1);
 /// How long the probe rests between two flushes: few enough to cost the stores little.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 /// The same beside reads alone, where its flushes are the only ones. A host may count them against a virtual machine whose processors are
-/// all at work, and stop it for a millisecond: twenty a second were a third of the reads that took longer than that.
+/// all at work, and stop it for a millisecond: twenty a second caused a third of the reads that took longer than that.
 const PROBE_EVERY_BESIDE_READS: Duration = Duration::from_secs(1);
 /// Bytes of one probe.
 const PROBE_BYTES: usize = 4096;
