@@ -16,10 +16,10 @@ const MEMORY_BYTES: usize = 256 << 20;
 /// Keys of one frame.
 const KEYS: usize = 64;
 /// Records that are copied to and fro: they stay in the nearest cache.
-const NEAR_BYTES: usize = 16 << 10;
+const L1_RESIDENT_BYTES: usize = 16 << 10;
 
 /// A walk over `bytes` that no prefetcher guesses: places of records, all different.
-fn places(bytes: usize) -> impl Iterator<Item = usize> {
+fn random_offsets(bytes: usize) -> impl Iterator<Item = usize> {
     let records = bytes / 128;
     (0..).scan(0usize, move |at, _| {
         // A full-period step of a linear congruence; `records` is a power of two.
@@ -31,16 +31,17 @@ fn places(bytes: usize) -> impl Iterator<Item = usize> {
 fn memory(c: &mut Criterion) {
     let mut group = c.benchmark_group("floor");
     group.throughput(Throughput::Elements(KEYS as u64));
-    for (name, bytes) in
-        [("64 records copied, in the nearest cache", NEAR_BYTES), ("64 records copied, in no cache", MEMORY_BYTES)]
-    {
+    for (name, bytes) in [
+        ("64 records copied, in the nearest cache", L1_RESIDENT_BYTES),
+        ("64 records copied, in no cache", MEMORY_BYTES),
+    ] {
         let memory = vec![7u8; bytes];
-        let mut places = places(bytes);
+        let mut offsets = random_offsets(bytes);
         let mut out = Vec::with_capacity(KEYS * RECORD_BYTES);
         group.bench_function(name, |b| {
             b.iter(|| {
                 out.clear();
-                for at in places.by_ref().take(KEYS) {
+                for at in offsets.by_ref().take(KEYS) {
                     out.extend_from_slice(&memory[at..at + RECORD_BYTES]);
                 }
                 black_box(out.len())
@@ -52,33 +53,33 @@ fn memory(c: &mut Criterion) {
 
 /// A frame of 64 keys there, one of 64 values back, one at a time: two sends, two receives, two wake-ups.
 fn echo(c: &mut Criterion) {
-    const ASK: usize = 64 + KEYS * 22;
-    const ANSWER: usize = 80 + KEYS * RECORD_BYTES;
+    const REQUEST_BYTES: usize = 64 + KEYS * 22;
+    const REPLY_BYTES: usize = 80 + KEYS * RECORD_BYTES;
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-    let mut near = TcpStream::connect(listener.local_addr().expect("it listens")).expect("it listens");
-    near.set_nodelay(true).expect("a socket");
+    let mut client = TcpStream::connect(listener.local_addr().expect("it listens")).expect("it listens");
+    client.set_nodelay(true).expect("a socket");
     let echoing = std::thread::spawn(move || {
-        let (mut far, _) = listener.accept().expect("it was connected to");
-        far.set_nodelay(true).expect("a socket");
-        let (mut ask, answer) = ([0; ASK], [0; ANSWER]);
-        while far.read_exact(&mut ask).is_ok() && far.write_all(&answer).is_ok() {}
+        let (mut server, _) = listener.accept().expect("it was connected to");
+        server.set_nodelay(true).expect("a socket");
+        let (mut request, reply) = ([0; REQUEST_BYTES], [0; REPLY_BYTES]);
+        while server.read_exact(&mut request).is_ok() && server.write_all(&reply).is_ok() {}
     });
-    let (ask, mut answer) = ([0; ASK], [0; ANSWER]);
+    let (request, mut reply) = ([0; REQUEST_BYTES], [0; REPLY_BYTES]);
     let mut group = c.benchmark_group("floor");
     group.throughput(Throughput::Elements(KEYS as u64));
     group.bench_function("a frame of 64 keys echoed by the kernel, alone", |b| {
         b.iter(|| {
-            near.write_all(&ask).expect("the other side reads");
-            near.read_exact(&mut answer).expect("the other side answers");
+            client.write_all(&request).expect("the other side reads");
+            client.read_exact(&mut reply).expect("the other side answers");
         });
     });
     group.finish();
-    drop(near);
+    drop(client);
     echoing.join().expect("it ended by itself");
 }
 
 /// 4 KiB into a file that is long enough, and durable: the least a commit can be, on the disk of the build folder.
-fn flush(c: &mut Criterion) {
+fn fdatasync(c: &mut Criterion) {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("floor-{}", std::process::id()));
     let file = File::create(&path).expect("the folder can be written to");
     std::fs::remove_file(&path).expect("it was made above");
@@ -92,5 +93,5 @@ fn flush(c: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, memory, echo, flush);
+criterion_group!(benches, memory, echo, fdatasync);
 criterion_main!(benches);

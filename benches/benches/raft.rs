@@ -4,7 +4,7 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::operations;
 use ringkv_core::effects::{Effects, Outgoing};
-use ringkv_core::raft::{Input, Raft, Restored, Role};
+use ringkv_core::raft::{InitialState, Input, Raft, Role};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -21,8 +21,8 @@ struct Leader {
 }
 
 /// What a follower says to a message that it agrees with.
-fn agree(told: &PeerBody) -> Option<PeerBody> {
-    Some(match told {
+fn accepting_reply(message: &PeerBody) -> Option<PeerBody> {
+    Some(match message {
         PeerBody::PreVote { .. } => PeerBody::PreVoteReply { granted: true },
         PeerBody::Vote { .. } => PeerBody::VoteReply { granted: true },
         PeerBody::Append { round, prev_index, entries, .. } => {
@@ -37,25 +37,25 @@ fn agree(told: &PeerBody) -> Option<PeerBody> {
 impl Leader {
     fn elected() -> Leader {
         let stores = [1, 2, 3].map(|node| StoreId::new(node, 0));
-        let restored = Restored {
+        let initial = InitialState {
             me: stores[0],
             shard: ShardId(1),
             generation: Generation(1),
             term: 0,
             vote: None,
-            floor_index: 0,
-            floor_term: 0,
-            config: (0, Configuration::of_voters(&stores)),
+            compacted_index: 0,
+            compacted_term: 0,
+            config: (0, Configuration::from_voters(&stores)),
             applied: 0,
             log_time_ms: 0,
             entries: Vec::new(),
         };
         let now = Now { boot_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 };
-        let mut leader = Leader { raft: Raft::new(restored, now, 7), now, out: Effects::default() };
+        let mut leader = Leader { raft: Raft::new(initial, now, 7), now, out: Effects::default() };
         leader.now.boot_ns = leader.raft.next_deadline_ns();
         leader.step(Input::Tick);
         for _ in 0..10 {
-            leader.turn();
+            leader.run_once();
         }
         assert_eq!(leader.raft.role(), Role::Leader);
         leader.out.apply.clear();
@@ -67,13 +67,13 @@ impl Leader {
     }
 
     /// The disk and the followers do what they are asked to.
-    fn turn(&mut self) {
+    fn run_once(&mut self) {
         self.out.persist.clear();
         let mut messages = std::mem::take(&mut self.out.send);
         messages.append(&mut self.out.after_persist);
-        self.step(Input::Persisted { ticket: self.out.ticket });
+        self.step(Input::Persisted { persist_seq: self.out.persist_seq });
         for (from, Outgoing { term, body }) in &messages {
-            if let Some(body) = agree(body) {
+            if let Some(body) = accepting_reply(body) {
                 self.step(Input::Message { from: *from, term: *term, body });
             }
         }
@@ -95,12 +95,12 @@ fn commit(c: &mut Criterion) {
                 leader.step(Input::Propose { kind: EntryKind::Operations, body: body.clone(), body_crc, token });
             }
             while leader.out.apply.len() < ENTRIES as usize {
-                leader.turn();
+                leader.run_once();
             }
             let applied = leader.out.apply.len();
             leader.out.apply.clear();
             let index = leader.raft.commit();
-            leader.step(Input::Reclaimed { index });
+            leader.step(Input::LogCompacted { index });
             applied
         });
     });

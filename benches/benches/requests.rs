@@ -47,7 +47,7 @@ fn reads(c: &mut Criterion) {
         b.iter(|| {
             out.clear();
             let keys = names.iter().map(|name| (KEYSPACE, name.as_ref()));
-            ReadRequest::encode_each(&header(), ReadLevel::Linearizable, keys, &mut out);
+            ReadRequest::encode_from_iter(&header(), ReadLevel::Linearizable, keys, &mut out);
             out.len()
         });
     });

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::{KEYSPACE, key, scattered, value};
-use ringkv_session::{Actions, Ask, Call, ClientId, ConnKey, NodeId, Now, Session, SessionConfig, StoreId};
+use ringkv_session::{Actions, Call, ClientId, Command, ConnKey, NodeId, Now, Session, SessionConfig, StoreId};
 use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClusterId, Generation, ShardId};
 use ringkv_wire::msg::client::{ReadRequest, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_found};
 use ringkv_wire::msg::node;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 const KEYS: u64 = 100_000;
 /// Time between two turns: about what the stores would take.
-const TURN_NS: u64 = 50_000;
+const POLL_INTERVAL_NS: u64 = 50_000;
 
 /// Three nodes of one store, 16 shards.
 fn map() -> ClusterMap {
@@ -38,7 +38,7 @@ fn map() -> ClusterMap {
 }
 
 /// A session and stores that answer everything at once.
-struct World {
+struct Harness {
     session: Session,
     now: Now,
     map: ClusterMap,
@@ -46,36 +46,36 @@ struct World {
     actions: Actions,
     value: Bytes,
     /// Time that the session took.
-    took: Duration,
+    elapsed: Duration,
 }
 
-impl World {
-    fn new() -> World {
+impl Harness {
+    fn new() -> Harness {
         let map = map();
         let config = SessionConfig::new(map.nodes.iter().map(|node| node.address).collect(), ClientId([9; 16]));
         let now = Now { boot_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 };
-        World {
+        Harness {
             session: Session::new(config, now, 7),
             now,
             map,
             open: BTreeMap::new(),
             actions: Actions::default(),
             value: value(),
-            took: Duration::ZERO,
+            elapsed: Duration::ZERO,
         }
     }
 
     /// Has calls done.
-    fn call(&mut self, asks: impl ExactSizeIterator<Item = Ask>) {
-        let calls = asks.len();
-        let began = Instant::now();
-        for ask in asks {
-            self.session.submit(self.now, Call::new(ask));
+    fn call(&mut self, commands: impl ExactSizeIterator<Item = Command>) {
+        let calls = commands.len();
+        let started = Instant::now();
+        for command in commands {
+            self.session.submit(self.now, Call::new(command));
         }
-        self.took += began.elapsed();
+        self.elapsed += started.elapsed();
         let mut done = 0;
         for _ in 0..100 {
-            done += self.turn();
+            done += self.poll();
             if done == calls {
                 return;
             }
@@ -84,11 +84,11 @@ impl World {
     }
 
     /// One turn, and what the stores have to say to it; gives how many calls are done.
-    fn turn(&mut self) -> usize {
-        self.now.boot_ns += TURN_NS;
-        let began = Instant::now();
-        self.session.turn(self.now, 7, &mut self.actions);
-        self.took += began.elapsed();
+    fn poll(&mut self) -> usize {
+        self.now.boot_ns += POLL_INTERVAL_NS;
+        let started = Instant::now();
+        self.session.poll(self.now, 7, &mut self.actions);
+        self.elapsed += started.elapsed();
         let mut actions = std::mem::take(&mut self.actions);
         for (key, address, hello) in actions.connect.drain(..) {
             self.connect(key, address, hello);
@@ -99,17 +99,17 @@ impl World {
             decoder.feed(&bytes);
             let mut out = Vec::new();
             while let Some(message) = decoder.next().expect("the session speaks the protocol") {
-                answer(&self.map, &self.value, message, &mut out);
+                encode_reply(&self.map, &self.value, message, &mut out);
             }
             replies.push((key, Bytes::from(out)));
         }
         let done = actions.done.len();
-        let began = Instant::now();
+        let started = Instant::now();
         actions.done.clear();
         for (key, bytes) in replies {
             self.session.received(self.now, key, bytes);
         }
-        self.took += began.elapsed();
+        self.elapsed += started.elapsed();
         self.actions = actions;
         done
     }
@@ -118,13 +118,13 @@ impl World {
         let node = self.map.nodes.iter().find(|node| node.address == address || node.stores.contains(&address));
         let store = StoreId { node: node.expect("an address of the map").id, store: 0 };
         self.open.insert(key, Decoder::new(1 << 20));
-        let welcome = Hello { answer: Answer::Welcome, from: store, cluster: self.map.cluster, ..hello };
-        self.session.opened(self.now, key, &welcome);
+        let accepted = Hello { status: HandshakeStatus::Accepted, from: store, cluster: self.map.cluster, ..hello };
+        self.session.opened(self.now, key, &accepted);
     }
 }
 
 /// What a store answers: everything is there, everything is done.
-fn answer(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec<u8>) {
+fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec<u8>) {
     let header = StatusHeader {
         shard: ShardId(0),
         generation: Generation(1),
@@ -166,32 +166,32 @@ fn calls(c: &mut Criterion) {
         numbers.by_ref().take(count).map(|number| keys[number as usize].clone()).collect()
     };
     let mut group = c.benchmark_group("session");
-    let mut world = World::new();
-    let mut measure = |name: &str, keys: usize, asks: &mut dyn FnMut(usize) -> Vec<Ask>| {
+    let mut harness = Harness::new();
+    let mut measure = |name: &str, keys: usize, commands: &mut dyn FnMut(usize) -> Vec<Command>| {
         group.throughput(Throughput::Elements(keys as u64));
         group.bench_function(name, |b| {
             b.iter_custom(|rounds| {
-                world.took = Duration::ZERO;
+                harness.elapsed = Duration::ZERO;
                 for _ in 0..rounds {
-                    let asks = asks(keys);
-                    world.call(asks.into_iter());
+                    let commands = commands(keys);
+                    harness.call(commands.into_iter());
                 }
-                world.took
+                harness.elapsed
             });
         });
     };
     measure("get_many(64)", 64, &mut |count| {
-        vec![Ask::GetMany { keyspace: KEYSPACE, keys: draw(count).into_iter().collect() }]
+        vec![Command::GetMany { keyspace: KEYSPACE, keys: draw(count).into_iter().collect() }]
     });
     measure("512 gets", 512, &mut |count| {
-        draw(count).into_iter().map(|key| Ask::Get { keyspace: KEYSPACE, key }).collect()
+        draw(count).into_iter().map(|key| Command::Get { keyspace: KEYSPACE, key }).collect()
     });
     measure("put_many(64)", 64, &mut |count| {
         let pairs = draw(count).into_iter().map(|key| (key, value())).collect();
-        vec![Ask::PutMany { keyspace: KEYSPACE, pairs }]
+        vec![Command::PutMany { keyspace: KEYSPACE, pairs }]
     });
     measure("512 puts", 512, &mut |count| {
-        draw(count).into_iter().map(|key| Ask::Put { keyspace: KEYSPACE, key, value: value() }).collect()
+        draw(count).into_iter().map(|key| Command::Put { keyspace: KEYSPACE, key, value: value() }).collect()
     });
     group.finish();
 }

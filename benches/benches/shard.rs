@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::{KEYSPACE, key, scattered, value};
-use ringkv_shard::config::{Budgets, Control, StoreConfig};
+use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_shard::store;
 use ringkv_storage::disk::fault::FaultDisk;
@@ -38,27 +38,27 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A host of which the other side is this bench.
 #[derive(Clone)]
-struct Desk(Rc<Inner>);
+struct BenchHost(Rc<Inner>);
 
 struct Inner {
     disk: FaultDisk,
-    since: Instant,
-    random: Cell<u64>,
+    started: Instant,
+    rng: Cell<u64>,
     events: RefCell<Vec<NetEvent>>,
     sent: RefCell<Vec<Bytes>>,
     tasks: RefCell<Vec<Task>>,
     woken: Cell<bool>,
 }
 
-impl Desk {
-    fn new() -> Desk {
+impl BenchHost {
+    fn new() -> BenchHost {
         let (events, sent, tasks) = (RefCell::default(), RefCell::default(), RefCell::default());
-        let (random, woken) = (Cell::new(1), Cell::new(false));
-        Desk(Rc::new(Inner { disk: FaultDisk::new(1), since: Instant::now(), random, events, sent, tasks, woken }))
+        let (rng, woken) = (Cell::new(1), Cell::new(false));
+        BenchHost(Rc::new(Inner { disk: FaultDisk::new(1), started: Instant::now(), rng, events, sent, tasks, woken }))
     }
 }
 
-impl Host for Desk {
+impl Host for BenchHost {
     type Disk = FaultDisk;
 
     fn disk(&self) -> FaultDisk {
@@ -66,11 +66,11 @@ impl Host for Desk {
     }
     fn now(&self) -> Now {
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Now { boot_ns: self.0.since.elapsed().as_nanos() as u64 + 1, wall_ms: wall.as_millis() as u64 }
+        Now { boot_ns: self.0.started.elapsed().as_nanos() as u64 + 1, wall_ms: wall.as_millis() as u64 }
     }
     fn random(&self) -> u64 {
-        self.0.random.set(self.0.random.get().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1));
-        self.0.random.get()
+        self.0.rng.set(self.0.rng.get().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1));
+        self.0.rng.get()
     }
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.0.tasks.borrow_mut().push(Box::pin(task));
@@ -102,60 +102,60 @@ impl Host for Desk {
 }
 
 /// A store that serves, and its map.
-struct Serving {
-    desk: Desk,
+struct Harness {
+    host: BenchHost,
     map: Arc<ClusterMap>,
     run: Pin<Box<dyn Future<Output = ()>>>,
 }
 
-impl Serving {
-    fn new() -> Serving {
+impl Harness {
+    fn new() -> Harness {
         let address: SocketAddr = ([127, 0, 0, 1], 1).into();
         let member = Member { id: NodeId(1), address, weight: 100, rack: String::new(), stores: vec![address] };
         let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
         let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS };
         let map = Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[member], &[keyspace], &[pool]));
-        let desk = Desk::new();
+        let host = BenchHost::new();
         let config = StoreConfig {
             id: StoreId::new(1, 0),
             incarnation: Incarnation(1),
             map: map.clone(),
             dir: "store-0000".into(),
-            made: false,
-            budgets: Budgets { memtable_bytes: 1 << 30, log_keep_bytes: 1 << 30, ..Budgets::default() },
+            initialized: false,
+            limits: StoreLimits { memtable_bytes: 1 << 30, wal_retention_bytes: 1 << 30, ..StoreLimits::default() },
         };
-        let run = store::run(desk.clone(), config, Control::default());
+        let run = store::run(host.clone(), config, StoreHandle::default());
         let run = Box::pin(async move { run.await.expect("it serves") });
-        let mut serving = Serving { desk, map, run };
+        let mut harness = Harness { host, map, run };
         let hello = Hello::client(CLIENT, StoreId::new(1, 0));
-        serving.desk.0.events.borrow_mut().push(NetEvent::Opened { conn: CONN, hello, inbound: true });
-        serving.load();
-        serving
+        harness.host.0.events.borrow_mut().push(NetEvent::Opened { conn: CONN, hello, inbound: true });
+        harness.load();
+        harness
     }
 
     /// Lets the store and its jobs run once.
     fn poll(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
         assert!(self.run.as_mut().poll(&mut context).is_pending(), "it serves until it is stopped");
-        let tasks = std::mem::take(&mut *self.desk.0.tasks.borrow_mut());
+        let tasks = std::mem::take(&mut *self.host.0.tasks.borrow_mut());
         let left =
             tasks.into_iter().filter_map(|mut task| task.as_mut().poll(&mut context).is_pending().then_some(task));
         let left: Vec<Task> = left.collect();
-        self.desk.0.tasks.borrow_mut().extend(left);
+        self.host.0.tasks.borrow_mut().extend(left);
     }
 
     /// Gives the store bytes, and takes `frames` answers; their bytes.
-    fn ask(&mut self, bytes: &Bytes, answers: usize) -> usize {
-        self.desk.0.sent.borrow_mut().clear();
-        self.desk.0.events.borrow_mut().push(NetEvent::Received { conn: CONN, bytes: bytes.clone() });
-        while self.sent_bytes() < answers {
+    fn request(&mut self, bytes: &Bytes, reply_bytes: usize) -> usize {
+        self.host.0.sent.borrow_mut().clear();
+        self.host.0.events.borrow_mut().push(NetEvent::Received { conn: CONN, bytes: bytes.clone() });
+        while self.sent_bytes() < reply_bytes {
             self.poll();
         }
         self.sent_bytes()
     }
 
     fn sent_bytes(&self) -> usize {
-        self.desk.0.sent.borrow().iter().map(Bytes::len).sum()
+        self.host.0.sent.borrow().iter().map(Bytes::len).sum()
     }
 
     fn header(&self, at: usize) -> RequestHeader {
@@ -165,12 +165,12 @@ impl Serving {
 
     /// Writes all keys, a request of 512 to a shard at a time; repeats what is refused, as long as nobody leads.
     fn load(&mut self) {
-        let finder = self.map.finder();
+        let finder = self.map.shard_locator();
         let mut seq = 0;
         let mut by_shard: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
         for number in 0..KEYS {
             let at = finder.find(KEYSPACE, &key(number)).expect("the keyspace is there");
-            let expiry_ms = self.desk.now().wall_ms + 60_000;
+            let expiry_ms = self.host.now().wall_ms + 60_000;
             let op = Operation {
                 seq: 0,
                 expiry_ms,
@@ -189,7 +189,7 @@ impl Serving {
                     op.seq = seq;
                 }
                 let since = Instant::now();
-                while !self.write(at, &Operations { client: CLIENT, floor: 1, ops: part.clone() }) {
+                while !self.write(at, &Operations { client: CLIENT, first_open_seq: 1, ops: part.clone() }) {
                     assert!(since.elapsed() < Duration::from_secs(30), "nobody leads");
                 }
             }
@@ -199,31 +199,31 @@ impl Serving {
     fn write(&mut self, at: usize, ops: &Operations) -> bool {
         let (mut body, mut out) = (Vec::new(), Vec::new());
         WriteRequest::encode_header(&self.header(at), &mut body);
-        Operations::encode_each(ops.client, ops.floor, ops.ops.iter(), &mut body);
+        Operations::encode_from_iter(ops.client, ops.first_open_seq, ops.ops.iter(), &mut body);
         frame::encode(Kind::Write, 1, &body, &mut out);
-        self.ask(&out.into(), 1);
+        self.request(&out.into(), 1);
         let mut decoder = Decoder::new(1 << 20);
-        self.desk.0.sent.borrow().iter().filter(|sent| sent.len() != 96).for_each(|sent| decoder.feed(sent));
+        self.host.0.sent.borrow().iter().filter(|sent| sent.len() != 96).for_each(|sent| decoder.feed(sent));
         let Ok(Some(message)) = decoder.next() else { return false };
         let mut reader = ringkv_wire::codec::Reader::new(message.body);
         StatusHeader::decode(&mut reader).is_ok_and(|(header, _)| header.status == Status::Ok)
     }
 
     /// One read of `each` keys of every shard.
-    fn read(&self, numbers: &mut dyn Iterator<Item = u64>, each: usize) -> Bytes {
-        let finder = self.map.finder();
+    fn read(&self, numbers: &mut dyn Iterator<Item = u64>, keys_per_shard: usize) -> Bytes {
+        let finder = self.map.shard_locator();
         let mut by_shard = vec![Vec::new(); self.map.shards.len()];
-        while by_shard.iter().any(|keys| keys.len() < each) {
+        while by_shard.iter().any(|keys| keys.len() < keys_per_shard) {
             let key = key(numbers.next().unwrap_or_default());
             let keys: &mut Vec<Bytes> = &mut by_shard[finder.find(KEYSPACE, &key).unwrap_or_default()];
-            if keys.len() < each {
+            if keys.len() < keys_per_shard {
                 keys.push(key);
             }
         }
         let (mut body, mut out) = (Vec::new(), Vec::new());
         for (at, keys) in by_shard.iter().enumerate() {
             let keys = keys.iter().map(|key| (KEYSPACE, &key[..]));
-            ReadRequest::encode_each(&self.header(at), ReadLevel::Linearizable, keys, &mut body);
+            ReadRequest::encode_from_iter(&self.header(at), ReadLevel::Linearizable, keys, &mut body);
         }
         frame::encode(Kind::Read, 1, &body, &mut out);
         out.into()
@@ -231,18 +231,22 @@ impl Serving {
 }
 
 fn reads(c: &mut Criterion) {
-    let mut serving = Serving::new();
+    let mut harness = Harness::new();
     let mut numbers = scattered(KEYS);
-    let shards = serving.map.shards.len();
+    let shards = harness.map.shards.len();
     let mut group = c.benchmark_group("store");
-    for each in [32, 4, 1] {
-        let asked: Vec<Bytes> = (0..512).map(|_| serving.read(&mut numbers, each)).collect();
-        let answers = frame::FRAME_HEADER_BYTES + shards * (48 + each * (16 + value().len()));
-        assert_eq!(serving.ask(&asked[0], answers), answers, "every key is found, and answered in one turn");
-        let mut next = asked.iter().cycle();
-        group.throughput(Throughput::Elements((shards * each) as u64));
-        group.bench_function(format!("gets, {each} of each of {shards} shards"), |b| {
-            b.iter(|| next.next().map(|bytes| serving.ask(bytes, answers)));
+    for keys_per_shard in [32, 4, 1] {
+        let requests: Vec<Bytes> = (0..512).map(|_| harness.read(&mut numbers, keys_per_shard)).collect();
+        let reply_bytes = frame::FRAME_HEADER_BYTES + shards * (48 + keys_per_shard * (16 + value().len()));
+        assert_eq!(
+            harness.request(&requests[0], reply_bytes),
+            reply_bytes,
+            "every key is found, and answered in one turn"
+        );
+        let mut next = requests.iter().cycle();
+        group.throughput(Throughput::Elements((shards * keys_per_shard) as u64));
+        group.bench_function(format!("gets, {keys_per_shard} of each of {shards} shards"), |b| {
+            b.iter(|| next.next().map(|bytes| harness.request(bytes, reply_bytes)));
         });
     }
     group.finish();

@@ -5,7 +5,7 @@ use ringkv_benches::{KEYSPACE, key, scattered, value};
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::disk::fault::testing::block_on;
 use ringkv_storage::engine::{Engine, EngineOptions};
-use ringkv_storage::tree::{Lookup, Sought, Tree};
+use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::ShardId;
 
 /// Keys there are: 16 + 100 bytes each, more than the caches of a core hold.
@@ -53,17 +53,17 @@ fn gets(c: &mut Criterion) {
     group.throughput(Throughput::Elements(BATCH as u64));
     let tree = full();
     let (keys, absent): (Vec<_>, Vec<_>) = (0..KEYS).map(|n| (key(n), key(n + KEYS))).unzip();
-    let look = |numbers: &mut dyn Iterator<Item = u64>, keys: &[bytes::Bytes]| {
-        let sought = numbers.take(BATCH).map(|number| Sought::new(KEYSPACE, &keys[number as usize]));
+    let multi_get = |numbers: &mut dyn Iterator<Item = u64>, keys: &[bytes::Bytes]| {
+        let lookup_keys = numbers.take(BATCH).map(|number| LookupKey::new(KEYSPACE, &keys[number as usize]));
         let mut found = 0;
-        tree.look(sought, |lookup| found += usize::from(matches!(lookup, Lookup::Found { .. })));
+        tree.multi_get_cached(lookup_keys, |lookup| found += usize::from(matches!(lookup, Lookup::Found { .. })));
         found
     };
     let mut numbers = scattered(KEYS);
-    assert_eq!(look(&mut numbers, &keys), BATCH);
-    assert_eq!(look(&mut numbers, &absent), 0);
-    group.bench_function("32 of 200,000, side by side", |b| b.iter(|| look(&mut numbers, &keys)));
-    group.bench_function("32 that are not there", |b| b.iter(|| look(&mut numbers, &absent)));
+    assert_eq!(multi_get(&mut numbers, &keys), BATCH);
+    assert_eq!(multi_get(&mut numbers, &absent), 0);
+    group.bench_function("32 of 200,000, side by side", |b| b.iter(|| multi_get(&mut numbers, &keys)));
+    group.bench_function("32 that are not there", |b| b.iter(|| multi_get(&mut numbers, &absent)));
     group.throughput(Throughput::Elements(1));
     group.bench_function("one of 200,000, as a future", |b| {
         b.iter(|| block_on(tree.get(KEYSPACE, &keys[numbers.next().unwrap_or_default() as usize])));

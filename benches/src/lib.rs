@@ -27,7 +27,7 @@ pub fn operations(count: u64) -> Operations {
         key: key(n),
         value: value(),
     };
-    Operations { client: ClientId([1; 16]), floor: 1, ops: (0..count).map(op).collect() }
+    Operations { client: ClientId([1; 16]), first_open_seq: 1, ops: (0..count).map(op).collect() }
 }
 
 /// Numbers below `count` in an order without a pattern: the same for everyone, so that runs compare.

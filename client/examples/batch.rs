@@ -14,10 +14,10 @@ async fn main() -> Result<(), ringkv::Error> {
     for (i, result) in client.put_many_with(pairs, &options).await.into_iter().enumerate() {
         let Err(error) = result else { continue };
         match error.advice() {
-            Advice::GoOn => {}
+            Advice::Proceed => {}
             Advice::Retry => println!("user:{i} was not written, try again: {error}"),
-            Advice::Check => println!("user:{i} may have been written, read it: {error}"),
-            Advice::Fix => return Err(error),
+            Advice::VerifyByRead => println!("user:{i} may have been written, read it: {error}"),
+            Advice::FixRequest => return Err(error),
         }
     }
 

@@ -9,8 +9,8 @@
 //! ```
 
 use crate::{
-    Answers, Builder, CallOptions, ClusterMap, Error, IntoBytes, NodeId, Outcome, SessionStats, StoreId, Value,
-    Written, client,
+    Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value,
+    WriteAck, client,
 };
 use std::sync::Arc;
 use tokio::runtime::Runtime;
@@ -24,15 +24,15 @@ use tokio::runtime::Runtime;
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: client::Client,
-    home: Arc<Home>,
+    runtime: Arc<OwnedRuntime>,
 }
 
 /// Where the connections live.
 #[derive(Debug)]
-struct Home(Option<Runtime>);
+struct OwnedRuntime(Option<Runtime>);
 
-impl Home {
-    fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+impl OwnedRuntime {
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         match &self.0 {
             Some(runtime) => runtime.block_on(future),
             None => unreachable!("it is there until it is dropped"),
@@ -40,7 +40,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for OwnedRuntime {
     fn drop(&mut self) {
         // Waits for nothing, so that the last clone may be dropped anywhere, in async tasks too.
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
@@ -57,30 +57,30 @@ impl Client {
                 return Err(Error::Closed { outcome: Outcome::NotApplied });
             }
         };
-        let home = Home(Some(runtime));
-        let inner = home.wait(builder.connect())?;
-        Ok(Client { inner, home: Arc::new(home) })
+        let owned = OwnedRuntime(Some(runtime));
+        let inner = owned.block_on(builder.connect())?;
+        Ok(Client { inner, runtime: Arc::new(owned) })
     }
 
     /// See [`crate::Client::keyspace`].
     pub fn keyspace(&self, name: &str) -> Result<Client, Error> {
-        let inner = self.home.wait(self.inner.keyspace(name))?;
-        Ok(Client { inner, home: self.home.clone() })
+        let inner = self.runtime.block_on(self.inner.keyspace(name))?;
+        Ok(Client { inner, runtime: self.runtime.clone() })
     }
 
     /// See [`crate::Client::get`].
     pub fn get(&self, key: impl IntoBytes) -> Result<Option<Value>, Error> {
-        self.home.wait(self.inner.get(key))
+        self.runtime.block_on(self.inner.get(key))
     }
 
     /// See [`crate::Client::get_with`].
     pub fn get_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Option<Value>, Error> {
-        self.home.wait(self.inner.get_with(key, options))
+        self.runtime.block_on(self.inner.get_with(key, options))
     }
 
     /// See [`crate::Client::put`].
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Written, Error> {
-        self.home.wait(self.inner.put(key, value))
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<WriteAck, Error> {
+        self.runtime.block_on(self.inner.put(key, value))
     }
 
     /// See [`crate::Client::put_with`].
@@ -89,36 +89,40 @@ impl Client {
         key: impl IntoBytes,
         value: impl IntoBytes,
         options: &CallOptions,
-    ) -> Result<Written, Error> {
-        self.home.wait(self.inner.put_with(key, value, options))
+    ) -> Result<WriteAck, Error> {
+        self.runtime.block_on(self.inner.put_with(key, value, options))
     }
 
     /// See [`crate::Client::delete`].
-    pub fn delete(&self, key: impl IntoBytes) -> Result<Written, Error> {
-        self.home.wait(self.inner.delete(key))
+    pub fn delete(&self, key: impl IntoBytes) -> Result<WriteAck, Error> {
+        self.runtime.block_on(self.inner.delete(key))
     }
 
     /// See [`crate::Client::delete_with`].
-    pub fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<Written, Error> {
-        self.home.wait(self.inner.delete_with(key, options))
+    pub fn delete_with(&self, key: impl IntoBytes, options: &CallOptions) -> Result<WriteAck, Error> {
+        self.runtime.block_on(self.inner.delete_with(key, options))
     }
 
     /// See [`crate::Client::get_many`].
-    pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Answers {
-        self.home.wait(self.inner.get_many(keys))
+    pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGetResults {
+        self.runtime.block_on(self.inner.get_many(keys))
     }
 
     /// See [`crate::Client::get_many_with`].
-    pub fn get_many_with<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>, options: &CallOptions) -> Answers {
-        self.home.wait(self.inner.get_many_with(keys, options))
+    pub fn get_many_with<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        options: &CallOptions,
+    ) -> MultiGetResults {
+        self.runtime.block_on(self.inner.get_many_with(keys, options))
     }
 
     /// See [`crate::Client::put_many`].
     pub fn put_many<K: IntoBytes, V: IntoBytes>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
-    ) -> Vec<Result<Written, Error>> {
-        self.home.wait(self.inner.put_many(pairs))
+    ) -> Vec<Result<WriteAck, Error>> {
+        self.runtime.block_on(self.inner.put_many(pairs))
     }
 
     /// See [`crate::Client::put_many_with`].
@@ -126,27 +130,27 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
         options: &CallOptions,
-    ) -> Vec<Result<Written, Error>> {
-        self.home.wait(self.inner.put_many_with(pairs, options))
+    ) -> Vec<Result<WriteAck, Error>> {
+        self.runtime.block_on(self.inner.put_many_with(pairs, options))
     }
 
     /// See [`crate::Client::map`].
     pub fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        self.home.wait(self.inner.map())
+        self.runtime.block_on(self.inner.map())
     }
 
     /// See [`crate::Client::stats`].
     pub fn stats(&self) -> Result<SessionStats, Error> {
-        self.home.wait(self.inner.stats())
+        self.runtime.block_on(self.inner.stats())
     }
 
     /// See [`crate::Client::status`].
     pub fn status(&self, node: NodeId) -> Result<String, Error> {
-        self.home.wait(self.inner.status(node))
+        self.runtime.block_on(self.inner.status(node))
     }
 
     /// See [`crate::Client::store_status`].
     pub fn store_status(&self, store: StoreId) -> Result<String, Error> {
-        self.home.wait(self.inner.store_status(store))
+        self.runtime.block_on(self.inner.store_status(store))
     }
 }

@@ -1,16 +1,16 @@
 //! Making a client.
 
 use crate::client::Client;
-use crate::desk::Calls;
+use crate::desk::CallSender;
 use crate::driver;
-use ringkv_session::{Ask, Call, ClientId, Completion, Error, Outcome, ReadLevel, SessionConfig};
+use ringkv_session::{Call, ClientId, Command, Completion, Error, Outcome, ReadLevel, SessionConfig};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 /// Once an address is known, the names that do not resolve get so much more time.
-const OTHERS: Duration = Duration::from_millis(300);
+const RESOLVE_GRACE: Duration = Duration::from_millis(300);
 
 /// Settings of a client to be. See [`Client::builder`].
 #[derive(Clone, Debug)]
@@ -76,8 +76,8 @@ impl Builder {
     /// How many connections the client may have to one store, 1 to 16; 4 when not said. It has one until a MiB or 64 requests are under
     /// way there, and again ten seconds after that. More of them carry more where the network limits each flow, and reads go
     /// around long writes.
-    pub fn connections(self, most: usize) -> Builder {
-        Builder { connections: most, ..self }
+    pub fn connections(self, max: usize) -> Builder {
+        Builder { connections: max, ..self }
     }
 
     /// How long the client looks for answers before it lets its thread sleep; not at all when not said. Waking a thread costs
@@ -97,11 +97,11 @@ impl Builder {
     /// # Panics
     /// Outside a tokio runtime.
     pub async fn connect(self) -> Result<Client, Error> {
-        let begun = Instant::now();
-        let seeds = resolve(&self.seeds, begun + self.connect_timeout).await;
+        let start = Instant::now();
+        let seeds = resolve(&self.seeds, start + self.connect_timeout).await;
         let (calls, driver) = driver::start(self.config(seeds)?, self.spin);
         tokio::spawn(driver);
-        let completion = calls.make(map_call(self.connect_timeout.saturating_sub(begun.elapsed()))).await;
+        let completion = calls.submit(map_call(self.connect_timeout.saturating_sub(start.elapsed()))).await;
         self.finish(calls, completion)
     }
 
@@ -119,7 +119,7 @@ impl Builder {
         })
     }
 
-    fn finish(&self, calls: Calls, completion: Option<Completion>) -> Result<Client, Error> {
+    fn finish(&self, calls: CallSender, completion: Option<Completion>) -> Result<Client, Error> {
         let Some(Completion::Map(map)) = completion else { return Err(Error::Closed { outcome: Outcome::NotApplied }) };
         let map = map?;
         let Some(keyspace) = map.keyspace(&self.keyspace) else { return Err(Error::NoKeyspace(self.keyspace.clone())) };
@@ -129,26 +129,26 @@ impl Builder {
 
 fn map_call(timeout: Duration) -> Call {
     let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-    Call { timeout_ms: Some(timeout_ms), ..Call::new(Ask::Map) }
+    Call { timeout_ms: Some(timeout_ms), ..Call::new(Command::Map) }
 }
 
 /// The addresses of all seeds that resolve in time, side by side: a dead name server delays no seed that needs none for long.
-async fn resolve(seeds: &[String], mut until: Instant) -> Vec<SocketAddr> {
-    let (mut names, mut found) = (JoinSet::new(), Vec::new());
+async fn resolve(seeds: &[String], mut deadline: Instant) -> Vec<SocketAddr> {
+    let (mut lookups, mut resolved) = (JoinSet::new(), Vec::new());
     for seed in seeds {
         let seed = seed.clone();
-        names.spawn(async move {
+        lookups.spawn(async move {
             let addresses = tokio::net::lookup_host(&seed).await.map(Vec::from_iter);
             addresses.inspect_err(|error| tracing::warn!(%seed, %error, "a seed does not resolve")).unwrap_or_default()
         });
     }
-    while let Ok(Some(addresses)) = timeout_at(until, names.join_next()).await {
-        found.extend(addresses.unwrap_or_default());
-        if !found.is_empty() {
-            until = until.min(Instant::now() + OTHERS);
+    while let Ok(Some(addresses)) = timeout_at(deadline, lookups.join_next()).await {
+        resolved.extend(addresses.unwrap_or_default());
+        if !resolved.is_empty() {
+            deadline = deadline.min(Instant::now() + RESOLVE_GRACE);
         }
     }
-    found
+    resolved
 }
 
 #[cfg(test)]
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_session_gets_what_was_asked_for() {
+    fn builder_settings_reach_the_session_config() {
         let builder = Client::builder().connections(7).read_level(ReadLevel::ReadIndex);
         let builder = builder.call_timeout(Duration::from_secs(3)).attempt_timeout(Duration::from_micros(10));
         let config = builder.config(vec![SocketAddr::from(([127, 0, 0, 1], 1))]).expect("there is a seed");

@@ -1,18 +1,20 @@
 //! The handle that applications hold.
 
 use crate::bytes::IntoBytes;
-use crate::desk::{Answer, Calls};
+use crate::desk::{CallFuture, CallSender};
 use crate::options::CallOptions;
-use crate::{Answers, Builder, ClusterMap, Error, KeyspaceId, NodeId, Outcome, SessionStats, StoreId, Value, Written};
+use crate::{
+    Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value, WriteAck,
+};
 use bytes::Bytes;
 use futures_util::FutureExt;
-use ringkv_session::{Ask, Completion, Keys};
+use ringkv_session::{Command, Completion, Keys};
 use std::sync::Arc;
 
 /// A client of one keyspace. Cheap to clone: clones share connections, and calls made through any of them travel together.
 #[derive(Clone, Debug)]
 pub struct Client {
-    calls: Calls,
+    calls: CallSender,
     keyspace: KeyspaceId,
 }
 
@@ -22,7 +24,7 @@ impl Client {
         Builder::default()
     }
 
-    pub(crate) fn new(calls: Calls, keyspace: KeyspaceId) -> Client {
+    pub(crate) fn new(calls: CallSender, keyspace: KeyspaceId) -> Client {
         Client { calls, keyspace }
     }
 
@@ -40,7 +42,7 @@ impl Client {
 
     /// The value of a key, or `None`. Reflects every write acknowledged before the call.
     pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
-        self.get_with(key, &CallOptions::USUAL)
+        self.get_with(key, &CallOptions::DEFAULT)
     }
 
     /// [`Client::get`] with options.
@@ -49,12 +51,12 @@ impl Client {
         key: impl IntoBytes,
         options: &CallOptions,
     ) -> impl Future<Output = Result<Option<Value>, Error>> {
-        self.ask(Ask::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(got)
+        self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(get_result)
     }
 
     /// Sets a key. When it returns `Ok`, a majority of the key's replicas have it on disk.
-    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<Written, Error>> {
-        self.put_with(key, value, &CallOptions::USUAL)
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
+        self.put_with(key, value, &CallOptions::DEFAULT)
     }
 
     /// [`Client::put`] with options.
@@ -63,14 +65,14 @@ impl Client {
         key: impl IntoBytes,
         value: impl IntoBytes,
         options: &CallOptions,
-    ) -> impl Future<Output = Result<Written, Error>> {
+    ) -> impl Future<Output = Result<WriteAck, Error>> {
         let (keyspace, key, value) = (self.keyspace, key.into_bytes(), value.into_bytes());
-        self.ask(Ask::Put { keyspace, key, value }, options).map(written)
+        self.submit(Command::Put { keyspace, key, value }, options).map(write_result)
     }
 
     /// Removes a key, whether it is there or not.
-    pub fn delete(&self, key: impl IntoBytes) -> impl Future<Output = Result<Written, Error>> {
-        self.delete_with(key, &CallOptions::USUAL)
+    pub fn delete(&self, key: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
+        self.delete_with(key, &CallOptions::DEFAULT)
     }
 
     /// [`Client::delete`] with options.
@@ -78,8 +80,8 @@ impl Client {
         &self,
         key: impl IntoBytes,
         options: &CallOptions,
-    ) -> impl Future<Output = Result<Written, Error>> {
-        self.ask(Ask::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(written)
+    ) -> impl Future<Output = Result<WriteAck, Error>> {
+        self.submit(Command::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(write_result)
     }
 
     /// The values of many keys: for each, in the order given, its own result. Each is read linearizably; together they are
@@ -97,7 +99,7 @@ impl Client {
     /// }
     /// # }
     /// ```
-    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Answers {
+    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGetResults {
         self.get_many_with(keys, &CallOptions::new()).await
     }
 
@@ -106,10 +108,10 @@ impl Client {
         &self,
         keys: impl IntoIterator<Item = K>,
         options: &CallOptions,
-    ) -> Answers {
+    ) -> MultiGetResults {
         let keys: Keys = keys.into_iter().collect();
         let count = keys.len();
-        got_many(self.ask(Ask::GetMany { keyspace: self.keyspace, keys }, options).await, count)
+        get_many_result(self.submit(Command::GetMany { keyspace: self.keyspace, keys }, options).await, count)
     }
 
     /// Sets many keys: for each, in the order given, its own result. They are not one transaction. Of a key given twice
@@ -117,7 +119,7 @@ impl Client {
     pub async fn put_many<K: IntoBytes, V: IntoBytes>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteAck, Error>> {
         self.put_many_with(pairs, &CallOptions::new()).await
     }
 
@@ -126,20 +128,20 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
         options: &CallOptions,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteAck, Error>> {
         let pairs: Vec<(Bytes, Bytes)> = pairs.into_iter().map(|(k, v)| (k.into_bytes(), v.into_bytes())).collect();
         let count = pairs.len();
-        written_many(self.ask(Ask::PutMany { keyspace: self.keyspace, pairs }, options).await, count)
+        write_many_result(self.submit(Command::PutMany { keyspace: self.keyspace, pairs }, options).await, count)
     }
 
     /// The cluster's map as this client knows it.
     pub async fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        map(self.ask(Ask::Map, &CallOptions::new()).await)
+        map(self.submit(Command::Map, &CallOptions::new()).await)
     }
 
     /// What this client has counted, together with its clones, and where the time of its calls went.
     pub async fn stats(&self) -> Result<SessionStats, Error> {
-        stats(self.ask(Ask::Stats, &CallOptions::new()).await)
+        stats(self.submit(Command::Stats, &CallOptions::new()).await)
     }
 
     /// How a node is, as its first store tells it: JSON text.
@@ -149,40 +151,40 @@ impl Client {
 
     /// How a store is: JSON text.
     pub async fn store_status(&self, store: StoreId) -> Result<String, Error> {
-        status(self.ask(Ask::Status { store }, &CallOptions::new()).await)
+        status(self.submit(Command::Status { store }, &CallOptions::new()).await)
     }
 
-    fn ask(&self, ask: Ask, options: &CallOptions) -> Answer<'_> {
-        self.calls.make(options.call(ask))
+    fn submit(&self, command: Command, options: &CallOptions) -> CallFuture<'_> {
+        self.calls.submit(options.call(command))
     }
 }
 
 // What a completion is for each call. `None`: the driver is gone, with its runtime.
 
-fn got(completion: Option<Completion>) -> Result<Option<Value>, Error> {
+fn get_result(completion: Option<Completion>) -> Result<Option<Value>, Error> {
     match completion {
-        Some(Completion::Got(result)) => result,
+        Some(Completion::Get(result)) => result,
         _ => Err(Error::Closed { outcome: Outcome::NotApplied }),
     }
 }
 
-fn written(completion: Option<Completion>) -> Result<Written, Error> {
+fn write_result(completion: Option<Completion>) -> Result<WriteAck, Error> {
     match completion {
-        Some(Completion::Written(result)) => result,
+        Some(Completion::Write(result)) => result,
         _ => Err(Error::Closed { outcome: Outcome::Unknown }),
     }
 }
 
-fn got_many(completion: Option<Completion>, count: usize) -> Answers {
+fn get_many_result(completion: Option<Completion>, count: usize) -> MultiGetResults {
     match completion {
-        Some(Completion::GotMany(answers)) => answers,
-        _ => Answers::failed(count, &Error::Closed { outcome: Outcome::NotApplied }),
+        Some(Completion::GetMany(results)) => results,
+        _ => MultiGetResults::failed(count, &Error::Closed { outcome: Outcome::NotApplied }),
     }
 }
 
-fn written_many(completion: Option<Completion>, count: usize) -> Vec<Result<Written, Error>> {
+fn write_many_result(completion: Option<Completion>, count: usize) -> Vec<Result<WriteAck, Error>> {
     match completion {
-        Some(Completion::WrittenMany(results)) => results,
+        Some(Completion::WriteMany(results)) => results,
         _ => vec![Err(Error::Closed { outcome: Outcome::Unknown }); count],
     }
 }

@@ -51,7 +51,7 @@ pub use builder::Builder;
 pub use client::Client;
 pub use options::CallOptions;
 pub use ringkv_session::{
-    Advice, Answers, Cause, Error, Failure, Found, KeyspaceId, NodeId, Outcome, ReadLevel, SessionStats, ShardId,
-    Stages, Status, StoreId, Value, Written,
+    Advice, Cause, Error, Failure, KeyspaceId, LatencyBreakdown, MultiGetResults, NodeId, Outcome, ReadLevel,
+    SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
 };
 pub use ringkv_wire::ring::topology::ClusterMap;

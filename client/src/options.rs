@@ -1,6 +1,6 @@
 //! What one call may want differently.
 
-use ringkv_session::{Ask, Call, ReadLevel};
+use ringkv_session::{Call, Command, ReadLevel};
 use std::time::Duration;
 
 /// What one call may want differently from the client's defaults.
@@ -11,7 +11,7 @@ pub struct CallOptions {
 }
 
 impl CallOptions {
-    pub(crate) const USUAL: CallOptions = CallOptions { timeout: None, level: None };
+    pub(crate) const DEFAULT: CallOptions = CallOptions { timeout: None, level: None };
 
     /// The client's defaults.
     pub fn new() -> CallOptions {
@@ -28,8 +28,8 @@ impl CallOptions {
         CallOptions { level: Some(level), ..self }
     }
 
-    pub(crate) fn call(&self, ask: Ask) -> Call {
+    pub(crate) fn call(&self, command: Command) -> Call {
         let timeout_ms = self.timeout.map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        Call { ask, timeout_ms, level: self.level }
+        Call { command, timeout_ms, level: self.level }
     }
 }

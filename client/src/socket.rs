@@ -1,6 +1,6 @@
 //! One TCP connection. The driver moves its bytes itself: a task and a channel for each would cost more than the work between them.
 
-use crate::desk::Bell;
+use crate::desk::SocketWaker;
 use bytes::{Buf, Bytes, BytesMut};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 /// A read buffer's size, and the room below which a new one is taken. (Below malloc's threshold for mapping pages.)
 const READ_BYTES: usize = 64 << 10;
-const READ_BYTES_LEAST: usize = 8 << 10;
+const READ_BYTES_MIN: usize = 8 << 10;
 /// Bytes that wait to be sent and end the connection when they are more: requests whose time ran out lie among them, and would
 /// have new ones wait behind them for good. (The session's windows allow a quarter of it.)
 const BACKLOG_MAX_BYTES: usize = 64 << 20;
@@ -24,14 +24,14 @@ const BACKLOG_MAX_BYTES: usize = 64 << 20;
 const USER_TIMEOUT_MS: u32 = 5_000;
 
 /// What came of connecting: the other side's answer to our hello.
-pub(crate) type Connected = io::Result<(Hello, TcpStream)>;
+pub(crate) type ConnectResult = io::Result<(Hello, TcpStream)>;
 
 /// A connection, or the way to one. Dropping it closes it.
 pub(crate) struct Socket {
     connecting: JoinHandle<()>,
     stream: Option<TcpStream>,
     /// Wakes the driver for this socket.
-    bell: Waker,
+    waker: Waker,
     read: BytesMut,
     /// What the kernel has yet to take, and the bytes of it.
     unsent: VecDeque<Bytes>,
@@ -46,17 +46,10 @@ impl Drop for Socket {
 
 impl Socket {
     /// Connects and says hello, in a task of its own. The session bounds how long it waits.
-    pub fn connect(to: SocketAddr, hello: Hello, bell: Arc<Bell>) -> Socket {
-        let waker = Waker::from(bell.clone());
-        let connecting = tokio::spawn(async move { bell.connected(open(to, &hello).await) });
-        Socket {
-            connecting,
-            stream: None,
-            bell: waker,
-            read: BytesMut::new(),
-            unsent: VecDeque::new(),
-            unsent_bytes: 0,
-        }
+    pub fn connect(to: SocketAddr, hello: Hello, notifier: Arc<SocketWaker>) -> Socket {
+        let waker = Waker::from(notifier.clone());
+        let connecting = tokio::spawn(async move { notifier.connected(open(to, &hello).await) });
+        Socket { connecting, stream: None, waker, read: BytesMut::new(), unsent: VecDeque::new(), unsent_bytes: 0 }
     }
 
     /// From now on bytes can be sent, and are to be received.
@@ -87,8 +80,8 @@ impl Socket {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let room = stream.poll_write_ready(&mut Context::from_waker(&self.bell));
-                    if !matches!(room, Poll::Ready(Ok(()))) {
+                    let writable = stream.poll_write_ready(&mut Context::from_waker(&self.waker));
+                    if !matches!(writable, Poll::Ready(Ok(()))) {
                         return;
                     }
                 }
@@ -98,18 +91,18 @@ impl Socket {
     }
 
     /// Has the driver come back to it.
-    pub fn ring(&self) {
-        self.bell.wake_by_ref();
+    pub fn reschedule(&self) {
+        self.waker.wake_by_ref();
     }
 
     /// What has come; rings when more does. An error says why there will be nothing more.
     pub fn receive(&mut self) -> Poll<Result<Bytes, &'static str>> {
         let Some(stream) = &mut self.stream else { return Poll::Pending };
-        if self.read.capacity() - self.read.len() < READ_BYTES_LEAST {
+        if self.read.capacity() - self.read.len() < READ_BYTES_MIN {
             self.read.reserve(READ_BYTES);
         }
         let reading = pin!(stream.read_buf(&mut self.read));
-        Poll::Ready(match ready!(reading.poll(&mut Context::from_waker(&self.bell))) {
+        Poll::Ready(match ready!(reading.poll(&mut Context::from_waker(&self.waker))) {
             Ok(0) => Err("the store closed it"),
             Ok(_) => Ok(self.read.split().freeze()),
             Err(_) => Err("reading failed"),
@@ -117,17 +110,17 @@ impl Socket {
     }
 }
 
-async fn open(to: SocketAddr, hello: &Hello) -> Connected {
+async fn open(to: SocketAddr, hello: &Hello) -> ConnectResult {
     let mut stream = TcpStream::connect(to).await?;
     stream.set_nodelay(true)?;
     if let Err(error) = set_tcp_user_timeout(&stream, USER_TIMEOUT_MS) {
         tracing::debug!(%to, %error, "a kernel without TCP_USER_TIMEOUT: the session alone notices a store that is silent");
     }
     stream.write_all(&hello.encode()).await?;
-    let mut answer = [0; HELLO_BYTES];
-    stream.read_exact(&mut answer).await?;
-    let answer = Hello::decode(&answer).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-    Ok((answer, stream))
+    let mut reply = [0; HELLO_BYTES];
+    stream.read_exact(&mut reply).await?;
+    let reply = Hello::decode(&reply).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+    Ok((reply, stream))
 }
 
 #[cfg(test)]
@@ -139,41 +132,41 @@ mod tests {
     use tokio::net::TcpListener;
 
     /// Both ends of a connection, and where it rings.
-    async fn connected() -> (Socket, TcpStream, (desk::Calls, desk::Seat)) {
+    async fn connected() -> (Socket, TcpStream, (desk::CallSender, desk::CallReceiver)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let (other, _) = listener.accept().await.expect("accepted");
-        let (calls, seat) = desk::open();
-        let bell = Waker::from(seat.bell(ConnKey(7)));
+        let (calls, receiver) = desk::channel();
+        let waker = Waker::from(receiver.socket_waker(ConnKey(7)));
         let connecting = tokio::spawn(async {});
         let socket = Socket {
             connecting,
             stream: Some(stream),
-            bell,
+            waker,
             read: BytesMut::new(),
             unsent: VecDeque::new(),
             unsent_bytes: 0,
         };
-        (socket, other, (calls, seat))
+        (socket, other, (calls, receiver))
     }
 
-    async fn rung(seat: &desk::Seat) -> Vec<ConnKey> {
-        let mut news = desk::News::default();
-        tokio::time::timeout(Duration::from_secs(10), seat.take(&mut news)).await.expect("it rings");
-        news.sockets
+    async fn woken_sockets(receiver: &desk::CallReceiver) -> Vec<ConnKey> {
+        let mut events = desk::Events::default();
+        tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut events)).await.expect("it rings");
+        events.sockets
     }
 
     #[tokio::test]
-    async fn a_store_that_takes_nothing_is_not_sent_to_without_end() {
-        let (mut socket, _deaf, _desk) = connected().await;
+    async fn send_backlog_is_bounded() {
+        let (mut socket, _peer, _queue) = connected().await;
         let mib = Bytes::from(vec![7; 1 << 20]);
         let sent = (0..1000).take_while(|_| socket.send(mib.clone())).count();
         assert!((64..100).contains(&sent), "{sent} MiB");
     }
 
     #[tokio::test]
-    async fn what_the_kernel_did_not_take_goes_when_there_is_room() {
-        let (mut socket, mut store, (_calls, seat)) = connected().await;
+    async fn backlog_is_sent_when_the_socket_becomes_writable() {
+        let (mut socket, mut store, (_calls, receiver)) = connected().await;
         let sent: Vec<u8> = (0..32 << 20).map(|at: u32| (at / 999) as u8).collect();
         for part in sent.chunks(1 << 20) {
             assert!(socket.send(Bytes::copy_from_slice(part)));
@@ -184,7 +177,7 @@ mod tests {
             got
         });
         while !socket.unsent.is_empty() {
-            assert_eq!(rung(&seat).await, [ConnKey(7)]);
+            assert_eq!(woken_sockets(&receiver).await, [ConnKey(7)]);
             socket.flush();
         }
         assert_eq!(socket.unsent_bytes, 0);
@@ -192,15 +185,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_rings_for_bytes_and_for_the_end() {
-        let (mut socket, mut store, (_calls, seat)) = connected().await;
+    async fn driver_is_woken_for_data_and_eof() {
+        let (mut socket, mut store, (_calls, receiver)) = connected().await;
         assert!(socket.receive().is_pending());
         store.write_all(b"some").await.expect("written");
-        assert_eq!(rung(&seat).await, [ConnKey(7)]);
+        assert_eq!(woken_sockets(&receiver).await, [ConnKey(7)]);
         assert!(matches!(socket.receive(), Poll::Ready(Ok(bytes)) if bytes == "some"));
         assert!(socket.receive().is_pending());
         drop(store);
-        assert_eq!(rung(&seat).await, [ConnKey(7)]);
+        assert_eq!(woken_sockets(&receiver).await, [ConnKey(7)]);
         assert_eq!(socket.receive(), Poll::Ready(Err("the store closed it")));
     }
 }

@@ -2,13 +2,13 @@
 
 mod fake;
 
-use fake::{Do, Fake};
+use fake::{Behavior, FakeCluster};
 use ringkv::{Advice, Bytes, CallOptions, Client, Error, NodeId, Outcome, Status, StoreId};
 use ringkv_wire::frame::Kind;
 use std::time::Duration;
 
-async fn connected() -> (Fake, Client) {
-    let fake = Fake::start().await;
+async fn connected() -> (FakeCluster, Client) {
+    let fake = FakeCluster::start().await;
     let builder = Client::builder().seeds(fake.seeds()).attempt_timeout(Duration::from_millis(200));
     (fake, builder.connect().await.expect("three nodes are there"))
 }
@@ -27,7 +27,7 @@ async fn put_get_delete() {
 }
 
 #[tokio::test]
-async fn calls_of_one_key_are_small_and_not_made_before_they_are_awaited() {
+async fn single_key_futures_are_small_and_lazy() {
     let (_fake, client) = connected().await;
     let (put, delete) = (client.put("key", "10"), client.delete("key"));
     let bytes = [size_of_val(&put), size_of_val(&delete), size_of_val(&client.get("key"))];
@@ -39,7 +39,7 @@ async fn calls_of_one_key_are_small_and_not_made_before_they_are_awaited() {
 }
 
 #[tokio::test]
-async fn keyspaces_are_apart() {
+async fn keyspaces_are_isolated() {
     let (fake, client) = connected().await;
     let other = client.keyspace("other").await.expect("it exists");
     other.put("key", "1").await.expect("put");
@@ -56,10 +56,10 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
         client.put(format!("k{i}"), "v").await.expect("put");
     }
     let state = fake.state();
-    assert_eq!(state.seen.len(), 200);
-    for seen in &state.seen {
-        let shard = fake.map.shard(seen.tokens[0].0).expect("a shard");
-        assert_eq!((seen.store, seen.attempt), (shard.replicas[0], 0));
+    assert_eq!(state.requests.len(), 200);
+    for recorded in &state.requests {
+        let shard = fake.map.shard(recorded.tokens[0].0).expect("a shard");
+        assert_eq!((recorded.store, recorded.attempt), (shard.replicas[0], 0));
     }
 }
 
@@ -71,34 +71,40 @@ async fn redirects_are_followed_and_remembered() {
     fake.state().leaders.insert(shard.id, leader);
     client.put("key", "10").await.expect("put");
     client.put("key", "11").await.expect("put");
-    let seen: Vec<StoreId> = fake.state().seen.iter().map(|s| s.store).collect();
-    assert_eq!(seen, [shard.replicas[0], leader, leader]);
+    let recorded: Vec<StoreId> = fake.state().requests.iter().map(|s| s.store).collect();
+    assert_eq!(recorded, [shard.replicas[0], leader, leader]);
 }
 
 #[tokio::test]
 async fn a_retry_keeps_its_token_and_applies_once() {
-    for bad in [Do::Swallow, Do::ApplyAndClose, Do::Nothing, Do::Close, Do::Refuse(Status::Unknown)] {
+    for bad in [
+        Behavior::ApplyAndDropReply,
+        Behavior::ApplyAndClose,
+        Behavior::Ignore,
+        Behavior::Close,
+        Behavior::Reject(Status::Unknown),
+    ] {
         let (fake, client) = connected().await;
-        fake.plan(move |seen| if seen.attempt == 0 { bad } else { Do::Right });
+        fake.set_behavior(move |recorded| if recorded.attempt == 0 { bad } else { Behavior::Normal });
         client.put("key", "10").await.expect("the retry");
         let state = fake.state();
-        assert!(state.seen.len() >= 2, "{bad:?}");
-        assert!(state.seen.iter().all(|s| s.tokens == state.seen[0].tokens), "{bad:?}: {:?}", state.seen);
-        assert_eq!(state.applications, 1, "{bad:?}");
+        assert!(state.requests.len() >= 2, "{bad:?}");
+        assert!(state.requests.iter().all(|s| s.tokens == state.requests[0].tokens), "{bad:?}: {:?}", state.requests);
+        assert_eq!(state.applied_count, 1, "{bad:?}");
     }
 }
 
 #[tokio::test]
-async fn a_deadline_leaves_a_sent_write_unknown_and_a_refused_one_not_applied() {
+async fn deadline_outcome_is_unknown_if_sent_and_not_applied_if_rejected() {
     let (fake, client) = connected().await;
     let options = CallOptions::new().timeout(Duration::from_millis(300));
-    fake.plan(|_| Do::Nothing);
+    fake.set_behavior(|_| Behavior::Ignore);
     let error = client.put_with("key", "10", &options).await.expect_err("nobody answers");
-    assert_eq!((error.outcome(), error.advice()), (Outcome::Unknown, Advice::Check), "{error}");
+    assert_eq!((error.outcome(), error.advice()), (Outcome::Unknown, Advice::VerifyByRead), "{error}");
     assert!(error.failure().is_some_and(|f| f.attempts >= 1 && f.shard.is_some() && f.store.is_some()));
     let error = client.get_with("key", &options).await.expect_err("nobody answers");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry));
-    fake.plan(|_| Do::Refuse(Status::Busy));
+    fake.set_behavior(|_| Behavior::Reject(Status::Busy));
     // In another shard: the first one's stores may still be thought slow.
     let error = client.put_with("other key", "10", &options).await.expect_err("refused");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry), "{error}");
@@ -106,23 +112,23 @@ async fn a_deadline_leaves_a_sent_write_unknown_and_a_refused_one_not_applied() 
 
 /// Who gave up may have let somebody else write the key since: what was refused until then must not be written after that.
 #[tokio::test]
-async fn a_dropped_call_is_not_tried_again() {
+async fn dropped_call_is_not_retried() {
     let (fake, client) = connected().await;
-    fake.plan(|_| Do::Refuse(Status::Busy));
-    let given_up = tokio::time::timeout(Duration::from_millis(50), client.put("key", "older")).await;
-    assert!(given_up.is_err());
+    fake.set_behavior(|_| Behavior::Reject(Status::Busy));
+    let timed_out = tokio::time::timeout(Duration::from_millis(50), client.put("key", "older")).await;
+    assert!(timed_out.is_err());
     // What is on its way arrives.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let seen = fake.state().seen.len();
+    let recorded = fake.state().requests.len();
     tokio::time::sleep(Duration::from_millis(400)).await;
-    assert_eq!(fake.state().seen.len(), seen);
+    assert_eq!(fake.state().requests.len(), recorded);
 }
 
 #[tokio::test]
-async fn concurrent_puts_travel_in_few_frames() {
+async fn concurrent_puts_are_batched() {
     let (fake, client) = connected().await;
     client.put("warm", "up").await.expect("put");
-    fake.state().seen.clear();
+    fake.state().requests.clear();
     let puts = (0..1_000).map(|i| {
         let client = client.clone();
         tokio::spawn(async move { client.put(format!("k{i}"), "v").await })
@@ -131,13 +137,13 @@ async fn concurrent_puts_travel_in_few_frames() {
         put.await.expect("no panic").expect("put");
     }
     let state = fake.state();
-    assert_eq!(state.seen.iter().map(|s| s.keys).sum::<usize>(), 1_000);
+    assert_eq!(state.requests.iter().map(|s| s.keys).sum::<usize>(), 1_000);
     // One request per shard and turn: all are submitted before the driver runs, or in very few turns.
-    assert!(state.seen.len() <= 16 * 8, "{} requests for 1,000 puts", state.seen.len());
+    assert!(state.requests.len() <= 16 * 8, "{} requests for 1,000 puts", state.requests.len());
 }
 
 #[tokio::test]
-async fn many_at_once_in_order_with_their_own_results() {
+async fn batch_calls_return_per_key_results_in_order() {
     let (fake, client) = connected().await;
     let pairs: Vec<(String, String)> = (0..5_000).map(|i| (format!("k{i}"), format!("v{i}"))).collect();
     let mut all = pairs.clone();
@@ -153,12 +159,12 @@ async fn many_at_once_in_order_with_their_own_results() {
         assert_eq!(found.expect("get").as_deref(), Some(value.as_bytes()));
     }
     assert!(found.get(5_000).is_some_and(|absent| matches!(absent, Ok(None))));
-    assert!(fake.state().seen.iter().all(|s| s.keys <= 1_024));
+    assert!(fake.state().requests.iter().all(|s| s.keys <= 1_024));
     assert!(client.get_many(Vec::<String>::new()).await.is_empty());
 }
 
 #[tokio::test]
-async fn large_values_travel_in_chunks() {
+async fn large_values_are_sent_in_chunks() {
     let (_fake, client) = connected().await;
     let large: Vec<u8> = (0..16 << 20).map(|i: u32| (i % 251) as u8).collect();
     let pairs: Vec<(String, Vec<u8>)> = (0..4).map(|i| (format!("large{i}"), large.clone())).collect();
@@ -169,29 +175,29 @@ async fn large_values_travel_in_chunks() {
 }
 
 #[tokio::test]
-async fn beyond_a_limit_nothing_is_sent() {
+async fn oversized_keys_and_values_are_not_sent() {
     let (fake, client) = connected().await;
     assert_eq!(client.get("").await, Err(Error::KeySize { bytes: 0 }));
     assert_eq!(client.put(vec![0; 65_536], "v").await, Err(Error::KeySize { bytes: 65_536 }));
     let error = client.put("k", vec![0; (16 << 20) + 1]).await.expect_err("too long");
     assert_eq!(error, Error::ValueSize { bytes: (16 << 20) + 1 });
-    assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Fix));
-    assert!(fake.state().seen.is_empty());
+    assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest));
+    assert!(fake.state().requests.is_empty());
     client.put(vec![0; 65_535], "v").await.expect("at the limit");
 }
 
 #[tokio::test]
-async fn a_store_that_is_down_is_gone_around() {
+async fn client_fails_over_when_a_store_is_down() {
     let (fake, client) = connected().await;
     let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("a shard").clone();
-    let (gone, next) = (shard.replicas[0], shard.replicas[1]);
+    let (failed, next) = (shard.replicas[0], shard.replicas[1]);
     client.put("key", "1").await.expect("put");
     {
         let mut state = fake.state();
-        state.down.push(gone);
+        state.down.push(failed);
         state.leaders.extend(fake.map.shards.iter().map(|s| (s.id, next)));
     }
-    fake.plan(move |seen| if seen.store == gone { Do::Close } else { Do::Right });
+    fake.set_behavior(move |recorded| if recorded.store == failed { Behavior::Close } else { Behavior::Normal });
     client.put("key", "2").await.expect("by its successor");
     assert_eq!(client.get("key").await.expect("get").as_deref(), Some(&b"2"[..]));
     // It comes back and leads again: redirects find it.
@@ -200,9 +206,9 @@ async fn a_store_that_is_down_is_gone_around() {
         state.down.clear();
         state.leaders.clear();
     }
-    fake.plan(|_| Do::Right);
+    fake.set_behavior(|_| Behavior::Normal);
     client.put("key", "3").await.expect("by the first again");
-    assert_eq!(fake.state().seen.last().map(|s| s.store), Some(gone));
+    assert_eq!(fake.state().requests.last().map(|s| s.store), Some(failed));
 }
 
 #[tokio::test]
@@ -214,9 +220,9 @@ async fn status_and_map() {
 }
 
 #[tokio::test]
-async fn seeds_that_lead_nowhere() {
+async fn connect_fails_without_a_reachable_seed() {
     let error = Client::builder().connect().await.expect_err("no seed");
-    assert_eq!(error.advice(), Advice::Fix);
+    assert_eq!(error.advice(), Advice::FixRequest);
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = silent.local_addr().expect("its address");
     let builder = Client::builder().seeds([address]).connect_timeout(Duration::from_millis(300));
@@ -225,7 +231,7 @@ async fn seeds_that_lead_nowhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_clone_ends_the_connections() {
+async fn dropping_the_last_clone_closes_connections() {
     let (fake, client) = connected().await;
     client.put("key", "1").await.expect("put");
     let strong = std::sync::Arc::strong_count(&fake.state);
@@ -241,10 +247,10 @@ async fn the_last_clone_ends_the_connections() {
 }
 
 #[test]
-fn blocking() {
+fn blocking_client_works_across_threads() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-    let fake = runtime.block_on(Fake::start());
+    let fake = runtime.block_on(FakeCluster::start());
     let client = ringkv::blocking::Client::connect(Client::builder().seeds(fake.seeds())).expect("connect");
     let threads: Vec<_> = (0..8)
         .map(|t| {
@@ -263,34 +269,35 @@ fn blocking() {
     assert!(client.get_many(["a", "3/7"]).get(1).is_some_and(|absent| matches!(absent, Ok(None))));
     assert_eq!(client.keyspace("other").expect("exists").get("a"), Ok(None));
     assert_eq!(client.status(NodeId(1)), Ok("{\"store\":\"n1/0\"}".into()));
-    assert_eq!(fake.state().seen.iter().filter(|s| s.kind == Kind::Write).map(|s| s.keys).sum::<usize>(), 403);
+    assert_eq!(fake.state().requests.iter().filter(|s| s.kind == Kind::Write).map(|s| s.keys).sum::<usize>(), 403);
     assert!(ringkv::blocking::Client::connect(Client::builder()).is_err());
 }
 
 /// Calls of 64 keys each, all made before the driver runs again.
-fn crowd(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::Answers>> {
+fn burst(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::MultiGetResults>> {
     // A set of many futures would poll some of them only, and give way.
-    let mut crowd: Vec<_> = (0..calls).map(|_| Box::pin(client.get_many((0..64u8).map(|key| [key])))).collect();
-    let mut nobody = std::task::Context::from_waker(std::task::Waker::noop());
-    assert!(crowd.iter_mut().all(|call| call.as_mut().poll(&mut nobody).is_pending()));
-    futures_util::future::join_all(crowd)
+    let mut calls_in_flight: Vec<_> =
+        (0..calls).map(|_| Box::pin(client.get_many((0..64u8).map(|key| [key])))).collect();
+    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(calls_in_flight.iter_mut().all(|call| call.as_mut().poll(&mut cx).is_pending()));
+    futures_util::future::join_all(calls_in_flight)
 }
 
 /// Keys of a crowd that were answered when the call behind it was begun.
-async fn answered_before_the_last(client: &Client) -> u64 {
+async fn keys_done_before_last_call(client: &Client) -> u64 {
     let before = client.stats().await.expect("told").stages.keys;
-    let (answers, last) = tokio::join!(crowd(client, 400), client.stats());
-    assert!(answers.iter().flatten().all(|found| found == Ok(None)));
+    let (results, last) = tokio::join!(burst(client, 400), client.stats());
+    assert!(results.iter().flatten().all(|found| found == Ok(None)));
     last.expect("told").stages.keys - before
 }
 
 #[tokio::test]
-async fn of_many_calls_the_first_are_answered_before_the_last_are_begun() {
+async fn early_calls_of_a_burst_complete_before_the_last_start() {
     let (_fake, client) = connected().await;
-    crowd(&client, 1).await;
+    burst(&client, 1).await;
     // A thread that loses its processor for long begins them all.
     for _ in 0..10 {
-        if answered_before_the_last(&client).await > 0 {
+        if keys_done_before_last_call(&client).await > 0 {
             return;
         }
     }
@@ -298,14 +305,14 @@ async fn of_many_calls_the_first_are_answered_before_the_last_are_begun() {
 }
 
 #[tokio::test]
-async fn a_thread_that_is_busy_with_other_tasks_begins_more_than_a_slice_of_calls() {
+async fn busy_runtime_submits_more_than_one_slice_per_poll() {
     let (_fake, client) = connected().await;
-    let (_crowd, last) = (crowd(&client, 400), client.stats());
-    let mut turns = 0;
+    let (_burst, last) = (burst(&client, 400), client.stats());
+    let mut polls = 0;
     let busy = async {
         loop {
             std::thread::sleep(Duration::from_millis(50));
-            turns += 1;
+            polls += 1;
             tokio::task::yield_now().await;
         }
     };
@@ -313,5 +320,5 @@ async fn a_thread_that_is_busy_with_other_tasks_begins_more_than_a_slice_of_call
         last = last => drop(last.expect("told")),
         () = busy => {}
     }
-    assert!(turns < 10, "{turns} turns, where a slice in each would take 50");
+    assert!(polls < 10, "{polls} turns, where a slice in each would take 50");
 }

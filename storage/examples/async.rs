@@ -5,9 +5,9 @@
 use ringkv_storage::db::{AsyncDb, Durability, Error};
 
 /// Orders that each survive a power cut before they are confirmed; all who confirm at a time share the syncs.
-async fn order(db: &AsyncDb, customer: u32) -> Result<i64, Error> {
+async fn place_order(db: &AsyncDb, customer: u32) -> Result<i64, Error> {
     let (orders, counts) = (db.tree("orders").await?, db.tree("counts").await?);
-    let number = counts.add(b"orders", 1).await?;
+    let number = counts.increment(b"orders", 1).await?;
     let mut batch = db.batch();
     batch.put(orders.blocking(), &number.to_be_bytes(), &customer.to_be_bytes());
     db.write(batch, Durability::Synced).await?;
@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let tasks: Vec<_> = (0..100)
         .map(|customer| {
             let db = db.clone();
-            tokio::spawn(async move { order(&db, customer).await })
+            tokio::spawn(async move { place_order(&db, customer).await })
         })
         .collect();
     let mut numbers = Vec::new();
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(numbers, (1..=100).collect::<Vec<i64>>(), "each order has a number of its own");
 
     let before = db.snapshot();
-    order(&db, 7).await?;
+    place_order(&db, 7).await?;
     let orders = db.tree("orders").await?;
     let mut count = 0;
     let mut all = before.range(&orders, ..);
@@ -54,6 +54,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn it_does_what_it_says() -> Result<(), Box<dyn std::error::Error>> {
+fn example_runs() -> Result<(), Box<dyn std::error::Error>> {
     main()
 }

@@ -22,9 +22,9 @@ fn topic(events: &Tree, topic: &str) -> Range {
 }
 
 /// Deletes what is older, all at once: no reader sees half of it.
-fn forget(db: &Db, events: &Tree, of: &str, before_ms: u64) -> Result<usize, Error> {
+fn delete_before(db: &Db, events: &Tree, topic_name: &str, before_ms: u64) -> Result<usize, Error> {
     let mut batch = db.batch();
-    for event in events.range(&key(of, 0, 0)[..]..&key(of, before_ms, 0)[..]) {
+    for event in events.range(&key(topic_name, 0, 0)[..]..&key(topic_name, before_ms, 0)[..]) {
         batch.delete(events, &event?.0);
     }
     let count = batch.len();
@@ -47,9 +47,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     println!("the newest three:");
     let mut newest = Vec::new();
-    for event in topic(&events, "door").backwards().take(3) {
-        let (key, what) = event?;
-        println!("  {:>6} ms: {}", time_ms(&key) - start_ms, String::from_utf8_lossy(&what));
+    for event in topic(&events, "door").reverse().take(3) {
+        let (key, payload) = event?;
+        println!("  {:>6} ms: {}", time_ms(&key) - start_ms, String::from_utf8_lossy(&payload));
         newest.push(time_ms(&key) - start_ms);
     }
     assert_eq!(newest, [99_000, 98_000, 97_000]);
@@ -61,15 +61,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // A walk shows one moment: what is written or deleted meanwhile does not change it.
     let before = topic(&events, "door");
-    let forgotten = forget(&db, &events, "door", start_ms + 90_000)?;
-    println!("forgotten: {forgotten}");
-    assert_eq!(forgotten, 90);
+    let deleted = delete_before(&db, &events, "door", start_ms + 90_000)?;
+    println!("forgotten: {deleted}");
+    assert_eq!(deleted, 90);
     assert_eq!((before.count(), topic(&events, "door").count()), (100, 10));
     assert_eq!(topic(&events, "doorbell").count(), 100);
     Ok(())
 }
 
 #[test]
-fn it_does_what_it_says() -> Result<(), Box<dyn std::error::Error>> {
+fn example_runs() -> Result<(), Box<dyn std::error::Error>> {
     main()
 }

@@ -13,13 +13,13 @@ struct People {
     /// Town, a zero byte and name, to nothing: what is sought is the key.
     by_town: Tree,
     /// A batch is all or nothing, but what was read for it may have changed: this keeps changes one after another.
-    changing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl People {
     /// Somebody lives there from now on.
     fn move_to(&self, name: &str, town: &str) -> Result<(), Error> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch();
         if let Some(before) = self.by_name.get(name.as_bytes())? {
             batch.delete(&self.by_town, &town_key(&before, name.as_bytes()));
@@ -36,12 +36,12 @@ impl People {
     }
 
     /// Compares both trees as they were at one moment.
-    fn check(&self, moment: &Snapshot) -> Result<(), Error> {
-        for item in moment.range(&self.by_name, ..) {
+    fn check(&self, snapshot: &Snapshot) -> Result<(), Error> {
+        for item in snapshot.range(&self.by_name, ..) {
             let (name, town) = item?;
-            assert!(moment.get(&self.by_town, &town_key(&town, &name))?.is_some(), "somebody is not in the index");
+            assert!(snapshot.get(&self.by_town, &town_key(&town, &name))?.is_some(), "somebody is not in the index");
         }
-        let [names, towns] = [&self.by_name, &self.by_town].map(|tree| moment.range(tree, ..).count());
+        let [names, towns] = [&self.by_name, &self.by_town].map(|tree| snapshot.range(tree, ..).count());
         assert_eq!(names, towns, "somebody is in the index twice");
         Ok(())
     }
@@ -54,8 +54,8 @@ fn town_key(town: &[u8], name: &[u8]) -> Vec<u8> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let db = Db::open(dir.path().join("people"))?;
-    let (by_name, by_town, changing) = (db.tree("by name")?, db.tree("by town")?, Mutex::default());
-    let people = People { db, by_name, by_town, changing };
+    let (by_name, by_town, write_lock) = (db.tree("by name")?, db.tree("by town")?, Mutex::default());
+    let people = People { db, by_name, by_town, write_lock };
     [("ada", "London"), ("emmy", "Erlangen")].into_iter().try_for_each(|(name, town)| people.move_to(name, town))?;
     let before = people.db.snapshot();
     people.move_to("emmy", "London")?;
@@ -77,6 +77,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn it_does_what_it_says() -> Result<(), Box<dyn std::error::Error>> {
+fn example_runs() -> Result<(), Box<dyn std::error::Error>> {
     main()
 }

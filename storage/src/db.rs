@@ -177,20 +177,20 @@ pub use snapshot::Snapshot;
 pub use tree::Tree;
 
 use crate::disk::files::Root;
-use crate::memtable::shared::{Blank, Memtable};
+use crate::memtable::shared::{ConcurrentMemtable, MemtableMemory};
 use arc_swap::ArcSwap;
-use asynchronous::Lanes;
-use cache::SharedCache;
-use driver::{Job, Started, heard};
+use asynchronous::SerialQueues;
+use cache::ShardedCache;
+use driver::{Job, StartedThread, job_result};
 use log::{Op, SyncPages};
-use names::Names;
-pub(crate) use settings::Settings;
-use state::{Core, Memory, Writer};
+use names::Catalog;
+pub(crate) use settings::DbOptions;
+use state::{Core, MemtablePool, Writer};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use view::{Tables, View};
+use view::{ReaderTables, SuperVersion};
 
 /// What a write survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -204,25 +204,25 @@ pub enum Durability {
 
 /// An open database. Clones are the same one; it is closed with the last of them, of its [`Tree`]s and [`Snapshot`]s.
 #[derive(Clone)]
-pub struct Db(Arc<Open>);
+pub struct Db(Arc<DbInner>);
 
-struct Open {
+struct DbInner {
     core: Arc<Core>,
-    names: Names,
+    catalog: Catalog,
     thread: Option<JoinHandle<()>>,
     /// Where what futures wait for is done.
-    lanes: Lanes,
+    queues: SerialQueues,
     /// Held while it is open.
-    lock: Option<settings::Lock>,
+    lock: Option<settings::DirLock>,
 }
 
-impl Drop for Open {
+impl Drop for DbInner {
     fn drop(&mut self) {
-        self.core.mail.send(Job::Stop);
+        self.core.job_sender.send(Job::Stop);
         if let Some(thread) = self.thread.take() {
             let (core, lock) = (self.core.clone(), self.lock.take());
-            driver::after(thread, move || {
-                core.writer().log.close();
+            driver::join_then(thread, move || {
+                core.writer().journal.close();
                 drop(lock);
             });
         }
@@ -240,7 +240,7 @@ impl Db {
 
     /// The same database for futures, on any executor.
     pub fn asynchronous(&self) -> AsyncDb {
-        AsyncDb::of(self.clone())
+        AsyncDb::new(self.clone())
     }
 
     /// Settings to open a database with.
@@ -248,47 +248,54 @@ impl Db {
         Builder::default()
     }
 
-    fn start(settings: Settings, root: Root, lock: settings::Lock, sync_pages: SyncPages) -> Result<Db, Error> {
-        let started = driver::start(root.clone(), settings.clone())?;
-        let mut redo = Redo::new(&settings);
-        let mut apply = |seq, op: Op<'_>| redo.apply(seq, &op);
-        let flushed = started.opened.flushed;
-        let (log_writer, log, last) = match log::open(&root, flushed, settings.log_options(), &mut apply, sync_pages) {
-            Ok(log) => log,
-            Err(error) => {
-                // The directory is somebody else's when this returns.
-                started.give_up();
-                return Err(error.into());
-            }
-        };
-        let Started { opened, mail, core: to_thread, thread } = started;
-        let next = last.max(opened.flushed) + 1;
-        let view = redo.view(opened.tables);
-        let Redo { full, pen, .. } = redo;
+    fn start(options: DbOptions, root: Root, lock: settings::DirLock, sync_pages: SyncPages) -> Result<Db, Error> {
+        let started = driver::start(root.clone(), options.clone())?;
+        let mut replay = Replay::new(&options);
+        let mut apply = |seq, op: Op<'_>| replay.apply(seq, &op);
+        let flushed = started.opened.flushed_seq;
+        let (journal_writer, journal, last) =
+            match log::open(&root, flushed, options.journal_options(), &mut apply, sync_pages) {
+                Ok(journal) => journal,
+                Err(error) => {
+                    // The directory is somebody else's when this returns.
+                    started.abort();
+                    return Err(error.into());
+                }
+            };
+        let StartedThread { opened, job_sender, core_sender, thread } = started;
+        let next_seq = last.max(opened.flushed_seq) + 1;
+        let view = replay.super_version(opened.tables);
+        let Replay { frozen, writer: memtable_writer, .. } = replay;
         let core = Arc::new(Core {
-            view: ArcSwap::from_pointee(view),
-            visible: AtomicU64::new(next - 1),
+            super_version: ArcSwap::from_pointee(view),
+            visible_seq: AtomicU64::new(next_seq - 1),
             written_bytes: AtomicU64::new(0),
-            cache: Arc::new(SharedCache::new(settings.blocks_bytes(opened.stats.mapped_bytes), settings.seed)),
-            log,
-            writer: Mutex::new(Writer { log: log_writer, pen, next, owed_ns: 0.0, gone: None }),
-            memory: Memory::new(settings.memtable_bytes(), full.len()),
-            mail,
+            cache: Arc::new(ShardedCache::new(options.block_cache_bytes(opened.stats.mapped_bytes), options.seed)),
+            journal,
+            writer: Mutex::new(Writer {
+                journal: journal_writer,
+                memtable_writer,
+                next_seq,
+                delay_debt_ns: 0.0,
+                dropped: None,
+            }),
+            memtable_pool: MemtablePool::new(options.memtable_bytes(), frozen.len()),
+            job_sender,
             stats: Mutex::new(opened.stats),
-            wait_ns_per_byte: AtomicU64::new(0),
-            settings,
+            write_delay_ns_per_byte: AtomicU64::new(0),
+            options,
         });
         // A thread that ended by now says so to whoever asks it for something.
-        let _ = to_thread.send(core.clone());
-        let db = Db(Arc::new(Open {
+        let _ = core_sender.send(core.clone());
+        let db = Db(Arc::new(DbInner {
             core: core.clone(),
-            names: Names::default(),
+            catalog: Catalog::default(),
             thread: Some(thread),
-            lanes: Lanes::default(),
+            queues: SerialQueues::default(),
             lock: Some(lock),
         }));
-        db.read_names()?;
-        full.into_iter().for_each(|(memtable, upto)| core.mail.send(Job::Flush { memtable, upto }));
+        db.load_catalog()?;
+        frozen.into_iter().for_each(|(memtable, last_seq)| core.job_sender.send(Job::Flush { memtable, last_seq }));
         Ok(db)
     }
 
@@ -320,8 +327,8 @@ impl Db {
     /// [`StorageError::Poisoned`](crate::error::StorageError::Poisoned): a sync failed, now or before, and no more writes are taken until
     /// it is opened again.
     pub fn sync(&self) -> Result<(), Error> {
-        let last = self.core().visible.load(Ordering::Acquire);
-        Ok(self.core().log.sync_to(log::Position(last))?)
+        let last = self.core().visible_seq.load(Ordering::Acquire);
+        Ok(self.core().journal.sync_to(log::Position(last))?)
     }
 
     /// What there is now; later writes do not change it. It keeps memtables in memory and replaced tables on the disk as long as it
@@ -335,8 +342,8 @@ impl Db {
     /// # Errors
     /// What the disk says, a full one too: the flush is tried again by itself, and nothing is lost. [`Error::Failed`].
     pub fn flush(&self) -> Result<(), Error> {
-        self.rotate()?;
-        heard(self.core().mail.ask(Job::Flushed).wait())
+        self.rotate_memtable()?;
+        job_result(self.core().job_sender.request(Job::WaitForFlush).wait())
     }
 
     /// As [`Db::flush`], then waits until the merges are done that the database wants by itself, those too that it would put off until
@@ -345,9 +352,9 @@ impl Db {
     ///
     /// # Errors
     /// As [`Db::flush`], and those of a merge, which is tried again.
-    pub fn settle(&self) -> Result<(), Error> {
-        self.rotate()?;
-        heard(self.core().mail.ask(Job::Settled).wait())
+    pub fn wait_for_compaction(&self) -> Result<(), Error> {
+        self.rotate_memtable()?;
+        job_result(self.core().job_sender.request(Job::WaitForCompaction).wait())
     }
 
     /// As [`Db::flush`], then merges all tables: each key stands once on the disk then, and what was deleted is gone, as most of what had
@@ -357,8 +364,8 @@ impl Db {
     /// # Errors
     /// As [`Db::flush`], and those of a merge.
     pub fn compact(&self) -> Result<(), Error> {
-        self.rotate()?;
-        heard(self.core().mail.ask(Job::Compact).wait())
+        self.rotate_memtable()?;
+        job_result(self.core().job_sender.request(Job::CompactAll).wait())
     }
 
     /// Makes `dir`, which must not be there, a database with all that was written before this call. It shares the tables' files with
@@ -368,15 +375,15 @@ impl Db {
     /// # Errors
     /// `dir` is there; what the disk refuses; damage of a table, which a checkpoint would only hide.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
-        self.rotate()?;
+        self.rotate_memtable()?;
         let dir = dir.as_ref().components().collect();
-        heard(self.core().mail.ask(|reply| Job::Checkpoint(dir, reply)).wait())
+        job_result(self.core().job_sender.request(|reply| Job::Checkpoint(dir, reply)).wait())
     }
 
-    fn rotate(&self) -> Result<(), Error> {
+    fn rotate_memtable(&self) -> Result<(), Error> {
         let core = self.core();
         let mut writer = core.writer();
-        if writer.pen.memtable().entries() == 0 { Ok(()) } else { core.rotate(&mut writer, 0, 0) }
+        if writer.memtable_writer.memtable().entries() == 0 { Ok(()) } else { core.rotate_memtable(&mut writer, 0, 0) }
     }
 
     /// What it holds and has done since it was opened: as it was some milliseconds ago, 50 when nothing goes on.
@@ -385,47 +392,47 @@ impl Db {
     }
 
     /// Bytes of the log's files whose records no table holds yet; those that are ready for what comes are not counted.
-    pub fn log_bytes(&self) -> u64 {
-        self.core().log.bytes()
+    pub fn journal_bytes(&self) -> u64 {
+        self.core().journal.bytes()
     }
 }
 
 impl std::fmt::Debug for Db {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Db({})", self.core().settings.path.display())
+        write!(f, "Db({})", self.core().options.path.display())
     }
 }
 
 /// Memtables of what the log holds.
-struct Redo<'s> {
-    settings: &'s Settings,
-    pen: crate::memtable::shared::Pen,
+struct Replay<'s> {
+    options: &'s DbOptions,
+    writer: crate::memtable::shared::MemtableWriter,
     /// Full ones, oldest first, with the last write in each.
-    full: Vec<(Arc<Memtable>, u64)>,
+    frozen: Vec<(Arc<ConcurrentMemtable>, u64)>,
 }
 
-impl Redo<'_> {
-    fn new(settings: &Settings) -> Redo<'_> {
-        let (_, pen) = Memtable::new(Blank::new(settings.memtable_bytes()), settings.seed);
-        Redo { settings, pen, full: Vec::new() }
+impl Replay<'_> {
+    fn new(options: &DbOptions) -> Replay<'_> {
+        let (_, writer) = ConcurrentMemtable::new(MemtableMemory::new(options.memtable_bytes()), options.seed);
+        Replay { options, writer, frozen: Vec::new() }
     }
 
     /// What there is, with these tables.
-    fn view(&self, tables: Arc<Tables>) -> View {
-        let frozen = self.full.iter().rev().map(|(memtable, _)| memtable.clone()).collect();
-        View { active: self.pen.memtable().clone(), frozen, tables, gone: None }
+    fn super_version(&self, tables: Arc<ReaderTables>) -> SuperVersion {
+        let frozen = self.frozen.iter().rev().map(|(memtable, _)| memtable.clone()).collect();
+        SuperVersion { active: self.writer.memtable().clone(), frozen, tables, dropped: None }
     }
 
     fn apply(&mut self, seq: u64, op: &Op<'_>) -> Result<(), crate::error::StorageError> {
-        let bytes = state::bytes_of(op);
-        if !self.pen.has_room(1, bytes) {
-            let size = Blank::size_for(1, bytes).max(self.settings.memtable_bytes());
-            let (_, pen) = Memtable::new(Blank::new(size), self.settings.seed);
-            let before = std::mem::replace(&mut self.pen, pen);
-            self.full.push((before.memtable().clone(), seq - 1));
+        let bytes = state::op_record_bytes(op);
+        if !self.writer.has_capacity(1, bytes) {
+            let size = MemtableMemory::size_for(1, bytes).max(self.options.memtable_bytes());
+            let (_, memtable_writer) = ConcurrentMemtable::new(MemtableMemory::new(size), self.options.seed);
+            let previous = std::mem::replace(&mut self.writer, memtable_writer);
+            self.frozen.push((previous.memtable().clone(), seq - 1));
         }
-        let sought = crate::tree::Sought::new(op.keyspace, op.key);
-        self.pen.write(seq, sought.tree_key(), sought.hash, op.value, op.expiry_ms);
+        let lookup_key = crate::tree::LookupKey::new(op.keyspace, op.key);
+        self.writer.write(seq, lookup_key.tree_key(), lookup_key.hash, op.value, op.expiry_ms);
         Ok(())
     }
 }

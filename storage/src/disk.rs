@@ -21,7 +21,7 @@ pub mod fault;
 /// Buffers, offsets and lengths of direct files are multiples of this.
 pub const ALIGN: usize = 4096;
 /// As much as there is in one piece of memory: [`DiskBuf::for_writing`].
-pub(crate) const WHOLE_BYTES: usize = 256 << 10;
+pub(crate) const HUGE_BUF_BYTES: usize = 256 << 10;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub trait Disk: Clone + 'static {
     async fn write_at(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
     /// Writes all of `buf`, then makes the file's data durable. `Ok` only when both were. Nothing is said about other
     /// writes in flight. The file's size must already cover the range.
-    async fn commit(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
+    async fn write_durable(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
     /// Makes every completed write to the file durable, and its size. After an error nothing is known of any of them;
     /// asking again proves nothing.
     async fn sync(&self, file: &Self::File) -> Result<(), DiskError>;
@@ -107,126 +107,127 @@ impl std::fmt::Debug for Mapped {
 }
 
 /// An owned buffer whose start and length are multiples of [`ALIGN`].
-pub struct DiskBuf(Chunks);
+pub struct DiskBuf(Backing);
 
-enum Chunks {
-    Own(Vec<Chunk>),
+enum Backing {
+    Heap(Vec<Page>),
     /// The first so many of a [`whole`] piece.
-    Piece(&'static mut [Chunk], usize),
+    Huge(&'static mut [Page], usize),
 }
 
-impl Chunks {
-    fn all(&self) -> &[Chunk] {
+impl Backing {
+    fn pages(&self) -> &[Page] {
         match self {
-            Chunks::Own(chunks) => chunks,
-            Chunks::Piece(piece, chunks) => &piece[..*chunks],
+            Backing::Heap(pages) => pages,
+            Backing::Huge(huge, pages) => &huge[..*pages],
         }
     }
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C, align(4096))]
-struct Chunk([u8; ALIGN]);
+struct Page([u8; ALIGN]);
 
-impl Chunk {
-    fn zeroed(chunks: usize) -> Vec<Chunk> {
+impl Page {
+    fn zeroed(pages: usize) -> Vec<Page> {
         // Cleared where they are, not copied from one that is clear.
-        Chunk::new_vec_zeroed(chunks).expect("memory for a buffer")
+        Page::new_vec_zeroed(pages).expect("memory for a buffer")
     }
 }
 
 impl DiskBuf {
     /// A zeroed buffer of at least `bytes`, rounded up to [`ALIGN`].
     pub fn zeroed(bytes: usize) -> DiskBuf {
-        DiskBuf(Chunks::Own(Chunk::zeroed(bytes.div_ceil(ALIGN))))
+        DiskBuf(Backing::Heap(Page::zeroed(bytes.div_ceil(ALIGN))))
     }
     /// The same, to be written to the disk: from memory that it takes in one piece, when some is free.
     pub fn for_writing(bytes: usize) -> DiskBuf {
-        let chunks = bytes.div_ceil(ALIGN);
+        let pages = bytes.div_ceil(ALIGN);
         // One page lies in one piece anyhow.
-        let piece = (2..=WHOLE_BYTES / ALIGN).contains(&chunks).then(|| whole::take(bytes == WHOLE_BYTES)).flatten();
-        let Some(piece) = piece else { return DiskBuf::zeroed(bytes) };
-        piece[..chunks].as_mut_bytes().fill(0);
-        DiskBuf(Chunks::Piece(piece, chunks))
+        let huge =
+            (2..=HUGE_BUF_BYTES / ALIGN).contains(&pages).then(|| whole::take(bytes == HUGE_BUF_BYTES)).flatten();
+        let Some(huge) = huge else { return DiskBuf::zeroed(bytes) };
+        huge[..pages].as_mut_bytes().fill(0);
+        DiskBuf(Backing::Huge(huge, pages))
     }
     /// A buffer of at least `bytes`, rounded up to [`ALIGN`], to be read into: what it holds was read before, or zeros. Small ones,
     /// and those of walks that read ahead, come from those that this thread dropped.
     pub fn for_reading(bytes: usize) -> DiskBuf {
-        let chunks = bytes.div_ceil(ALIGN);
-        if let Some(spare) = SPARE.with_borrow_mut(|spare| spare.take(chunks)) {
-            return spare;
+        let pages = bytes.div_ceil(ALIGN);
+        if let Some(pool) = BUFFER_POOL.with_borrow_mut(|pool| pool.take(pages)) {
+            return pool;
         }
-        let room = if AHEAD_CHUNKS.contains(&chunks) { AHEAD_CHUNKS_MAX } else { chunks };
-        let mut buf = Chunk::zeroed(room);
-        buf.truncate(chunks);
-        DiskBuf(Chunks::Own(buf))
+        let capacity = if READAHEAD_PAGES.contains(&pages) { READAHEAD_PAGES_MAX } else { pages };
+        let mut buf = Page::zeroed(capacity);
+        buf.truncate(pages);
+        DiskBuf(Backing::Heap(buf))
     }
     /// Its length in bytes, a multiple of [`ALIGN`].
     pub fn len(&self) -> usize {
-        size_of_val(self.0.all())
+        size_of_val(self.0.pages())
     }
     /// Whether it holds nothing.
     pub fn is_empty(&self) -> bool {
-        self.0.all().is_empty()
+        self.0.pages().is_empty()
     }
 }
 
 /// Most chunks of a buffer that is kept for the next read: blocks of tables lie across two pages.
-const SPARE_CHUNKS_MAX: usize = 2;
+const SMALL_PAGES_MAX: usize = 2;
 /// Most of them, of each length: as many as reads are in flight.
-const SPARE_MAX: usize = 64;
+const SMALL_POOL_MAX: usize = 64;
 
 /// Chunks of a buffer that is read ahead of a walk: 128 KiB that begin inside a page, at most. All of them have room for as many.
-const AHEAD_CHUNKS_MAX: usize = 33;
+const READAHEAD_PAGES_MAX: usize = 33;
 /// What they are all about as long as: a single large block, which may be kept, gets no more memory than it needs.
-const AHEAD_CHUNKS: RangeInclusive<usize> = AHEAD_CHUNKS_MAX - 2..=AHEAD_CHUNKS_MAX;
+const READAHEAD_PAGES: RangeInclusive<usize> = READAHEAD_PAGES_MAX - 2..=READAHEAD_PAGES_MAX;
 /// Most of them that are kept: a walk drops one for each that it takes.
-const SPARE_AHEAD_MAX: usize = 2;
+const READAHEAD_POOL_MAX: usize = 2;
 
 /// Buffers that were dropped: memory for each read, cleared, costs more than looking a key up in it.
-struct Spare {
+struct BufferPool {
     /// By their chunks.
-    small: [Vec<Vec<Chunk>>; SPARE_CHUNKS_MAX],
-    ahead: Vec<Vec<Chunk>>,
+    small: [Vec<Vec<Page>>; SMALL_PAGES_MAX],
+    readahead: Vec<Vec<Page>>,
 }
 
-impl Spare {
-    const fn new() -> Spare {
-        Spare { small: [const { Vec::new() }; SPARE_CHUNKS_MAX], ahead: Vec::new() }
+impl BufferPool {
+    const fn new() -> BufferPool {
+        BufferPool { small: [const { Vec::new() }; SMALL_PAGES_MAX], readahead: Vec::new() }
     }
     /// Those that have room for so many chunks and little more, and how many are kept.
-    fn of(&mut self, room: usize) -> Option<(&mut Vec<Vec<Chunk>>, usize)> {
-        if room == AHEAD_CHUNKS_MAX {
-            return Some((&mut self.ahead, SPARE_AHEAD_MAX));
+    fn free_list(&mut self, capacity: usize) -> Option<(&mut Vec<Vec<Page>>, usize)> {
+        if capacity == READAHEAD_PAGES_MAX {
+            return Some((&mut self.readahead, READAHEAD_POOL_MAX));
         }
-        Some((self.small.get_mut(room.checked_sub(1)?)?, SPARE_MAX))
+        Some((self.small.get_mut(capacity.checked_sub(1)?)?, SMALL_POOL_MAX))
     }
-    fn take(&mut self, chunks: usize) -> Option<DiskBuf> {
-        let room = if AHEAD_CHUNKS.contains(&chunks) { AHEAD_CHUNKS_MAX } else { chunks };
-        let mut kept = self.of(room)?.0.pop()?;
-        kept.resize(chunks, Chunk([0; ALIGN]));
-        Some(DiskBuf(Chunks::Own(kept)))
+    fn take(&mut self, pages: usize) -> Option<DiskBuf> {
+        let capacity = if READAHEAD_PAGES.contains(&pages) { READAHEAD_PAGES_MAX } else { pages };
+        let mut buf = self.free_list(capacity)?.0.pop()?;
+        buf.resize(pages, Page([0; ALIGN]));
+        Some(DiskBuf(Backing::Heap(buf)))
     }
-    fn give(&mut self, chunks: Vec<Chunk>) {
-        if let Some((spare, _)) = self.of(chunks.capacity()).filter(|(spare, most)| spare.len() < *most) {
-            spare.push(chunks);
+    fn release(&mut self, pages: Vec<Page>) {
+        if let Some((pool, _)) = self.free_list(pages.capacity()).filter(|(pool, max)| pool.len() < *max) {
+            pool.push(pages);
         }
     }
 }
 
 thread_local! {
-    static SPARE: RefCell<Spare> = const { RefCell::new(Spare::new()) };
+    static BUFFER_POOL: RefCell<BufferPool> = const { RefCell::new(BufferPool::new()) };
 }
 
 impl Drop for DiskBuf {
     fn drop(&mut self) {
-        match std::mem::replace(&mut self.0, Chunks::Own(Vec::new())) {
-            Chunks::Piece(piece, _) => whole::give(piece),
-            Chunks::Own(chunks) if chunks.capacity() <= AHEAD_CHUNKS_MAX && !chunks.is_empty() => {
+        match std::mem::replace(&mut self.0, Backing::Heap(Vec::new())) {
+            Backing::Huge(huge, _) => whole::release(huge),
+            Backing::Heap(pages) if pages.capacity() <= READAHEAD_PAGES_MAX && !pages.is_empty() => {
                 // A thread that ends has no use for it.
-                let _ended = SPARE.try_with(|spare| spare.borrow_mut().give(chunks));
+                let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
             }
-            Chunks::Own(_) => {}
+            Backing::Heap(_) => {}
         }
     }
 }
@@ -234,15 +235,15 @@ impl Drop for DiskBuf {
 impl Deref for DiskBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        self.0.all().as_bytes()
+        self.0.pages().as_bytes()
     }
 }
 
 impl std::ops::DerefMut for DiskBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
         match &mut self.0 {
-            Chunks::Own(chunks) => chunks.as_mut_bytes(),
-            Chunks::Piece(piece, chunks) => piece[..*chunks].as_mut_bytes(),
+            Backing::Heap(pages) => pages.as_mut_bytes(),
+            Backing::Huge(huge, pages) => huge[..*pages].as_mut_bytes(),
         }
     }
 }
@@ -252,74 +253,74 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_in_one_piece_are_nobody_elses_and_clear() {
-        let make = |with: usize| {
+    fn huge_buffers_are_exclusive_and_zeroed() {
+        let make = |fill: usize| {
             // Of any length that fits, of memory that others left dirty.
-            let bytes = if with.is_multiple_of(2) { WHOLE_BYTES } else { ALIGN + 1 };
+            let bytes = if fill.is_multiple_of(2) { HUGE_BUF_BYTES } else { ALIGN + 1 };
             let mut buf = DiskBuf::for_writing(bytes);
             assert_eq!(buf.len(), bytes.next_multiple_of(ALIGN));
             assert!(buf.iter().all(|byte| *byte == 0), "not clear");
             assert!(buf.as_ptr().addr().is_multiple_of(ALIGN));
-            buf.fill(with as u8 | 1);
+            buf.fill(fill as u8 | 1);
             buf
         };
         for _ in 0..2 {
             // More than there are pieces.
-            let held: Vec<_> = (0..2 * whole::PIECES_MAX).map(make).collect();
-            assert!(cfg!(miri) || held.iter().any(|buf| matches!(buf.0, Chunks::Piece(..))));
-            for (with, buf) in held.iter().enumerate() {
-                assert!(buf.iter().all(|byte| *byte == with as u8 | 1), "two hold the same memory");
+            let held: Vec<_> = (0..2 * whole::BUFFERS_MAX).map(make).collect();
+            assert!(cfg!(miri) || held.iter().any(|buf| matches!(buf.0, Backing::Huge(..))));
+            for (fill, buf) in held.iter().enumerate() {
+                assert!(buf.iter().all(|byte| *byte == fill as u8 | 1), "two hold the same memory");
             }
         }
-        let is_piece = |bytes| matches!(DiskBuf::for_writing(bytes).0, Chunks::Piece(..));
-        assert!(!is_piece(WHOLE_BYTES + 1) && !is_piece(1));
+        let is_huge = |bytes| matches!(DiskBuf::for_writing(bytes).0, Backing::Huge(..));
+        assert!(!is_huge(HUGE_BUF_BYTES + 1) && !is_huge(1));
     }
 
     #[test]
-    fn buffers_of_walks_come_back_at_any_of_their_lengths() {
-        let at = |chunks: usize| {
-            let mut buf = DiskBuf::for_reading((chunks - 1) * ALIGN + 1);
-            assert_eq!(buf.len(), chunks * ALIGN);
+    fn readahead_buffers_are_reused_at_any_readahead_length() {
+        let at = |pages: usize| {
+            let mut buf = DiskBuf::for_reading((pages - 1) * ALIGN + 1);
+            assert_eq!(buf.len(), pages * ALIGN);
             buf.fill(7);
             buf.as_ptr()
         };
         let first = at(32);
-        for chunks in [33, 31] {
-            assert_eq!(at(chunks), first, "{chunks} chunks");
+        for pages in [33, 31] {
+            assert_eq!(at(pages), first, "{pages} chunks");
         }
-        let held: Vec<_> = (0..2 * SPARE_AHEAD_MAX).map(|_| DiskBuf::for_reading(32 * ALIGN)).collect();
+        let held: Vec<_> = (0..2 * READAHEAD_POOL_MAX).map(|_| DiskBuf::for_reading(32 * ALIGN)).collect();
         drop(held);
-        assert_eq!(SPARE.with_borrow(|spare| spare.ahead.len()), SPARE_AHEAD_MAX);
+        assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.readahead.len()), READAHEAD_POOL_MAX);
         // Of other lengths none is kept.
-        for chunks in [3, 16, 30, 34] {
-            assert!(DiskBuf::for_reading(chunks * ALIGN).iter().all(|byte| *byte == 0), "{chunks} chunks");
+        for pages in [3, 16, 30, 34] {
+            assert!(DiskBuf::for_reading(pages * ALIGN).iter().all(|byte| *byte == 0), "{pages} chunks");
         }
         assert_eq!(
-            SPARE.with_borrow(|spare| (spare.ahead.len(), spare.small.each_ref().map(Vec::len))),
-            (SPARE_AHEAD_MAX, [0, 0])
+            BUFFER_POOL.with_borrow(|pool| (pool.readahead.len(), pool.small.each_ref().map(Vec::len))),
+            (READAHEAD_POOL_MAX, [0, 0])
         );
     }
 
     #[test]
-    fn buffers_for_reading_come_back_one_at_a_time_and_as_many_as_are_kept() {
-        let small = |with: u8| {
+    fn small_read_buffers_are_reused_up_to_the_pool_limit() {
+        let small = |fill: u8| {
             let mut buf = DiskBuf::for_reading(ALIGN + 1);
             assert_eq!(buf.len(), 2 * ALIGN);
-            buf.fill(with);
+            buf.fill(fill);
             buf
         };
-        let held: Vec<_> = (0..=SPARE_MAX as u8).map(small).collect();
-        for (with, buf) in held.iter().enumerate() {
-            assert!(buf.iter().all(|byte| usize::from(*byte) == with), "two hold the same memory");
+        let held: Vec<_> = (0..=SMALL_POOL_MAX as u8).map(small).collect();
+        for (fill, buf) in held.iter().enumerate() {
+            assert!(buf.iter().all(|byte| usize::from(*byte) == fill), "two hold the same memory");
         }
         let of: Vec<_> = held.iter().map(|buf| buf.as_ptr()).collect();
         drop(held);
-        let again: Vec<_> = (0..SPARE_MAX).map(|_| DiskBuf::for_reading(2 * ALIGN)).collect();
+        let again: Vec<_> = (0..SMALL_POOL_MAX).map(|_| DiskBuf::for_reading(2 * ALIGN)).collect();
         assert!(again.iter().all(|buf| of.contains(&buf.as_ptr())), "memory that was not kept");
-        assert_eq!(SPARE.with_borrow(|spare| spare.small[1].len()), 0, "more are kept than are wanted");
+        assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small[1].len()), 0, "more are kept than are wanted");
         assert!(DiskBuf::zeroed(2 * ALIGN).iter().all(|byte| *byte == 0));
         // What is larger is not kept, and of one page there are others.
         assert_eq!([0, 1, 3 * ALIGN].map(|bytes| DiskBuf::for_reading(bytes).len()), [0, ALIGN, 3 * ALIGN]);
-        assert_eq!(SPARE.with_borrow(|spare| spare.small.each_ref().map(Vec::len)), [1, 1]);
+        assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small.each_ref().map(Vec::len)), [1, 1]);
     }
 }

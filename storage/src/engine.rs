@@ -4,20 +4,23 @@ mod fit;
 pub(crate) mod maker;
 
 use crate::cache::BlockCache;
-use crate::compaction::choose::{LAST_LEVEL, Policy};
-use crate::compaction::pace::{Weight, felt, part_for_jobs, turns_left, wait_beside_ns_per_byte, wait_ns_per_byte};
+use crate::compaction::choose::{CompactionOptions, LAST_LEVEL};
+use crate::compaction::pace::{
+    LevelSizes, background_cpu_share, smoothed_pressure, threaded_delay_ns_per_byte, write_delay_ns_per_byte,
+    yield_ratio,
+};
 use crate::disk::Disk;
 use crate::error::{DiskError, StorageError};
-use crate::gate::Share;
+use crate::gate::JobShares;
 use crate::manifest::{Manifest, join};
 use crate::memory::PagePool;
 use crate::sst::compress::Compression;
-use crate::sst::home::{Home, Room, Trash};
+use crate::sst::home::{MemoryBudget, ObsoleteFiles, TableContext};
 use crate::sst::reader::{Table, TableRef, table_name, table_number};
-use crate::tree::flight::Flights;
+use crate::tree::flight::InflightReads;
 use crate::tree::{Tree, TreeState};
-use fit::Fitting;
-use maker::{Common, Maker, Names, draw, ids};
+use fit::RepinState;
+use maker::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id};
 use ringkv_wire::ids::ShardId;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +28,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 /// The block cache gets at least this part of what reads have.
-const CACHE_LEAST_PART: usize = 8;
+const CACHE_MIN_DIVISOR: usize = 8;
 /// Its budget changes by such a part: with each change it forgets a little of what it learnt.
-const CACHE_STEPS: usize = 64;
+const CACHE_RESIZE_STEPS: usize = 64;
 
 /// How an engine is set up.
 #[derive(Clone, Debug)]
@@ -36,7 +39,7 @@ pub struct EngineOptions {
     /// indexes and filters do not fit, lookups read what is not in memory.
     pub cache_bytes: usize,
     /// Whether the engine keeps the blocks; else whoever reads does.
-    pub keeps_blocks: bool,
+    pub caches_blocks: bool,
     /// What memtables have, with those being flushed; bytes. Of less that they use, the memory of flushed ones is kept for the
     /// next ones.
     pub memtable_bytes: usize,
@@ -50,7 +53,7 @@ pub struct EngineOptions {
     /// again.
     pub compression: Compression,
     /// The same in the last level, where most of the data is and which is written least often.
-    pub last_compression: Compression,
+    pub bottommost_compression: Compression,
     /// For the hashers of cache and memtables and the ids of tables: random bits that no other store and no other opening has used, else two
     /// tables may get the same id. (A simulation derives it from its own seed, the node and the boot.)
     pub seed: u64,
@@ -61,7 +64,7 @@ impl EngineOptions {
     pub fn compression_of(&self, level: u8) -> Compression {
         match level {
             0 => Compression::None,
-            LAST_LEVEL => self.last_compression,
+            LAST_LEVEL => self.bottommost_compression,
             _ => self.compression,
         }
     }
@@ -71,13 +74,13 @@ impl Default for EngineOptions {
     fn default() -> EngineOptions {
         EngineOptions {
             cache_bytes: 64 << 20,
-            keeps_blocks: true,
+            caches_blocks: true,
             memtable_bytes: 160 << 20,
             block_bytes: 4096,
             runs_max: 8,
             table_bytes: 8 << 20,
             compression: Compression::Lz4,
-            last_compression: Compression::Lz4,
+            bottommost_compression: Compression::Lz4,
             seed: 0,
         }
     }
@@ -95,7 +98,7 @@ pub struct EngineStats {
     /// Index, filter and properties in memory, bytes.
     pub mapped_bytes: u64,
     /// Trees known to be damaged.
-    pub trees_damaged: usize,
+    pub trees_corrupt: usize,
     /// Tables whose filter could not be made.
     pub tables_without_filter: usize,
     /// Memtables of all trees, bytes.
@@ -103,7 +106,7 @@ pub struct EngineStats {
     /// Memory kept for the next ones, bytes.
     pub spare_bytes: usize,
     /// Of an embedded database: memtables that are in tables by now, and that snapshots or walks still look at, bytes.
-    pub held_bytes: usize,
+    pub retained_bytes: usize,
     /// Block cache, bytes.
     pub cache_bytes: u64,
     /// Lookups in the block cache that found their block.
@@ -119,15 +122,15 @@ pub struct EngineStats {
     /// Bytes of tables that flushes wrote.
     pub flushed_bytes: u64,
     /// Bytes of tables that merges wrote; both together beside `flushed_bytes` are the write amplification.
-    pub merged_bytes: u64,
+    pub compacted_bytes: u64,
     /// Flushes done.
     pub flushes: u64,
     /// Merges done.
-    pub merges: u64,
+    pub compactions: u64,
     /// Flushes and merges that failed.
     pub failures: u64,
     /// Files of dropped tables not yet removed.
-    pub trash: usize,
+    pub obsolete_files: usize,
     /// The manifest, bytes.
     pub manifest_bytes: u64,
 }
@@ -136,7 +139,7 @@ impl EngineStats {
     /// What it takes for its data in memory, bytes: memtables and what is kept for them, what snapshots keep of them, the cache, indexes
     /// and filters.
     pub fn memory_bytes(&self) -> u64 {
-        (self.memtable_bytes + self.spare_bytes + self.held_bytes) as u64 + self.cache_bytes + self.mapped_bytes
+        (self.memtable_bytes + self.spare_bytes + self.retained_bytes) as u64 + self.cache_bytes + self.mapped_bytes
     }
 
     /// Everything with its name.
@@ -150,22 +153,22 @@ impl EngineStats {
             ("failures", self.failures),
             ("flushed_bytes", self.flushed_bytes),
             ("flushes", self.flushes),
-            ("held_bytes", count(self.held_bytes)),
+            ("held_bytes", count(self.retained_bytes)),
             ("last_level_bytes", self.last_level_bytes),
             ("manifest_bytes", self.manifest_bytes),
             ("mapped_bytes", self.mapped_bytes),
             ("memory_bytes", self.memory_bytes()),
             ("memtable_bytes", count(self.memtable_bytes)),
-            ("merged_bytes", self.merged_bytes),
-            ("merges", self.merges),
+            ("merged_bytes", self.compacted_bytes),
+            ("merges", self.compactions),
             ("runs_max", count(self.runs_max)),
             ("spare_bytes", count(self.spare_bytes)),
             ("table_bytes", self.table_bytes),
             ("tables", count(self.tables)),
             ("tables_without_filter", count(self.tables_without_filter)),
-            ("trash", count(self.trash)),
+            ("trash", count(self.obsolete_files)),
             ("trees", count(self.trees)),
-            ("trees_damaged", count(self.trees_damaged)),
+            ("trees_damaged", count(self.trees_corrupt)),
         ]
         .into_iter()
     }
@@ -185,32 +188,32 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) tables_dir: String,
     pub(crate) options: EngineOptions,
     pub(crate) cache: BlockCache,
-    pub(crate) flights: Flights,
+    pub(crate) reads_in_flight: InflightReads,
     /// Memory of memtables that were flushed, for the next ones.
     pub(crate) pool: Rc<PagePool>,
     pub(crate) manifest: Manifest<D>,
     pub(crate) memtable_bytes: Cell<usize>,
     /// What all tables have in common.
-    pub(crate) home: Home,
+    pub(crate) context: TableContext,
     /// Whether it is being decided what of them stays in memory.
-    fitting: Cell<Fitting>,
+    repin_state: Cell<RepinState>,
     /// How merges share the time with flushes.
-    pub(crate) share: Rc<Share>,
+    pub(crate) shares: Rc<JobShares>,
     /// What the tables of all trees weigh.
-    weight: Cell<Weight>,
+    level_sizes: Cell<LevelSizes>,
     /// Bytes written to memtables since writers last asked for their pace, and the pressure that they felt then.
-    pub(crate) fresh_bytes: Cell<u64>,
-    felt: Cell<f64>,
+    pub(crate) new_write_bytes: Cell<u64>,
+    smoothed_pressure: Cell<f64>,
     /// Memory that memtables took beyond their budget then, as a part of it.
-    filled: Cell<f64>,
+    memtable_fill: Cell<f64>,
     pub(crate) flushes: Cell<u64>,
     pub(crate) flushed_bytes: Cell<u64>,
-    pub(crate) merged_bytes: Cell<u64>,
-    pub(crate) merges: Cell<u64>,
+    pub(crate) compacted_bytes: Cell<u64>,
+    pub(crate) compactions: Cell<u64>,
     pub(crate) failures: Cell<u64>,
     trees: RefCell<BTreeMap<ShardId, Rc<TreeState<D>>>>,
-    pub(crate) names: Names,
-    next_handle: Cell<u64>,
+    pub(crate) ids: IdAllocator,
+    next_cache_id: Cell<u64>,
 }
 
 impl<D: Disk> Engine<D> {
@@ -224,48 +227,51 @@ impl<D: Disk> Engine<D> {
         let files = disk.list(&tables_dir).await?;
         let has_tables = files.iter().any(|name| table_number(name).is_some());
         let ids_seed = options.seed;
-        let manifest = Manifest::open(disk.clone(), dir, has_tables, move |n| draw(&mut ids(ids_seed, n, 1))).await?;
+        let manifest =
+            Manifest::open(disk.clone(), dir, has_tables, move |n| random_id(&mut id_rng(ids_seed, n, 1))).await?;
         let records = manifest.trees();
-        let named: BTreeSet<u64> =
-            records.values().flat_map(|record| &record.tables).map(|table| table.place.number).collect();
-        let highest =
-            files.iter().filter_map(|name| table_number(name)).chain(named.iter().copied()).max().unwrap_or(0);
-        let cache = BlockCache::new(if options.keeps_blocks { options.cache_bytes } else { 0 }, options.seed);
-        let home = Home { trash: Trash::default(), room: Room::new(room_bytes(options.cache_bytes)) };
-        let names = Names::new(highest + 1, ids(options.seed, manifest.number(), 2));
+        let live: BTreeSet<u64> =
+            records.values().flat_map(|record| &record.tables).map(|table| table.file.number).collect();
+        let highest = files.iter().filter_map(|name| table_number(name)).chain(live.iter().copied()).max().unwrap_or(0);
+        let cache = BlockCache::new(if options.caches_blocks { options.cache_bytes } else { 0 }, options.seed);
+        let context = TableContext {
+            obsolete: ObsoleteFiles::default(),
+            budget: MemoryBudget::new(metadata_budget_bytes(options.cache_bytes)),
+        };
+        let names = IdAllocator::new(highest + 1, id_rng(options.seed, manifest.number(), 2));
         let pool = Rc::new(PagePool::new(options.memtable_bytes));
         let state = Rc::new(EngineState {
             disk,
             tables_dir,
             options,
             cache,
-            flights: Flights::default(),
+            reads_in_flight: InflightReads::default(),
             pool,
             manifest,
             memtable_bytes: Cell::new(0),
-            home,
-            fitting: Cell::default(),
-            share: Rc::default(),
-            weight: Cell::default(),
-            fresh_bytes: Cell::default(),
-            felt: Cell::default(),
-            filled: Cell::default(),
+            context,
+            repin_state: Cell::default(),
+            shares: Rc::default(),
+            level_sizes: Cell::default(),
+            new_write_bytes: Cell::default(),
+            smoothed_pressure: Cell::default(),
+            memtable_fill: Cell::default(),
             flushes: Cell::new(0),
             flushed_bytes: Cell::new(0),
-            merged_bytes: Cell::new(0),
-            merges: Cell::new(0),
+            compacted_bytes: Cell::new(0),
+            compactions: Cell::new(0),
             failures: Cell::new(0),
             trees: RefCell::default(),
-            names,
-            next_handle: Cell::new(1),
+            ids: names,
+            next_cache_id: Cell::new(1),
         });
         for (shard, record) in records {
             let tree = TreeState::open(state.clone(), shard, record).await?;
             state.trees.borrow_mut().insert(shard, tree);
         }
-        let orphans = files.iter().filter(|name| table_number(name).is_none_or(|number| !named.contains(&number)));
-        state.home.trash.extend(orphans.map(|name| join(&state.tables_dir, name)));
-        state.settle_files().await;
+        let orphans = files.iter().filter(|name| table_number(name).is_none_or(|number| !live.contains(&number)));
+        state.context.obsolete.extend(orphans.map(|name| join(&state.tables_dir, name)));
+        state.purge_and_repin().await;
         Ok(Engine(state))
     }
 
@@ -289,45 +295,50 @@ impl<D: Disk> Engine<D> {
     /// How much time each byte of keys and values gets that is written, ns, so that flushes and merges keep up (for a
     /// [`Pacer`](crate::compaction::pace::Pacer)): hardly any in everyday work, more the further they are behind. To be asked now and then while one writes, once a turn: it goes by
     /// how far behind they were over what was written since. `memtable_bytes`: what memtables may take before they are flushed.
-    pub fn wait_ns_per_byte(&self, memtable_bytes: usize) -> f64 {
+    pub fn write_delay_ns_per_byte(&self, memtable_bytes: usize) -> f64 {
         let state = &self.0;
-        let felt = felt(state.felt.get(), state.pressure(), state.fresh_bytes.take(), memtable_bytes);
-        state.felt.set(felt);
-        let filled = self.memtable_bytes() as f64 / memtable_bytes.max(1) as f64 - 1.0;
-        state.filled.set(filled);
-        state.share_out();
-        wait_ns_per_byte(felt, filled)
+        let smoothed = smoothed_pressure(
+            state.smoothed_pressure.get(),
+            state.pressure(),
+            state.new_write_bytes.take(),
+            memtable_bytes,
+        );
+        state.smoothed_pressure.set(smoothed);
+        let fill = self.memtable_bytes() as f64 / memtable_bytes.max(1) as f64 - 1.0;
+        state.memtable_fill.set(fill);
+        state.update_job_shares();
+        write_delay_ns_per_byte(smoothed, fill)
     }
 
     /// The part of the thread's time that each flush or merge needs, above 0 and at most 1, with memtables as full as
     /// [`Engine::wait_ns_per_byte`] last saw them. Whoever polls the jobs may hold them to it. `lateness`: of flushes
     /// that he wants for reasons of his own, from 0, in time, to 1, when they are waited for.
-    pub fn part_for_jobs(&self, lateness: f64) -> f64 {
-        part_for_jobs(self.0.pressure(), self.0.filled.get(), lateness)
+    pub fn background_cpu_share(&self, lateness: f64) -> f64 {
+        background_cpu_share(self.0.pressure(), self.0.memtable_fill.get(), lateness)
     }
 
     /// [`Engine::wait_ns_per_byte`] for whoever keeps memtables of his own and writes on another thread: bytes written since this was
     /// last asked, what memtables take now, and what one may take; sorted runs that merges are to make fewer, none when no merge is wanted now.
-    pub(crate) fn pace_writers(
+    pub(crate) fn threaded_delay_ns_per_byte(
         &self,
-        fresh_bytes: u64,
-        taken_bytes: usize,
+        written_bytes: u64,
+        used_bytes: usize,
         memtable_bytes: usize,
         runs: Option<usize>,
     ) -> f64 {
         let state = &self.0;
         let pressure = if runs.is_some() { state.pressure() } else { 0.0 };
-        let felt = felt(state.felt.get(), pressure, fresh_bytes, memtable_bytes);
-        state.felt.set(felt);
-        let filled = taken_bytes as f64 / memtable_bytes.max(1) as f64 - 1.0;
-        wait_beside_ns_per_byte(felt, filled, runs.unwrap_or(0))
+        let smoothed = smoothed_pressure(state.smoothed_pressure.get(), pressure, written_bytes, memtable_bytes);
+        state.smoothed_pressure.set(smoothed);
+        let fill = used_bytes as f64 / memtable_bytes.max(1) as f64 - 1.0;
+        threaded_delay_ns_per_byte(smoothed, fill, runs.unwrap_or(0))
     }
 
     /// What it holds and has done.
     pub fn stats(&self) -> EngineStats {
         let state = &self.0;
         let (cache_hits, cache_misses) = state.cache.hits_and_misses();
-        let weight = state.weight.get();
+        let sizes = state.level_sizes.get();
         let mut stats = EngineStats {
             trees: state.trees.borrow().len(),
             memtable_bytes: self.memtable_bytes(),
@@ -335,22 +346,22 @@ impl<D: Disk> Engine<D> {
             cache_bytes: state.cache.bytes(),
             cache_hits,
             cache_misses,
-            table_bytes: weight.all,
-            last_level_bytes: weight.all - weight.upper,
-            debt_bytes: weight.debt,
-            mapped_bytes: state.home.room.taken_bytes() as u64,
+            table_bytes: sizes.total,
+            last_level_bytes: sizes.total - sizes.upper,
+            debt_bytes: sizes.debt,
+            mapped_bytes: state.context.budget.used_bytes() as u64,
             flushed_bytes: state.flushed_bytes.get(),
-            merged_bytes: state.merged_bytes.get(),
+            compacted_bytes: state.compacted_bytes.get(),
             flushes: state.flushes.get(),
-            merges: state.merges.get(),
+            compactions: state.compactions.get(),
             failures: state.failures.get(),
-            trash: state.home.trash.len(),
+            obsolete_files: state.context.obsolete.len(),
             manifest_bytes: state.manifest.bytes(),
             ..EngineStats::default()
         };
         for tree in state.trees.borrow().values() {
             let version = tree.version();
-            stats.trees_damaged += usize::from(version.damage().is_some());
+            stats.trees_corrupt += usize::from(version.corruption().is_some());
             stats.runs_max = stats.runs_max.max(version.runs.len());
             for table in version.tables() {
                 stats.tables += 1;
@@ -362,57 +373,57 @@ impl<D: Disk> Engine<D> {
 
     /// What indexes and filters take, bytes, those of older tables that somebody still reads included. While that does not change, nor the
     /// tables, fitting them once more is in vain: what is let go and stays with a reader makes no room, and the next would go for it.
-    pub(crate) fn fitted(&self) -> usize {
-        self.0.home.room.taken_bytes()
+    pub(crate) fn pinned_bytes(&self) -> usize {
+        self.0.context.budget.used_bytes()
     }
 
     /// Whether [`Engine::fit`] would change anything: readers on other threads had older tables in memory when it was last decided what
     /// stays there.
-    pub(crate) fn wants_fit(&self) -> bool {
-        self.0.fits_otherwise()
+    pub(crate) fn needs_repin(&self) -> bool {
+        self.0.needs_repin()
     }
 
     /// Lets go what does not fit of indexes and filters, and brings into memory what does again. Flushes, merges and installs do it too.
-    pub(crate) fn fit(&self) -> impl Future<Output = ()> + 'static {
+    pub(crate) fn repin(&self) -> impl Future<Output = ()> + 'static {
         let state = self.0.clone();
-        async move { state.fit().await }
+        async move { state.repin().await }
     }
 
     /// Whether there are files to be removed.
-    pub(crate) fn wants_sweep(&self) -> bool {
-        !self.0.home.trash.is_empty()
+    pub(crate) fn has_obsolete_files(&self) -> bool {
+        !self.0.context.obsolete.is_empty()
     }
 
     /// Removes the files of dropped tables whose last reader has gone. Flushes, merges and installs do it too.
-    pub async fn sweep(&self) {
-        self.0.sweep().await;
+    pub async fn purge_obsolete_files(&self) {
+        self.0.purge_obsolete_files().await;
     }
 }
 
 impl<D: Disk> EngineState<D> {
     /// What makes tables on this thread.
-    pub(crate) fn maker(&self) -> Maker<D> {
-        let share = self.share.clone();
-        Maker { disk: self.disk.clone(), share, common: self.common() }
+    pub(crate) fn table_factory(&self) -> TableFactory<D> {
+        let shares = self.shares.clone();
+        TableFactory { disk: self.disk.clone(), shares, context: self.factory_context() }
     }
 
     /// What makes them on any thread.
-    pub(crate) fn common(&self) -> Common {
-        let (dir, names) = (self.tables_dir.clone(), self.names.clone());
-        Common { dir, names, options: self.options.clone(), trash: self.home.trash.clone() }
+    pub(crate) fn factory_context(&self) -> FactoryContext {
+        let (dir, ids) = (self.tables_dir.clone(), self.ids.clone());
+        FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() }
     }
 
     /// Opens a table file.
-    pub(crate) async fn open_table(&self, place: TableRef) -> Result<Arc<Table<D>>, StorageError> {
-        self.open_worn(place).await?.sound()
+    pub(crate) async fn open_table(&self, table_ref: TableRef) -> Result<Arc<Table<D>>, StorageError> {
+        self.open_table_lenient(table_ref).await?.reject_degraded()
     }
 
     /// Opens one whose filter may be damaged.
-    pub(crate) async fn open_worn(&self, place: TableRef) -> Result<Arc<Table<D>>, StorageError> {
-        let handle = self.next_handle.get();
-        self.next_handle.set(handle + 1);
-        let path = self.table_path(place.number);
-        Table::open_worn(self.disk.clone(), path, place, handle, &self.home).await
+    pub(crate) async fn open_table_lenient(&self, table_ref: TableRef) -> Result<Arc<Table<D>>, StorageError> {
+        let cache_id = self.next_cache_id.get();
+        self.next_cache_id.set(cache_id + 1);
+        let path = self.table_path(table_ref.number);
+        Table::open_lenient(self.disk.clone(), path, table_ref, cache_id, &self.context).await
     }
 
     /// The path of a table file.
@@ -421,54 +432,59 @@ impl<D: Disk> EngineState<D> {
     }
 
     /// Removes what is in the trash, unless a failed edit may yet bring it back. What cannot be removed stays there.
-    pub(crate) async fn sweep(&self) {
-        if !self.manifest.is_settled() {
+    pub(crate) async fn purge_obsolete_files(&self) {
+        if !self.manifest.is_consistent() {
             return;
         }
-        let paths = self.home.trash.take();
+        let paths = self.context.obsolete.take();
         for path in paths {
             match self.disk.remove(&path).await {
                 Ok(()) | Err(DiskError::NotFound { .. }) => {}
-                Err(_) => self.home.trash.push(path),
+                Err(_) => self.context.obsolete.push(path),
             }
         }
     }
 
     /// What follows every change of the tables.
-    pub(crate) async fn settle_files(&self) {
-        self.sweep().await;
-        self.fit().await;
+    pub(crate) async fn purge_and_repin(&self) {
+        self.purge_obsolete_files().await;
+        self.repin().await;
         // Deciding what stays in memory holds on to all tables.
-        self.sweep().await;
+        self.purge_obsolete_files().await;
     }
 
     /// When to merge.
-    pub(crate) fn policy(&self) -> Policy {
-        Policy { runs_max: self.options.runs_max, table_bytes: self.options.table_bytes, settle: false, log_time_ms: 0 }
+    pub(crate) fn compaction_options(&self) -> CompactionOptions {
+        CompactionOptions {
+            runs_max: self.options.runs_max,
+            table_bytes: self.options.table_bytes,
+            full: false,
+            log_time_ms: 0,
+        }
     }
 
     /// Merges that read less than a few of the smallest tables are soon done.
     fn pressure(&self) -> f64 {
-        self.weight.get().pressure(self.options.table_bytes * self.options.runs_max as u64)
+        self.level_sizes.get().pressure(self.options.table_bytes * self.options.runs_max as u64)
     }
 
     /// Shares the time between flushes and merges.
-    fn share_out(&self) {
-        let (flushes_leave, merges_leave) = turns_left(self.pressure(), self.filled.get());
-        self.share.set(flushes_leave, merges_leave);
+    fn update_job_shares(&self) {
+        let (flush_yields, compaction_yields) = yield_ratio(self.pressure(), self.memtable_fill.get());
+        self.shares.set(flush_yields, compaction_yields);
     }
 
     /// The tables of a tree weigh other than before.
-    pub(crate) fn weigh(&self, before: Weight, now: Weight) {
-        self.weight.set(self.weight.get().minus(before).plus(now));
-        self.share_out();
-        self.fit_blocks();
+    pub(crate) fn update_level_sizes(&self, before: LevelSizes, now: LevelSizes) {
+        self.level_sizes.set(self.level_sizes.get().minus(before).plus(now));
+        self.update_job_shares();
+        self.resize_block_cache();
     }
 
     /// The block cache has what indexes and filters leave.
-    fn fit_blocks(&self) {
-        if self.options.keeps_blocks {
-            self.cache.set_budget(blocks_bytes(self.options.cache_bytes, self.home.room.taken_bytes()));
+    fn resize_block_cache(&self) {
+        if self.options.caches_blocks {
+            self.cache.set_budget(block_cache_bytes(self.options.cache_bytes, self.context.budget.used_bytes()));
         }
     }
 
@@ -478,14 +494,14 @@ impl<D: Disk> EngineState<D> {
 }
 
 /// What indexes and filters may take of what reads have, bytes.
-fn room_bytes(cache_bytes: usize) -> usize {
-    cache_bytes - cache_bytes / CACHE_LEAST_PART
+fn metadata_budget_bytes(cache_bytes: usize) -> usize {
+    cache_bytes - cache_bytes / CACHE_MIN_DIVISOR
 }
 
 /// What blocks may take of what reads have, when indexes and filters have taken so much, bytes.
-pub(crate) fn blocks_bytes(cache_bytes: usize, taken_bytes: usize) -> usize {
-    let taken = taken_bytes.next_multiple_of((cache_bytes / CACHE_STEPS).max(1));
-    cache_bytes.saturating_sub(taken).max(cache_bytes / CACHE_LEAST_PART)
+pub(crate) fn block_cache_bytes(cache_bytes: usize, used_bytes: usize) -> usize {
+    let used = used_bytes.next_multiple_of((cache_bytes / CACHE_RESIZE_STEPS).max(1));
+    cache_bytes.saturating_sub(used).max(cache_bytes / CACHE_MIN_DIVISOR)
 }
 
 /// Makes the names of `dir`, of its parents and of what it holds durable.

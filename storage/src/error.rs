@@ -71,9 +71,9 @@ impl DiskError {
     }
 
     /// The same, of this place in the file.
-    pub(crate) fn at(mut self, place: u64) -> DiskError {
+    pub(crate) fn at_offset(mut self, position: u64) -> DiskError {
         if let DiskError::Io { offset, .. } = &mut self {
-            *offset = Some(place);
+            *offset = Some(position);
         }
         self
     }
@@ -82,9 +82,9 @@ impl DiskError {
 impl StorageError {
     /// Whether what stands on the disk is rotten, gone, or cannot be read by the device: a thing of the bytes at rest, not of
     /// a full disk, a missing permission or a newer format.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
-            StorageError::Damaged { .. } | StorageError::Disk(DiskError::Section { .. }) => true,
+            StorageError::Corruption { .. } | StorageError::Disk(DiskError::Section { .. }) => true,
             StorageError::Disk(DiskError::Io { source, .. }) => {
                 source.raw_os_error().is_some_and(|code| DEVICE_ERRORS.contains(&code))
             }
@@ -101,7 +101,7 @@ pub enum StorageError {
     Disk(#[from] DiskError),
     /// Bytes at rest are not what was written.
     #[error("{path}: damaged at offset {offset}: expected {expected}, got {got}")]
-    Damaged {
+    Corruption {
         /// The file, relative to the disk's root.
         path: String,
         /// Where.
@@ -113,7 +113,7 @@ pub enum StorageError {
     },
     /// Written by a newer ringkv.
     #[error("{path}: format version {got}, this build reads up to {known}: use a newer ringkv")]
-    Newer {
+    UnsupportedVersion {
         /// The file.
         path: String,
         /// Its version.
@@ -126,7 +126,7 @@ pub enum StorageError {
     DiskFull,
     /// An entry that does not continue its shard's log. Nothing of it was written.
     #[error("{shard}: entry {got} does not continue the log, which takes {first} to {next}")]
-    Gap {
+    LogGap {
         /// The shard.
         shard: ShardId,
         /// The lowest index that can be written (and truncates).
@@ -138,7 +138,7 @@ pub enum StorageError {
     },
     /// A term that goes back, or another vote within a term. Nothing of it was written.
     #[error("{shard}: term or vote goes back")]
-    Backwards {
+    HardStateRegression {
         /// The shard.
         shard: ShardId,
     },

@@ -9,37 +9,37 @@ use std::task::{Context, Poll, Waker};
 
 /// A lock between futures of one thread, first come, first served. Clones are the same lock.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Rc<Queue>);
+pub struct AsyncMutex(Rc<WaitQueue>);
 
 #[derive(Debug, Default)]
-struct Queue {
-    held: Cell<bool>,
-    next: Cell<u64>,
+struct WaitQueue {
+    locked: Cell<bool>,
+    next_ticket: Cell<u64>,
     waiting: RefCell<VecDeque<(u64, Option<Waker>)>>,
 }
 
 /// Holds a gate until dropped.
 #[derive(Debug)]
-pub struct Pass(Rc<Queue>);
+pub struct AsyncMutexGuard(Rc<WaitQueue>);
 
-impl Gate {
+impl AsyncMutex {
     /// Waits for the gate. The place in the line is taken now, not when first polled.
-    pub fn enter(&self) -> Turn {
-        let ticket = self.0.next.get();
-        self.0.next.set(ticket + 1);
+    pub fn lock(&self) -> LockFuture {
+        let ticket = self.0.next_ticket.get();
+        self.0.next_ticket.set(ticket + 1);
         self.0.waiting.borrow_mut().push_back((ticket, None));
-        Turn { queue: self.0.clone(), ticket, done: false }
+        LockFuture { queue: self.0.clone(), ticket, acquired: false }
     }
 
     /// Whether somebody holds it or waits for it.
     pub fn is_busy(&self) -> bool {
-        self.0.held.get() || !self.0.waiting.borrow().is_empty()
+        self.0.locked.get() || !self.0.waiting.borrow().is_empty()
     }
 }
 
-impl Queue {
+impl WaitQueue {
     fn wake_first(&self) {
-        if !self.held.get() {
+        if !self.locked.get() {
             let waker = self.waiting.borrow_mut().front_mut().and_then(|(_, waker)| waker.take());
             if let Some(waker) = waker {
                 waker.wake();
@@ -48,32 +48,32 @@ impl Queue {
     }
 }
 
-impl Drop for Pass {
+impl Drop for AsyncMutexGuard {
     fn drop(&mut self) {
-        self.0.held.set(false);
+        self.0.locked.set(false);
         self.0.wake_first();
     }
 }
 
 /// A place in the line for a gate.
 #[derive(Debug)]
-pub struct Turn {
-    queue: Rc<Queue>,
+pub struct LockFuture {
+    queue: Rc<WaitQueue>,
     ticket: u64,
-    done: bool,
+    acquired: bool,
 }
 
-impl Future for Turn {
-    type Output = Pass;
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Pass> {
+impl Future for LockFuture {
+    type Output = AsyncMutexGuard;
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AsyncMutexGuard> {
         let queue = self.queue.clone();
         let mut waiting = queue.waiting.borrow_mut();
-        if !queue.held.get() && waiting.front().is_some_and(|(ticket, _)| *ticket == self.ticket) {
+        if !queue.locked.get() && waiting.front().is_some_and(|(ticket, _)| *ticket == self.ticket) {
             waiting.pop_front();
-            queue.held.set(true);
-            self.done = true;
+            queue.locked.set(true);
+            self.acquired = true;
             drop(waiting);
-            return Poll::Ready(Pass(queue));
+            return Poll::Ready(AsyncMutexGuard(queue));
         }
         if let Some((_, waker)) = waiting.iter_mut().find(|(ticket, _)| *ticket == self.ticket) {
             *waker = Some(cx.waker().clone());
@@ -82,9 +82,9 @@ impl Future for Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for LockFuture {
     fn drop(&mut self) {
-        if !self.done {
+        if !self.acquired {
             self.queue.waiting.borrow_mut().retain(|(ticket, _)| *ticket != self.ticket);
             self.queue.wake_first();
         }
@@ -106,115 +106,115 @@ pub async fn yield_now() {
 
 /// Cuts a long job into slices of a fraction of a millisecond.
 #[derive(Debug, Default)]
-pub struct Pace {
-    spent: usize,
+pub struct YieldBudget {
+    spent_bytes: usize,
     /// What it shares the time with.
-    beside: Option<(Rc<Share>, Work)>,
+    job: Option<(Rc<JobShares>, JobKind)>,
 }
 
 /// What shares the time that writers leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum JobKind {
     /// Writers wait for its memory.
     Flush,
     /// Space and reads wait for it.
-    Merge,
+    Compaction,
 }
 
 /// How flushes and merges share the time.
 #[derive(Debug, Default)]
-pub struct Share {
-    flushes: Side,
-    merges: Side,
+pub struct JobShares {
+    flushes: JobShare,
+    compactions: JobShare,
 }
 
 #[derive(Debug, Default)]
-struct Side {
+struct JobShare {
     /// Jobs that run.
     running: Cell<usize>,
     /// Turns that each leaves to the other side after each of its own.
-    leaves: Cell<usize>,
+    extra_yields: Cell<usize>,
 }
 
 /// A job that runs until this is dropped.
 #[derive(Debug)]
-pub struct Running(Rc<Share>, Work);
+pub struct JobGuard(Rc<JobShares>, JobKind);
 
-impl Share {
+impl JobShares {
     /// Of so many turns that flushes and merges leave each other.
-    pub fn set(&self, flushes_leave: usize, merges_leave: usize) {
-        self.flushes.leaves.set(flushes_leave);
-        self.merges.leaves.set(merges_leave);
+    pub fn set(&self, flush_yields: usize, compaction_yields: usize) {
+        self.flushes.extra_yields.set(flush_yields);
+        self.compactions.extra_yields.set(compaction_yields);
     }
 
     /// Says that a job runs.
-    pub fn begin(self: &Rc<Share>, work: Work) -> Running {
-        let running = &self.side(work).running;
+    pub fn begin(self: &Rc<JobShares>, kind: JobKind) -> JobGuard {
+        let running = &self.share_of(kind).running;
         running.set(running.get() + 1);
-        Running(self.clone(), work)
+        JobGuard(self.clone(), kind)
     }
 
-    fn side(&self, work: Work) -> &Side {
-        match work {
-            Work::Flush => &self.flushes,
-            Work::Merge => &self.merges,
+    fn share_of(&self, kind: JobKind) -> &JobShare {
+        match kind {
+            JobKind::Flush => &self.flushes,
+            JobKind::Compaction => &self.compactions,
         }
     }
 
-    fn other(&self, work: Work) -> &Side {
-        match work {
-            Work::Flush => &self.merges,
-            Work::Merge => &self.flushes,
+    fn other(&self, kind: JobKind) -> &JobShare {
+        match kind {
+            JobKind::Flush => &self.compactions,
+            JobKind::Compaction => &self.flushes,
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for JobGuard {
     fn drop(&mut self) {
-        let running = &self.0.side(self.1).running;
+        let running = &self.0.share_of(self.1).running;
         running.set(running.get() - 1);
     }
 }
 
-impl Pace {
+impl YieldBudget {
     /// Bytes of work between two yields.
     const SLICE_BYTES: usize = 64 << 10;
     /// What a step costs besides its bytes.
     const STEP_BYTES: usize = 128;
 
     /// For a job that gives way to the other kind.
-    pub fn beside(share: &Rc<Share>, work: Work) -> Pace {
-        Pace { spent: 0, beside: Some((share.clone(), work)) }
+    pub fn for_job(shares: &Rc<JobShares>, kind: JobKind) -> YieldBudget {
+        YieldBudget { spent_bytes: 0, job: Some((shares.clone(), kind)) }
     }
 
     /// Counts a step that moved `bytes`; yields when the slice is used up.
-    pub async fn step(&mut self, bytes: usize) {
+    pub async fn consume(&mut self, bytes: usize) {
         if self.spend(bytes) {
-            self.rest().await;
+            self.yield_now().await;
         }
     }
 
     /// Counts a step; true when the slice is used up, and [`Pace::rest`] comes next.
     #[inline]
     pub fn spend(&mut self, bytes: usize) -> bool {
-        self.spent += bytes + Pace::STEP_BYTES;
-        self.spent >= Pace::SLICE_BYTES
+        self.spent_bytes += bytes + YieldBudget::STEP_BYTES;
+        self.spent_bytes >= YieldBudget::SLICE_BYTES
     }
 
     /// Yields if the slice is used up.
-    pub async fn rest_if_spent(&mut self) {
-        if self.spent >= Pace::SLICE_BYTES {
-            self.rest().await;
+    pub async fn yield_if_spent(&mut self) {
+        if self.spent_bytes >= YieldBudget::SLICE_BYTES {
+            self.yield_now().await;
         }
     }
 
     /// Yields now.
-    pub async fn rest(&mut self) {
-        self.spent = 0;
+    pub async fn yield_now(&mut self) {
+        self.spent_bytes = 0;
         yield_now().await;
-        let Some((share, work)) = &self.beside else { return };
-        for _ in 0..share.side(*work).leaves.get() {
-            if share.other(*work).running.get() > 0 {
+        let Some((shares, kind)) = &self.job else { return };
+        for _ in 0..shares.share_of(*kind).extra_yields.get() {
+            if shares.other(*kind).running.get() > 0 {
                 yield_now().await;
             }
         }
@@ -228,14 +228,14 @@ mod tests {
     use crate::disk::fault::testing::Tasks;
 
     #[test]
-    fn first_come_first_served_and_a_dropped_turn_blocks_nobody() {
-        let (gate, order) = (Gate::default(), RefCell::new(Vec::new()));
-        let given_up = gate.enter();
+    fn mutex_is_fifo_and_a_dropped_waiter_does_not_block() {
+        let (mutex, order) = (AsyncMutex::default(), RefCell::new(Vec::new()));
+        let abandoned = mutex.lock();
         let mut tasks = Tasks::new();
         for name in 0..4 {
-            let (turn, order) = (gate.enter(), &order);
+            let (lock, order) = (mutex.lock(), &order);
             tasks.spawn(async move {
-                let _pass = turn.await;
+                let _guard = lock.await;
                 order.borrow_mut().push(name);
                 yield_now().await;
                 order.borrow_mut().push(name);
@@ -243,20 +243,20 @@ mod tests {
         }
         assert_eq!(tasks.poll_all(), 4, "nobody passes while the first turn is not given up");
         assert!(order.borrow().is_empty());
-        drop(given_up);
+        drop(abandoned);
         tasks.run();
         assert_eq!(*order.borrow(), [0, 0, 1, 1, 2, 2, 3, 3]);
-        assert!(!gate.is_busy());
+        assert!(!mutex.is_busy());
     }
 
     #[test]
-    fn pace_yields() {
+    fn budget_yields_when_spent() {
         let mut polls = 0;
-        let mut pace = Pace::default();
+        let mut yielder = YieldBudget::default();
         block_on(async {
             let work = async {
                 for _ in 0..10 {
-                    pace.step(Pace::SLICE_BYTES / 2).await;
+                    yielder.consume(YieldBudget::SLICE_BYTES / 2).await;
                 }
             };
             let mut work = std::pin::pin!(work);

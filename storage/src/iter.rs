@@ -2,14 +2,14 @@
 
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::Pace;
-use crate::memtable::{Memtable, Walk, shared};
-use crate::sst::ahead::{Ahead, Reading};
-use crate::sst::front::Front;
-use crate::sst::view::{key_of, lay_key, order};
+use crate::gate::YieldBudget;
+use crate::memtable::{Memtable, MemtableIter, shared};
+use crate::sst::ahead::{AsyncReadahead, Readahead};
+use crate::sst::front::KeyPrefix;
+use crate::sst::view::{compare_keys, decode_key, encode_key};
 use crate::sst::{Record, TreeKey, Value};
-use crate::tree::Inside;
-use crate::tree::run::{Run, RunScan};
+use crate::tree::KeyFilter;
+use crate::tree::run::{Run, RunIter};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering;
@@ -20,63 +20,63 @@ use std::sync::Arc;
 
 /// The direction of a walk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// Ascending keys.
     #[default]
-    Up,
+    Forward,
     /// Descending keys.
-    Down,
+    Reverse,
 }
 
 /// Keys from `start` up to, without it, `end`: keys as they are laid, with their keyspace in front.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Span {
+pub struct KeyRange {
     pub(crate) start: Vec<u8>,
     pub(crate) end: Option<Vec<u8>>,
 }
 
-impl Span {
+impl KeyRange {
     /// All keys of all keyspaces.
-    pub fn all() -> Span {
-        Span::default()
+    pub fn all() -> KeyRange {
+        KeyRange::default()
     }
 
     /// Keys of a keyspace between two bounds.
-    pub fn of(keyspace: KeyspaceId, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Span {
-        let laid = |key: &[u8], behind: bool| {
-            let mut laid = Vec::new();
-            lay_key((keyspace, key), &mut laid);
+    pub fn of(keyspace: KeyspaceId, from: Bound<&[u8]>, to: Bound<&[u8]>) -> KeyRange {
+        let encoded = |key: &[u8], after: bool| {
+            let mut encoded = Vec::new();
+            encode_key((keyspace, key), &mut encoded);
             // The next possible key.
-            laid.extend(behind.then_some(0));
-            laid
+            encoded.extend(after.then_some(0));
+            encoded
         };
         let start = match from {
-            Bound::Included(key) => laid(key, false),
-            Bound::Excluded(key) => laid(key, true),
-            Bound::Unbounded => laid(&[], false),
+            Bound::Included(key) => encoded(key, false),
+            Bound::Excluded(key) => encoded(key, true),
+            Bound::Unbounded => encoded(&[], false),
         };
         let end = match to {
-            Bound::Included(key) => Some(laid(key, true)),
-            Bound::Excluded(key) => Some(laid(key, false)),
-            Bound::Unbounded => successor(laid(&[], false)),
+            Bound::Included(key) => Some(encoded(key, true)),
+            Bound::Excluded(key) => Some(encoded(key, false)),
+            Bound::Unbounded => successor(encoded(&[], false)),
         };
-        Span { start, end }
+        KeyRange { start, end }
     }
 
     /// Keys of a keyspace that begin so.
-    pub fn prefix(keyspace: KeyspaceId, prefix: &[u8]) -> Span {
+    pub fn prefix(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
         let mut start = Vec::new();
-        lay_key((keyspace, prefix), &mut start);
-        Span { end: successor(start.clone()), start }
+        encode_key((keyspace, prefix), &mut start);
+        KeyRange { end: successor(start.clone()), start }
     }
 
     /// Whether a key lies in it.
-    pub fn holds(&self, key: TreeKey<'_>) -> bool {
-        !self.starts_behind(key) && self.is_below_end(key)
+    pub fn contains(&self, key: TreeKey<'_>) -> bool {
+        !self.starts_after(key) && self.is_below_end(key)
     }
 
     /// Whether it starts behind a key.
-    pub(crate) fn starts_behind(&self, key: TreeKey<'_>) -> bool {
+    pub(crate) fn starts_after(&self, key: TreeKey<'_>) -> bool {
         compare(key, &self.start) == Ordering::Less
     }
 
@@ -86,32 +86,32 @@ impl Span {
 
     /// Whether a walk that began inside is still inside with this key.
     #[inline]
-    fn goes_on(&self, key: TreeKey<'_>, way: Way) -> bool {
-        match way {
-            Way::Up => self.is_below_end(key),
-            Way::Down => !self.starts_behind(key),
+    fn continues_at(&self, key: TreeKey<'_>, direction: Direction) -> bool {
+        match direction {
+            Direction::Forward => self.is_below_end(key),
+            Direction::Reverse => !self.starts_after(key),
         }
     }
 
     /// Whether it has keys in common with those from `least` to `greatest`, both included.
-    pub fn meets(&self, least: TreeKey<'_>, greatest: TreeKey<'_>) -> bool {
-        !self.starts_behind(greatest) && self.is_below_end(least)
+    pub fn overlaps(&self, smallest: TreeKey<'_>, largest: TreeKey<'_>) -> bool {
+        !self.starts_after(largest) && self.is_below_end(smallest)
     }
 }
 
 /// The order of a key and an edge of a span, which is laid, or empty: before all keys.
-fn compare(key: TreeKey<'_>, edge: &[u8]) -> Ordering {
-    key_of(edge).map_or(Ordering::Greater, |edge| key.cmp(&edge))
+fn compare(key: TreeKey<'_>, bound: &[u8]) -> Ordering {
+    decode_key(bound).map_or(Ordering::Greater, |bound| key.cmp(&bound))
 }
 
 /// The first string behind all that begin with this one; none when there is no such.
-fn successor(mut laid: Vec<u8>) -> Option<Vec<u8>> {
-    while let Some(last) = laid.pop() {
+fn successor(mut encoded: Vec<u8>) -> Option<Vec<u8>> {
+    while let Some(last) = encoded.pop() {
         if last < u8::MAX {
-            laid.push(last + 1);
+            encoded.push(last + 1);
             // An edge is never shorter than a keyspace.
-            laid.resize(laid.len().max(size_of::<KeyspaceId>()), 0);
-            return Some(laid);
+            encoded.resize(encoded.len().max(size_of::<KeyspaceId>()), 0);
+            return Some(encoded);
         }
     }
     None
@@ -119,7 +119,7 @@ fn successor(mut laid: Vec<u8>) -> Option<Vec<u8>> {
 
 /// The record that a walk stands at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head<'h> {
+pub struct CurrentEntry<'h> {
     /// Its place in the tree.
     pub key: TreeKey<'h>,
     /// What is there said of it.
@@ -128,32 +128,32 @@ pub struct Head<'h> {
 
 /// A walk over a memtable that is one thread's alone: the engine's. [`Infallible`]: there is none, and the iterator may go to another
 /// thread.
-pub trait Own {
+pub trait LocalIter {
     /// How walks over tables beside it read ahead.
-    type Ahead: Ahead;
+    type Readahead: Readahead;
     /// The record it stands at.
-    fn head(&self) -> Option<Head<'_>>;
+    fn current(&self) -> Option<CurrentEntry<'_>>;
     /// Goes one record on; false at the end.
     fn next(&mut self) -> impl Future<Output = bool>;
 }
 
-impl Own for Walk {
-    type Ahead = Reading;
+impl LocalIter for MemtableIter {
+    type Readahead = AsyncReadahead;
 
     #[inline]
-    fn head(&self) -> Option<Head<'_>> {
-        Walk::head(self)
+    fn current(&self) -> Option<CurrentEntry<'_>> {
+        MemtableIter::current(self)
     }
 
     fn next(&mut self) -> impl Future<Output = bool> {
-        Walk::next(self)
+        MemtableIter::next(self)
     }
 }
 
-impl Own for Infallible {
-    type Ahead = Infallible;
+impl LocalIter for Infallible {
+    type Readahead = Infallible;
 
-    fn head(&self) -> Option<Head<'_>> {
+    fn current(&self) -> Option<CurrentEntry<'_>> {
         match *self {}
     }
 
@@ -163,94 +163,103 @@ impl Own for Infallible {
 }
 
 /// Where records come from, in order, each key once.
-pub(crate) enum Source<D: Disk, M: Own = Walk> {
-    Memory(M),
+pub(crate) enum Source<D: Disk, M: LocalIter = MemtableIter> {
+    Memtable(M),
     /// A memtable that others write to meanwhile.
-    Shared(shared::Walk),
-    Run(Box<RunScan<D, M::Ahead>>),
+    Concurrent(shared::ConcurrentMemtableIter),
+    Run(Box<RunIter<D, M::Readahead>>),
 }
 
-impl<D: Disk, M: Own> Source<D, M> {
+impl<D: Disk, M: LocalIter> Source<D, M> {
     #[inline]
-    fn head(&self) -> Option<Head<'_>> {
+    fn current(&self) -> Option<CurrentEntry<'_>> {
         match self {
-            Source::Memory(walk) => walk.head(),
-            Source::Shared(walk) => walk.head(),
-            Source::Run(scan) => scan.head(),
+            Source::Memtable(iter) => iter.current(),
+            Source::Concurrent(iter) => iter.current(),
+            Source::Run(run) => run.current(),
         }
     }
 
     #[inline]
     fn key(&self) -> Option<TreeKey<'_>> {
         match self {
-            Source::Memory(walk) => Some(walk.head()?.key),
-            Source::Shared(walk) => walk.key(),
-            Source::Run(scan) => scan.key(),
+            Source::Memtable(iter) => Some(iter.current()?.key),
+            Source::Concurrent(iter) => iter.key(),
+            Source::Run(run) => run.key(),
         }
     }
 
     #[inline]
-    fn front(&self) -> Option<Front> {
+    fn key_prefix(&self) -> Option<KeyPrefix> {
         match self {
-            Source::Run(scan) => scan.front(),
-            memory => memory.key().map(Front::of),
+            Source::Run(run) => run.key_prefix(),
+            memory => memory.key().map(KeyPrefix::of),
         }
     }
 
     async fn next(&mut self) -> Result<bool, StorageError> {
         match self {
-            Source::Memory(walk) => Ok(walk.next().await),
-            Source::Shared(walk) => Ok(walk.next()),
-            Source::Run(scan) => scan.next().await,
+            Source::Memtable(iter) => Ok(iter.next().await),
+            Source::Concurrent(iter) => Ok(iter.next()),
+            Source::Run(run) => run.next().await,
         }
     }
 }
 
 /// A source that has a record, in a line of them.
 #[derive(Clone, Copy)]
-struct Waiting {
+struct QueuedSource {
     source: usize,
     /// Of its key.
-    front: Front,
+    prefix: KeyPrefix,
     /// Whether its key is that of the one in front of it.
-    same: bool,
+    same_key: bool,
 }
 
 /// Merges sources: each key once, from the newest source that has it, tombstones too.
-pub struct MergeIter<D: Disk, M: Own = Walk> {
+pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     /// Newest first.
     sources: Vec<Source<D, M>>,
-    way: Way,
-    span: Arc<Span>,
+    direction: Direction,
+    range: Arc<KeyRange>,
     /// Those that have a record, by its key, of one key the newest first.
-    line: Vec<Waiting>,
+    queue: Vec<QueuedSource>,
     started: bool,
     /// Whether the span has no end this way.
-    is_endless: bool,
+    is_unbounded: bool,
     /// Whether the first of the line is inside the span.
-    stands: bool,
+    valid: bool,
 }
 
 impl<D: Disk> MergeIter<D> {
     /// Over memtables, then runs of tables, each list newest first. Nothing in a memtable is older than anything in a run.
-    pub fn new(memtables: &[Rc<Memtable>], runs: &[Arc<Run<D>>], span: Span, way: Way) -> MergeIter<D> {
-        let span = Arc::new(span);
-        let walk = |memtable: &Rc<Memtable>| Walk::new(memtable.clone(), (*span).clone(), way);
-        let memory = memtables.iter().map(|memtable| Source::Memory(walk(memtable)));
-        let disk = runs.iter().map(|run| Source::Run(Box::new(RunScan::new(run.clone(), span.clone(), way))));
-        MergeIter::over(memory.chain(disk).collect(), span.clone(), way)
+    pub fn new(
+        memtables: &[Rc<Memtable>],
+        runs: &[Arc<Run<D>>],
+        range: KeyRange,
+        direction: Direction,
+    ) -> MergeIter<D> {
+        let range = Arc::new(range);
+        let iter = |memtable: &Rc<Memtable>| MemtableIter::new(memtable.clone(), (*range).clone(), direction);
+        let memory = memtables.iter().map(|memtable| Source::Memtable(iter(memtable)));
+        let disk = runs.iter().map(|run| Source::Run(Box::new(RunIter::new(run.clone(), range.clone(), direction))));
+        MergeIter::from_sources(memory.chain(disk).collect(), range.clone(), direction)
     }
 }
 
-impl<D: Disk, M: Own> MergeIter<D, M> {
+impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     /// Over sources, newest first, each before its first record of the span.
-    pub(crate) fn over(sources: Vec<Source<D, M>>, span: Arc<Span>, way: Way) -> MergeIter<D, M> {
-        let line = Vec::with_capacity(sources.len());
-        let is_endless = match way {
-            Way::Up => span.end.is_none(),
-            Way::Down => span.start.is_empty(),
+    pub(crate) fn from_sources(
+        sources: Vec<Source<D, M>>,
+        range: Arc<KeyRange>,
+        direction: Direction,
+    ) -> MergeIter<D, M> {
+        let queue = Vec::with_capacity(sources.len());
+        let is_unbounded = match direction {
+            Direction::Forward => range.end.is_none(),
+            Direction::Reverse => range.start.is_empty(),
         };
-        MergeIter { sources, way, span, line, started: false, is_endless, stands: false }
+        MergeIter { sources, direction, range, queue, started: false, is_unbounded, valid: false }
     }
 
     /// Goes to the next key; false at the end. After an error the iterator is of no use.
@@ -258,160 +267,160 @@ impl<D: Disk, M: Own> MergeIter<D, M> {
         if !std::mem::replace(&mut self.started, true) {
             for (number, source) in self.sources.iter_mut().enumerate() {
                 source.next().await?;
-                self.line.push(Waiting { source: number, front: Front::default(), same: false });
+                self.queue.push(QueuedSource { source: number, prefix: KeyPrefix::default(), same_key: false });
             }
-            (0..self.line.len()).rev().for_each(|place| self.settle(place, self.front_at(place)));
-        } else if self.stands {
+            (0..self.queue.len()).rev().for_each(|position| self.sift_down(position, self.prefix_at(position)));
+        } else if self.valid {
             // Whoever has the same key goes on with it, the last first: those behind are in order.
-            let same = self.line.iter().skip(1).take_while(|waiting| waiting.same).count();
-            for place in (0..=same).rev() {
-                let number = self.line[place].source;
+            let same = self.queue.iter().skip(1).take_while(|queued| queued.same_key).count();
+            for position in (0..=same).rev() {
+                let number = self.queue[position].source;
                 self.sources[number].next().await?;
-                self.settle(place, self.front_at(place));
+                self.sift_down(position, self.prefix_at(position));
             }
         }
-        Ok(self.look())
+        Ok(self.update_valid())
     }
 
     /// [`MergeIter::next`] where nothing is to be waited for; none when something may be, and nothing has changed.
     #[inline]
     pub(crate) fn try_next(&mut self) -> Option<bool> {
-        if !self.stands || self.line.get(1).is_some_and(|second| second.same) {
+        if !self.valid || self.queue.get(1).is_some_and(|second| second.same_key) {
             return None;
         }
-        let moved = match &mut self.sources[self.line.first()?.source] {
-            Source::Memory(_) => false,
-            Source::Shared(walk) => {
-                walk.next();
+        let moved = match &mut self.sources[self.queue.first()?.source] {
+            Source::Memtable(_) => false,
+            Source::Concurrent(iter) => {
+                iter.next();
                 true
             }
-            Source::Run(scan) => scan.next_in_block(),
+            Source::Run(run) => run.next_in_block(),
         };
-        moved.then(|| self.stays_alone() || self.look_anew())
+        moved.then(|| self.is_sole_source_valid() || self.reposition_first())
     }
 
     /// Whether there is only one, which went on, and is still inside the span.
     #[inline]
-    fn stays_alone(&self) -> bool {
-        self.line.len() == 1 && self.key_at(0).is_some() && self.is_inside()
+    fn is_sole_source_valid(&self) -> bool {
+        self.queue.len() == 1 && self.key_at(0).is_some() && self.is_in_range()
     }
 
     /// Whether the first of the line, if there is one, is inside the span.
     #[inline]
-    fn is_inside(&self) -> bool {
-        self.is_endless || self.key_at(0).is_some_and(|key| self.span.goes_on(key, self.way))
+    fn is_in_range(&self) -> bool {
+        self.is_unbounded || self.key_at(0).is_some_and(|key| self.range.continues_at(key, self.direction))
     }
 
     /// Puts the first of the line, that went on by itself, where it belongs.
     #[inline]
-    fn look_anew(&mut self) -> bool {
-        let front = self.front_at(0);
-        if let (Some(front), [first, second, ..]) = (front, &mut self.line[..]) {
-            first.front = front;
+    fn reposition_first(&mut self) -> bool {
+        let prefix = self.prefix_at(0);
+        if let (Some(prefix), [first, second, ..]) = (prefix, &mut self.queue[..]) {
+            first.prefix = prefix;
             let (first, second) = (*first, *second);
-            if self.order(first, second) == Ordering::Less {
-                return self.look();
+            if self.compare(first, second) == Ordering::Less {
+                return self.update_valid();
             }
         }
-        self.look_behind(front)
+        self.reposition_first_slow(prefix)
     }
 
     #[inline(never)]
-    fn look_behind(&mut self, front: Option<Front>) -> bool {
-        self.settle(0, front);
-        self.look()
+    fn reposition_first_slow(&mut self, prefix: Option<KeyPrefix>) -> bool {
+        self.sift_down(0, prefix);
+        self.update_valid()
     }
 
     #[inline]
-    fn front_at(&self, place: usize) -> Option<Front> {
-        self.line.get(place).and_then(|waiting| self.sources[waiting.source].front())
+    fn prefix_at(&self, position: usize) -> Option<KeyPrefix> {
+        self.queue.get(position).and_then(|queued| self.sources[queued.source].key_prefix())
     }
 
     #[inline]
-    fn key_at(&self, place: usize) -> Option<TreeKey<'_>> {
-        self.line.get(place).and_then(|waiting| self.sources[waiting.source].key())
+    fn key_at(&self, position: usize) -> Option<TreeKey<'_>> {
+        self.queue.get(position).and_then(|queued| self.sources[queued.source].key())
     }
 
     /// The order of two sources that have a record, by its key, whose front is known.
     #[inline]
-    fn order(&self, one: Waiting, other: Waiting) -> Ordering {
-        let order = match one.front.cmp(&other.front) {
-            Ordering::Equal => self.order_by_keys(one, other),
-            by_front => by_front,
+    fn compare(&self, one: QueuedSource, other: QueuedSource) -> Ordering {
+        let order = match one.prefix.cmp(&other.prefix) {
+            Ordering::Equal => self.compare_full_keys(one, other),
+            by_prefix => by_prefix,
         };
-        match self.way {
-            Way::Up => order,
-            Way::Down => order.reverse(),
+        match self.direction {
+            Direction::Forward => order,
+            Direction::Reverse => order.reverse(),
         }
     }
 
     #[inline(never)]
-    fn order_by_keys(&self, one: Waiting, other: Waiting) -> Ordering {
-        let key = |waiting: Waiting| self.sources[waiting.source].key();
+    fn compare_full_keys(&self, one: QueuedSource, other: QueuedSource) -> Ordering {
+        let key = |queued: QueuedSource| self.sources[queued.source].key();
         match (key(one), key(other)) {
-            (Some(one), Some(other)) => order(one, other),
+            (Some(one), Some(other)) => compare_keys(one, other),
             // One that has none is never in the line.
             _ => Ordering::Equal,
         }
     }
 
     #[inline]
-    fn current(&self) -> Option<&Source<D, M>> {
-        self.line.first().filter(|_| self.stands).map(|first| &self.sources[first.source])
+    fn current_source(&self) -> Option<&Source<D, M>> {
+        self.queue.first().filter(|_| self.valid).map(|first| &self.sources[first.source])
     }
 
     /// The record it stands at.
     #[inline]
-    pub fn head(&self) -> Option<Head<'_>> {
-        self.current()?.head()
+    pub fn current(&self) -> Option<CurrentEntry<'_>> {
+        self.current_source()?.current()
     }
 
     /// Whether what it stands at is a value, at a log time.
     #[inline]
     pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
-        match self.current() {
-            Some(Source::Run(scan)) => scan.has_value(log_time_ms),
-            Some(source) => source.head().is_some_and(|head| head.record.at(log_time_ms).value.is_some()),
+        match self.current_source() {
+            Some(Source::Run(run)) => run.has_value(log_time_ms),
+            Some(source) => source.current().is_some_and(|entry| entry.record.as_of(log_time_ms).value.is_some()),
             None => false,
         }
     }
 
     /// The value it stands at, to be kept.
     pub(crate) fn value(&self) -> Option<Bytes> {
-        match self.current()? {
-            Source::Memory(walk) => walk.head()?.record.value.map(Bytes::copy_from_slice),
-            Source::Shared(walk) => walk.head()?.record.value.map(Bytes::copy_from_slice),
-            Source::Run(scan) => scan.value(),
+        match self.current_source()? {
+            Source::Memtable(iter) => iter.current()?.record.value.map(Bytes::copy_from_slice),
+            Source::Concurrent(iter) => iter.current()?.record.value.map(Bytes::copy_from_slice),
+            Source::Run(run) => run.value(),
         }
     }
 
     /// Puts who went on at a place of the line, to a key of this front, among those behind, who are in order; out of it, when nothing
     /// is left.
-    fn settle(&mut self, mut place: usize, front: Option<Front>) {
-        let source = self.line[place].source;
-        let Some(front) = front else {
-            self.line.remove(place);
+    fn sift_down(&mut self, mut position: usize, prefix: Option<KeyPrefix>) {
+        let source = self.queue[position].source;
+        let Some(prefix) = prefix else {
+            self.queue.remove(position);
             return;
         };
-        let mut settled = Waiting { source, front, same: false };
-        while let Some(behind) = self.line.get(place + 1).copied() {
-            let order = self.order(settled, behind);
-            if order.then(source.cmp(&behind.source)) == Ordering::Less {
-                self.line[place + 1].same = order == Ordering::Equal;
+        let mut moved = QueuedSource { source, prefix, same_key: false };
+        while let Some(next) = self.queue.get(position + 1).copied() {
+            let order = self.compare(moved, next);
+            if order.then(source.cmp(&next.source)) == Ordering::Less {
+                self.queue[position + 1].same_key = order == Ordering::Equal;
                 break;
             }
-            self.line[place] = behind;
-            settled.same = order == Ordering::Equal;
-            place += 1;
+            self.queue[position] = next;
+            moved.same_key = order == Ordering::Equal;
+            position += 1;
         }
-        self.line[place] = settled;
+        self.queue[position] = moved;
     }
 
     /// Whether the first of the line is a record of the span.
     #[inline]
-    fn look(&mut self) -> bool {
-        self.stands = !self.line.is_empty() && self.is_inside();
-        self.stands
+    fn update_valid(&mut self) -> bool {
+        self.valid = !self.queue.is_empty() && self.is_in_range();
+        self.valid
     }
 }
 
@@ -419,41 +428,41 @@ impl<D: Disk, M: Own> MergeIter<D, M> {
 pub struct TreeIter<D: Disk> {
     merge: MergeIter<D>,
     /// A table of these keys could not be opened: nobody knows all of them.
-    closed: Option<StorageError>,
+    open_error: Option<StorageError>,
     /// Which keys are told, and when it began: what had expired then is not.
-    inside: Option<Inside>,
+    key_filter: Option<KeyFilter>,
     log_time_ms: u64,
-    pace: Pace,
+    yielder: YieldBudget,
 }
 
 impl<D: Disk> TreeIter<D> {
     pub(crate) fn new(
         merge: MergeIter<D>,
-        closed: Option<StorageError>,
-        inside: Option<Inside>,
+        open_error: Option<StorageError>,
+        key_filter: Option<KeyFilter>,
         log_time_ms: u64,
     ) -> TreeIter<D> {
-        TreeIter { merge, closed, inside, log_time_ms, pace: Pace::default() }
+        TreeIter { merge, open_error, key_filter, log_time_ms, yielder: YieldBudget::default() }
     }
 
     /// The next key with its newest value, ordered by (keyspace, key); none at the end. Keyspace 0 is walked too. The value's
     /// bytes may share the memory of what was read ahead: copy what is kept.
     pub async fn next(&mut self) -> Result<Option<(KeyspaceId, Bytes, Value)>, StorageError> {
-        if let Some(error) = &self.closed {
+        if let Some(error) = &self.open_error {
             return Err(error.clone());
         }
         while self.merge.next().await? {
-            let Some(head) = self.merge.head() else { break };
-            let (keyspace, bytes) = (head.key.0, head.key.1.len());
-            let told = self.inside.as_ref().is_none_or(|inside| inside(head.key));
-            let Record { version, value, expiry_ms } = head.record.at(self.log_time_ms);
-            let value = value.filter(|_| told);
+            let Some(entry) = self.merge.current() else { break };
+            let (keyspace, bytes) = (entry.key.0, entry.key.1.len());
+            let visible = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(entry.key));
+            let Record { version, value, expiry_ms } = entry.record.as_of(self.log_time_ms);
+            let value = value.filter(|_| visible);
             if let Some(value) = value.and_then(|_| self.merge.value()) {
-                let key = Bytes::copy_from_slice(self.merge.head().map_or(&[], |head| head.key.1));
-                self.pace.step(bytes).await;
+                let key = Bytes::copy_from_slice(self.merge.current().map_or(&[], |entry| entry.key.1));
+                self.yielder.consume(bytes).await;
                 return Ok(Some((keyspace, key, Value { value, version, expiry_ms })));
             }
-            self.pace.step(bytes).await;
+            self.yielder.consume(bytes).await;
         }
         Ok(None)
     }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::compaction::job::{Made, Shape, write_tables};
+use crate::compaction::job::{OpenedTables, OutputOptions, write_tables};
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::engine::{Engine, EngineOptions};
 use proptest::prelude::*;
@@ -13,14 +13,14 @@ type Layer = BTreeMap<Key, (u64, Option<Vec<u8>>)>;
 /// longer than what is compared at once.
 fn key() -> impl Strategy<Value = Key> {
     let letters = prop::collection::vec(prop::sample::select(vec![0u8, 7, 254, 255]), 0..4);
-    let front =
+    let prefix =
         prop::sample::select(vec![&b""[..], b"", b"", b"\xfe-a front of many bytes-", b"\xfe-a front of many bytes+"]);
-    (0u32..3, front, letters).prop_map(|(keyspace, front, key)| (KeyspaceId(keyspace), [front, &key].concat()))
+    (0u32..3, prefix, letters).prop_map(|(keyspace, prefix, key)| (KeyspaceId(keyspace), [prefix, &key].concat()))
 }
 
 /// Layers of one keyspace, so that keys share a front.
-fn layers_of_one() -> impl Strategy<Value = Vec<Layer>> {
-    let one = |layer: Layer| layer.into_iter().map(|((_, key), said)| ((KeyspaceId(1), key), said)).collect();
+fn single_keyspace_layers() -> impl Strategy<Value = Vec<Layer>> {
+    let one = |layer: Layer| layer.into_iter().map(|((_, key), value)| ((KeyspaceId(1), key), value)).collect();
     layers().prop_map(move |layers| layers.into_iter().map(one).collect())
 }
 
@@ -48,35 +48,35 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
 
 /// A part of the tree, and whether a key is in it.
 #[derive(Clone, Debug)]
-enum Part {
+enum RangeSpec {
     All,
     Of(KeyspaceId, Bound<Vec<u8>>, Bound<Vec<u8>>),
     Prefix(Key),
 }
 
-fn part() -> impl Strategy<Value = Part> {
+fn range_spec() -> impl Strategy<Value = RangeSpec> {
     prop_oneof![
-        1 => Just(Part::All),
-        4 => (0u32..4, bound(), bound()).prop_map(|(keyspace, from, to)| Part::Of(KeyspaceId(keyspace), from, to)),
-        2 => key().prop_map(Part::Prefix),
+        1 => Just(RangeSpec::All),
+        4 => (0u32..4, bound(), bound()).prop_map(|(keyspace, from, to)| RangeSpec::Of(KeyspaceId(keyspace), from, to)),
+        2 => key().prop_map(RangeSpec::Prefix),
     ]
 }
 
-impl Part {
-    fn span(&self) -> Span {
+impl RangeSpec {
+    fn to_range(&self) -> KeyRange {
         match self {
-            Part::All => Span::all(),
-            Part::Of(keyspace, from, to) => {
-                Span::of(*keyspace, from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice))
+            RangeSpec::All => KeyRange::all(),
+            RangeSpec::Of(keyspace, from, to) => {
+                KeyRange::of(*keyspace, from.as_ref().map(Vec::as_slice), to.as_ref().map(Vec::as_slice))
             }
-            Part::Prefix((keyspace, prefix)) => Span::prefix(*keyspace, prefix),
+            RangeSpec::Prefix((keyspace, prefix)) => KeyRange::prefix(*keyspace, prefix),
         }
     }
 
-    fn has(&self, key: &Key) -> bool {
+    fn contains(&self, key: &Key) -> bool {
         match self {
-            Part::All => true,
-            Part::Of(keyspace, from, to) => {
+            RangeSpec::All => true,
+            RangeSpec::Of(keyspace, from, to) => {
                 let above = match from {
                     Bound::Included(from) => key.1 >= *from,
                     Bound::Excluded(from) => key.1 > *from,
@@ -89,7 +89,7 @@ impl Part {
                 };
                 key.0 == *keyspace && above && below
             }
-            Part::Prefix((keyspace, prefix)) => key.0 == *keyspace && key.1.starts_with(prefix),
+            RangeSpec::Prefix((keyspace, prefix)) => key.0 == *keyspace && key.1.starts_with(prefix),
         }
     }
 }
@@ -109,24 +109,24 @@ fn memtable(layer: &Layer) -> Rc<Memtable> {
 /// The same as tables of a block or two each.
 #[expect(clippy::arc_with_non_send_sync, reason = "this disk stays on its thread")]
 fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
-    let records = MergeIter::new(&[memtable(layer)], &[], Span::all(), Way::Up);
-    let (guards, table_bytes) = (Vec::new(), 600);
-    let shape = Shape {
+    let records = MergeIter::new(&[memtable(layer)], &[], KeyRange::all(), Direction::Forward);
+    let (boundaries, table_bytes) = (Vec::new(), 600);
+    let output = OutputOptions {
         is_flush: true,
         level: 0,
         run: 1,
-        to_the_oldest: false,
-        inside: None,
+        bottommost: false,
+        key_filter: None,
         log_time_ms: 0,
         table_bytes,
-        guards,
-        piece_bytes: 0,
+        boundaries,
+        min_table_bytes: 0,
     };
-    let written = block_on(write_tables(&engine.0.maker(), records, &shape)).expect("a good disk");
-    let made = block_on(Made::open(&engine.0, written)).expect("a good disk");
-    let members = made.members();
-    made.keep();
-    Arc::new(Run::new(members))
+    let written = block_on(write_tables(&engine.0.table_factory(), records, &output)).expect("a good disk");
+    let opened = block_on(OpenedTables::open(&engine.0, written)).expect("a good disk");
+    let live_tables = opened.live_tables();
+    opened.keep();
+    Arc::new(Run::new(live_tables))
 }
 
 /// The first `memory` layers in memory, the others as runs.
@@ -138,12 +138,12 @@ fn sources(layers: &[Layer], memory: usize) -> (Vec<Rc<Memtable>>, Vec<Arc<Run<F
 }
 
 /// What a merge of the layers must give: each key from the newest layer that has it, tombstones too.
-fn merged(layers: &[Layer], part: &Part, way: Way) -> Vec<(Key, u64, Option<Vec<u8>>)> {
+fn merged(layers: &[Layer], spec: &RangeSpec, direction: Direction) -> Vec<(Key, u64, Option<Vec<u8>>)> {
     let mut all = Layer::new();
     layers.iter().rev().for_each(|layer| all.extend(layer.clone()));
-    let held = all.into_iter().filter(|(key, _)| part.has(key));
+    let held = all.into_iter().filter(|(key, _)| spec.contains(key));
     let mut list: Vec<_> = held.map(|(key, (version, value))| (key, version, value)).collect();
-    if way == Way::Down {
+    if direction == Direction::Reverse {
         list.reverse();
     }
     list
@@ -152,49 +152,49 @@ fn merged(layers: &[Layer], part: &Part, way: Way) -> Vec<(Key, u64, Option<Vec<
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
     #[test]
-    fn a_merge_of_memory_and_tables_is_the_newest_of_each_key(
-        layers in prop_oneof![layers(), layers_of_one()], memory in 0usize..6, parts in prop::collection::vec((part(), any::<bool>()), 1..8),
+    fn merge_yields_newest_version_of_each_key(
+        layers in prop_oneof![layers(), single_keyspace_layers()], memory in 0usize..6, specs in prop::collection::vec((range_spec(), any::<bool>()), 1..8),
     ) {
         let (memtables, runs) = sources(&layers, memory);
-        for (part, down) in parts {
-            let way = if down { Way::Down } else { Way::Up };
-            let mut merge = MergeIter::new(&memtables, &runs, part.span(), way);
+        for (spec, down) in specs {
+            let direction = if down { Direction::Reverse } else { Direction::Forward };
+            let mut merge = MergeIter::new(&memtables, &runs, spec.to_range(), direction);
             let mut got = Vec::new();
             // As walks do: without waiting where that is possible.
             while merge.try_next().unwrap_or_else(|| block_on(merge.next()).expect("a good disk")) {
-                let head = merge.head().expect("it stands at a record");
+                let head = merge.current().expect("it stands at a record");
                 prop_assert!(merge.value().as_deref() == head.record.value);
                 got.push(((head.key.0, head.key.1.to_vec()), head.record.version, head.record.value.map(<[u8]>::to_vec)));
             }
-            prop_assert_eq!(got, merged(&layers, &part, way), "{:?} {:?}", part, way);
-            prop_assert!(merge.head().is_none() && !block_on(merge.next()).expect("a good disk"), "the end is the end");
+            prop_assert_eq!(got, merged(&layers, &spec, direction), "{:?} {:?}", spec, direction);
+            prop_assert!(merge.current().is_none() && !block_on(merge.next()).expect("a good disk"), "the end is the end");
         }
     }
 
     #[test]
-    fn a_span_holds_its_keys_and_meets_what_has_some_of_them(part in part(), keys in prop::collection::btree_set(key(), 1..30)) {
-        let span = part.span();
+    fn key_range_contains_and_overlaps_match_the_model(spec in range_spec(), keys in prop::collection::btree_set(key(), 1..30)) {
+        let span = spec.to_range();
         let keys: Vec<Key> = keys.into_iter().collect();
         for key in &keys {
-            prop_assert_eq!(span.holds(tree_key(key)), part.has(key), "{:?}", key);
+            prop_assert_eq!(span.contains(tree_key(key)), spec.contains(key), "{:?}", key);
         }
-        for (at, least) in keys.iter().enumerate() {
-            let any = keys[at..].iter().any(|key| part.has(key));
-            let greatest = &keys[keys.len() - 1];
-            prop_assert!(!any || span.meets(tree_key(least), tree_key(greatest)), "{:?} to {:?}", least, greatest);
+        for (at, smallest) in keys.iter().enumerate() {
+            let any = keys[at..].iter().any(|key| spec.contains(key));
+            let largest = &keys[keys.len() - 1];
+            prop_assert!(!any || span.overlaps(tree_key(smallest), tree_key(largest)), "{:?} to {:?}", smallest, largest);
         }
     }
 }
 
 proptest! {
     #[test]
-    fn keys_are_in_the_order_of_their_bytes(
-        front in prop::collection::vec(any::<u8>(), 0..48),
+    fn key_order_is_bytewise(
+        prefix in prop::collection::vec(any::<u8>(), 0..48),
         ends in prop::array::uniform2(prop::collection::vec(prop::sample::select(vec![0u8, 1, 128, 255]), 0..12)),
         spaces in prop::array::uniform2(1u32..3),
     ) {
-        let [a, b] = ends.map(|end| [&front[..], &end].concat());
+        let [a, b] = ends.map(|end| [&prefix[..], &end].concat());
         let (a, b) = ((KeyspaceId(spaces[0]), &a[..]), (KeyspaceId(spaces[1]), &b[..]));
-        prop_assert_eq!(super::order(a, b), a.cmp(&b));
+        prop_assert_eq!(super::compare_keys(a, b), a.cmp(&b));
     }
 }

@@ -6,13 +6,13 @@ pub mod record;
 mod recover;
 mod sector;
 
-pub use look::look;
-pub use record::{Bounds, Flushed, TableEntry, TreeRecord};
+pub use look::read_trees;
+pub use record::{Bounds, FlushPoint, TableEntry, TreeRecord};
 
 use crate::disk::{Disk, DiskBuf, OpenMode};
 use crate::error::{DiskError, StorageError};
-use crate::gate::{Gate, Pass, Turn};
-use crate::sst::damaged;
+use crate::gate::{AsyncMutex, AsyncMutexGuard, LockFuture};
+use crate::sst::corruption;
 use current::Current;
 use ringkv_wire::ids::ShardId;
 use sector::SECTOR_BYTES;
@@ -33,7 +33,7 @@ pub struct Manifest<D: Disk>(Rc<Inner<D>>);
 struct Inner<D: Disk> {
     disk: D,
     dir: String,
-    gate: Gate,
+    lock: AsyncMutex,
     state: RefCell<State<D>>,
 }
 
@@ -41,24 +41,24 @@ struct State<D: Disk> {
     /// All trees, as acknowledged.
     trees: BTreeMap<ShardId, TreeRecord>,
     /// The file that edits go to; none when the next one needs a fresh file.
-    open: Option<Open<D>>,
+    open: Option<OpenManifest<D>>,
     /// Highest number ever used for a manifest here.
     number: u64,
     /// Makes ids: see [`Manifest::open`].
-    ids: Box<dyn FnMut() -> [u8; 16]>,
+    new_id: Box<dyn FnMut() -> [u8; 16]>,
     /// A switch of CURRENT whose outcome is unknown and may still change.
     switching: bool,
     /// Numbers of all manifest files that CURRENT names, named, or may name, and of those that could not be removed.
     files: Vec<u64>,
 }
 
-struct Open<D: Disk> {
+struct OpenManifest<D: Disk> {
     file: D::File,
     current: Current,
     /// Where the next edit goes, its number, bytes of the first edit, bytes of the file.
     end: u64,
-    next: u64,
-    first_bytes: u64,
+    next_edit: u64,
+    first_edit_bytes: u64,
     size: u64,
 }
 
@@ -71,7 +71,7 @@ impl<D: Disk> Clone for Manifest<D> {
 /// The right to edit, until dropped: what the manifest says does not change under its holder.
 pub struct Edit<D: Disk> {
     manifest: Rc<Inner<D>>,
-    _pass: Pass,
+    _guard: AsyncMutexGuard,
 }
 
 impl<D: Disk> Manifest<D> {
@@ -82,30 +82,32 @@ impl<D: Disk> Manifest<D> {
         disk: D,
         dir: &str,
         has_tables: bool,
-        mut ids: impl FnMut(u64) -> [u8; 16] + 'static,
+        mut new_id: impl FnMut(u64) -> [u8; 16] + 'static,
     ) -> Result<Manifest<D>, StorageError> {
         let names = disk.list(dir).await?;
-        let prepared = names.iter().filter_map(|name| number_in(name, "CURRENT-"));
-        let manifests = names.iter().filter_map(|name| number_in(name, MANIFEST));
+        let prepared = names.iter().filter_map(|name| parse_number(name, "CURRENT-"));
+        let manifests = names.iter().filter_map(|name| parse_number(name, MANIFEST));
         let number = manifests.clone().chain(prepared).max().unwrap_or(0);
-        let found = match names.iter().any(|name| name == CURRENT) {
-            true => Some(Found::read(&disk, dir).await?),
+        let loaded = match names.iter().any(|name| name == CURRENT) {
+            true => Some(LoadedManifest::read(&disk, dir).await?),
             false if has_tables => {
-                return Err(damaged(&join(dir, CURRENT), 0, "CURRENT, because there are tables", "no file"));
+                return Err(corruption(&join(dir, CURRENT), 0, "CURRENT, because there are tables", "no file"));
             }
             false => None,
         };
-        let trees = found.as_ref().map(|found| found.trees.clone()).unwrap_or_default();
+        let trees = loaded.as_ref().map(|loaded| loaded.trees.clone()).unwrap_or_default();
         let files = manifests.collect();
-        let mut drawn = number;
-        let ids = Box::new(move || {
-            drawn += 1;
-            ids(drawn)
+        let mut counter = number;
+        let new_id = Box::new(move || {
+            counter += 1;
+            new_id(counter)
         });
-        let state = State { trees: trees.clone(), open: None, number, ids, switching: false, files };
-        let inner = Inner { disk, dir: dir.to_owned(), gate: Gate::default(), state: RefCell::new(state) };
-        match (inner.rewrite(trees).await, found) {
-            (Err(StorageError::Disk(DiskError::NoSpace { .. })), Some(found)) => found.prove(&inner.disk, dir).await?,
+        let state = State { trees: trees.clone(), open: None, number, new_id, switching: false, files };
+        let inner = Inner { disk, dir: dir.to_owned(), lock: AsyncMutex::default(), state: RefCell::new(state) };
+        match (inner.rewrite(trees).await, loaded) {
+            (Err(StorageError::Disk(DiskError::NoSpace { .. })), Some(loaded)) => {
+                loaded.make_durable(&inner.disk, dir).await?
+            }
             (rewritten, _) => rewritten?,
         }
         for name in names.iter().filter(|name| name.starts_with(CURRENT) && *name != CURRENT) {
@@ -116,8 +118,8 @@ impl<D: Disk> Manifest<D> {
 
     /// Takes a place in the line of editors, now.
     pub fn edit(&self) -> impl Future<Output = Edit<D>> + 'static {
-        let (turn, manifest): (Turn, _) = (self.0.gate.enter(), self.0.clone());
-        async move { Edit { manifest, _pass: turn.await } }
+        let (acquire, manifest): (LockFuture, _) = (self.0.lock.lock(), self.0.clone());
+        async move { Edit { manifest, _guard: acquire.await } }
     }
 
     /// All trees, as acknowledged.
@@ -126,7 +128,7 @@ impl<D: Disk> Manifest<D> {
     }
 
     /// Whether the file holds exactly what was acknowledged: only then may files it does not name be removed.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         let state = self.0.state.borrow();
         state.open.is_some() && !state.switching
     }
@@ -144,13 +146,13 @@ impl<D: Disk> Manifest<D> {
 
 impl<D: Disk> Edit<D> {
     /// Makes `record` the durable state of `shard`. After an error nothing has changed, though a crash may find it changed.
-    pub async fn commit(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
+    pub async fn apply(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
         let inner = &self.manifest;
         if inner.state.borrow().switching {
             return Err(StorageError::Interrupted { what: "a manifest switch" });
         }
         let full =
-            inner.state.borrow().open.as_ref().is_none_or(|open| open.end >= open.first_bytes * 2 + REWRITE_BYTES);
+            inner.state.borrow().open.as_ref().is_none_or(|open| open.end >= open.first_edit_bytes * 2 + REWRITE_BYTES);
         if full {
             let mut trees = inner.state.borrow().trees.clone();
             trees.insert(shard, record.clone());
@@ -170,7 +172,7 @@ impl<D: Disk> Inner<D> {
         let Some(mut open) = taken else { return Err(StorageError::Interrupted { what: "a manifest edit" }) };
         let buf = record::encode_edit(
             open.current.seed(),
-            open.next,
+            open.next_edit,
             sector_index(open.end),
             [(&shard, &record)].into_iter(),
         );
@@ -184,9 +186,9 @@ impl<D: Disk> Inner<D> {
             }
             open.size = size;
         }
-        self.disk.commit(&open.file, open.end, buf).await.0?;
+        self.disk.write_durable(&open.file, open.end, buf).await.0?;
         open.end += bytes;
-        open.next += 1;
+        open.next_edit += 1;
         let mut state = self.state.borrow_mut();
         state.open = Some(open);
         state.trees.insert(shard, record);
@@ -198,11 +200,11 @@ impl<D: Disk> Inner<D> {
         let current = {
             let mut state = self.state.borrow_mut();
             state.number += 1;
-            Current { number: state.number, id: (state.ids)() }
+            Current { number: state.number, id: (state.new_id)() }
         };
-        let next = self.pointer(current.number);
-        let made = self.make(&current, &next, &trees).await;
-        let open = match made {
+        let next = self.temp_current_path(current.number);
+        let created = self.create_files(&current, &next, &trees).await;
+        let open = match created {
             Ok(open) => open,
             Err(error) => {
                 self.remove(current.number).await;
@@ -236,7 +238,7 @@ impl<D: Disk> Inner<D> {
 
     /// Removes the files of a manifest that CURRENT does not name. What cannot be removed goes with the next move.
     async fn remove(&self, number: u64) {
-        for path in [self.path(number), self.pointer(number)] {
+        for path in [self.manifest_path(number), self.temp_current_path(number)] {
             match self.disk.remove(&path).await {
                 Ok(()) | Err(DiskError::NotFound { .. }) => {}
                 Err(_) => self.state.borrow_mut().files.push(number),
@@ -245,52 +247,52 @@ impl<D: Disk> Inner<D> {
     }
 
     /// Makes the files of a fresh manifest and of the CURRENT that names it, durable under other names.
-    async fn make(
+    async fn create_files(
         &self,
         current: &Current,
         next: &str,
         trees: &BTreeMap<ShardId, TreeRecord>,
-    ) -> Result<Open<D>, StorageError> {
+    ) -> Result<OpenManifest<D>, StorageError> {
         let first = record::encode_edit(current.seed(), 1, 0, trees.iter());
         let end = first.len() as u64;
         let size = end + GROW_BYTES;
-        let file = self.disk.open(&self.path(current.number), OpenMode::Create).await?;
+        let file = self.disk.open(&self.manifest_path(current.number), OpenMode::Create).await?;
         self.disk.allocate(&file, size).await?;
-        self.disk.commit(&file, 0, first).await.0?;
-        let pointer = self.disk.open(next, OpenMode::Create).await?;
+        self.disk.write_durable(&file, 0, first).await.0?;
+        let current_file = self.disk.open(next, OpenMode::Create).await?;
         let buf = current.encode();
-        self.disk.allocate(&pointer, buf.len() as u64).await?;
-        self.disk.commit(&pointer, 0, buf).await.0?;
+        self.disk.allocate(&current_file, buf.len() as u64).await?;
+        self.disk.write_durable(&current_file, 0, buf).await.0?;
         self.disk.sync_dir(&self.dir).await?;
-        Ok(Open { file, current: *current, end, next: 2, first_bytes: end, size })
+        Ok(OpenManifest { file, current: *current, end, next_edit: 2, first_edit_bytes: end, size })
     }
 
-    fn path(&self, number: u64) -> String {
+    fn manifest_path(&self, number: u64) -> String {
         join(&self.dir, &format!("{MANIFEST}{number:016x}"))
     }
 
     /// The name of the CURRENT to be that names a manifest.
-    fn pointer(&self, number: u64) -> String {
+    fn temp_current_path(&self, number: u64) -> String {
         join(&self.dir, &format!("{CURRENT}-{number:016x}"))
     }
 }
 
 /// The manifest that CURRENT names, as it was read.
-struct Found {
+struct LoadedManifest {
     path: String,
     trees: BTreeMap<ShardId, TreeRecord>,
     /// The last edit's bytes and where they stand.
-    last: (u64, DiskBuf),
+    last_edit: (u64, DiskBuf),
 }
 
-impl Found {
-    async fn read<D: Disk>(disk: &D, dir: &str) -> Result<Found, StorageError> {
+impl LoadedManifest {
+    async fn read<D: Disk>(disk: &D, dir: &str) -> Result<LoadedManifest, StorageError> {
         let path = join(dir, CURRENT);
-        let current = Current::decode(&read_whole(disk, &path).await?, &path)?;
+        let current = Current::decode(&read_file(disk, &path).await?, &path)?;
         let path = join(dir, &format!("{MANIFEST}{:016x}", current.number));
-        let bytes = match read_whole(disk, &path).await {
+        let bytes = match read_file(disk, &path).await {
             Err(StorageError::Disk(DiskError::NotFound { .. })) => {
-                return Err(damaged(&path, 0, "the manifest that CURRENT names", "no file"));
+                return Err(corruption(&path, 0, "the manifest that CURRENT names", "no file"));
             }
             bytes => bytes?,
         };
@@ -298,26 +300,26 @@ impl Found {
         let range = recovered.last_range;
         let mut last = DiskBuf::zeroed(range.len());
         last.copy_from_slice(&bytes[range.clone()]);
-        Ok(Found { path, trees: recovered.trees, last: (range.start as u64, last) })
+        Ok(LoadedManifest { path, trees: recovered.trees, last_edit: (range.start as u64, last) })
     }
 
     /// Makes sure that what was read is durable, without taking room: the last edit and CURRENT may have been seen before
     /// their syncs ended. The same bytes are written to the same place.
-    async fn prove<D: Disk>(self, disk: &D, dir: &str) -> Result<(), StorageError> {
+    async fn make_durable<D: Disk>(self, disk: &D, dir: &str) -> Result<(), StorageError> {
         let file = disk.open(&self.path, OpenMode::Write).await?;
-        disk.commit(&file, self.last.0, self.last.1).await.0?;
+        disk.write_durable(&file, self.last_edit.0, self.last_edit.1).await.0?;
         disk.sync_dir(dir).await?;
         Ok(())
     }
 }
 
-async fn read_whole<D: Disk>(disk: &D, path: &str) -> Result<DiskBuf, StorageError> {
+async fn read_file<D: Disk>(disk: &D, path: &str) -> Result<DiskBuf, StorageError> {
     let file = disk.open(path, OpenMode::Read).await?;
     let bytes = disk.size(&file).await?;
     let (read, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(bytes as usize)).await;
     let got = read?;
     if got as u64 != bytes || buf.len() != got {
-        return Err(damaged(path, got as u64, format!("{bytes} bytes, whole pages"), format!("{got} bytes")));
+        return Err(corruption(path, got as u64, format!("{bytes} bytes, whole pages"), format!("{got} bytes")));
     }
     Ok(buf)
 }
@@ -326,7 +328,7 @@ fn sector_index(offset: u64) -> u32 {
     u32::try_from(offset / SECTOR_BYTES as u64).expect("a manifest is rewritten long before 2 TiB")
 }
 
-fn number_in(name: &str, prefix: &str) -> Option<u64> {
+fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(prefix).filter(|digits| digits.len() == 16)?, 16).ok()
 }
 

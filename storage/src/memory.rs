@@ -2,7 +2,7 @@
 
 pub(crate) mod shared;
 
-use crate::gate::Pace;
+use crate::gate::YieldBudget;
 use memmap2::{Advice, MmapMut};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, IntoBytes};
 const MAP_BYTES_MIN: usize = 2 << 20;
 
 /// Bytes that are cleared in one slice.
-const CLEARED_AT_ONCE: usize = 512 << 10;
+const CLEAR_CHUNK_BYTES: usize = 512 << 10;
 
 /// Zeroed memory that keeps its size.
 #[derive(Debug)]
@@ -95,13 +95,13 @@ impl Pages {
 pub(crate) struct PagePool {
     spare: RefCell<Vec<Pages>>,
     spare_bytes: Cell<usize>,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 impl PagePool {
     /// That keeps what nobody uses while it is at most so many bytes with what is used.
-    pub fn new(most_bytes: usize) -> PagePool {
-        PagePool { most_bytes, ..PagePool::default() }
+    pub fn new(max_bytes: usize) -> PagePool {
+        PagePool { max_bytes, ..PagePool::default() }
     }
 
     /// Bytes that nobody uses.
@@ -120,16 +120,16 @@ impl PagePool {
 
     /// Takes pages that nobody needs any more, and clears them slice by slice; those beyond the limit go back to the system.
     /// `used_bytes` are in use elsewhere.
-    pub async fn give(&self, mut pages: Pages, used_bytes: usize, pace: &mut Pace) {
+    pub async fn recycle(&self, mut pages: Pages, used_bytes: usize, yielder: &mut YieldBudget) {
         let all = used_bytes + self.spare_bytes.get() + pages.bytes().len();
-        if matches!(pages, Pages::Heap(_)) || all > self.most_bytes {
+        if matches!(pages, Pages::Heap(_)) || all > self.max_bytes {
             drop(pages);
-            return pace.rest().await;
+            return yielder.yield_now().await;
         }
         self.spare_bytes.set(self.spare_bytes.get() + pages.bytes().len());
-        for part in pages.bytes_mut().chunks_mut(CLEARED_AT_ONCE) {
+        for part in pages.bytes_mut().chunks_mut(CLEAR_CHUNK_BYTES) {
             part.fill(0);
-            pace.rest().await;
+            yielder.yield_now().await;
         }
         self.spare.borrow_mut().push(pages);
     }
@@ -140,15 +140,15 @@ const STREAMED_BYTES: usize = 16;
 
 /// Copies to the front of memory that is not looked at soon, past the caches, which would have to read what is there first. Up to 15 bytes
 /// behind the copy become zeros.
-pub(crate) fn copy_past_caches(from: &[u8], to: &mut [u8]) {
+pub(crate) fn copy_non_temporal(from: &[u8], to: &mut [u8]) {
     let (words, rest) = from.as_chunks::<STREAMED_BYTES>();
-    let (places, _) = to.as_chunks_mut::<STREAMED_BYTES>();
+    let (targets, _) = to.as_chunks_mut::<STREAMED_BYTES>();
     let mut last = [0; STREAMED_BYTES];
     last[..rest.len()].copy_from_slice(rest);
     let last = (!rest.is_empty()).then_some(&last);
-    let places = &mut places[..words.len() + last.iter().len()];
-    for (word, place) in words.iter().chain(last).zip(places) {
-        stream(word, place);
+    let targets = &mut targets[..words.len() + last.iter().len()];
+    for (word, target) in words.iter().chain(last).zip(targets) {
+        store_non_temporal(word, target);
     }
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: every x86-64 has it. Who hears of these bytes from this thread finds them so.
@@ -158,14 +158,14 @@ pub(crate) fn copy_past_caches(from: &[u8], to: &mut [u8]) {
 }
 
 #[inline]
-fn stream(word: &[u8; STREAMED_BYTES], place: &mut [u8; STREAMED_BYTES]) {
+fn store_non_temporal(word: &[u8; STREAMED_BYTES], target: &mut [u8; STREAMED_BYTES]) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    if place.as_ptr().addr().is_multiple_of(STREAMED_BYTES) {
+    if target.as_ptr().addr().is_multiple_of(STREAMED_BYTES) {
         use std::arch::x86_64::{_mm_loadu_si128, _mm_stream_si128};
         // SAFETY: both references vouch for their 16 bytes, and the place is aligned.
-        return unsafe { _mm_stream_si128(place.as_mut_ptr().cast(), _mm_loadu_si128(word.as_ptr().cast())) };
+        return unsafe { _mm_stream_si128(target.as_mut_ptr().cast(), _mm_loadu_si128(word.as_ptr().cast())) };
     }
-    *place = *word;
+    *target = *word;
 }
 
 #[cfg(test)]
@@ -173,11 +173,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_past_the_caches_are_whole_wherever_they_stand() {
+    fn non_temporal_copy_is_correct_at_any_alignment() {
         let from: Vec<u8> = (1..=100).collect();
         for (len, at) in (0..=80).flat_map(|len| [0, 1, 16].map(|at| (len, at))) {
             let mut to = [255; 100];
-            copy_past_caches(&from[at..at + len], &mut to[at..]);
+            copy_non_temporal(&from[at..at + len], &mut to[at..]);
             assert_eq!(to[at..at + len], from[at..at + len], "{len} bytes at {at}");
             assert!(
                 to[..at].iter().chain(&to[at + len.next_multiple_of(16)..]).all(|byte| *byte == 255),

@@ -7,14 +7,14 @@ mod index;
 pub(crate) mod shared;
 mod walk;
 
-pub(crate) use walk::Walk;
+pub(crate) use walk::MemtableIter;
 
-use crate::gate::Pace;
+use crate::gate::YieldBudget;
 use crate::memory::PagePool;
 use crate::sst::{NEVER_MS, Record, TreeKey};
-use arena::{Arena, Kind, Written, record_bytes};
+use arena::{Arena, Payload, RecordKind, record_bytes};
 use bytes::Bytes;
-use index::Index;
+use index::HashIndex;
 use ringkv_wire::ring::hash::key_hash;
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -22,28 +22,28 @@ use std::rc::Rc;
 /// What an entry costs besides its record: its share of the index, which is between a quarter and a half full.
 const ENTRY_OVERHEAD_BYTES: usize = 24;
 /// A value from this length on stays the block that it came in; a shorter one is copied, so that it does not hold its message.
-const LARGE_BYTES: usize = 64 << 10;
+const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 /// Where a search begins: what is known of a key before its record was looked at.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Hint {
+pub struct Probe {
     tag: u32,
     /// The first record with this tag; 0: none.
-    place: u32,
+    offset: u32,
 }
 
 /// A value as a part of a block, of which a share is taken only when the value is large.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Lent<'v> {
+pub(crate) struct BorrowedValue<'v> {
     pub bytes: &'v [u8],
-    pub whole: &'v Bytes,
+    pub buffer: &'v Bytes,
 }
 
 /// Writes not yet in a table.
 #[derive(Clone, Debug, Default)]
 pub struct Memtable {
     arena: Arena,
-    index: Index,
+    index: HashIndex,
     /// Values that are blocks of their own.
     large: Vec<Bytes>,
     bytes: usize,
@@ -56,66 +56,70 @@ pub struct Memtable {
 impl Memtable {
     /// Empty, of the tree with this number: see [`Arena::new`]. `seed` is the store's secret, for the index.
     pub fn new(tree: u32, seed: u64, pool: &Rc<PagePool>) -> Memtable {
-        Memtable { arena: Arena::new(tree, pool.clone()), index: Index::new(seed), ..Memtable::default() }
+        Memtable { arena: Arena::new(tree, pool.clone()), index: HashIndex::new(seed), ..Memtable::default() }
     }
 
     /// As [`Memtable::new`], with room for so many keys: an index that grows under writes makes one of them wait for all that
     /// are there.
-    pub fn with_room(tree: u32, seed: u64, pool: &Rc<PagePool>, keys: usize) -> Memtable {
+    pub fn with_capacity(tree: u32, seed: u64, pool: &Rc<PagePool>, keys: usize) -> Memtable {
         let mut memtable = Memtable::new(tree, seed, pool);
-        memtable.index.make_room(keys, pool);
+        memtable.index.reserve(keys, pool);
         memtable
     }
 
     /// Writes a value that stays, or a tombstone; see [`Memtable::write_until`].
     pub fn write(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>) -> isize {
-        self.write_until(version, key, value, NEVER_MS)
+        self.write_with_expiry(version, key, value, NEVER_MS)
     }
 
     /// Writes a value that is gone from log time `expiry_ms` on, or a tombstone, which stays. Answers by how many bytes the
     /// memtable grew.
-    pub fn write_until(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) -> isize {
-        let value = value.as_ref().map(|whole| Lent { bytes: whole, whole });
-        self.write_lent(version, key, key_hash(key.0, key.1), value, expiry_ms)
+    pub fn write_with_expiry(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) -> isize {
+        let value = value.as_ref().map(|buffer| BorrowedValue { bytes: buffer, buffer });
+        self.write_borrowed(version, key, key_hash(key.0, key.1), value, expiry_ms)
     }
 
     /// The same; `hash` is the key's.
-    pub(crate) fn write_lent(
+    pub(crate) fn write_borrowed(
         &mut self,
         version: u64,
         key: TreeKey<'_>,
         hash: u64,
-        value: Option<Lent<'_>>,
+        value: Option<BorrowedValue<'_>>,
         expiry_ms: u64,
     ) -> isize {
         assert!(self.sorted.get().is_none(), "who walks it has frozen it");
         let before = self.bytes;
         let tag = self.index.tag(hash);
-        let found = self.index.find(tag, |place| self.arena.at(place).key() == key);
-        if let Some((_, place)) = found {
-            self.drop_large(place);
+        let found = self.index.find(tag, |offset| self.arena.at(offset).key() == key);
+        if let Some((_, offset)) = found {
+            self.drop_large(offset);
         }
-        let fits = |value: &Lent<'_>| value.bytes.len() < LARGE_BYTES;
+        let fits = |value: &BorrowedValue<'_>| value.bytes.len() < LARGE_VALUE_BYTES;
         let small = value.filter(fits);
-        let kind = if value.is_some() { Kind::Value } else { Kind::Deleted };
+        let kind = if value.is_some() { RecordKind::Value } else { RecordKind::Tombstone };
         let expiry_ms = if value.is_some() { expiry_ms } else { NEVER_MS };
-        let what = Written { version, value: small.map_or(&[], |value| value.bytes), expiry_ms };
+        let payload = Payload { version, value: small.map_or(&[], |value| value.bytes), expiry_ms };
         match found {
-            Some((_, place)) if small.is_some() == value.is_some() && what.room() <= self.room(place) => {
-                self.arena.overwrite(place, kind, &what);
+            Some((_, offset))
+                if small.is_some() == value.is_some() && payload.encoded_bytes() <= self.value_capacity(offset) =>
+            {
+                self.arena.overwrite(offset, kind, &payload);
             }
             _ => {
-                let place = match &value {
-                    Some(value) if !fits(value) => self.append_large(key, value.whole.slice_ref(value.bytes), &what),
-                    _ => self.append(kind, key, &what, None),
+                let offset = match &value {
+                    Some(value) if !fits(value) => {
+                        self.append_large(key, value.buffer.slice_ref(value.bytes), &payload)
+                    }
+                    _ => self.append(kind, key, &payload, None),
                 };
                 match found {
                     Some((slot, old)) => {
-                        self.arena.void(old);
-                        self.index.replace(slot, place);
+                        self.arena.mark_superseded(old);
+                        self.index.replace(slot, offset);
                     }
                     None => {
-                        self.index.insert(tag, place);
+                        self.index.insert(tag, offset);
                         self.entries += 1;
                         self.bytes += ENTRY_OVERHEAD_BYTES;
                     }
@@ -126,83 +130,83 @@ impl Memtable {
         self.bytes as isize - before as isize
     }
 
-    fn room(&self, place: u32) -> usize {
-        self.arena.at(place).head.room.get() as usize
+    fn value_capacity(&self, offset: u32) -> usize {
+        self.arena.at(offset).header.capacity.get() as usize
     }
 
-    fn append(&mut self, kind: Kind, key: TreeKey<'_>, what: &Written<'_>, number: Option<u32>) -> u32 {
-        self.bytes += record_bytes(key.1.len(), what.room());
-        self.arena.push(kind, key, what, number)
+    fn append(&mut self, kind: RecordKind, key: TreeKey<'_>, payload: &Payload<'_>, large_index: Option<u32>) -> u32 {
+        self.bytes += record_bytes(key.1.len(), payload.encoded_bytes());
+        self.arena.push(kind, key, payload, large_index)
     }
 
     /// Appends a record whose value is a block of its own.
-    fn append_large(&mut self, key: TreeKey<'_>, value: Bytes, what: &Written<'_>) -> u32 {
+    fn append_large(&mut self, key: TreeKey<'_>, value: Bytes, payload: &Payload<'_>) -> u32 {
         self.bytes += value.len();
         self.large.push(value);
-        self.append(Kind::Large, key, what, Some(self.large.len() as u32 - 1))
+        self.append(RecordKind::Large, key, payload, Some(self.large.len() as u32 - 1))
     }
 
     /// Lets go of the block that a record's value is, since the record gets another one.
-    fn drop_large(&mut self, place: u32) {
-        let head = self.arena.at(place).head;
-        if head.kind() == Kind::Large {
+    fn drop_large(&mut self, offset: u32) {
+        let head = self.arena.at(offset).header;
+        if head.kind() == RecordKind::Large {
             self.bytes -= std::mem::take(&mut self.large[head.value.get() as usize]).len();
         }
     }
 
     /// The newest write of a key, if it is here.
     pub fn get(&self, key: TreeKey<'_>, hash: u64) -> Option<Record<'_>> {
-        let (_, place) = self.index.find(self.index.tag(hash), |place| self.arena.at(place).key() == key)?;
-        Some(self.slot(place))
+        let (_, offset) = self.index.find(self.index.tag(hash), |offset| self.arena.at(offset).key() == key)?;
+        Some(self.record_at(offset))
     }
 
     /// Begins a search: the index will be at hand when [`Memtable::hint`] asks it. `hash` is the key's, as below.
-    pub fn prepare(&self, hash: u64) {
+    pub fn prefetch_slot(&self, hash: u64) {
         self.index.prefetch(self.index.tag(hash));
     }
 
     /// Goes on: the record will be at hand when [`Memtable::get_hinted`] reads it.
-    pub fn hint(&self, hash: u64) -> Hint {
+    pub fn probe(&self, hash: u64) -> Probe {
         let tag = self.index.tag(hash);
-        let place = self.index.find(tag, |_| true).map_or(0, |(_, place)| place);
-        if place != 0 {
-            self.arena.prefetch(place);
+        let offset = self.index.find(tag, |_| true).map_or(0, |(_, offset)| offset);
+        if offset != 0 {
+            self.arena.prefetch(offset);
         }
-        Hint { tag, place }
+        Probe { tag, offset }
     }
 
     /// [`Memtable::get`] after these two steps.
-    pub fn get_hinted(&self, key: TreeKey<'_>, hint: Hint) -> Option<Record<'_>> {
-        if hint.place == 0 {
+    pub fn get_probed(&self, key: TreeKey<'_>, probe: Probe) -> Option<Record<'_>> {
+        if probe.offset == 0 {
             return None;
         }
-        if self.arena.at(hint.place).key() == key {
-            return Some(self.slot(hint.place));
+        if self.arena.at(probe.offset).key() == key {
+            return Some(self.record_at(probe.offset));
         }
-        let (_, place) = self.index.find(hint.tag, |place| self.arena.at(place).key() == key)?;
-        Some(self.slot(place))
+        let (_, offset) = self.index.find(probe.tag, |offset| self.arena.at(offset).key() == key)?;
+        Some(self.record_at(offset))
     }
 
-    fn slot(&self, place: u32) -> Record<'_> {
-        let stored = self.arena.at(place);
-        let value = match stored.head.kind() {
-            Kind::Value => Some(stored.value()),
-            Kind::Large => self.large.get(stored.head.value.get() as usize).map(|value| &value[..]),
-            Kind::Deleted | Kind::Void => None,
+    fn record_at(&self, offset: u32) -> Record<'_> {
+        let stored = self.arena.at(offset);
+        let value = match stored.header.kind() {
+            RecordKind::Value => Some(stored.value()),
+            RecordKind::Large => self.large.get(stored.header.value.get() as usize).map(|value| &value[..]),
+            RecordKind::Tombstone | RecordKind::Superseded => None,
         };
-        Record { version: stored.head.version.get(), value, expiry_ms: stored.expiry_ms() }
+        Record { version: stored.header.version.get(), value, expiry_ms: stored.expiry_ms() }
     }
 
     /// Frees it in slices: its memory goes to the pool. `used_bytes` are what other memtables hold.
     pub async fn free(self, used_bytes: usize) {
-        let mut pace = Pace::default();
+        let mut budget = YieldBudget::default();
         let (chunks, pool) = self.arena.into_chunks();
         // The index first: it is the largest piece.
         for pages in [self.index.into_pages()].into_iter().chain(chunks) {
-            pool.give(pages, used_bytes, &mut pace).await;
+            pool.recycle(pages, used_bytes, &mut budget).await;
         }
         for value in self.large {
-            pace.step(value.len()).await;
+            budget.consume(value.len()).await;
             drop(value);
         }
     }

@@ -89,7 +89,7 @@ impl<'r> Record<'r> {
 
     /// What it is at a log time: a deletion, once it expired.
     #[inline]
-    pub fn at(self, log_time_ms: u64) -> Record<'r> {
+    pub fn as_of(self, log_time_ms: u64) -> Record<'r> {
         if self.expiry_ms <= log_time_ms { Record::new(self.version, None) } else { self }
     }
 
@@ -118,12 +118,12 @@ pub struct Value {
 
 impl Value {
     /// Whether it has not expired; the time is asked for only when it matters.
-    pub(crate) fn is_alive(&self, now_ms: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn is_live(&self, now_ms: impl FnOnce() -> u64) -> bool {
         self.expiry_ms == NEVER_MS || self.expiry_ms > now_ms()
     }
 }
 
 /// Bytes at `offset` of `path` are not what was written.
-pub(crate) fn damaged(path: &str, offset: u64, expected: impl fmt::Display, got: impl fmt::Display) -> StorageError {
-    StorageError::Damaged { path: path.to_owned(), offset, expected: expected.to_string(), got: got.to_string() }
+pub(crate) fn corruption(path: &str, offset: u64, expected: impl fmt::Display, got: impl fmt::Display) -> StorageError {
+    StorageError::Corruption { path: path.to_owned(), offset, expected: expected.to_string(), got: got.to_string() }
 }

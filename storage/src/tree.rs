@@ -12,41 +12,41 @@ pub mod snapshot;
 pub(crate) mod together;
 pub(crate) mod version;
 
-pub use crate::iter::{Span, TreeIter, Way};
-pub use crate::manifest::Flushed;
+pub use crate::iter::{Direction, KeyRange, TreeIter};
+pub use crate::manifest::FlushPoint;
 pub use crate::sst::Value;
-pub use scrub::ScrubPlace;
-pub use snapshot::{Receiver, TableSet};
+pub use scrub::ScrubCursor;
+pub use snapshot::{SnapshotReceiver, TableSet};
 
-use crate::compaction::pace::Weight;
+use crate::compaction::pace::LevelSizes;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::gate::Gate;
+use crate::gate::AsyncMutex;
 use crate::iter::MergeIter;
 use crate::manifest::TreeRecord;
 use crate::memory::PagePool;
-use crate::memtable::{Hint, Lent, Memtable};
-use crate::sst::reader::{Found, Table};
+use crate::memtable::{BorrowedValue, Memtable, Probe};
+use crate::sst::reader::{GetResult, Table};
 use crate::sst::{NEVER_MS, Record, TreeKey};
-use crate::tree::together::Together;
+use crate::tree::together::CachedFetcher;
 use bytes::Bytes;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
 use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
-use version::{SIDE_BY_SIDE, Search, Version};
+use version::{LOOKUP_BATCH_KEYS, SearchState, Version};
 
 /// A memtable smaller than this is copied for an iterator; a larger one is frozen.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
 /// Keys whose memory [`Tree::write_all`] asks for in one pass.
-const WRITTEN_TOGETHER: usize = 32;
+const WRITE_PREFETCH_KEYS: usize = 32;
 
 /// A key that is looked for.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sought<'k> {
+pub struct LookupKey<'k> {
     /// Its keyspace.
     pub keyspace: KeyspaceId,
     /// The key.
@@ -55,10 +55,10 @@ pub struct Sought<'k> {
     pub hash: u64,
 }
 
-impl<'k> Sought<'k> {
+impl<'k> LookupKey<'k> {
     /// A key and its hash.
-    pub fn new(keyspace: KeyspaceId, key: &'k [u8]) -> Sought<'k> {
-        Sought { keyspace, key, hash: key_hash(keyspace, key) }
+    pub fn new(keyspace: KeyspaceId, key: &'k [u8]) -> LookupKey<'k> {
+        LookupKey { keyspace, key, hash: key_hash(keyspace, key) }
     }
 
     pub(crate) fn tree_key(&self) -> TreeKey<'k> {
@@ -67,7 +67,7 @@ impl<'k> Sought<'k> {
 }
 
 /// Whether a key is the tree's.
-pub(crate) type Inside = Arc<dyn Fn(TreeKey<'_>) -> bool + Send + Sync>;
+pub(crate) type KeyFilter = Arc<dyn Fn(TreeKey<'_>) -> bool + Send + Sync>;
 
 /// What memory says of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,14 +82,14 @@ pub enum Lookup<'t> {
     /// There is none, or it was deleted.
     Absent,
     /// A block must be read: ask [`Tree::get`].
-    Disk,
+    NeedsIo,
 }
 
 impl<'t> Lookup<'t> {
     /// What a record says at a log time.
     #[inline]
     pub(crate) fn of(record: Record<'t>, log_time_ms: u64) -> Lookup<'t> {
-        let Record { version, value, .. } = record.at(log_time_ms);
+        let Record { version, value, .. } = record.as_of(log_time_ms);
         value.map_or(Lookup::Absent, |value| Lookup::Found { version, value })
     }
 }
@@ -107,7 +107,7 @@ impl<D: Disk> Clone for Tree<D> {
 }
 
 /// A memtable that takes no more writes.
-struct Frozen {
+struct FrozenMemtable {
     number: u64,
     memtable: Rc<Memtable>,
 }
@@ -119,30 +119,30 @@ pub(crate) struct TreeState<D: Disk> {
     pool: Rc<PagePool>,
     active: RefCell<Memtable>,
     /// Newest first.
-    frozen: RefCell<Vec<Frozen>>,
+    frozen: RefCell<Vec<FrozenMemtable>>,
     next_frozen: Cell<u64>,
     version: RefCell<Rc<Version<D>>>,
     /// Whether a merge of these tables is wanted, and how many could be read when that was asked.
-    wanted: Cell<Option<(usize, bool)>>,
+    compaction_due: Cell<Option<(usize, bool)>>,
     /// Which keys are its own, when not all are.
-    inside: RefCell<Option<Inside>>,
+    key_filter: RefCell<Option<KeyFilter>>,
     /// What its tables weigh.
-    weight: Cell<Weight>,
+    level_sizes: Cell<LevelSizes>,
     /// What has an expiry up to then is gone.
     log_time_ms: Cell<u64>,
     /// Whether the memtable had all keys of the last pass over some, and each key of it is the tree's.
-    is_in_memtable: Cell<bool>,
+    all_hit_memtable: Cell<bool>,
     /// Keys that were looked for since the last flush, about.
-    looked_for: Cell<usize>,
+    lookups_since_flush: Cell<usize>,
     /// Flushes and installs go one at a time, in the order they were called.
-    flushing: Gate,
+    flush_lock: AsyncMutex,
     /// Merges go one at a time.
-    merging: Gate,
+    compaction_lock: AsyncMutex,
 }
 
 impl<D: Disk> TreeState<D> {
     pub(crate) fn empty(engine: &EngineState<D>, shard: ShardId) -> Rc<TreeState<D>> {
-        TreeState::with(engine, shard, Version::empty())
+        TreeState::from_version(engine, shard, Version::empty())
     }
 
     pub(crate) async fn open(
@@ -150,13 +150,13 @@ impl<D: Disk> TreeState<D> {
         shard: ShardId,
         record: TreeRecord,
     ) -> Result<Rc<TreeState<D>>, StorageError> {
-        Ok(TreeState::with(&engine, shard, Version::open(&engine, record).await?))
+        Ok(TreeState::from_version(&engine, shard, Version::open(&engine, record).await?))
     }
 
-    fn with(engine: &EngineState<D>, shard: ShardId, version: Version<D>) -> Rc<TreeState<D>> {
+    fn from_version(engine: &EngineState<D>, shard: ShardId, version: Version<D>) -> Rc<TreeState<D>> {
         let (seed, pool) = (engine.options.seed, engine.pool.clone());
-        let weight = version.weight(&engine.policy());
-        engine.weigh(Weight::default(), weight);
+        let sizes = version.level_sizes(&engine.compaction_options());
+        engine.update_level_sizes(LevelSizes::default(), sizes);
         Rc::new(TreeState {
             shard,
             seed,
@@ -164,15 +164,15 @@ impl<D: Disk> TreeState<D> {
             pool,
             frozen: RefCell::default(),
             next_frozen: Cell::new(1),
-            log_time_ms: Cell::new(version.at.as_ref().map_or(0, |at| at.log_time_ms)),
-            is_in_memtable: Cell::default(),
-            looked_for: Cell::default(),
+            log_time_ms: Cell::new(version.flush_point.as_ref().map_or(0, |at| at.log_time_ms)),
+            all_hit_memtable: Cell::default(),
+            lookups_since_flush: Cell::default(),
             version: RefCell::new(Rc::new(version)),
-            wanted: Cell::default(),
-            inside: RefCell::default(),
-            weight: Cell::new(weight),
-            flushing: Gate::default(),
-            merging: Gate::default(),
+            compaction_due: Cell::default(),
+            key_filter: RefCell::default(),
+            level_sizes: Cell::new(sizes),
+            flush_lock: AsyncMutex::default(),
+            compaction_lock: AsyncMutex::default(),
         })
     }
 
@@ -181,7 +181,7 @@ impl<D: Disk> TreeState<D> {
     }
 
     /// From now on these tables are open as they are here: those of them that are still its own.
-    pub(crate) fn replace(&self, tables: &[Arc<Table<D>>]) {
+    pub(crate) fn replace_tables(&self, tables: &[Arc<Table<D>>]) {
         let version = self.version().with_tables(tables);
         self.version.replace(Rc::new(version));
     }
@@ -193,27 +193,27 @@ impl<D: Disk> TreeState<D> {
             let number = self.next_frozen.get();
             self.next_frozen.set(number + 1);
             // The next one will probably take as many keys.
-            let next = Memtable::with_room(self.shard.0, self.seed, &self.pool, active.entries());
+            let next = Memtable::with_capacity(self.shard.0, self.seed, &self.pool, active.entries());
             let memtable = Rc::new(std::mem::replace(&mut *active, next));
-            self.frozen.borrow_mut().insert(0, Frozen { number, memtable });
+            self.frozen.borrow_mut().insert(0, FrozenMemtable { number, memtable });
         }
         self.next_frozen.get() - 1
     }
 
     /// Frozen memtables up to a number, newest first.
-    fn frozen_to(&self, number: u64) -> Vec<Rc<Memtable>> {
+    fn frozen_up_to(&self, number: u64) -> Vec<Rc<Memtable>> {
         let frozen = self.frozen.borrow();
         frozen.iter().filter(|frozen| frozen.number <= number).map(|frozen| frozen.memtable.clone()).collect()
     }
 
     /// Which keys are its own; none: all.
-    pub(crate) fn inside(&self) -> Option<Inside> {
-        self.inside.borrow().clone()
+    pub(crate) fn key_filter(&self) -> Option<KeyFilter> {
+        self.key_filter.borrow().clone()
     }
 
     /// Whether a key is its own.
     fn owns(&self, key: TreeKey<'_>) -> bool {
-        self.inside.borrow().as_ref().is_none_or(|inside| inside(key))
+        self.key_filter.borrow().as_ref().is_none_or(|key_filter| key_filter(key))
     }
 
     pub(crate) fn log_time_ms(&self) -> u64 {
@@ -221,15 +221,15 @@ impl<D: Disk> TreeState<D> {
     }
 
     /// What the memtables say: none when they do not know the key.
-    fn in_memory(&self, key: Sought<'_>) -> Option<Option<Value>> {
+    fn get_from_memtables(&self, key: LookupKey<'_>) -> Option<Option<Value>> {
         let (active, frozen) = (self.active.borrow(), self.frozen.borrow());
-        let slot = active.get(key.tree_key(), key.hash).or_else(|| in_frozen(&frozen, key))?;
-        Some(slot.at(self.log_time_ms()).to_value())
+        let slot = active.get(key.tree_key(), key.hash).or_else(|| get_from_frozen(&frozen, key))?;
+        Some(slot.as_of(self.log_time_ms()).to_value())
     }
 }
 
 /// The newest write of a key in memtables that are being flushed.
-fn in_frozen<'f>(frozen: &'f [Frozen], key: Sought<'_>) -> Option<Record<'f>> {
+fn get_from_frozen<'f>(frozen: &'f [FrozenMemtable], key: LookupKey<'_>) -> Option<Record<'f>> {
     frozen.iter().find_map(|frozen| frozen.memtable.get(key.tree_key(), key.hash))
 }
 
@@ -248,7 +248,7 @@ impl<D: Disk> Tree<D> {
 
     /// As [`Tree::put`], of a value that is gone when the log time reaches `expiry_ms`: no read finds it from then on, and the
     /// merge that comes by drops it. The last of its milliseconds, [`NEVER_MS`], does not come.
-    pub fn put_until(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes, expiry_ms: u64) {
+    pub fn put_with_expiry(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes, expiry_ms: u64) {
         self.write(index, (keyspace, key), Some(value), expiry_ms);
     }
 
@@ -260,15 +260,15 @@ impl<D: Disk> Tree<D> {
     /// The log time has come to this, ms: reads from now on go by it. Never goes back. Flushes and merges go by the log time that
     /// the last flush was told to reflect, so that tables hold what there was then, whenever they are merged.
     #[inline]
-    pub fn advance(&self, log_time_ms: u64) {
+    pub fn set_log_time(&self, log_time_ms: u64) {
         self.state.log_time_ms.set(self.state.log_time_ms().max(log_time_ms));
     }
 
     /// Of the keys only those are the tree's of which `inside` is true, from now on: its interval of positions became smaller. Others
     /// are found by no read, and merges drop them; so it must never become larger again. The owner's own keyspace 0 is asked too.
-    pub fn narrow(&self, inside: impl Fn(KeyspaceId, &[u8]) -> bool + Send + Sync + 'static) {
-        self.state.is_in_memtable.set(false);
-        self.state.inside.replace(Some(Arc::new(move |(keyspace, key)| inside(keyspace, key))));
+    pub fn restrict_keys(&self, key_filter: impl Fn(KeyspaceId, &[u8]) -> bool + Send + Sync + 'static) {
+        self.state.all_hit_memtable.set(false);
+        self.state.key_filter.replace(Some(Arc::new(move |(keyspace, key)| key_filter(keyspace, key))));
     }
 
     /// Puts and deletes (`None`) at one log index, in their order. The memory of several keys is fetched side by side. Values are
@@ -276,30 +276,30 @@ impl<D: Disk> Tree<D> {
     ///
     /// # Panics
     /// As [`Tree::put`]; when a large value is no part of `whole`; when `writes` uses the tree.
-    pub fn write_all<'w>(
+    pub fn write_batch<'w>(
         &self,
         index: u64,
-        whole: &Bytes,
-        writes: impl Iterator<Item = (Sought<'w>, Option<&'w [u8]>)>,
+        buffer: &Bytes,
+        writes: impl Iterator<Item = (LookupKey<'w>, Option<&'w [u8]>)>,
     ) {
-        let mut active = self.active_at(index);
-        let (mut writes, mut together) = (writes, [(Sought::default(), None); WRITTEN_TOGETHER]);
-        let (mut bytes, mut grown, mut count) = (0, 0, WRITTEN_TOGETHER);
-        while count == WRITTEN_TOGETHER {
+        let mut active = self.memtable_for_write(index);
+        let (mut writes, mut batch) = (writes, [(LookupKey::default(), None); WRITE_PREFETCH_KEYS]);
+        let (mut bytes, mut grown, mut count) = (0, 0, WRITE_PREFETCH_KEYS);
+        while count == WRITE_PREFETCH_KEYS {
             // Step by step for all: only addresses that are given one right behind the other are looked up side by side.
             count = 0;
-            for (place, write) in together.iter_mut().zip(&mut writes) {
-                *place = write;
+            for (slot, write) in batch.iter_mut().zip(&mut writes) {
+                *slot = write;
                 count += 1;
             }
-            together[..count].iter().for_each(|(key, _)| active.prepare(key.hash));
-            for (key, _) in &together[..count] {
-                active.hint(key.hash);
+            batch[..count].iter().for_each(|(key, _)| active.prefetch_slot(key.hash));
+            for (key, _) in &batch[..count] {
+                active.probe(key.hash);
             }
-            for (key, value) in &together[..count] {
+            for (key, value) in &batch[..count] {
                 bytes += key.key.len() + value.map_or(0, <[u8]>::len);
-                let value = value.map(|bytes| Lent { bytes, whole });
-                grown += active.write_lent(index, key.tree_key(), key.hash, value, NEVER_MS);
+                let value = value.map(|bytes| BorrowedValue { bytes, buffer });
+                grown += active.write_borrowed(index, key.tree_key(), key.hash, value, NEVER_MS);
             }
         }
         self.count_written(bytes, grown);
@@ -307,19 +307,19 @@ impl<D: Disk> Tree<D> {
 
     fn write(&self, index: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) {
         let bytes = key.1.len() + value.as_ref().map_or(0, Bytes::len);
-        let grown = self.active_at(index).write_until(index, key, value, expiry_ms);
+        let grown = self.memtable_for_write(index).write_with_expiry(index, key, value, expiry_ms);
         self.count_written(bytes, grown);
     }
 
     /// The memtable that takes a write at this log index.
-    fn active_at(&self, index: u64) -> RefMut<'_, Memtable> {
-        let flushed = self.state.version.borrow().at.as_ref().map_or(0, |at| at.index);
+    fn memtable_for_write(&self, index: u64) -> RefMut<'_, Memtable> {
+        let flushed = self.state.version.borrow().flush_point.as_ref().map_or(0, |at| at.index);
         assert!(index > flushed, "redo begins behind the flushed index {flushed}, not at {index}");
         self.state.active.borrow_mut()
     }
 
     fn count_written(&self, bytes: usize, grown_bytes: isize) {
-        self.engine.fresh_bytes.set(self.engine.fresh_bytes.get() + bytes as u64);
+        self.engine.new_write_bytes.set(self.engine.new_write_bytes.get() + bytes as u64);
         self.engine.count_memtable(grown_bytes);
     }
 
@@ -328,58 +328,64 @@ impl<D: Disk> Tree<D> {
     ///
     /// # Panics
     /// When `keys` or `each` writes to the tree.
-    pub fn look<'k>(&self, keys: impl IntoIterator<Item = Sought<'k>>, each: impl FnMut(Lookup<'_>)) {
+    pub fn multi_get_cached<'k>(
+        &self,
+        keys: impl IntoIterator<Item = LookupKey<'k>>,
+        on_result: impl FnMut(Lookup<'_>),
+    ) {
         let keys = keys.into_iter();
-        let most = keys.size_hint().1;
-        self.state.looked_for.set(self.state.looked_for.get().saturating_add(most.unwrap_or(1)));
+        let max_keys = keys.size_hint().1;
+        self.state.lookups_since_flush.set(self.state.lookups_since_flush.get().saturating_add(max_keys.unwrap_or(1)));
         // What is laid out for many costs a single one dearly.
-        match most {
-            Some(1) => self.look_by::<1>(keys, each),
-            _ if self.state.is_in_memtable.get() => self.look_ahead(keys, each),
-            _ => self.look_by::<SIDE_BY_SIDE>(keys, each),
+        match max_keys {
+            Some(1) => self.multi_get_batched::<1>(keys, on_result),
+            _ if self.state.all_hit_memtable.get() => self.multi_get_pipelined(keys, on_result),
+            _ => self.multi_get_batched::<LOOKUP_BATCH_KEYS>(keys, on_result),
         }
     }
 
-    fn look_by<'k, const N: usize>(
+    fn multi_get_batched<'k, const N: usize>(
         &self,
-        mut keys: impl Iterator<Item = Sought<'k>>,
-        mut each: impl FnMut(Lookup<'_>),
+        mut keys: impl Iterator<Item = LookupKey<'k>>,
+        mut on_result: impl FnMut(Lookup<'_>),
     ) {
         let (active, frozen, version) = (self.state.active.borrow(), self.state.frozen.borrow(), self.state.version());
-        let (log_time_ms, inside) = (self.state.log_time_ms(), self.state.inside.borrow());
-        let mut some = [Sought::default(); N];
+        let (log_time_ms, key_filter) = (self.state.log_time_ms(), self.state.key_filter.borrow());
+        let mut batch = [LookupKey::default(); N];
         loop {
             let mut count = 0;
-            for (place, key) in some.iter_mut().zip(&mut keys) {
-                active.prepare(key.hash);
+            for (place, key) in batch.iter_mut().zip(&mut keys) {
+                active.prefetch_slot(key.hash);
                 *place = key;
                 count += 1;
             }
             if count == 0 {
                 return;
             }
-            let some = &some[..count];
-            let mut hints = [Hint::default(); N];
-            some.iter().zip(&mut hints).for_each(|(key, hint)| *hint = active.hint(key.hash));
+            let batch = &batch[..count];
+            let mut probes = [Probe::default(); N];
+            batch.iter().zip(&mut probes).for_each(|(key, probe)| *probe = active.probe(key.hash));
             let mut slots = [None; N];
             let mut missing = 0;
-            for ((key, hint), slot) in some.iter().zip(hints).zip(&mut slots) {
+            for ((key, probe), slot) in batch.iter().zip(probes).zip(&mut slots) {
                 // Not assigned whole: what says that there is none would be stored, and waited for when it is read at another width.
-                if let Some(record) = active.get_hinted(key.tree_key(), hint).or_else(|| in_frozen(&frozen, *key)) {
+                if let Some(record) =
+                    active.get_probed(key.tree_key(), probe).or_else(|| get_from_frozen(&frozen, *key))
+                {
                     *slot = Some(record);
                 }
-                if inside.as_ref().is_some_and(|inside| !inside(key.tree_key())) {
+                if key_filter.as_ref().is_some_and(|key_filter| !key_filter(key.tree_key())) {
                     *slot = Some(Record::new(0, None));
                 }
                 missing += usize::from(slot.is_none());
             }
-            self.state.is_in_memtable.set(missing == 0 && frozen.is_empty() && inside.is_none());
+            self.state.all_hit_memtable.set(missing == 0 && frozen.is_empty() && key_filter.is_none());
             if missing == 0 || version.runs.is_empty() {
                 slots[..count]
                     .iter()
-                    .for_each(|slot| each(slot.map_or(Lookup::Absent, |slot| Lookup::of(slot, log_time_ms))));
+                    .for_each(|slot| on_result(slot.map_or(Lookup::Absent, |slot| Lookup::of(slot, log_time_ms))));
             } else {
-                self.look_in_tables(&version, some, &slots, &mut each);
+                self.multi_get_from_tables(&version, batch, &slots, &mut on_result);
             }
             if count < N {
                 return;
@@ -387,21 +393,21 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    fn look_in_tables<const N: usize>(
+    fn multi_get_from_tables<const N: usize>(
         &self,
         version: &Version<D>,
-        keys: &[Sought<'_>],
+        keys: &[LookupKey<'_>],
         slots: &[Option<Record<'_>>; N],
-        each: &mut impl FnMut(Lookup<'_>),
+        on_result: &mut impl FnMut(Lookup<'_>),
     ) {
-        let mut found = [Search::Open; N];
+        let mut found = [SearchState::Pending; N];
         for (found, _) in found.iter_mut().zip(slots).filter(|(_, slot)| slot.is_some()) {
-            *found = Search::Elsewhere;
+            *found = SearchState::InMemtable;
         }
         let (cache, log_time_ms) = (self.engine.cache.reader(), self.state.log_time_ms());
-        version.search(&cache, keys, &mut found);
+        version.multi_get_cached(&cache, keys, &mut found);
         for (slot, found) in slots.iter().zip(&found).take(keys.len()) {
-            each(slot.map_or_else(|| found.lookup(log_time_ms), |slot| Lookup::of(slot, log_time_ms)));
+            on_result(slot.map_or_else(|| found.lookup(log_time_ms), |slot| Lookup::of(slot, log_time_ms)));
         }
     }
 
@@ -413,17 +419,18 @@ impl<D: Disk> Tree<D> {
         keyspace: KeyspaceId,
         key: &[u8],
     ) -> impl Future<Output = Result<Option<Value>, StorageError>> + 'static {
-        let sought = Sought::new(keyspace, key);
-        let memory = if self.state.owns(sought.tree_key()) { self.state.in_memory(sought) } else { Some(None) };
-        let (engine, hash, log_time_ms) = (self.engine.clone(), sought.hash, self.state.log_time_ms());
+        let lookup_key = LookupKey::new(keyspace, key);
+        let memory =
+            if self.state.owns(lookup_key.tree_key()) { self.state.get_from_memtables(lookup_key) } else { Some(None) };
+        let (engine, hash, log_time_ms) = (self.engine.clone(), lookup_key.hash, self.state.log_time_ms());
         // Only a key that memory does not know is carried to the disk.
         let disk = memory.is_none().then(|| (self.state.version(), Bytes::copy_from_slice(key)));
         async move {
             let Some((version, key)) = disk else { return Ok(memory.flatten()) };
-            let cache = Together { cache: &engine.cache, reads: &engine.flights };
-            match version.get(&cache, Sought { keyspace, key: &key, hash }).await? {
-                Found::Value(value) => Ok(Some(value).filter(|value| value.expiry_ms > log_time_ms)),
-                Found::Deleted | Found::Nothing => Ok(None),
+            let cache = CachedFetcher { cache: &engine.cache, fetcher: &engine.reads_in_flight };
+            match version.get(&cache, LookupKey { keyspace, key: &key, hash }).await? {
+                GetResult::Value(value) => Ok(Some(value).filter(|value| value.expiry_ms > log_time_ms)),
+                GetResult::Deleted | GetResult::NotFound => Ok(None),
             }
         }
     }
@@ -435,32 +442,32 @@ impl<D: Disk> Tree<D> {
     }
 
     /// What the durable tables reflect; none before the first flush or install.
-    pub fn flushed(&self) -> Option<Flushed> {
-        self.state.version.borrow().at.clone()
+    pub fn flushed(&self) -> Option<FlushPoint> {
+        self.state.version.borrow().flush_point.clone()
     }
 
     /// Whether a merge of its tables is worth it.
-    pub fn wants_merge(&self) -> bool {
+    pub fn needs_compaction(&self) -> bool {
         let version = self.state.version();
-        let sound = version.sound();
-        match self.state.wanted.get() {
-            Some((then, wanted)) if then == sound => wanted,
+        let health = version.health_score();
+        match self.state.compaction_due.get() {
+            Some((cached, due)) if cached == health => due,
             _ => {
-                let wanted = version.choice(&self.engine.policy()).is_some();
-                self.state.wanted.set(Some((sound, wanted)));
-                wanted
+                let due = version.pick_compaction(&self.engine.compaction_options()).is_some();
+                self.state.compaction_due.set(Some((health, due)));
+                due
             }
         }
     }
 
     /// The durable side as it is now.
-    pub(crate) fn durable(&self) -> Rc<Version<D>> {
+    pub(crate) fn current_version(&self) -> Rc<Version<D>> {
         self.state.version()
     }
 
     /// Number of durable tables.
     pub fn table_count(&self) -> usize {
-        self.state.version.borrow().members().count()
+        self.state.version.borrow().live_tables().count()
     }
 
     /// Number of sorted runs of durable tables: what a read may have to look at.
@@ -470,37 +477,37 @@ impl<D: Disk> Tree<D> {
 
     /// The first thing known to be wrong with its tables: found at opening, by a read, a merge, or while they were shipped. It
     /// goes when other tables are installed.
-    pub fn damage(&self) -> Option<StorageError> {
-        self.state.version.borrow().damage()
+    pub fn corruption(&self) -> Option<StorageError> {
+        self.state.version.borrow().corruption()
     }
 
     /// Walks the tree as it is now; later writes, flushes and merges do not change what the walk sees.
     pub fn iter(&self) -> TreeIter<D> {
-        self.range(Span::all(), Way::Up)
+        self.range(KeyRange::all(), Direction::Forward)
     }
 
     /// Walks a part of the tree, in either direction; see [`Tree::iter`].
-    pub fn range(&self, span: Span, way: Way) -> TreeIter<D> {
+    pub fn range(&self, range: KeyRange, direction: Direction) -> TreeIter<D> {
         let small = self.state.active.borrow().bytes() < COPY_BYTES_MAX;
         let copied = small.then(|| Rc::new(self.state.active.borrow().clone()));
         if !small {
             self.state.freeze();
         }
-        let memtables: Vec<_> = copied.into_iter().chain(self.state.frozen_to(u64::MAX)).collect();
+        let memtables: Vec<_> = copied.into_iter().chain(self.state.frozen_up_to(u64::MAX)).collect();
         let version = self.state.version();
-        let closed = version.closed_in(&span);
-        let merge = MergeIter::new(&memtables, &version.runs, span, way);
-        TreeIter::new(merge, closed, self.state.inside(), self.state.log_time_ms())
+        let open_error = version.open_error_in(&range);
+        let merge = MergeIter::new(&memtables, &version.runs, range, direction);
+        TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms())
     }
 
     /// From now on the tables are these.
-    fn show(&self, version: Version<D>) {
-        let (before, now) = (self.state.weight.get(), version.weight(&self.engine.policy()));
-        self.advance(version.log_time_ms());
+    fn install_version(&self, version: Version<D>) {
+        let (before, now) = (self.state.level_sizes.get(), version.level_sizes(&self.engine.compaction_options()));
+        self.set_log_time(version.log_time_ms());
         self.state.version.replace(Rc::new(version));
-        self.state.wanted.set(None);
-        self.state.weight.set(now);
-        self.engine.weigh(before, now);
+        self.state.compaction_due.set(None);
+        self.state.level_sizes.set(now);
+        self.engine.update_level_sizes(before, now);
     }
 
     /// The shard it belongs to.

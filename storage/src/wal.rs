@@ -23,7 +23,7 @@ mod tests;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use bytes::Bytes;
-use hub::{Hub, Outcome, Ticket};
+use hub::{AppendHandle, AppendStatus, Waiters};
 pub use reclaim::Unflushed;
 pub use recover::inspect;
 use ringkv_wire::entry::Entry;
@@ -47,7 +47,7 @@ pub enum ReplicaState {
     /// It was removed.
     Removed = 3,
     /// It lost something that it may have acknowledged.
-    Damaged = 4,
+    Corrupt = 4,
 }
 
 /// Term and vote: durable before any answer that rests on them (Raft §5.1).
@@ -61,9 +61,9 @@ pub struct HardState {
 
 impl HardState {
     /// Whether this may come after `earlier`: terms never go back, a vote never changes within its term.
-    pub fn follows(&self, earlier: &HardState) -> bool {
-        let kept = earlier.vote.is_none() || earlier.vote == self.vote;
-        self.term > earlier.term || (self.term == earlier.term && kept)
+    pub fn can_follow(&self, earlier: &HardState) -> bool {
+        let vote_unchanged = earlier.vote.is_none() || earlier.vote == self.vote;
+        self.term > earlier.term || (self.term == earlier.term && vote_unchanged)
     }
 }
 
@@ -79,9 +79,9 @@ pub struct ShardState {
     /// Term and vote.
     pub hard: HardState,
     /// The log begins behind this index.
-    pub floor_index: u64,
+    pub compacted_index: u64,
     /// The floor's term.
-    pub floor_term: u64,
+    pub compacted_term: u64,
     /// Everything up to this index is in the tree's tables.
     pub flushed_index: u64,
     /// Only when damaged: the last index it may have acknowledged.
@@ -111,7 +111,7 @@ pub enum Record {
     /// lower floor or flushed index than known changes neither. A shard's first record is its state.
     ShardState(ShardState),
     /// The shard is no longer here.
-    ShardGone(ShardId),
+    ShardRemoved(ShardId),
     /// The incarnation under which another store is known here.
     Peer {
         /// The other store.
@@ -125,19 +125,19 @@ pub enum Record {
 
 /// How a log is kept.
 #[derive(Clone, Copy, Debug)]
-pub struct LogOptions {
+pub struct WalOptions {
     /// 128 bits of this store alone: seeds every sector's checksum, so that another store's segment is refused.
     pub store_identity: [u8; 16],
     /// Length of a segment file, at least 128 KiB, a multiple of 4096.
     pub segment_bytes: u64,
     /// How much log that nothing needs is kept for followers that are behind.
-    pub keep_bytes: u64,
+    pub retention_bytes: u64,
 }
 
-impl LogOptions {
+impl WalOptions {
     /// Segments of 32 MiB, two of them kept for followers.
-    pub fn new(store_identity: [u8; 16]) -> LogOptions {
-        LogOptions { store_identity, segment_bytes: 32 << 20, keep_bytes: 64 << 20 }
+    pub fn new(store_identity: [u8; 16]) -> WalOptions {
+        WalOptions { store_identity, segment_bytes: 32 << 20, retention_bytes: 64 << 20 }
     }
 }
 
@@ -185,7 +185,7 @@ pub struct RecoveryReport {
     /// Entries written again, because nothing proved their batches durable.
     pub rewritten: u64,
     /// Where an unfinished tail was cut: segment and sector of the first byte not taken; `None` when there was none.
-    pub cut: Option<(u64, u64)>,
+    pub truncated_at: Option<(u64, u64)>,
     /// Files that were no longer part of the log.
     pub removed: u64,
 }
@@ -194,7 +194,7 @@ impl std::fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let RecoveryReport { segments, batches, entries, rewritten, removed, .. } = self;
         write!(f, "{batches} batches in {segments} segments, {entries} entries, {rewritten} written again")?;
-        if let Some((segment, sector)) = self.cut {
+        if let Some((segment, sector)) = self.truncated_at {
             write!(f, ", unfinished tail cut at segment {segment} sector {sector}")?;
         }
         write!(f, ", {removed} old files removed")
@@ -203,7 +203,7 @@ impl std::fmt::Display for RecoveryReport {
 
 /// Counters of a log since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogStats {
+pub struct WalStats {
     /// Live segments, the current one included.
     pub segments: u64,
     /// Segments ready for the next switches.
@@ -215,61 +215,61 @@ pub struct LogStats {
     /// Syncs acknowledged.
     pub syncs: u64,
     /// Segments made anew.
-    pub made: u64,
+    pub created: u64,
     /// Segments reused for new ones.
     pub recycled: u64,
     /// Segments removed.
     pub removed: u64,
     /// Entries that went along into a later segment: see [`Log::carry`].
-    pub carried: u64,
+    pub rewritten: u64,
     /// Whether a write or sync failed: the log takes no more.
     pub poisoned: bool,
     /// Whether no further segment could be prepared.
     pub disk_full: bool,
 }
 
-impl LogStats {
+impl WalStats {
     /// Those that only grow, each with its name.
     pub fn named(&self) -> [(&'static str, u64); 7] {
         [
             ("log_batches", self.batches),
             ("log_syncs", self.syncs),
-            ("segments_made", self.made),
+            ("segments_made", self.created),
             ("segments_recycled", self.recycled),
             ("segments_removed", self.removed),
-            ("entries_carried", self.carried),
+            ("entries_carried", self.rewritten),
             ("log_poisoned", u64::from(self.poisoned)),
         ]
     }
 }
 
 /// A log. Clones are handles to the same one.
-pub struct Log<D: Disk> {
+pub struct Wal<D: Disk> {
     shared: Rc<Shared<D>>,
 }
 
 struct Shared<D: Disk> {
     disk: D,
     dir: String,
-    hub: Arc<Hub>,
+    waiters: Arc<Waiters>,
     state: RefCell<State<D>>,
     /// Segments no longer needed, that a reader may still hold.
-    retired: RefCell<reclaim::Retired<D::File>>,
+    retired: RefCell<reclaim::SegmentPool<D::File>>,
 }
 
-impl<D: Disk> Clone for Log<D> {
-    fn clone(&self) -> Log<D> {
-        Log { shared: self.shared.clone() }
+impl<D: Disk> Clone for Wal<D> {
+    fn clone(&self) -> Wal<D> {
+        Wal { shared: self.shared.clone() }
     }
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Opens, or makes, the log in `dir` and recovers it (FORMAT.md §1.5). What it returns is durable.
     ///
     /// # Errors
     /// `Damaged`: something that was synced is gone or rotten, or the log is another store's. `Newer`: a newer ringkv wrote
     /// it. `Disk`: the disk failed; nothing is lost by trying again.
-    pub async fn open(disk: D, dir: &str, options: LogOptions) -> Result<(Log<D>, Recovered), StorageError> {
+    pub async fn open(disk: D, dir: &str, options: WalOptions) -> Result<(Wal<D>, Recovered), StorageError> {
         assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segments of at least 128 KiB");
         assert!(options.segment_bytes.is_multiple_of(4096));
         let (state, recovered) = recover::recover(&disk, dir, options).await?;
@@ -277,11 +277,11 @@ impl<D: Disk> Log<D> {
         let shared = Shared {
             disk,
             dir: dir.to_owned(),
-            hub: Arc::default(),
+            waiters: Arc::default(),
             state: RefCell::new(state),
             retired: RefCell::default(),
         };
-        Ok((Log { shared: Rc::new(shared) }, recovered))
+        Ok((Wal { shared: Rc::new(shared) }, recovered))
     }
 
     /// Appends records; ready when they and all that was committed before are durable.
@@ -295,15 +295,15 @@ impl<D: Disk> Log<D> {
     /// # Errors
     /// `Gap`, `Backwards`, `UnknownShard`: a mistake of the caller; a part from the start of `records` may have been logged,
     /// the rest was refused. `Poisoned`: nothing is known of it; the log takes no more.
-    pub fn commit(&self, records: Vec<Record>) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let ticket = self.shared.state.borrow_mut().queue(records);
-        CommitFuture { log: self.clone(), ticket }
+    pub fn append(&self, records: Vec<Record>) -> impl Future<Output = Result<(), StorageError>> + 'static {
+        let handle = self.shared.state.borrow_mut().enqueue(records);
+        AppendFuture { wal: self.clone(), handle }
     }
 
     /// Logs that segments below `oldest` go.
-    fn retire(&self, oldest: u64) -> CommitFuture<D> {
-        let ticket = self.shared.state.borrow_mut().queue_retire(oldest);
-        CommitFuture { log: self.clone(), ticket }
+    fn retire_segments(&self, oldest: u64) -> AppendFuture<D> {
+        let handle = self.shared.state.borrow_mut().enqueue_retire(oldest);
+        AppendFuture { wal: self.clone(), handle }
     }
 
     /// Entries of a shard from index `from`, in order, at most `max_bytes` of them but at least one; from segments, verified.
@@ -322,12 +322,18 @@ impl<D: Disk> Log<D> {
 
     /// The first index that the log may still hold: one above the shard's floor.
     pub fn first_index(&self, shard: ShardId) -> u64 {
-        self.shared.state.borrow().mirror.shards.get(&shard).map_or(1, |log| log.state.floor_index.saturating_add(1))
+        self.shared
+            .state
+            .borrow()
+            .metadata
+            .shards
+            .get(&shard)
+            .map_or(1, |log| log.state.compacted_index.saturating_add(1))
     }
 
     /// Whether [`Log::maintain`] would do anything. It may when commits have been acknowledged or a tree was flushed since.
-    pub fn wants_care(&self) -> bool {
-        reclaim::wants_care(&self.shared.state.borrow(), &self.shared.retired.borrow())
+    pub fn needs_maintenance(&self) -> bool {
+        reclaim::needs_maintenance(&self.shared.state.borrow(), &self.shared.retired.borrow())
     }
 
     /// Prepares the next segment ahead of need and recycles those that nothing needs. To be called every few milliseconds
@@ -340,8 +346,8 @@ impl<D: Disk> Log<D> {
     }
 
     /// The shard's tree is durable up to `index`: its entries up to there pin no segment.
-    pub fn note_flushed(&self, shard: ShardId, index: u64) {
-        if let Some(log) = self.shared.state.borrow_mut().mirror.shards.get_mut(&shard) {
+    pub fn set_flushed_index(&self, shard: ShardId, index: u64) {
+        if let Some(log) = self.shared.state.borrow_mut().metadata.shards.get_mut(&shard) {
             log.state.flushed_index = log.state.flushed_index.max(index);
         }
     }
@@ -350,40 +356,40 @@ impl<D: Disk> Log<D> {
     /// Differences tell how much the log has grown.
     pub fn position(&self) -> u64 {
         let state = self.shared.state.borrow();
-        reclaim::position(&state, state.here())
+        reclaim::position(&state, state.next_position())
     }
 
     /// From where on each shard needs the log, the oldest first. Shards of which all is flushed are left out.
-    pub fn pins(&self) -> Vec<Unflushed> {
-        reclaim::pins(&self.shared.state.borrow())
+    pub fn oldest_unflushed(&self) -> Vec<Unflushed> {
+        reclaim::oldest_unflushed(&self.shared.state.borrow())
     }
 
     /// Shards that need more of the log than its newest `keep` bytes (on a full disk: than its last segment): each with the
     /// index up to which it is to be flushed, so that older segments can be used again.
-    pub fn pins_beyond(&self, keep: u64) -> Vec<(ShardId, u64)> {
-        reclaim::pins_beyond(&self.shared.state.borrow(), keep)
+    pub fn unflushed_beyond(&self, retention_bytes: u64) -> Vec<(ShardId, u64)> {
+        reclaim::unflushed_beyond(&self.shared.state.borrow(), retention_bytes)
     }
 
     /// Takes the last entries of a shard's log along, from one that cannot be flushed to the last, whose index and term are `last`: they are
     /// written again when the next segment begins, unless the shard's log went on by then, and keep none of those before. To be called as long
     /// as [`Log::pins_beyond`] names the shard; `entries` is asked when they are not noted yet. Together they may take a third of a segment, the
     /// others come later; a shard whose entries take more than that goes on keeping segments.
-    pub fn carry(&self, shard: ShardId, last: (u64, u64), entries: impl FnOnce() -> Vec<Entry>) {
+    pub fn rewrite_entries(&self, shard: ShardId, last: (u64, u64), entries: impl FnOnce() -> Vec<Entry>) {
         let mut state = self.shared.state.borrow_mut();
-        let State { carried, mirror, .. } = &mut *state;
-        carried.note(mirror, shard, last, entries);
+        let State { rewrites, metadata, .. } = &mut *state;
+        rewrites.register(metadata, shard, last, entries);
     }
 
     /// From now on so many bytes of entries that are in tables are kept, as [`LogOptions::keep_bytes`] says.
-    pub fn keep(&self, bytes: u64) {
-        self.shared.state.borrow_mut().options.keep_bytes = bytes;
+    pub fn set_retention(&self, bytes: u64) {
+        self.shared.state.borrow_mut().options.retention_bytes = bytes;
     }
 
     /// Whether nothing new should be proposed or accepted: the next segment could not be prepared. There is still room for
     /// what is under way (half the segment in use, half of the one in reserve), votes and hard states go on. Ends by itself
     /// when there is space again.
-    pub fn full(&self) -> bool {
-        self.shared.state.borrow().blocked.is_some()
+    pub fn is_full(&self) -> bool {
+        self.shared.state.borrow().prepare_error.is_some()
     }
 
     /// Bytes of entries committed that have not found a place in a segment yet.
@@ -392,46 +398,46 @@ impl<D: Disk> Log<D> {
     }
 
     /// Counters.
-    pub fn stats(&self) -> LogStats {
+    pub fn stats(&self) -> WalStats {
         reclaim::stats(&self.shared.state.borrow())
     }
 
     /// The error that poisoned the log.
-    pub fn poisoned(&self) -> Option<StorageError> {
+    pub fn poison_error(&self) -> Option<StorageError> {
         self.shared.state.borrow().poison_error()
     }
 }
 
 /// See [`Log::commit`].
-struct CommitFuture<D: Disk> {
-    log: Log<D>,
-    ticket: Rc<Ticket>,
+struct AppendFuture<D: Disk> {
+    wal: Wal<D>,
+    handle: Rc<AppendHandle>,
 }
 
-impl<D: Disk> Future for CommitFuture<D> {
+impl<D: Disk> Future for AppendFuture<D> {
     type Output = Result<(), StorageError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let shared = &self.log.shared;
-        shared.hub.wait(self.ticket.id, context.waker());
+        let shared = &self.wal.shared;
+        shared.waiters.register(self.handle.id, context.waker());
         let mut state = shared.state.borrow_mut();
-        state.drive(&shared.hub);
-        let outcome = self.ticket.outcome.borrow().clone();
+        state.drive(&shared.waiters);
+        let outcome = self.handle.status.borrow().clone();
         let result = match outcome {
-            Outcome::Batched(number) if number <= state.durable => Ok(()),
-            Outcome::Failed(error) => Err(error),
-            Outcome::Queued | Outcome::Batched(_) => match state.poison_error() {
+            AppendStatus::Batched(number) if number <= state.durable => Ok(()),
+            AppendStatus::Failed(error) => Err(error),
+            AppendStatus::Queued | AppendStatus::Batched(_) => match state.poison_error() {
                 Some(error) => Err(error),
                 None => return Poll::Pending,
             },
         };
-        shared.hub.forget(self.ticket.id);
+        shared.waiters.unregister(self.handle.id);
         Poll::Ready(result)
     }
 }
 
-impl<D: Disk> Drop for CommitFuture<D> {
+impl<D: Disk> Drop for AppendFuture<D> {
     fn drop(&mut self) {
-        self.log.shared.hub.forget(self.ticket.id);
+        self.wal.shared.waiters.unregister(self.handle.id);
     }
 }

@@ -14,18 +14,18 @@ fn main() {
     }
     println!("cargo::rerun-if-changed={}", ioredis.display());
     let redis = ["redis-server", "redis-cli", "redis-benchmark"];
-    if redis.iter().all(|name| runs(name, &["--version"])) {
+    if redis.iter().all(|name| command_succeeds(name, &["--version"])) {
         println!("cargo::rustc-cfg=have_redis");
     }
-    if runs("/usr/bin/python3", &["-c", "import redis, hiredis"]) {
+    if command_succeeds("/usr/bin/python3", &["-c", "import redis, hiredis"]) {
         println!("cargo::rustc-cfg=have_python_redis");
     }
-    if ioredis.is_dir() && runs("node", &["--version"]) {
+    if ioredis.is_dir() && command_succeeds("node", &["--version"]) {
         println!("cargo::rustc-cfg=have_ioredis");
     }
 }
 
-fn runs(program: &str, args: &[&str]) -> bool {
+fn command_succeeds(program: &str, args: &[&str]) -> bool {
     let status =
         Command::new(program).args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     status.is_ok_and(|status| status.success())

@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, KnownLayout};
 pub enum WireError {
     /// The bytes end before the field does.
     #[error("cut short: {wanted} bytes wanted, {left} left")]
-    Short {
+    Truncated {
         /// Bytes the field needs.
         wanted: usize,
         /// Bytes there were.
@@ -16,19 +16,19 @@ pub enum WireError {
     },
     /// A magic number is not ours.
     #[error("not ringkv's: magic {got:#010x}")]
-    Magic {
+    BadMagic {
         /// What stood there.
         got: u32,
     },
     /// A version this build does not speak.
     #[error("version {got} is not spoken here")]
-    Version {
+    UnsupportedVersion {
         /// The version asked for.
         got: u16,
     },
     /// A checksum does not hold.
     #[error("{what}: checksum {got:#010x}, expected {expected:#010x}")]
-    Checksum {
+    ChecksumMismatch {
         /// Which part.
         what: &'static str,
         /// The checksum it carries.
@@ -38,7 +38,7 @@ pub enum WireError {
     },
     /// A number is beyond its limit.
     #[error("{what} is {got}, the limit is {limit}")]
-    Limit {
+    LimitExceeded {
         /// Which number.
         what: &'static str,
         /// Its value.
@@ -48,7 +48,7 @@ pub enum WireError {
     },
     /// A field has a value that means nothing.
     #[error("{what} has no meaning as {got}")]
-    Value {
+    InvalidValue {
         /// Which field.
         what: &'static str,
         /// Its value.
@@ -60,49 +60,49 @@ pub enum WireError {
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
-    at: usize,
+    offset: usize,
 }
 
 impl Reader {
     /// Reads `bytes` from their start.
     pub fn new(bytes: Bytes) -> Reader {
-        Reader { bytes, at: 0 }
+        Reader { bytes, offset: 0 }
     }
     /// Bytes not yet read.
-    pub fn left(&self) -> usize {
-        self.bytes.len() - self.at
+    pub fn remaining(&self) -> usize {
+        self.bytes.len() - self.offset
     }
     /// Moves on by `n` bytes and borrows them: no count of shares is touched, unlike in [`Reader::take`].
-    fn step(&mut self, n: usize) -> Result<&[u8], WireError> {
-        let (from, left) = (self.at, self.left());
-        let bytes = self.bytes.get(from..from.saturating_add(n)).ok_or(WireError::Short { wanted: n, left })?;
-        self.at = from + n;
+    fn read_slice(&mut self, n: usize) -> Result<&[u8], WireError> {
+        let (from, left) = (self.offset, self.remaining());
+        let bytes = self.bytes.get(from..from.saturating_add(n)).ok_or(WireError::Truncated { wanted: n, left })?;
+        self.offset = from + n;
         Ok(bytes)
     }
     /// The next `n` bytes, sharing the message's memory.
     pub fn take(&mut self, n: usize) -> Result<Bytes, WireError> {
-        let from = self.at;
-        self.step(n)?;
+        let from = self.offset;
+        self.read_slice(n)?;
         Ok(self.bytes.slice(from..from + n))
     }
     /// Passes over the next `n` bytes.
     pub fn skip(&mut self, n: usize) -> Result<(), WireError> {
-        self.step(n).map(drop)
+        self.read_slice(n).map(drop)
     }
     /// All that is left.
-    pub fn rest(mut self) -> Bytes {
+    pub fn into_remaining(mut self) -> Bytes {
         // Unlike a split this touches no count of shares.
-        self.bytes.advance(self.at);
+        self.bytes.advance(self.offset);
         self.bytes
     }
     /// A fixed layout, copied out.
     pub fn layout<T: FromBytes + KnownLayout + Immutable>(&mut self) -> Result<T, WireError> {
-        let bytes = self.step(size_of::<T>())?;
-        T::read_from_bytes(bytes).map_err(|_| WireError::Short { wanted: size_of::<T>(), left: 0 })
+        let bytes = self.read_slice(size_of::<T>())?;
+        T::read_from_bytes(bytes).map_err(|_| WireError::Truncated { wanted: size_of::<T>(), left: 0 })
     }
     /// `n` reserved bytes: refused unless zero, so that a later version can give them a meaning.
-    pub fn zeros(&mut self, n: usize) -> Result<(), WireError> {
-        crate::entry::zeros(self.step(n)?)
+    pub fn expect_zeros(&mut self, n: usize) -> Result<(), WireError> {
+        crate::entry::check_zeros(self.read_slice(n)?)
     }
     /// One byte.
     pub fn u8(&mut self) -> Result<u8, WireError> {
@@ -121,23 +121,23 @@ impl Reader {
         Ok(self.layout::<zerocopy::little_endian::U64>()?.get())
     }
     /// A count of things of at least `least_bytes` each: refused when the bytes left cannot hold them.
-    pub fn count(&mut self, what: &'static str, least_bytes: usize) -> Result<usize, WireError> {
+    pub fn count(&mut self, what: &'static str, min_bytes: usize) -> Result<usize, WireError> {
         let n = self.u32()? as usize;
-        let room = self.left() / least_bytes.max(1);
-        if n > room {
-            return Err(WireError::Limit { what, got: n as u64, limit: room as u64 });
+        let capacity = self.remaining() / min_bytes.max(1);
+        if n > capacity {
+            return Err(WireError::LimitExceeded { what, got: n as u64, limit: capacity as u64 });
         }
         Ok(n)
     }
     /// Refuses bytes behind the end.
     pub fn finish(self) -> Result<(), WireError> {
-        ended(self.left())
+        expect_end(self.remaining())
     }
 }
 
 /// Refuses bytes that are `left` behind the end.
-pub(crate) fn ended(left: usize) -> Result<(), WireError> {
-    if left == 0 { Ok(()) } else { Err(WireError::Value { what: "bytes behind the end", got: left as u64 }) }
+pub(crate) fn expect_end(left: usize) -> Result<(), WireError> {
+    if left == 0 { Ok(()) } else { Err(WireError::InvalidValue { what: "bytes behind the end", got: left as u64 }) }
 }
 
 /// Appends fields to a message.

@@ -1,6 +1,6 @@
 //! The entry: the same bytes between stores and in the log (PROTOCOL.md §4).
 
-use crate::codec::{Put, Reader, WireError, ended};
+use crate::codec::{Put, Reader, WireError, expect_end};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ pub enum EntryKind {
     /// A configuration of the group.
     Configuration = 3,
     /// Log time only.
-    Tick = 4,
+    AdvanceTime = 4,
 }
 
 impl EntryKind {
@@ -27,8 +27,8 @@ impl EntryKind {
             1 => Ok(EntryKind::Empty),
             2 => Ok(EntryKind::Operations),
             3 => Ok(EntryKind::Configuration),
-            4 => Ok(EntryKind::Tick),
-            _ => Err(WireError::Value { what: "entry kind", got: u64::from(v) }),
+            4 => Ok(EntryKind::AdvanceTime),
+            _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }
 }
@@ -108,20 +108,20 @@ impl Entry {
     pub fn decode(r: &mut Reader) -> Result<Entry, WireError> {
         let bytes = r.take(ENTRY_HEADER_BYTES)?;
         let header = EntryHeader::read_from_bytes(&bytes)
-            .map_err(|_| WireError::Short { wanted: ENTRY_HEADER_BYTES, left: bytes.len() })?;
-        check("entry header", header.header_crc.get(), crc32c::crc32c(&bytes[..44]))?;
+            .map_err(|_| WireError::Truncated { wanted: ENTRY_HEADER_BYTES, left: bytes.len() })?;
+        check_crc("entry header", header.header_crc.get(), crc32c::crc32c(&bytes[..44]))?;
         zero("entry header", u32::from(header.zero.iter().any(|&b| b != 0)))?;
         let body_bytes = header.body_bytes.get() as usize;
         if body_bytes > limits::ENTRY_BODY_BYTES_MAX {
-            return Err(WireError::Limit {
+            return Err(WireError::LimitExceeded {
                 what: "entry body bytes",
                 got: body_bytes as u64,
                 limit: limits::ENTRY_BODY_BYTES_MAX as u64,
             });
         }
-        zeros(&header.zero)?;
+        check_zeros(&header.zero)?;
         let body = r.take(body_bytes)?;
-        check("entry body", header.body_crc.get(), crc32c::crc32c(&body))?;
+        check_crc("entry body", header.body_crc.get(), crc32c::crc32c(&body))?;
         Ok(Entry {
             shard: ShardId(header.shard.get()),
             generation: Generation(header.generation.get()),
@@ -136,15 +136,15 @@ impl Entry {
 }
 
 /// Refuses reserved bytes that are not zero.
-pub(crate) fn zeros(bytes: &[u8]) -> Result<(), WireError> {
+pub(crate) fn check_zeros(bytes: &[u8]) -> Result<(), WireError> {
     match bytes.iter().find(|&&b| b != 0) {
         None => Ok(()),
-        Some(&got) => Err(WireError::Value { what: "a reserved byte", got: u64::from(got) }),
+        Some(&got) => Err(WireError::InvalidValue { what: "a reserved byte", got: u64::from(got) }),
     }
 }
 
-pub(crate) fn check(what: &'static str, expected: u32, got: u32) -> Result<(), WireError> {
-    if expected == got { Ok(()) } else { Err(WireError::Checksum { what, expected, got }) }
+pub(crate) fn check_crc(what: &'static str, expected: u32, got: u32) -> Result<(), WireError> {
+    if expected == got { Ok(()) } else { Err(WireError::ChecksumMismatch { what, expected, got }) }
 }
 
 /// What one operation does.
@@ -178,7 +178,7 @@ pub struct Operation<B = Bytes> {
 #[repr(C)]
 struct OperationsHeader {
     client: [u8; 16],
-    floor: U64,
+    first_open_seq: U64,
     count: U32,
     zero: U32,
 }
@@ -209,7 +209,7 @@ pub struct Operations<B = Bytes> {
     /// Who asked.
     pub client: ClientId,
     /// The lowest sequence the client has unfinished in this shard.
-    pub floor: u64,
+    pub first_open_seq: u64,
     /// 1..=1024 operations, applied in order.
     pub ops: Vec<Operation<B>>,
 }
@@ -220,20 +220,20 @@ impl Operations {
     /// # Panics
     /// When a count or a length is beyond its limit: the caller has checked what it was given.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        Operations::encode_each(self.client, self.floor, self.ops.iter(), out);
+        Operations::encode_from_iter(self.client, self.first_open_seq, self.ops.iter(), out);
     }
 
     /// The same, from operations that live elsewhere.
-    pub fn encode_each<'o>(
+    pub fn encode_from_iter<'o>(
         client: ClientId,
-        floor: u64,
+        first_open_seq: u64,
         ops: impl ExactSizeIterator<Item = &'o Operation>,
         out: &mut Vec<u8>,
     ) {
         assert!((1..=limits::OPERATIONS_MAX).contains(&ops.len()), "{} operations", ops.len());
         out.put_layout(&OperationsHeader {
             client: client.0,
-            floor: U64::new(floor),
+            first_open_seq: U64::new(first_open_seq),
             count: U32::new(ops.len() as u32),
             zero: U32::new(0),
         });
@@ -257,48 +257,48 @@ impl Operations {
 
     /// [`Operations::read`], with keys and values that share the body's memory.
     pub fn decode(body: Bytes) -> Result<Operations, WireError> {
-        let Operations { client, floor, ops } = Operations::read(&body)?;
+        let Operations { client, first_open_seq, ops } = Operations::decode_borrowed(&body)?;
         let share = |Operation { seq, expiry_ms, keyspace, kind, key, value }| {
             let (key, value) = (body.slice_ref(key), body.slice_ref(value));
             Operation { seq, expiry_ms, keyspace, kind, key, value }
         };
-        Ok(Operations { client, floor, ops: ops.into_iter().map(share).collect() })
+        Ok(Operations { client, first_open_seq, ops: ops.into_iter().map(share).collect() })
     }
 
     /// Reads and checks a whole body: counts, lengths, kinds, nothing behind the end. Keys and values are borrowed: to count shares of
     /// the body would cost more than all the rest.
-    pub fn read(mut body: &[u8]) -> Result<Operations<&[u8]>, WireError> {
+    pub fn decode_borrowed(mut body: &[u8]) -> Result<Operations<&[u8]>, WireError> {
         let header: &OperationsHeader = layout(&mut body)?;
-        zeros(header.zero.as_bytes())?;
+        check_zeros(header.zero.as_bytes())?;
         let count = header.count.get() as usize;
-        limit("operations", count, limits::OPERATIONS_MAX)?;
+        check_limit("operations", count, limits::OPERATIONS_MAX)?;
         if count == 0 {
-            return Err(WireError::Value { what: "operations", got: 0 });
+            return Err(WireError::InvalidValue { what: "operations", got: 0 });
         }
-        let floor = header.floor.get();
-        let mut least = floor;
+        let first_open_seq = header.first_open_seq.get();
+        let mut min_seq = first_open_seq;
         let mut ops = Vec::with_capacity(count.min(body.len() / OPERATION_HEADER_BYTES + 1));
         for _ in 0..count {
             let op = read_operation(&mut body)?;
-            if op.seq < least || op.seq == 0 {
-                return Err(WireError::Value { what: "sequence", got: op.seq });
+            if op.seq < min_seq || op.seq == 0 {
+                return Err(WireError::InvalidValue { what: "sequence", got: op.seq });
             }
-            least = op.seq.saturating_add(1);
+            min_seq = op.seq.saturating_add(1);
             ops.push(op);
         }
-        ended(body.len())?;
-        Ok(Operations { client: ClientId(header.client), floor, ops })
+        expect_end(body.len())?;
+        Ok(Operations { client: ClientId(header.client), first_open_seq, ops })
     }
 }
 
 fn take<'b>(bytes: &mut &'b [u8], wanted: usize) -> Result<&'b [u8], WireError> {
     let left = bytes.len();
-    bytes.split_off(..wanted).ok_or(WireError::Short { wanted, left })
+    bytes.split_off(..wanted).ok_or(WireError::Truncated { wanted, left })
 }
 
 fn layout<'b, T: FromBytes + KnownLayout + Immutable + Unaligned>(bytes: &mut &'b [u8]) -> Result<&'b T, WireError> {
     let wanted = size_of::<T>();
-    T::ref_from_bytes(take(bytes, wanted)?).map_err(|_| WireError::Short { wanted, left: 0 })
+    T::ref_from_bytes(take(bytes, wanted)?).map_err(|_| WireError::Truncated { wanted, left: 0 })
 }
 
 fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireError> {
@@ -306,22 +306,22 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     let kind = match header.kind {
         1 => OpKind::Put,
         2 => OpKind::Delete,
-        got => return Err(WireError::Value { what: "operation kind", got: u64::from(got) }),
+        got => return Err(WireError::InvalidValue { what: "operation kind", got: u64::from(got) }),
     };
     if header.flags != 0 {
-        return Err(WireError::Value { what: "operation flags", got: u64::from(header.flags) });
+        return Err(WireError::InvalidValue { what: "operation flags", got: u64::from(header.flags) });
     }
-    zeros(header.zero.as_bytes())?;
+    check_zeros(header.zero.as_bytes())?;
     let (key_bytes, value_bytes) = (usize::from(header.key_bytes.get()), header.value_bytes.get() as usize);
     if header.keyspace.get() == 0 {
-        return Err(WireError::Value { what: "keyspace", got: 0 });
+        return Err(WireError::InvalidValue { what: "keyspace", got: 0 });
     }
-    limit("value bytes", value_bytes, limits::VALUE_BYTES_MAX)?;
+    check_limit("value bytes", value_bytes, limits::VALUE_BYTES_MAX)?;
     if key_bytes == 0 {
-        return Err(WireError::Value { what: "key bytes", got: 0 });
+        return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
     }
     if kind == OpKind::Delete && value_bytes != 0 {
-        return Err(WireError::Value { what: "value bytes of a delete", got: value_bytes as u64 });
+        return Err(WireError::InvalidValue { what: "value bytes of a delete", got: value_bytes as u64 });
     }
     Ok(Operation {
         seq: header.seq.get(),
@@ -335,9 +335,9 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
 
 /// Reserved fields are zero: a later meaning is never ignored silently.
 fn zero(what: &'static str, got: u32) -> Result<(), WireError> {
-    if got == 0 { Ok(()) } else { Err(WireError::Value { what, got: u64::from(got) }) }
+    if got == 0 { Ok(()) } else { Err(WireError::InvalidValue { what, got: u64::from(got) }) }
 }
 
-pub(crate) fn limit(what: &'static str, got: usize, limit: usize) -> Result<(), WireError> {
-    if got <= limit { Ok(()) } else { Err(WireError::Limit { what, got: got as u64, limit: limit as u64 }) }
+pub(crate) fn check_limit(what: &'static str, got: usize, limit: usize) -> Result<(), WireError> {
+    if got <= limit { Ok(()) } else { Err(WireError::LimitExceeded { what, got: got as u64, limit: limit as u64 }) }
 }

@@ -1,7 +1,7 @@
 //! Frames, and messages as sequences of chunks (PROTOCOL.md §3).
 
 use crate::codec::{Put, WireError};
-use crate::entry::{check, limit, zeros};
+use crate::entry::{check_crc, check_limit, check_zeros};
 use crate::limits;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -11,10 +11,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVF");
-const MORE: u8 = 1;
-const CONTINUED: u8 = 2;
+const FLAG_MORE: u8 = 1;
+const FLAG_CONTINUED: u8 = 2;
 /// Messages in pieces that one connection may have open at once.
-const PARTIAL_MAX: usize = 64;
+const PARTIAL_MESSAGES_MAX: usize = 64;
 
 /// What a message is (PROTOCOL.md §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,14 +58,14 @@ impl Kind {
             9 => Kind::Refused,
             16 => Kind::Peer,
             17 => Kind::Snapshot,
-            got => return Err(WireError::Value { what: "message kind", got: u64::from(got) }),
+            got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct Layout {
+struct FrameHeader {
     magic: U32,
     version: u8,
     kind: u8,
@@ -77,7 +77,7 @@ struct Layout {
     body_crc: U32,
     header_crc: U32,
 }
-const _: () = assert!(size_of::<Layout>() == FRAME_HEADER_BYTES);
+const _: () = assert!(size_of::<FrameHeader>() == FRAME_HEADER_BYTES);
 
 /// A whole message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub struct Message {
 }
 
 /// The longest body that one frame holds.
-const ROOM: usize = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
+const FRAME_BODY_BYTES_MAX: usize = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 
 /// Appends `body` to `out` as one frame, or as chunks when it is longer than a frame.
 ///
@@ -101,10 +101,10 @@ pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
     assert!(body.len() <= limits::MESSAGE_BYTES_MAX, "a message of {} bytes", body.len());
     let mut sent = 0;
     loop {
-        let chunk = &body[sent..body.len().min(sent + ROOM)];
+        let chunk = &body[sent..body.len().min(sent + FRAME_BODY_BYTES_MAX)];
         let last = sent + chunk.len() == body.len();
-        let flags = if last { 0 } else { MORE } | if sent == 0 { 0 } else { CONTINUED };
-        out.put_layout(&layout(kind, id, flags, chunk, body.len()));
+        let flags = if last { 0 } else { FLAG_MORE } | if sent == 0 { 0 } else { FLAG_CONTINUED };
+        out.put_layout(&build_header(kind, id, flags, chunk, body.len()));
         out.put(chunk);
         sent += chunk.len();
         if last {
@@ -131,17 +131,17 @@ pub fn begin(out: &mut Vec<u8>) -> usize {
 /// Ends the message that began at `start`: all behind that is its body.
 pub fn finish(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
     let body = &out[start + FRAME_HEADER_BYTES..];
-    if body.len() > ROOM {
+    if body.len() > FRAME_BODY_BYTES_MAX {
         let body = out.split_off(start + FRAME_HEADER_BYTES);
         out.truncate(start);
         return encode(kind, id, &body, out);
     }
-    let header = layout(kind, id, 0, body, body.len());
+    let header = build_header(kind, id, 0, body, body.len());
     out[start..start + FRAME_HEADER_BYTES].copy_from_slice(header.as_bytes());
 }
 
-fn layout(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usize) -> Layout {
-    let mut layout = Layout {
+fn build_header(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usize) -> FrameHeader {
+    let mut layout = FrameHeader {
         magic: U32::new(MAGIC),
         version: limits::VERSION as u8,
         kind: kind as u8,
@@ -157,9 +157,9 @@ fn layout(kind: Kind, id: u64, flags: u8, chunk: &[u8], message_bytes: usize) ->
     layout
 }
 
-struct Partial {
+struct PartialMessage {
     kind: Kind,
-    wanted: usize,
+    total_bytes: usize,
     bytes: BytesMut,
 }
 
@@ -169,10 +169,10 @@ struct Partial {
 /// with a message's whole length when its first chunk arrives, memory is taken as the bytes arrive.
 pub struct Decoder {
     /// The beginning of a frame whose rest has not come, or what was fed before `fresh`.
-    unread: BytesMut,
+    buffered: BytesMut,
     /// What came last: frames that are whole in it share its memory.
-    fresh: Bytes,
-    partial: BTreeMap<u64, Partial>,
+    latest: Bytes,
+    partial: BTreeMap<u64, PartialMessage>,
     reserved: usize,
     budget: usize,
 }
@@ -180,11 +180,11 @@ pub struct Decoder {
 impl Decoder {
     /// A decoder that holds at most `budget` bytes of incomplete messages.
     pub fn new(budget: usize) -> Decoder {
-        Decoder { unread: BytesMut::new(), fresh: Bytes::new(), partial: BTreeMap::new(), reserved: 0, budget }
+        Decoder { buffered: BytesMut::new(), latest: Bytes::new(), partial: BTreeMap::new(), reserved: 0, budget }
     }
 
     /// Whether the beginning of a long message came, and its end did not.
-    pub fn is_amid(&self) -> bool {
+    pub fn has_partial_message(&self) -> bool {
         !self.partial.is_empty()
     }
 
@@ -195,30 +195,33 @@ impl Decoder {
 
     /// Takes a copy of what came; then call [`Decoder::next`] until it is `None`.
     pub fn feed(&mut self, bytes: &[u8]) {
-        self.take_in(Bytes::copy_from_slice(bytes));
+        self.feed_shared(Bytes::copy_from_slice(bytes));
     }
 
     /// Takes what came; then call [`Decoder::next`] until it is `None`. Messages share its memory.
-    pub fn take_in(&mut self, bytes: Bytes) {
-        let before = std::mem::replace(&mut self.fresh, bytes);
-        self.unread.extend_from_slice(&before);
+    pub fn feed_shared(&mut self, bytes: Bytes) {
+        let before = std::mem::replace(&mut self.latest, bytes);
+        self.buffered.extend_from_slice(&before);
     }
 
     /// The next whole message. An error is final: the connection is to be closed.
     #[expect(clippy::should_implement_trait, reason = "not an iterator: it ends and goes on")]
     pub fn next(&mut self) -> Result<Option<Message>, WireError> {
         loop {
-            let Some(head) = self.gathered(FRAME_HEADER_BYTES) else { return Ok(None) };
-            let header = header(head)?;
-            let whole = FRAME_HEADER_BYTES + header.body_bytes.get() as usize;
-            if self.gathered(whole).is_none() {
+            let Some(head) = self.peek_contiguous(FRAME_HEADER_BYTES) else { return Ok(None) };
+            let header = decode_header(head)?;
+            let frame_bytes = FRAME_HEADER_BYTES + header.body_bytes.get() as usize;
+            if self.peek_contiguous(frame_bytes).is_none() {
                 return Ok(None);
             }
-            let mut frame =
-                if self.unread.is_empty() { self.fresh.split_to(whole) } else { self.unread.split_to(whole).freeze() };
+            let mut frame = if self.buffered.is_empty() {
+                self.latest.split_to(frame_bytes)
+            } else {
+                self.buffered.split_to(frame_bytes).freeze()
+            };
             let body = frame.split_off(FRAME_HEADER_BYTES);
-            check("frame body", header.body_crc.get(), crc32c::crc32c(&body))?;
-            if let Some(message) = self.chunk(&header, body)? {
+            check_crc("frame body", header.body_crc.get(), crc32c::crc32c(&body))?;
+            if let Some(message) = self.on_chunk(&header, body)? {
                 return Ok(Some(message));
             }
         }
@@ -226,72 +229,72 @@ impl Decoder {
 
     /// The first `wanted` bytes in one piece, once there are so many. What is too little is kept by itself: the memory it came
     /// in may be large.
-    fn gathered(&mut self, wanted: usize) -> Option<&[u8]> {
-        if self.unread.is_empty() && self.fresh.len() >= wanted {
-            return self.fresh.get(..wanted);
+    fn peek_contiguous(&mut self, wanted: usize) -> Option<&[u8]> {
+        if self.buffered.is_empty() && self.latest.len() >= wanted {
+            return self.latest.get(..wanted);
         }
-        let missing = wanted.saturating_sub(self.unread.len()).min(self.fresh.len());
-        self.unread.extend_from_slice(&self.fresh.split_to(missing));
-        if self.fresh.is_empty() {
-            self.fresh = Bytes::new();
+        let missing = wanted.saturating_sub(self.buffered.len()).min(self.latest.len());
+        self.buffered.extend_from_slice(&self.latest.split_to(missing));
+        if self.latest.is_empty() {
+            self.latest = Bytes::new();
         }
-        self.unread.get(..wanted)
+        self.buffered.get(..wanted)
     }
 
-    fn chunk(&mut self, header: &Layout, body: Bytes) -> Result<Option<Message>, WireError> {
+    fn on_chunk(&mut self, header: &FrameHeader, body: Bytes) -> Result<Option<Message>, WireError> {
         let kind = Kind::from_u8(header.kind)?;
-        let (id, wanted) = (header.id.get(), header.message_bytes.get() as usize);
-        let wrong = || WireError::Value { what: "chunk flags", got: u64::from(header.flags) };
-        let short = WireError::Value { what: "message bytes", got: wanted as u64 };
+        let (id, total_bytes) = (header.id.get(), header.message_bytes.get() as usize);
+        let bad_flags = || WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
+        let bad_length = WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 };
         match header.flags {
-            0 if body.len() == wanted => Ok(Some(Message { kind, id, body })),
-            0 => Err(short),
-            MORE => {
-                if self.partial.contains_key(&id) || body.len() >= wanted || body.is_empty() {
-                    return Err(wrong());
+            0 if body.len() == total_bytes => Ok(Some(Message { kind, id, body })),
+            0 => Err(bad_length),
+            FLAG_MORE => {
+                if self.partial.contains_key(&id) || body.len() >= total_bytes || body.is_empty() {
+                    return Err(bad_flags());
                 }
-                limit("messages in pieces", self.partial.len() + 1, PARTIAL_MAX)?;
-                limit("bytes of messages in pieces", self.reserved + wanted, self.budget)?;
-                self.reserved += wanted;
-                self.partial.insert(id, Partial { kind, wanted, bytes: BytesMut::from(&body[..]) });
+                check_limit("messages in pieces", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
+                check_limit("bytes of messages in pieces", self.reserved + total_bytes, self.budget)?;
+                self.reserved += total_bytes;
+                self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: BytesMut::from(&body[..]) });
                 Ok(None)
             }
-            CONTINUED | 3 => {
-                let partial = self.partial.get_mut(&id).ok_or_else(wrong)?;
-                if partial.kind != kind || partial.wanted != wanted || body.is_empty() {
-                    return Err(wrong());
+            FLAG_CONTINUED | 3 => {
+                let partial = self.partial.get_mut(&id).ok_or_else(bad_flags)?;
+                if partial.kind != kind || partial.total_bytes != total_bytes || body.is_empty() {
+                    return Err(bad_flags());
                 }
-                limit("message bytes", partial.bytes.len() + body.len(), wanted)?;
+                check_limit("message bytes", partial.bytes.len() + body.len(), total_bytes)?;
                 partial.bytes.extend_from_slice(&body);
-                let last = header.flags == CONTINUED;
-                if last != (partial.bytes.len() == wanted) {
-                    return Err(short);
+                let last = header.flags == FLAG_CONTINUED;
+                if last != (partial.bytes.len() == total_bytes) {
+                    return Err(bad_length);
                 }
                 if !last {
                     return Ok(None);
                 }
-                self.reserved -= wanted;
-                let bytes = self.partial.remove(&id).ok_or_else(wrong)?.bytes.freeze();
+                self.reserved -= total_bytes;
+                let bytes = self.partial.remove(&id).ok_or_else(bad_flags)?.bytes.freeze();
                 Ok(Some(Message { kind, id, body: bytes }))
             }
-            _ => Err(wrong()),
+            _ => Err(bad_flags()),
         }
     }
 }
 
 /// A frame's header, from as many bytes.
-fn header(bytes: &[u8]) -> Result<Layout, WireError> {
-    let short = |_| WireError::Short { wanted: FRAME_HEADER_BYTES, left: bytes.len() };
-    let header = Layout::read_from_bytes(bytes).map_err(short)?;
+fn decode_header(bytes: &[u8]) -> Result<FrameHeader, WireError> {
+    let short = |_| WireError::Truncated { wanted: FRAME_HEADER_BYTES, left: bytes.len() };
+    let header = FrameHeader::read_from_bytes(bytes).map_err(short)?;
     if header.magic.get() != MAGIC {
-        return Err(WireError::Magic { got: header.magic.get() });
+        return Err(WireError::BadMagic { got: header.magic.get() });
     }
-    check("frame header", header.header_crc.get(), crc32c::crc32c(&bytes[..28]))?;
+    check_crc("frame header", header.header_crc.get(), crc32c::crc32c(&bytes[..28]))?;
     if u16::from(header.version) != limits::VERSION {
-        return Err(WireError::Version { got: u16::from(header.version) });
+        return Err(WireError::UnsupportedVersion { got: u16::from(header.version) });
     }
-    zeros(&[header.zero])?;
-    limit("frame body bytes", header.body_bytes.get() as usize, ROOM)?;
-    limit("message bytes", header.message_bytes.get() as usize, limits::MESSAGE_BYTES_MAX)?;
+    check_zeros(&[header.zero])?;
+    check_limit("frame body bytes", header.body_bytes.get() as usize, FRAME_BODY_BYTES_MAX)?;
+    check_limit("message bytes", header.message_bytes.get() as usize, limits::MESSAGE_BYTES_MAX)?;
     Ok(header)
 }

@@ -1,7 +1,7 @@
 //! The first 96 bytes on every connection, in both directions (PROTOCOL.md §2).
 
 use crate::codec::WireError;
-use crate::entry::{check, zeros};
+use crate::entry::{check_crc, check_zeros};
 use crate::ids::{ClientId, ClusterId, Incarnation, NodeId, StoreId};
 use crate::limits;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -38,21 +38,21 @@ pub enum Link {
 /// The answering side's verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Answer {
+pub enum HandshakeStatus {
     /// This is the first hello, no answer.
     None = 0,
     /// Go on.
-    Welcome = 1,
+    Accepted = 1,
     /// No common version.
-    Version = 2,
+    UnsupportedVersion = 2,
     /// Another cluster.
     WrongCluster = 3,
     /// Not the wanted node or store.
     WrongStore = 4,
     /// This identity was seen with another incarnation: a wiped or older copy.
-    Stranger = 5,
+    UnknownIncarnation = 5,
     /// Settings that must agree do not.
-    Settings = 6,
+    SettingsMismatch = 6,
     /// Too many connections.
     Busy = 7,
     /// Not ready yet.
@@ -69,13 +69,13 @@ pub struct Hello {
     /// Who speaks.
     pub role: Role,
     /// Verdict; `None` in the first hello.
-    pub answer: Answer,
+    pub status: HandshakeStatus,
     /// What the link is for.
     pub link: Link,
     /// The speaking store (node 0 for a client).
     pub from: StoreId,
     /// The store wanted: node 0 is any node, [`ANY_STORE`] any store.
-    pub wanted: StoreId,
+    pub target: StoreId,
     /// The speaking store's incarnation.
     pub incarnation: Incarnation,
     /// The speaking client.
@@ -88,19 +88,19 @@ pub struct Hello {
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct Layout {
+struct HelloLayout {
     magic: U32,
     version_low: U16,
     version_high: U16,
     cluster: [u8; 16],
     role: u8,
     flags: u8,
-    answer: u8,
+    status: u8,
     link: u8,
     from_node: U32,
     from_store: U16,
-    wanted_store: U16,
-    wanted_node: U32,
+    target_store: U16,
+    target_node: U32,
     incarnation: U64,
     client: [u8; 16],
     epoch: U64,
@@ -108,19 +108,19 @@ struct Layout {
     zero: [u8; 12],
     crc: U32,
 }
-const _: () = assert!(size_of::<Layout>() == HELLO_BYTES);
+const _: () = assert!(size_of::<HelloLayout>() == HELLO_BYTES);
 
 impl Hello {
     /// A client's first hello: any store, unless `wanted` says which.
-    pub fn client(client: ClientId, wanted: StoreId) -> Hello {
+    pub fn client(client: ClientId, target: StoreId) -> Hello {
         Hello {
             versions: (limits::VERSION, limits::VERSION),
             cluster: ClusterId::default(),
             role: Role::Client,
-            answer: Answer::None,
+            status: HandshakeStatus::None,
             link: Link::Control,
             from: StoreId::default(),
-            wanted,
+            target,
             incarnation: Incarnation(0),
             client,
             epoch: 0,
@@ -130,19 +130,19 @@ impl Hello {
 
     /// Its 96 bytes.
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
-        let mut layout = Layout {
+        let mut layout = HelloLayout {
             magic: U32::new(MAGIC),
             version_low: U16::new(self.versions.0),
             version_high: U16::new(self.versions.1),
             cluster: self.cluster.0,
             role: self.role as u8,
             flags: 0,
-            answer: self.answer as u8,
+            status: self.status as u8,
             link: self.link as u8,
             from_node: U32::new(self.from.node.0),
             from_store: U16::new(self.from.store),
-            wanted_store: U16::new(self.wanted.store),
-            wanted_node: U32::new(self.wanted.node.0),
+            target_store: U16::new(self.target.store),
+            target_node: U32::new(self.target.node.0),
             incarnation: U64::new(self.incarnation.0),
             client: self.client.0,
             epoch: U64::new(self.epoch),
@@ -156,18 +156,18 @@ impl Hello {
 
     /// Reads and verifies a hello. A peer of another version decodes too: ask [`Hello::speaks`] next.
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, WireError> {
-        let layout: Layout = zerocopy::transmute!(*bytes);
+        let layout: HelloLayout = zerocopy::transmute!(*bytes);
         if layout.magic.get() != MAGIC {
-            return Err(WireError::Magic { got: layout.magic.get() });
+            return Err(WireError::BadMagic { got: layout.magic.get() });
         }
-        check("hello", layout.crc.get(), crc32c::crc32c(&bytes[..92]))?;
-        zeros(&layout.zero)?;
+        check_crc("hello", layout.crc.get(), crc32c::crc32c(&bytes[..92]))?;
+        check_zeros(&layout.zero)?;
         let versions = (layout.version_low.get(), layout.version_high.get());
         if !(versions.0 <= limits::VERSION && limits::VERSION <= versions.1) {
-            return Err(WireError::Version { got: versions.1 });
+            return Err(WireError::UnsupportedVersion { got: versions.1 });
         }
         if layout.flags != 0 {
-            return Err(WireError::Value { what: "hello flags", got: u64::from(layout.flags) });
+            return Err(WireError::InvalidValue { what: "hello flags", got: u64::from(layout.flags) });
         }
         Ok(Hello {
             versions,
@@ -176,27 +176,27 @@ impl Hello {
                 1 => Role::Client,
                 2 => Role::Store,
                 3 => Role::Admin,
-                got => return Err(WireError::Value { what: "role", got: u64::from(got) }),
+                got => return Err(WireError::InvalidValue { what: "role", got: u64::from(got) }),
             },
-            answer: match layout.answer {
-                0 => Answer::None,
-                1 => Answer::Welcome,
-                2 => Answer::Version,
-                3 => Answer::WrongCluster,
-                4 => Answer::WrongStore,
-                5 => Answer::Stranger,
-                6 => Answer::Settings,
-                7 => Answer::Busy,
-                8 => Answer::Starting,
-                got => return Err(WireError::Value { what: "answer", got: u64::from(got) }),
+            status: match layout.status {
+                0 => HandshakeStatus::None,
+                1 => HandshakeStatus::Accepted,
+                2 => HandshakeStatus::UnsupportedVersion,
+                3 => HandshakeStatus::WrongCluster,
+                4 => HandshakeStatus::WrongStore,
+                5 => HandshakeStatus::UnknownIncarnation,
+                6 => HandshakeStatus::SettingsMismatch,
+                7 => HandshakeStatus::Busy,
+                8 => HandshakeStatus::Starting,
+                got => return Err(WireError::InvalidValue { what: "answer", got: u64::from(got) }),
             },
             link: match layout.link {
                 0 => Link::Control,
                 1 => Link::Bulk,
-                got => return Err(WireError::Value { what: "link", got: u64::from(got) }),
+                got => return Err(WireError::InvalidValue { what: "link", got: u64::from(got) }),
             },
             from: StoreId { node: NodeId(layout.from_node.get()), store: layout.from_store.get() },
-            wanted: StoreId { node: NodeId(layout.wanted_node.get()), store: layout.wanted_store.get() },
+            target: StoreId { node: NodeId(layout.target_node.get()), store: layout.target_store.get() },
             incarnation: Incarnation(layout.incarnation.get()),
             client: ClientId(layout.client),
             epoch: layout.epoch.get(),
@@ -205,7 +205,7 @@ impl Hello {
     }
 
     /// Whether the two version ranges meet.
-    pub fn speaks(&self) -> bool {
+    pub fn is_version_compatible(&self) -> bool {
         self.versions.0 <= limits::VERSION && limits::VERSION <= self.versions.1
     }
 }

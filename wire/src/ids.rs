@@ -54,16 +54,16 @@ pub struct Now {
 
 impl ShardId {
     /// The shard of `pool` that was arc number `arc` (below 2^24) when the pool was made.
-    pub const fn new(pool: u8, arc: u32) -> ShardId {
-        assert!(arc < 1 << 24, "a pool has at most 2^24 shards");
-        ShardId(((pool as u32) << 24) | arc)
+    pub const fn new(pool: u8, range_index: u32) -> ShardId {
+        assert!(range_index < 1 << 24, "a pool has at most 2^24 shards");
+        ShardId(((pool as u32) << 24) | range_index)
     }
     /// The pool this shard belongs to.
     pub const fn pool(self) -> u8 {
         (self.0 >> 24) as u8
     }
     /// The number of its arc.
-    pub const fn arc(self) -> u32 {
+    pub const fn range_index(self) -> u32 {
         self.0 & 0x00ff_ffff
     }
 }
@@ -89,7 +89,7 @@ impl fmt::Display for StoreId {
 
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s{}.{}", self.pool(), self.arc())
+        write!(f, "s{}.{}", self.pool(), self.range_index())
     }
 }
 

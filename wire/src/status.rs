@@ -17,7 +17,7 @@ pub enum Status {
     /// The operation's expiry is outside (L, L + 120 s].
     ExpiryWindow = 5,
     /// The sequence is below the client's recorded floor.
-    BelowFloor = 6,
+    StaleSequence = 6,
     /// The disk has no room.
     DiskFull = 7,
     /// The store's log failed; it serves nothing until reopened.
@@ -31,7 +31,7 @@ pub enum Status {
     /// A block failed its checksum or could not be read.
     Unreadable = 12,
     /// Applied; its answer is no longer kept.
-    AnswerGone = 13,
+    ResultEvicted = 13,
     /// There is no such keyspace.
     UnknownKeyspace = 14,
     /// Not serving yet.
@@ -58,14 +58,14 @@ impl Status {
         Status::Busy,
         Status::Expired,
         Status::ExpiryWindow,
-        Status::BelowFloor,
+        Status::StaleSequence,
         Status::DiskFull,
         Status::StoreFailed,
         Status::Unknown,
         Status::Malformed,
         Status::TooLarge,
         Status::Unreadable,
-        Status::AnswerGone,
+        Status::ResultEvicted,
         Status::UnknownKeyspace,
         Status::Starting,
     ];
@@ -78,14 +78,14 @@ impl Status {
     /// What the attempt that got this answer came to.
     pub fn outcome(self) -> Outcome {
         match self {
-            Status::Ok | Status::AnswerGone => Outcome::Applied,
+            Status::Ok | Status::ResultEvicted => Outcome::Applied,
             Status::Unknown => Outcome::Unknown,
             _ => Outcome::NotApplied,
         }
     }
 
     /// Whether trying again, perhaps elsewhere, can help.
-    pub fn retry(self) -> bool {
+    pub fn is_retryable(self) -> bool {
         matches!(
             self,
             Status::NotLeader

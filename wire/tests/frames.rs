@@ -33,7 +33,7 @@ fn feed(frames: &[Vec<u8>]) -> Result<Vec<Message>, WireError> {
 }
 
 #[test]
-fn a_stream_cut_anywhere_gives_the_same_messages() {
+fn stream_split_at_any_offset_decodes_the_same() {
     let mut stream = Vec::new();
     encode(Kind::Read, 1, b"first", &mut stream);
     encode(Kind::Write, 2, b"", &mut stream);
@@ -46,54 +46,54 @@ fn a_stream_cut_anywhere_gives_the_same_messages() {
 }
 
 #[test]
-fn a_stream_that_drips_or_piles_up_gives_the_same_messages() {
+fn stream_fed_in_small_chunks_decodes_the_same() {
     let mut stream = Vec::new();
     (0..20).for_each(|id| encode(Kind::Read, id, &vec![id as u8; id as usize * 13], &mut stream));
     let whole = feed(&[stream.clone()]).expect("whole");
     for step in [1, 7, 32, 33, 100] {
-        let drips: Vec<Vec<u8>> = stream.chunks(step).map(<[u8]>::to_vec).collect();
-        assert_eq!(feed(&drips).as_ref(), Ok(&whole), "{step} bytes at a time");
+        let chunks: Vec<Vec<u8>> = stream.chunks(step).map(<[u8]>::to_vec).collect();
+        assert_eq!(feed(&chunks).as_ref(), Ok(&whole), "{step} bytes at a time");
         let mut decoder = Decoder::new(limits::MESSAGE_BYTES_MAX);
-        drips.iter().for_each(|drip| decoder.take_in(Bytes::copy_from_slice(drip)));
-        let piled: Vec<Message> = std::iter::from_fn(|| decoder.next().expect("sound")).collect();
-        assert_eq!(piled, whole, "taken in all at once, {step} bytes each");
+        chunks.iter().for_each(|chunk| decoder.feed_shared(Bytes::copy_from_slice(chunk)));
+        let decoded: Vec<Message> = std::iter::from_fn(|| decoder.next().expect("sound")).collect();
+        assert_eq!(decoded, whole, "taken in all at once, {step} bytes each");
     }
 }
 
 #[test]
-fn whole_frames_share_the_memory_they_came_in() {
+fn complete_frames_are_decoded_without_copying() {
     let mut stream = Vec::new();
     encode(Kind::Read, 1, b"first", &mut stream);
     encode(Kind::Read, 2, b"second", &mut stream);
     let stream = Bytes::from(stream);
     let mut decoder = Decoder::new(limits::MESSAGE_BYTES_MAX);
-    decoder.take_in(stream.slice(..stream.len() - 1));
+    decoder.feed_shared(stream.slice(..stream.len() - 1));
     let first = decoder.next().expect("sound").expect("whole");
     assert_eq!(first.body.as_ptr(), stream[FRAME_HEADER_BYTES..].as_ptr());
     assert_eq!(decoder.next(), Ok(None));
     drop(first);
     assert!(stream.slice(..0).is_empty() && stream.is_unique(), "an unfinished frame does not hold what it came in");
-    decoder.take_in(stream.slice(stream.len() - 1..));
+    decoder.feed_shared(stream.slice(stream.len() - 1..));
     assert_eq!(&decoder.next().expect("sound").expect("whole").body[..], b"second");
 }
 
 #[test]
-fn a_body_written_in_place_travels_as_any_other() {
+fn encode_with_matches_encode() {
     for bytes in [0, 1, 1000, limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES, limits::FRAME_BYTES_MAX, 600_000] {
         let body: Vec<u8> = (0..bytes).map(|i| i as u8).collect();
         let (mut copied, mut in_place) = (b"before".to_vec(), b"before".to_vec());
         encode(Kind::ReadReply, 7, &body, &mut copied);
-        let told = encode_with(Kind::ReadReply, 7, &mut in_place, |out| {
+        let returned = encode_with(Kind::ReadReply, 7, &mut in_place, |out| {
             out.extend_from_slice(&body);
             "told"
         });
-        assert_eq!(told, "told");
+        assert_eq!(returned, "told");
         assert!(copied == in_place, "{bytes} bytes");
     }
 }
 
 #[test]
-fn long_messages_travel_in_interleaved_chunks() {
+fn interleaved_chunks_are_reassembled() {
     let (long, other) = (vec![1u8; 600_000], vec![2u8; 300_000]);
     let (mut a, mut b) = (Vec::new(), Vec::new());
     encode(Kind::Write, 1, &long, &mut a);
@@ -107,49 +107,49 @@ fn long_messages_travel_in_interleaved_chunks() {
 }
 
 #[test]
-fn the_rules_of_chunks() {
-    let refused = |what: &str, frames: &[Vec<u8>]| assert!(feed(frames).is_err(), "{what}");
-    refused("continued without a first", &[frame(1, 1, 2, 4, 9, b"abcd")]);
-    refused("a first twice", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 1, 8, 9, b"abcd")]);
-    refused("a first that is all", &[frame(1, 1, 1, 4, 9, b"abcd")]);
-    refused("an empty first", &[frame(1, 1, 1, 4, 9, b"")]);
-    refused("an empty middle", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"")]);
-    refused("more than announced", &[frame(1, 1, 1, 6, 9, b"abcd"), frame(1, 1, 2, 6, 9, b"abcd")]);
-    refused("less than announced", &[frame(1, 1, 1, 9, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
-    refused("the last says more follow", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"abcd")]);
-    refused("another kind", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 3, 2, 8, 9, b"abcd")]);
-    refused("another length", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
-    refused("an unknown flag", &[frame(1, 1, 4, 4, 9, b"abcd")]);
-    refused("a single frame that lies about its length", &[frame(1, 1, 0, 5, 9, b"abcd")]);
-    refused("an unknown kind", &[frame(1, 99, 0, 4, 9, b"abcd")]);
-    assert_eq!(feed(&[frame(2, 1, 0, 4, 9, b"abcd")]), Err(WireError::Version { got: 2 }));
+fn invalid_chunk_sequences_are_rejected() {
+    let assert_rejected = |what: &str, frames: &[Vec<u8>]| assert!(feed(frames).is_err(), "{what}");
+    assert_rejected("continued without a first", &[frame(1, 1, 2, 4, 9, b"abcd")]);
+    assert_rejected("a first twice", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 1, 8, 9, b"abcd")]);
+    assert_rejected("a first that is all", &[frame(1, 1, 1, 4, 9, b"abcd")]);
+    assert_rejected("an empty first", &[frame(1, 1, 1, 4, 9, b"")]);
+    assert_rejected("an empty middle", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"")]);
+    assert_rejected("more than announced", &[frame(1, 1, 1, 6, 9, b"abcd"), frame(1, 1, 2, 6, 9, b"abcd")]);
+    assert_rejected("less than announced", &[frame(1, 1, 1, 9, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
+    assert_rejected("the last says more follow", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"abcd")]);
+    assert_rejected("another kind", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 3, 2, 8, 9, b"abcd")]);
+    assert_rejected("another length", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
+    assert_rejected("an unknown flag", &[frame(1, 1, 4, 4, 9, b"abcd")]);
+    assert_rejected("a single frame that lies about its length", &[frame(1, 1, 0, 5, 9, b"abcd")]);
+    assert_rejected("an unknown kind", &[frame(1, 99, 0, 4, 9, b"abcd")]);
+    assert_eq!(feed(&[frame(2, 1, 0, 4, 9, b"abcd")]), Err(WireError::UnsupportedVersion { got: 2 }));
     let joined = feed(&[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 8, 9, b"efgh")]).expect("the rules kept");
     assert_eq!(joined[0].body, Bytes::from_static(b"abcdefgh"));
 }
 
 #[test]
-fn oversize_is_refused_by_the_header_alone() {
+fn oversized_frame_is_rejected_from_its_header() {
     let mut long = frame(1, 1, 0, 0, 1, b"");
     let body_bytes = (limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES + 1) as u32;
     long[8..12].copy_from_slice(&body_bytes.to_le_bytes());
     let crc = crc32c::crc32c(&long[..28]).to_le_bytes();
     long[28..32].copy_from_slice(&crc);
-    assert!(matches!(feed(&[long]), Err(WireError::Limit { what: "frame body bytes", .. })));
+    assert!(matches!(feed(&[long]), Err(WireError::LimitExceeded { what: "frame body bytes", .. })));
     let message = frame(1, 1, 1, limits::MESSAGE_BYTES_MAX as u32 + 1, 1, b"a");
-    assert!(matches!(feed(&[message]), Err(WireError::Limit { what: "message bytes", .. })));
+    assert!(matches!(feed(&[message]), Err(WireError::LimitExceeded { what: "message bytes", .. })));
 }
 
 #[test]
-fn pieces_are_bounded_in_bytes_and_number() {
+fn partial_messages_are_limited_in_bytes_and_count() {
     let mut decoder = Decoder::new(1000);
     decoder.feed(&frame(1, 1, 1, 600, 1, b"a"));
     assert_eq!(decoder.next(), Ok(None));
     decoder.feed(&frame(1, 1, 1, 600, 2, b"a"));
-    assert!(matches!(decoder.next(), Err(WireError::Limit { what: "bytes of messages in pieces", .. })));
+    assert!(matches!(decoder.next(), Err(WireError::LimitExceeded { what: "bytes of messages in pieces", .. })));
 
     let many: Vec<_> = (0..65).map(|id| frame(1, 1, 1, 2, id, b"a")).collect();
     assert!(feed(&many[..64]).is_ok());
-    assert!(matches!(feed(&many), Err(WireError::Limit { what: "messages in pieces", .. })));
+    assert!(matches!(feed(&many), Err(WireError::LimitExceeded { what: "messages in pieces", .. })));
 
     // What is done is given back.
     let mut decoder = Decoder::new(10);
@@ -161,7 +161,7 @@ fn pieces_are_bounded_in_bytes_and_number() {
 }
 
 #[test]
-fn the_longest_message_passes() {
+fn maximum_size_message_round_trips() {
     let body = vec![3u8; limits::MESSAGE_BYTES_MAX];
     let mut stream = Vec::new();
     encode(Kind::ReadReply, 1, &body, &mut stream);
@@ -177,11 +177,11 @@ fn put(key: usize, value: usize) -> Operations {
         key: vec![b'k'; key].into(),
         value: vec![b'v'; value].into(),
     };
-    Operations { client: ClientId::default(), floor: 1, ops: vec![op] }
+    Operations { client: ClientId::default(), first_open_seq: 1, ops: vec![op] }
 }
 
 #[test]
-fn keys_and_values_at_and_above_their_limits() {
+fn key_and_value_limits_are_enforced() {
     let bytes = |ops: &Operations| {
         let mut out = Vec::new();
         ops.encode(&mut out);
@@ -194,14 +194,17 @@ fn keys_and_values_at_and_above_their_limits() {
 
     let mut bad = bytes(&put(1, 1));
     bad[32 + 24..32 + 28].copy_from_slice(&(limits::VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
-    assert!(matches!(Operations::decode(bad.into()), Err(WireError::Limit { what: "value bytes", .. })));
+    assert!(matches!(Operations::decode(bad.into()), Err(WireError::LimitExceeded { what: "value bytes", .. })));
     let mut bad = bytes(&put(1, 1));
     bad[32 + 22..32 + 24].copy_from_slice(&[0, 0]);
-    assert!(matches!(Operations::decode(bad.into()), Err(WireError::Value { what: "key bytes", .. })));
+    assert!(matches!(Operations::decode(bad.into()), Err(WireError::InvalidValue { what: "key bytes", .. })));
     let mut bad = bytes(&put(1, 1));
     bad[24..28].copy_from_slice(&1025u32.to_le_bytes());
-    assert!(matches!(Operations::decode(bad.into()), Err(WireError::Limit { what: "operations", .. })));
+    assert!(matches!(Operations::decode(bad.into()), Err(WireError::LimitExceeded { what: "operations", .. })));
     let mut bad = bytes(&put(1, 1));
     bad[32 + 20] = 2;
-    assert!(matches!(Operations::decode(bad.into()), Err(WireError::Value { what: "value bytes of a delete", .. })));
+    assert!(matches!(
+        Operations::decode(bad.into()),
+        Err(WireError::InvalidValue { what: "value bytes of a delete", .. })
+    ));
 }

@@ -24,7 +24,7 @@ fn map_of(members: &[Member], replicas: u8, shard_bits: u8) -> ClusterMap {
     ClusterMap::from_members(ClusterId([7; 16]), members, &[keyspace], &[pool])
 }
 
-fn even(nodes: std::ops::RangeInclusive<u32>) -> Vec<Member> {
+fn uniform_members(nodes: std::ops::RangeInclusive<u32>) -> Vec<Member> {
     nodes.map(|id| member(id, 2)).collect()
 }
 
@@ -52,7 +52,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(64) })]
 
     #[test]
-    fn stores_differ_by_at_most_one(nodes in 1u32..12, stores in 1usize..5, replicas in 1u8..6, bits in 0u8..8) {
+    fn store_loads_differ_by_at_most_one(nodes in 1u32..12, stores in 1usize..5, replicas in 1u8..6, bits in 0u8..8) {
         let members: Vec<Member> = (1..=nodes).map(|id| member(id * 3, stores)).collect();
         let map = map_of(&members, replicas, bits);
         prop_assert_eq!(map.shards.len(), 1 << bits);
@@ -69,16 +69,16 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_the_list_does_not_matter(seed in any::<u64>(), nodes in 2u32..9) {
-        let mut members = even(1..=nodes);
+    fn member_order_does_not_affect_placement(seed in any::<u64>(), nodes in 2u32..9) {
+        let mut members = uniform_members(1..=nodes);
         let map = map_of(&members, 3, 6);
         members.sort_by_key(|m| (u64::from(m.id.0) + 1).wrapping_mul(seed | 1));
         prop_assert_eq!(map_of(&members, 3, 6), map);
     }
 
     #[test]
-    fn weight_is_followed(weights in prop::collection::vec(1u16..=4, 4..8)) {
-        let mut members = even(1..=weights.len() as u32);
+    fn replica_counts_are_proportional_to_weight(weights in prop::collection::vec(1u16..=4, 4..8)) {
+        let mut members = uniform_members(1..=weights.len() as u32);
         members.iter_mut().zip(&weights).for_each(|(m, w)| m.weight = w * 100);
         let map = map_of(&members, 2, 8);
         let total: usize = weights.iter().map(|&w| usize::from(w)).sum();
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn racks_are_distinct_where_there_are_enough(racks in prop::collection::vec(1u32..4, 2..5), replicas in 2u8..5) {
+    fn replicas_use_distinct_racks_when_possible(racks in prop::collection::vec(1u32..4, 2..5), replicas in 2u8..5) {
         let mut members = Vec::new();
         for (rack, size) in racks.iter().enumerate() {
             for _ in 0..*size {
@@ -108,9 +108,9 @@ proptest! {
             let mut held: BTreeMap<String, usize> = BTreeMap::new();
             shard.replicas.iter().for_each(|r| *held.entry(rack(r.node)).or_default() += 1);
             let wanted = shard.replicas.len();
-            let room = |most: usize| racks.iter().map(|&size| most.min(size as usize)).sum::<usize>();
-            let most = (1..).find(|&most| room(most) >= wanted).unwrap_or(1);
-            prop_assert!(held.values().all(|&n| n <= most), "{:?}: at most {}", held, most);
+            let capacity = |max: usize| racks.iter().map(|&size| max.min(size as usize)).sum::<usize>();
+            let max = (1..).find(|&max| capacity(max) >= wanted).unwrap_or(1);
+            prop_assert!(held.values().all(|&n| n <= max), "{:?}: at most {}", held, max);
             prop_assert!(racks.len() < wanted || held.len() == wanted, "distinct where there are enough: {:?}", held);
         }
     }
@@ -119,9 +119,9 @@ proptest! {
 /// A change of one node in `n` moves about K/n of the replicas between nodes: never less than the fair share, and
 /// not much more.
 #[test]
-fn a_join_or_leave_moves_about_its_share() {
+fn join_or_leave_moves_about_one_nodes_share() {
     for n in [4u32, 5, 8, 16] {
-        let (small, large) = (map_of(&even(1..=n - 1), 3, 10), map_of(&even(1..=n), 3, 10));
+        let (small, large) = (map_of(&uniform_members(1..=n - 1), 3, 10), map_of(&uniform_members(1..=n), 3, 10));
         let share = 3 * 1024 / n as usize;
         for (what, moved) in [("join", small.moved_replicas(&large)), ("leave", large.moved_replicas(&small))] {
             println!("{what} of node {n}: {moved} replicas, share {share}");
@@ -132,32 +132,32 @@ fn a_join_or_leave_moves_about_its_share() {
 }
 
 #[test]
-fn a_node_that_leaves_from_the_middle_moves_about_its_share() {
-    let all = even(1..=9);
+fn removing_any_node_moves_about_its_share() {
+    let all = uniform_members(1..=9);
     let before = map_of(&all, 3, 10);
-    for gone in [1usize, 5, 9] {
-        let rest: Vec<Member> = all.iter().filter(|m| m.id != NodeId(gone as u32)).cloned().collect();
+    for removed in [1usize, 5, 9] {
+        let rest: Vec<Member> = all.iter().filter(|m| m.id != NodeId(removed as u32)).cloned().collect();
         let (moved, share) = (before.moved_replicas(&map_of(&rest, 3, 10)), 3 * 1024 / 9);
-        assert!((share..=share * 2).contains(&moved), "node {gone} left: {moved} moved, share {share}");
+        assert!((share..=share * 2).contains(&moved), "node {removed} left: {moved} moved, share {share}");
     }
 }
 
 #[test]
-fn a_node_has_150_virtual_nodes_by_weight() {
-    let mut nodes = even(1..=3);
+fn virtual_node_count_scales_with_weight() {
+    let mut nodes = uniform_members(1..=3);
     nodes[1].weight = 50;
     nodes[2].weight = 0;
     let ring = Ring::new(&nodes);
     // Walking from every 2^20th position meets every node that has tokens once, and never the one of weight zero.
     let mut first = [0usize; 3];
     for i in 0..4096u32 {
-        let walk: Vec<usize> = ring.walk(Position(i << 20)).collect();
-        assert_eq!(walk.len(), 2);
-        first[walk[0]] += 1;
-        assert_eq!(ring.first(Position(i << 20), |_| true), Some(walk[0]));
-        assert_eq!(ring.first(Position(i << 20), |node| node != walk[0]), Some(walk[1]));
+        let successors: Vec<usize> = ring.successors(Position(i << 20)).collect();
+        assert_eq!(successors.len(), 2);
+        first[successors[0]] += 1;
+        assert_eq!(ring.first_successor(Position(i << 20), |_| true), Some(successors[0]));
+        assert_eq!(ring.first_successor(Position(i << 20), |node| node != successors[0]), Some(successors[1]));
     }
-    assert_eq!(ring.first(Position(0), |_| false), None);
+    assert_eq!(ring.first_successor(Position(0), |_| false), None);
     let tokens: Vec<(Position, usize)> = ring.tokens().collect();
     assert!(tokens.is_sorted());
     assert_eq!([0, 1, 2].map(|node| tokens.iter().filter(|token| token.1 == node).count()), [150, 75, 0]);
@@ -165,13 +165,13 @@ fn a_node_has_150_virtual_nodes_by_weight() {
 }
 
 #[test]
-fn a_key_has_one_shard_and_its_arc_holds_its_position() {
-    let map = map_of(&even(1..=3), 3, 4);
+fn key_maps_to_the_shard_that_owns_its_hash_range() {
+    let map = map_of(&uniform_members(1..=3), 3, 4);
     for i in 0..1000u32 {
         let shard = map.shard_of(KeyspaceId(1), &i.to_le_bytes()).expect("every position is in an arc");
         let at = ringkv_wire::ring::hash::key_hash(KeyspaceId(1), &i.to_le_bytes()) >> 32;
-        let arc = u64::from(shard.id.arc());
-        assert!((arc << 28..(arc + 1) << 28).contains(&at));
+        let range = u64::from(shard.id.range_index());
+        assert!((range << 28..(range + 1) << 28).contains(&at));
     }
     assert!(map.shard_of(KeyspaceId(2), b"a").is_none());
     assert_eq!(map.shards_on(StoreId::new(1, 0)).count(), 8);
@@ -181,7 +181,7 @@ fn a_key_has_one_shard_and_its_arc_holds_its_position() {
 }
 
 #[test]
-fn nobody_to_hold_a_shard() {
+fn shards_have_no_replicas_without_usable_nodes() {
     let map = map_of(&[], 3, 2);
     assert!(map.shards.iter().all(|s| s.replicas.is_empty()));
     let idle = Member { weight: 0, ..member(1, 2) };
@@ -189,8 +189,8 @@ fn nobody_to_hold_a_shard() {
 }
 
 #[test]
-fn the_map_survives_its_bytes() {
-    let mut members = even(1..=4);
+fn cluster_map_encoding_round_trips() {
+    let mut members = uniform_members(1..=4);
     members[0].rack = "süd".into();
     members[1].address = "[2001:db8::1]:7000".parse().expect("an address");
     let mut map = map_of(&members, 3, 5);
@@ -207,17 +207,17 @@ fn the_map_survives_its_bytes() {
             let mut bad = bytes.clone();
             bad[at] ^= flip;
             if let Ok(other) = ClusterMap::decode(bad.clone().into()) {
-                let mut again = Vec::new();
-                other.encode(&mut again);
-                assert_eq!(again, bad, "what decodes encodes to the same bytes");
+                let mut reencoded = Vec::new();
+                other.encode(&mut reencoded);
+                assert_eq!(reencoded, bad, "what decodes encodes to the same bytes");
             }
         }
     }
 }
 
 #[test]
-fn the_digest_leaves_addresses_out() {
-    let mut members = even(1..=3);
+fn settings_digest_ignores_addresses() {
+    let mut members = uniform_members(1..=3);
     let digest = map_of(&members, 3, 4).settings_digest();
     members[0].address = ([10, 0, 0, 1], 1).into();
     members[2].stores[1] = ([10, 0, 0, 1], 2).into();
@@ -228,7 +228,7 @@ fn the_digest_leaves_addresses_out() {
 }
 
 #[test]
-fn a_finder_finds_what_the_map_says_in_every_pool() {
+fn shard_locator_agrees_with_the_map_in_every_pool() {
     let keyspace = |id: u32, pool, routing| KeyspaceInfo { id: KeyspaceId(id), name: format!("k{id}"), pool, routing };
     let keyspaces = [
         keyspace(1, 1, Routing::Whole),
@@ -237,17 +237,17 @@ fn a_finder_finds_what_the_map_says_in_every_pool() {
         keyspace(11, 7, Routing::Whole),
     ];
     let pools = [(1, 3), (4, 0), (7, 5)].map(|(id, shard_bits)| PoolInfo { id, replicas: 3, shard_bits });
-    let mut map = ClusterMap::from_members(ClusterId([7; 16]), &even(1..=3), &keyspaces, &pools);
+    let mut map = ClusterMap::from_members(ClusterId([7; 16]), &uniform_members(1..=3), &keyspaces, &pools);
     // Arcs of different lengths, as after a merge.
-    map.shards.retain(|shard| shard.id.arc() != 3);
-    let finder = map.finder();
+    map.shards.retain(|shard| shard.id.range_index() != 3);
+    let locator = map.shard_locator();
     for i in 0..4000u32 {
         let key = format!("{{{}}}/{i}", i % 97);
         for id in [1, 2, 9, 11] {
-            let found = finder.find(KeyspaceId(id), key.as_bytes()).map(|at| &map.shards[at]);
+            let found = locator.find(KeyspaceId(id), key.as_bytes()).map(|at| &map.shards[at]);
             assert_eq!(found, map.shard_of(KeyspaceId(id), key.as_bytes()), "{key} in {id}");
             assert!(found.is_some());
         }
-        assert_eq!(finder.find(KeyspaceId(3), key.as_bytes()), None);
+        assert_eq!(locator.find(KeyspaceId(3), key.as_bytes()), None);
     }
 }

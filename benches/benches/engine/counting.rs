@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 /// What a file is for, by its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FileKind {
     /// Tables.
     Table,
     /// Manifests, and what names the current one.
@@ -18,13 +18,13 @@ pub enum Kind {
     Other,
 }
 
-impl Kind {
-    fn of(path: &str) -> Kind {
+impl FileKind {
+    fn from_path(path: &str) -> FileKind {
         if path.contains("tables/") {
-            return Kind::Table;
+            return FileKind::Table;
         }
         let name = path.rsplit('/').next().unwrap_or_default();
-        if name.starts_with("MANIFEST") || name.starts_with("CURRENT") { Kind::Manifest } else { Kind::Other }
+        if name.starts_with("MANIFEST") || name.starts_with("CURRENT") { FileKind::Manifest } else { FileKind::Other }
     }
 }
 
@@ -58,22 +58,22 @@ struct State {
 }
 
 impl State {
-    fn of(&mut self, path: &str) -> &mut Counts {
-        &mut self.counts[Kind::of(path) as usize]
+    fn counts_mut(&mut self, path: &str) -> &mut Counts {
+        &mut self.counts[FileKind::from_path(path) as usize]
     }
 
     /// A file was written up to `end`. Answers by how much it grew.
-    fn reached(&mut self, path: &str, end: u64) -> u64 {
+    fn grow_to(&mut self, path: &str, end: u64) -> u64 {
         let Some(size) = self.sizes.get_mut(path) else { return 0 };
         let (from, to) = (*size, end.max(*size));
         *size = to;
-        self.of(path).resize(from, to);
+        self.counts_mut(path).resize(from, to);
         to - from
     }
 
-    fn removed(&mut self, path: &str) {
+    fn on_removed(&mut self, path: &str) {
         if let Some(size) = self.sizes.remove(path) {
-            self.of(path).resize(size, 0);
+            self.counts_mut(path).resize(size, 0);
         }
     }
 }
@@ -94,24 +94,24 @@ pub struct CountedFile<F> {
 
 impl<D: Disk> CountingDisk<D> {
     /// Counts from zero. Files that are there already do not count as space.
-    pub fn over(disk: D) -> CountingDisk<D> {
+    pub fn new(disk: D) -> CountingDisk<D> {
         CountingDisk { disk, state: Rc::default() }
     }
 
     /// What passed so far.
-    pub fn counts(&self, kind: Kind) -> Counts {
+    pub fn counts(&self, kind: FileKind) -> Counts {
         self.state.borrow().counts[kind as usize]
     }
 
     /// Peaks are those from now on.
-    pub fn forget_peaks(&self) {
+    pub fn reset_peaks(&self) {
         self.state.borrow_mut().counts.iter_mut().for_each(|counts| counts.bytes_peak = counts.bytes_now);
     }
 
-    fn wrote(&self, path: &str, offset: u64, bytes: usize) {
+    fn on_write(&self, path: &str, offset: u64, bytes: usize) {
         let mut state = self.state.borrow_mut();
-        state.of(path).bytes_written += bytes as u64;
-        state.reached(path, offset + bytes as u64);
+        state.counts_mut(path).bytes_written += bytes as u64;
+        state.grow_to(path, offset + bytes as u64);
     }
 }
 
@@ -133,20 +133,20 @@ impl<D: Disk> Disk for CountingDisk<D> {
     async fn read_at(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         let (read, buf) = self.disk.read_at(&file.file, offset, buf).await;
         let mut state = self.state.borrow_mut();
-        let counts = state.of(&file.path);
+        let counts = state.counts_mut(&file.path);
         counts.reads += 1;
         counts.bytes_read += *read.as_ref().unwrap_or(&0) as u64;
         (read, buf)
     }
 
     async fn write_at(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        self.wrote(&file.path, offset, buf.len());
+        self.on_write(&file.path, offset, buf.len());
         self.disk.write_at(&file.file, offset, buf).await
     }
 
-    async fn commit(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        self.wrote(&file.path, offset, buf.len());
-        self.disk.commit(&file.file, offset, buf).await
+    async fn write_durable(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+        self.on_write(&file.path, offset, buf.len());
+        self.disk.write_durable(&file.file, offset, buf).await
     }
 
     async fn sync(&self, file: &Self::File) -> Result<(), DiskError> {
@@ -156,8 +156,8 @@ impl<D: Disk> Disk for CountingDisk<D> {
     async fn allocate(&self, file: &Self::File, bytes: u64) -> Result<(), DiskError> {
         self.disk.allocate(&file.file, bytes).await?;
         let mut state = self.state.borrow_mut();
-        let zeros = state.reached(&file.path, bytes);
-        state.of(&file.path).bytes_written += zeros;
+        let zeros = state.grow_to(&file.path, bytes);
+        state.counts_mut(&file.path).bytes_written += zeros;
         Ok(())
     }
 
@@ -173,18 +173,18 @@ impl<D: Disk> Disk for CountingDisk<D> {
         self.disk.rename(from, to).await?;
         let mut state = self.state.borrow_mut();
         let size = state.sizes.get(from).copied();
-        state.removed(from);
-        state.removed(to);
+        state.on_removed(from);
+        state.on_removed(to);
         if let Some(size) = size {
             state.sizes.insert(to.to_owned(), 0);
-            state.reached(to, size);
+            state.grow_to(to, size);
         }
         Ok(())
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         self.disk.remove(path).await?;
-        self.state.borrow_mut().removed(path);
+        self.state.borrow_mut().on_removed(path);
         Ok(())
     }
 

@@ -19,15 +19,15 @@ pub type Key = [u8; KEY_BYTES];
 
 /// Key number `n` of those that are there. They are even numbers in decimal digits behind a common prefix.
 pub fn present(n: u64) -> Key {
-    spelled(2 * n)
+    decimal_key(2 * n)
 }
 
 /// Key number `n` of those that are not there: each between two that are.
 pub fn absent(n: u64) -> Key {
-    spelled(2 * n + 1)
+    decimal_key(2 * n + 1)
 }
 
-fn spelled(mut number: u64) -> Key {
+fn decimal_key(mut number: u64) -> Key {
     let mut key = *b"key-000000000000";
     for digit in key[4..].iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
@@ -38,15 +38,15 @@ fn spelled(mut number: u64) -> Key {
 
 /// Keys as [`present`] and [`absent`], of bytes without a pattern.
 pub fn present_random(n: u64) -> Key {
-    random(2 * n)
+    random_key(2 * n)
 }
 
 /// See [`present_random`].
 pub fn absent_random(n: u64) -> Key {
-    random(2 * n + 1)
+    random_key(2 * n + 1)
 }
 
-fn random(number: u64) -> Key {
+fn random_key(number: u64) -> Key {
     let mut key = [0; KEY_BYTES];
     StdRng::seed_from_u64(number).fill_bytes(&mut key);
     key
@@ -60,8 +60,8 @@ pub fn shuffled(count: u64, seed: u64) -> Vec<u32> {
 }
 
 /// The keys that `name` gives these numbers, in their order.
-pub fn keys(numbers: &[u32], name: fn(u64) -> Key) -> Vec<Key> {
-    numbers.iter().map(|number| name(u64::from(*number))).collect()
+pub fn keys(numbers: &[u32], key_fn: fn(u64) -> Key) -> Vec<Key> {
+    numbers.iter().map(|number| key_fn(u64::from(*number))).collect()
 }
 
 /// Values that do not compress.
@@ -69,26 +69,26 @@ pub fn keys(numbers: &[u32], name: fn(u64) -> Key) -> Vec<Key> {
 pub struct Values {
     pool: Bytes,
     /// Of each.
-    bytes: usize,
+    value_bytes: usize,
 }
 
 impl Values {
     /// Values of the usual length.
     pub fn new() -> Values {
-        Values::of_bytes(VALUE_BYTES)
+        Values::with_len(VALUE_BYTES)
     }
 
     /// Values of so many bytes.
-    pub fn of_bytes(bytes: usize) -> Values {
+    pub fn with_len(value_bytes: usize) -> Values {
         let mut pool = vec![0; POOL_BYTES];
         StdRng::seed_from_u64(1).fill_bytes(&mut pool);
-        Values { pool: Bytes::from(pool), bytes }
+        Values { pool: Bytes::from(pool), value_bytes }
     }
 
     /// The value that key number `number` gets in pass number `pass`.
-    pub fn of(&self, number: u64, pass: u64) -> Bytes {
+    pub fn for_key(&self, number: u64, pass: u64) -> Bytes {
         let at = (number ^ pass << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-        let at = at as usize % (POOL_BYTES - self.bytes);
-        self.pool.slice(at..at + self.bytes)
+        let at = at as usize % (POOL_BYTES - self.value_bytes);
+        self.pool.slice(at..at + self.value_bytes)
     }
 }

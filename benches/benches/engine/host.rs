@@ -8,29 +8,29 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Date, commit, processor, kernel, file system below `dir`, for each JSON line.
-pub fn facts(dir: &Path, scale: f64) -> Map<String, Value> {
-    let facts = json!({
-        "date": said_by("date", &["-u", "+%F"]),
-        "commit": commit(),
+pub fn describe(dir: &Path, scale: f64) -> Map<String, Value> {
+    let description = json!({
+        "date": command_output("date", &["-u", "+%F"]),
+        "commit": git_commit(),
         "cpu": cpu_model(),
         "cpus": std::thread::available_parallelism().map_or(1, usize::from),
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
         "file_system": file_system(dir),
         "scale": scale,
     });
-    facts.as_object().expect("it was made as one").clone()
+    description.as_object().expect("it was made as one").clone()
 }
 
 /// The commit in short, with a plus when files differ from it.
-fn commit() -> String {
+fn git_commit() -> String {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let changed = said_by("git", &["-C", root, "status", "--porcelain"]);
+    let changed = command_output("git", &["-C", root, "status", "--porcelain"]);
     let plus = if changed.is_empty() { "" } else { "+" };
-    said_by("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
+    command_output("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
 }
 
 /// What a program prints, trimmed; nothing when it cannot be run.
-fn said_by(program: &str, arguments: &[&str]) -> String {
+fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

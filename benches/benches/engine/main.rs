@@ -99,15 +99,15 @@ impl Bench {
     }
 
     /// An empty folder, gone when dropped.
-    fn fresh_dir(&self) -> TempDir {
+    fn temp_dir(&self) -> TempDir {
         TempDir::with_prefix_in("engine-", &self.dir).expect("the folder can be written to")
     }
 
     /// Shows how far a long phase is; draws only on a terminal.
-    fn progress(&self, what: &str, steps: u64) -> ProgressBar {
+    fn progress(&self, label: &str, steps: u64) -> ProgressBar {
         let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}% {eta}").expect("the template is sound");
         let bar = ProgressBar::with_draw_target(Some(steps), ProgressDrawTarget::stderr_with_hz(4));
-        bar.with_style(style).with_message(what.to_owned())
+        bar.with_style(style).with_message(label.to_owned())
     }
 }
 
@@ -115,14 +115,14 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     anyhow::ensure!(args.scale > 0.0 && args.scale.is_finite(), "--scale {} is no scale", args.scale);
     std::fs::create_dir_all(&args.dir).with_context(|| format!("making {}", args.dir.display()))?;
-    let host = host::facts(&args.dir, args.scale);
-    let mut bench = Bench { dir: args.dir, scale: args.scale, report: Report::new(args.json.as_deref(), host)? };
+    let environment = host::describe(&args.dir, args.scale);
+    let mut bench = Bench { dir: args.dir, scale: args.scale, report: Report::new(args.json.as_deref(), environment)? };
     let all = Scenario::value_variants()
         .iter()
         .copied()
         .filter(|scenario| !matches!(scenario, Scenario::Soak | Scenario::Sizes));
-    let named = if args.scenarios.is_empty() { all.collect() } else { args.scenarios };
-    for scenario in named {
+    let selected = if args.scenarios.is_empty() { all.collect() } else { args.scenarios };
+    for scenario in selected {
         match scenario {
             Scenario::Memory => memory::run(&mut bench),
             Scenario::Disk => disk::run(&mut bench),

@@ -3,10 +3,10 @@
 
 use crate::Bench;
 use crate::data::{Key, VALUE_BYTES, Values, absent, keys, present, shuffled};
-use crate::drive::{Drive, MEMTABLE_NO_LIMIT};
-use crate::report::Asked;
+use crate::drive::{Harness, MEMTABLE_NO_LIMIT};
+use crate::report::Target;
 use ringkv_benches::KEYSPACE;
-use ringkv_storage::tree::{Lookup, Sought};
+use ringkv_storage::tree::{Lookup, LookupKey};
 use std::cell::Cell;
 use std::hint::black_box;
 use std::rc::Rc;
@@ -14,15 +14,15 @@ use std::time::Instant;
 
 const ENTRIES: u64 = 1_000_000;
 /// A cache that holds a block of each key, though a block takes whole pages.
-pub const CACHE_OF_ALL_BYTES: usize = 256 << 20;
+pub const FULL_CACHE_BYTES: usize = 256 << 20;
 /// Keys of one call.
 pub const BATCH: usize = 64;
 /// Measurements of one figure, of which the median counts.
 const ROUNDS: usize = 5;
 
-const BATCHED_ASKED: f64 = 5e6;
-const SINGLE_ASKED: f64 = 1.5e6;
-const ABSENT_ASKED: f64 = 2.5e6;
+const BATCHED_TARGET: f64 = 5e6;
+const SINGLE_TARGET: f64 = 1.5e6;
+const ABSENT_TARGET: f64 = 2.5e6;
 
 /// Runs the scenario.
 pub fn run(bench: &mut Bench) {
@@ -33,112 +33,114 @@ pub fn run(bench: &mut Bench) {
 }
 
 fn in_the_memtable(bench: &mut Bench) {
-    let dir = bench.fresh_dir();
-    let drive = loaded(bench, Drive::open(dir.path(), bench.cache_bytes(), MEMTABLE_NO_LIMIT));
-    measure(bench, "memtable", &drive);
+    let dir = bench.temp_dir();
+    let harness = loaded(bench, Harness::open(dir.path(), bench.cache_bytes(), MEMTABLE_NO_LIMIT));
+    measure(bench, "memtable", &harness);
 }
 
 fn in_the_cache(bench: &mut Bench) {
-    let dir = bench.fresh_dir();
-    let drive = loaded(bench, Drive::open(dir.path(), CACHE_OF_ALL_BYTES, bench.memtable_bytes()));
-    drive.settle();
+    let dir = bench.temp_dir();
+    let harness = loaded(bench, Harness::open(dir.path(), FULL_CACHE_BYTES, bench.memtable_bytes()));
+    harness.compact_fully();
     for number in 0..bench.scaled(ENTRIES) {
-        let got = drive.tasks.block_on(drive.tree.get(KEYSPACE, &present(number)));
+        let got = harness.executor.block_on(harness.tree.get(KEYSPACE, &present(number)));
         assert!(got.expect("a sound disk").is_some(), "key {number} was put");
     }
-    measure(bench, "cache", &drive);
-    bench.report.row("cache: sorted runs", Asked::Nothing, drive.sorted_runs() as f64, "runs");
+    measure(bench, "cache", &harness);
+    bench.report.row("cache: sorted runs", Target::None, harness.sorted_runs() as f64, "runs");
 }
 
 /// What the cache does not know is asked from the disk, all keys of a call side by side.
 fn with_default_budgets(bench: &mut Bench) {
-    let dir = bench.fresh_dir();
-    let drive = loaded(bench, Drive::open(dir.path(), bench.cache_bytes(), bench.memtable_bytes()));
-    drive.tasks.run();
-    let wanted = keys(&shuffled(bench.scaled(ENTRIES), 2), present);
-    let mut asked_disk = 0;
-    let begun = Instant::now();
-    for batch in wanted.chunks(BATCH) {
-        let mut unknown = Vec::new();
+    let dir = bench.temp_dir();
+    let harness = loaded(bench, Harness::open(dir.path(), bench.cache_bytes(), bench.memtable_bytes()));
+    harness.executor.run();
+    let lookup_keys = keys(&shuffled(bench.scaled(ENTRIES), 2), present);
+    let mut disk_lookups = 0;
+    let started = Instant::now();
+    for batch in lookup_keys.chunks(BATCH) {
+        let mut misses = Vec::new();
         let mut at = 0;
-        drive.tree.look(batch.iter().map(|key| Sought::new(KEYSPACE, key)), |lookup| {
+        harness.tree.multi_get_cached(batch.iter().map(|key| LookupKey::new(KEYSPACE, key)), |lookup| {
             match lookup {
-                Lookup::Disk => unknown.push(at),
+                Lookup::NeedsIo => misses.push(at),
                 found => assert!(found != Lookup::Absent, "every key was put"),
             }
             at += 1;
         });
-        asked_disk += unknown.len();
-        for at in unknown {
-            let get = drive.tree.get(KEYSPACE, &batch[at]);
-            drive.tasks.spawn(async move { assert!(get.await.expect("a sound disk").is_some(), "every key was put") });
+        disk_lookups += misses.len();
+        for at in misses {
+            let get = harness.tree.get(KEYSPACE, &batch[at]);
+            harness
+                .executor
+                .spawn(async move { assert!(get.await.expect("a sound disk").is_some(), "every key was put") });
         }
-        drive.tasks.run();
+        harness.executor.run();
     }
-    let rate = wanted.len() as f64 / begun.elapsed().as_secs_f64();
-    bench.report.row("default budgets: batches of 64", Asked::Nothing, rate, "keys/s");
-    let share = asked_disk as f64 / wanted.len() as f64 * 100.0;
-    bench.report.row("default budgets: asked from the disk", Asked::Nothing, share, "% of keys");
+    let rate = lookup_keys.len() as f64 / started.elapsed().as_secs_f64();
+    bench.report.row("default budgets: batches of 64", Target::None, rate, "keys/s");
+    let share = disk_lookups as f64 / lookup_keys.len() as f64 * 100.0;
+    bench.report.row("default budgets: asked from the disk", Target::None, share, "% of keys");
 }
 
-fn loaded(bench: &Bench, mut drive: Drive) -> Drive {
+fn loaded(bench: &Bench, mut harness: Harness) -> Harness {
     let entries = bench.scaled(ENTRIES);
     let progress = bench.progress("loading", entries);
-    drive.load(entries, &Values::new(), 1, &progress);
+    harness.load(entries, &Values::new(), 1, &progress);
     progress.finish_and_clear();
-    drive
+    harness
 }
 
 /// The four figures of lookups that never wait.
-fn measure(bench: &mut Bench, place: &str, drive: &Drive) {
+fn measure(bench: &mut Bench, source: &str, harness: &Harness) {
     let order = shuffled(bench.scaled(ENTRIES), 2);
-    let unknown = Rc::new(Cell::new(0));
-    for (what, name, batch, asked) in [
-        ("present", present as fn(u64) -> Key, BATCH, BATCHED_ASKED),
-        ("present", present, 1, SINGLE_ASKED),
-        ("absent", absent, BATCH, ABSENT_ASKED),
-        ("absent", absent, 1, ABSENT_ASKED),
+    let misses = Rc::new(Cell::new(0));
+    for (label, key_fn, batch, target) in [
+        ("present", present as fn(u64) -> Key, BATCH, BATCHED_TARGET),
+        ("present", present, 1, SINGLE_TARGET),
+        ("absent", absent, BATCH, ABSENT_TARGET),
+        ("absent", absent, 1, ABSENT_TARGET),
     ] {
-        let wanted = keys(&order, name);
-        let expected = if what == "present" { wanted.len() } else { 0 };
+        let lookup_keys = keys(&order, key_fn);
+        let expected = if label == "present" { lookup_keys.len() } else { 0 };
         let rate = median((0..ROUNDS).map(|_| {
-            let begun = Instant::now();
-            let (found, disk) = look(drive, &wanted, batch);
-            let took = begun.elapsed();
+            let started = Instant::now();
+            let (found, disk) = lookup_cached(harness, &lookup_keys, batch);
+            let elapsed = started.elapsed();
             assert!(found + disk >= expected && found <= expected, "{found} of {expected} keys found");
-            unknown.set(unknown.get().max(disk));
-            wanted.len() as f64 / took.as_secs_f64()
+            misses.set(misses.get().max(disk));
+            lookup_keys.len() as f64 / elapsed.as_secs_f64()
         }));
         let batch = if batch == 1 { "one by one".to_owned() } else { format!("batches of {batch}") };
-        bench.report.row(format!("{place}: {what}, {batch}"), Asked::AtLeast(asked), rate, "keys/s");
+        bench.report.row(format!("{source}: {label}, {batch}"), Target::AtLeast(target), rate, "keys/s");
     }
-    let share = unknown.get() as f64 / order.len() as f64 * 100.0;
-    bench.report.row(format!("{place}: not known to memory, at most"), Asked::Nothing, share, "% of keys");
+    let share = misses.get() as f64 / order.len() as f64 * 100.0;
+    bench.report.row(format!("{source}: not known to memory, at most"), Target::None, share, "% of keys");
 }
 
 /// Looks keys up, `batch` at once, and copies their values as an answer would. How many were found, and how many only
 /// the disk knows.
-pub fn look(drive: &Drive, wanted: &[Key], batch: usize) -> (usize, usize) {
+pub fn lookup_cached(harness: &Harness, lookup_keys: &[Key], batch: usize) -> (usize, usize) {
     let (mut found, mut disk) = (0, 0);
-    let mut answer = Vec::with_capacity(batch * VALUE_BYTES);
-    for keys in wanted.chunks(batch) {
-        answer.clear();
-        drive.tree.look(keys.iter().map(|key| Sought::new(KEYSPACE, key)), |lookup| match lookup {
+    let mut reply = Vec::with_capacity(batch * VALUE_BYTES);
+    for keys in lookup_keys.chunks(batch) {
+        reply.clear();
+        harness.tree.multi_get_cached(keys.iter().map(|key| LookupKey::new(KEYSPACE, key)), |lookup| match lookup {
             Lookup::Found { value, .. } => {
-                answer.extend_from_slice(value);
+                reply.extend_from_slice(value);
                 found += 1;
             }
             Lookup::Absent => {}
-            Lookup::Disk => disk += 1,
+            Lookup::NeedsIo => disk += 1,
         });
-        black_box(&answer);
+        black_box(&reply);
     }
     (found, disk)
 }
 
 /// The middle one of an odd number of figures.
-pub fn median(figures: impl Iterator<Item = f64>) -> f64 {
-    let mut figures: Vec<f64> = figures.collect();
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+pub fn median(samples: impl Iterator<Item = f64>) -> f64 {
+    let mut samples: Vec<f64> = samples.collect();
+    samples.sort_by(f64::total_cmp);
+    samples[samples.len() / 2]
 }

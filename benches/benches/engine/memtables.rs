@@ -6,9 +6,9 @@ mod product;
 
 use crate::Bench;
 use crate::data::{Key, VALUE_BYTES, Values, keys, present, shuffled};
-use crate::report::Asked;
+use crate::report::Target;
 use bytes::Bytes;
-use product::Product;
+use product::RingkvMemtable;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ trait Candidate {
         keys.iter().for_each(|key| self.get(key, out));
     }
     /// Copies all entries, in order, one after the other. How many there were.
-    fn walk(&self, out: &mut Vec<u8>) -> usize;
+    fn scan(&self, out: &mut Vec<u8>) -> usize;
     /// Copies the first entry from `key` on.
     fn seek(&self, key: &Key, out: &mut Vec<u8>);
 }
@@ -41,8 +41,8 @@ pub fn run(bench: &mut Bench) {
     measure(bench, "BTreeMap, keys of 16 bytes", BTreeMap::<Key, maps::Entry>::new());
     #[cfg(feature = "peers")]
     measure(bench, "radix tree (blart), keys of 16 bytes", blart::TreeMap::<Key, maps::Entry>::new());
-    let product = measure(bench, "ringkv", Product::new());
-    product.flush(bench);
+    let ringkv_memtable = measure(bench, "ringkv", RingkvMemtable::new());
+    ringkv_memtable.flush(bench);
     bench.report.note("ringkv: a seek is the first step of a walk, and that step makes the order of all keys");
 }
 
@@ -50,30 +50,32 @@ fn measure<C: Candidate>(bench: &mut Bench, name: &str, mut candidate: C) -> C {
     let entries = bench.scaled(ENTRIES);
     let (values, mut out) = (Values::new(), Vec::with_capacity(2 * VALUE_BYTES));
     let written = keys(&shuffled(entries, 1), present);
-    let put = each(entries, || {
+    let put = time_per_op(entries, || {
         for (key, version) in written.iter().zip(1..) {
-            candidate.put(version, key, values.of(version, 0));
+            candidate.put(version, key, values.for_key(version, 0));
         }
     });
     let wanted = keys(&shuffled(entries, 2), present);
-    let get = each(entries, || wanted.iter().for_each(|key| candidate.get(key, &mut out)));
-    let batch = each(entries, || wanted.chunks(BATCH).for_each(|batch| candidate.get_batch(batch, &mut out)));
+    let get = time_per_op(entries, || wanted.iter().for_each(|key| candidate.get(key, &mut out)));
+    let batch = time_per_op(entries, || wanted.chunks(BATCH).for_each(|batch| candidate.get_batch(batch, &mut out)));
     // From here on it is frozen, where that makes a difference.
-    let walk = each(entries, || assert_eq!(candidate.walk(&mut out) as u64, entries));
-    let sought = &wanted[..C::SEEKS.min(wanted.len())];
-    let seek = each(sought.len() as u64, || sought.iter().for_each(|key| candidate.seek(key, &mut out)));
-    let told = [("put", put), ("get", get), ("get, 64 at once", batch), ("walk in order, a key", walk), ("seek", seek)];
-    for (what, took) in told {
-        bench.report.row(format!("{name}: {what}"), Asked::Nothing, took.as_nanos() as f64, "ns");
+    let scan = time_per_op(entries, || assert_eq!(candidate.scan(&mut out) as u64, entries));
+    let lookup_keys = &wanted[..C::SEEKS.min(wanted.len())];
+    let seek =
+        time_per_op(lookup_keys.len() as u64, || lookup_keys.iter().for_each(|key| candidate.seek(key, &mut out)));
+    let results =
+        [("put", put), ("get", get), ("get, 64 at once", batch), ("walk in order, a key", scan), ("seek", seek)];
+    for (label, elapsed) in results {
+        bench.report.row(format!("{name}: {label}"), Target::None, elapsed.as_nanos() as f64, "ns");
     }
     candidate
 }
 
 /// What one of `count` takes.
-fn each(count: u64, work: impl FnOnce()) -> Duration {
-    let begun = Instant::now();
+fn time_per_op(count: u64, work: impl FnOnce()) -> Duration {
+    let started = Instant::now();
     work();
-    Duration::from_nanos((begun.elapsed().as_nanos() / u128::from(count)) as u64)
+    Duration::from_nanos((started.elapsed().as_nanos() / u128::from(count)) as u64)
 }
 
 /// Copies an entry over what is in `out`.

@@ -15,24 +15,24 @@ use std::time::{Duration, Instant};
 
 /// How long a window is.
 pub const WINDOW: Duration = Duration::from_millis(50);
-const NAP: Duration = Duration::from_millis(1);
-const PROBE_EVERY: Duration = Duration::from_millis(100);
+const METER_INTERVAL: Duration = Duration::from_millis(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_BYTES: usize = 4096;
 /// Multiplications that wait for each other: some microseconds.
-const PACE_STEPS: u64 = 2000;
+const SPEED_PROBE_STEPS: u64 = 2000;
 
 /// The longest of something in each window since the start.
 #[derive(Default)]
-pub struct Windows(Vec<Duration>);
+pub struct WindowMaxima(Vec<Duration>);
 
-impl Windows {
+impl WindowMaxima {
     /// Something took `took` and touched all windows between two times.
-    pub fn note(&mut self, from: Duration, to: Duration, took: Duration) {
+    pub fn record(&mut self, from: Duration, to: Duration, elapsed: Duration) {
         let last = window(to);
         if self.0.len() <= last {
             self.0.resize(last + 1, Duration::ZERO);
         }
-        self.0[window(from)..=last].iter_mut().for_each(|longest| *longest = took.max(*longest));
+        self.0[window(from)..=last].iter_mut().for_each(|longest| *longest = elapsed.max(*longest));
     }
 
     /// The longest in all windows that two times touch.
@@ -41,7 +41,7 @@ impl Windows {
         self.0.get(from..=to).unwrap_or_default().iter().copied().max().unwrap_or_default()
     }
 
-    fn merge(&mut self, other: &Windows) {
+    fn merge(&mut self, other: &WindowMaxima) {
         self.0.resize(self.0.len().max(other.0.len()), Duration::ZERO);
         self.0.iter_mut().zip(&other.0).for_each(|(longest, other)| *longest = (*other).max(*longest));
     }
@@ -53,66 +53,66 @@ fn window(at: Duration) -> usize {
 
 /// The shortest time that the same small work took in each second: others who run between do not count.
 #[derive(Default)]
-struct Pace(Vec<Duration>);
+struct CpuSpeed(Vec<Duration>);
 
-impl Pace {
-    fn note(&mut self, second: usize, took: Duration) {
+impl CpuSpeed {
+    fn record(&mut self, second: usize, elapsed: Duration) {
         if self.0.len() <= second {
             self.0.resize(second + 1, Duration::MAX);
         }
-        self.0[second] = took.min(self.0[second]);
+        self.0[second] = elapsed.min(self.0[second]);
     }
 
     /// The speed in the slowest second, as a share of that in the fastest.
-    fn slowest(&self) -> f64 {
-        let known = self.0.iter().filter(|took| **took < Duration::MAX);
+    fn min_ratio(&self) -> f64 {
+        let known = self.0.iter().filter(|elapsed| **elapsed < Duration::MAX);
         let (fastest, slowest) = (known.clone().min(), known.max());
         fastest.zip(slowest).map_or(1.0, |(fastest, slowest)| fastest.as_secs_f64() / slowest.as_secs_f64())
     }
 }
 
 /// What the threads beside the soak saw.
-pub struct Seen {
+pub struct NoiseReport {
     /// How late threads woke.
-    pub hiccups: Windows,
+    pub hiccups: WindowMaxima,
     /// How long flushes took.
-    pub flushes: Windows,
+    pub syncs: WindowMaxima,
     /// The speed of a processor in its slowest second, as a share of its fastest.
-    pub slowest: f64,
+    pub min_cpu_speed: f64,
 }
 
 /// The threads beside the soak.
-pub struct Meters {
+pub struct NoiseMonitor {
     stop: Arc<AtomicBool>,
-    hiccups: Vec<JoinHandle<(Windows, Pace)>>,
-    probe: JoinHandle<io::Result<Windows>>,
+    hiccups: Vec<JoinHandle<(WindowMaxima, CpuSpeed)>>,
+    probe: JoinHandle<io::Result<WindowMaxima>>,
 }
 
-impl Meters {
+impl NoiseMonitor {
     /// Starts them; times count from `begun`.
-    pub fn start(begun: Instant, dir: &Path) -> Meters {
+    pub fn start(started: Instant, dir: &Path) -> NoiseMonitor {
         let stop = Arc::new(AtomicBool::new(false));
         let hiccups = allowed_cpus().into_iter().map(|cpu| {
             let stop = stop.clone();
-            thread::spawn(move || hiccups(cpu, begun, &stop))
+            thread::spawn(move || hiccups(cpu, started, &stop))
         });
         let hiccups = hiccups.collect();
         let (stopped, path) = (stop.clone(), dir.join("probe"));
-        let probe = thread::spawn(move || probe(&path, begun, &stopped));
-        Meters { stop, hiccups, probe }
+        let probe = thread::spawn(move || probe(&path, started, &stopped));
+        NoiseMonitor { stop, hiccups, probe }
     }
 
     /// Ends them.
-    pub fn stop(self) -> Seen {
+    pub fn stop(self) -> NoiseReport {
         self.stop.store(true, Ordering::Relaxed);
-        let (mut hiccups, mut slowest) = (Windows::default(), 1.0_f64);
+        let (mut hiccups, mut min_cpu_speed) = (WindowMaxima::default(), 1.0_f64);
         for meter in self.hiccups {
-            let (late, pace) = meter.join().expect("a meter does not panic");
+            let (late, speed) = meter.join().expect("a meter does not panic");
             hiccups.merge(&late);
-            slowest = slowest.min(pace.slowest());
+            min_cpu_speed = min_cpu_speed.min(speed.min_ratio());
         }
         let probe = self.probe.join().expect("the probe does not panic");
-        Seen { hiccups, flushes: probe.expect("the folder can be written to"), slowest }
+        NoiseReport { hiccups, syncs: probe.expect("the folder can be written to"), min_cpu_speed }
     }
 }
 
@@ -121,35 +121,35 @@ fn allowed_cpus() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
 }
 
-fn hiccups(cpu: usize, begun: Instant, stop: &AtomicBool) -> (Windows, Pace) {
-    let mut only = CpuSet::new();
-    only.set(cpu);
-    sched_setaffinity(None, &only).expect("a thread may run where it is allowed to");
-    let (mut late, mut pace) = (Windows::default(), Pace::default());
+fn hiccups(cpu: usize, started: Instant, stop: &AtomicBool) -> (WindowMaxima, CpuSpeed) {
+    let mut cpu_set = CpuSet::new();
+    cpu_set.set(cpu);
+    sched_setaffinity(None, &cpu_set).expect("a thread may run where it is allowed to");
+    let (mut late, mut speed) = (WindowMaxima::default(), CpuSpeed::default());
     while !stop.load(Ordering::Relaxed) {
-        let from = begun.elapsed();
-        thread::sleep(NAP);
-        let to = begun.elapsed();
-        late.note(from, to, (to - from).saturating_sub(NAP));
-        black_box((0..PACE_STEPS).fold(black_box(1), |odd: u64, step| odd.wrapping_mul(odd | 1) ^ step));
-        pace.note(to.as_secs() as usize, begun.elapsed() - to);
+        let from = started.elapsed();
+        thread::sleep(METER_INTERVAL);
+        let to = started.elapsed();
+        late.record(from, to, (to - from).saturating_sub(METER_INTERVAL));
+        black_box((0..SPEED_PROBE_STEPS).fold(black_box(1), |odd: u64, step| odd.wrapping_mul(odd | 1) ^ step));
+        speed.record(to.as_secs() as usize, started.elapsed() - to);
     }
-    (late, pace)
+    (late, speed)
 }
 
-fn probe(path: &Path, begun: Instant, stop: &AtomicBool) -> io::Result<Windows> {
+fn probe(path: &Path, started: Instant, stop: &AtomicBool) -> io::Result<WindowMaxima> {
     let file = File::options().create_new(true).write(true).open(path)?;
     let block = [0x5a; PROBE_BYTES];
     file.write_all_at(&block, 0)?;
     file.sync_all()?;
-    let mut flushes = Windows::default();
+    let mut syncs = WindowMaxima::default();
     while !stop.load(Ordering::Relaxed) {
-        let from = begun.elapsed();
+        let from = started.elapsed();
         file.write_all_at(&block, 0)?;
         file.sync_data()?;
-        let to = begun.elapsed();
-        flushes.note(from, to, to - from);
-        thread::sleep(PROBE_EVERY);
+        let to = started.elapsed();
+        syncs.record(from, to, to - from);
+        thread::sleep(PROBE_INTERVAL);
     }
-    Ok(flushes)
+    Ok(syncs)
 }

@@ -3,8 +3,8 @@
 
 use crate::Bench;
 use crate::data::{USER_BYTES, Values, present, shuffled};
-use crate::overwrite::{ENTRIES, Overwritten, PASSES};
-use crate::report::Asked;
+use crate::overwrite::{ENTRIES, OverwriteResult, PASSES};
+use crate::report::Target;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,38 +17,38 @@ use std::time::{Duration, Instant};
 /// Everything but its log lies below this folder.
 const TABLES: &str = "keyspaces";
 /// How often its files are looked at: a table lives for longer.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Without a compaction for so long, it is settled.
-const QUIET: Duration = Duration::from_millis(500);
+const IDLE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Runs it, and tells how it was counted.
 pub fn overwrite(bench: &mut Bench) {
-    let (dir, entries, values) = (bench.fresh_dir(), bench.scaled(ENTRIES), Values::new());
+    let (dir, entries, values) = (bench.temp_dir(), bench.scaled(ENTRIES), Values::new());
     let database = Database::builder(dir.path()).cache_size(bench.cache_bytes() as u64).manual_journal_persist(true);
     let database = database.open().expect("an empty folder opens");
     let options = || KeyspaceCreateOptions::default().max_memtable_size(bench.memtable_bytes() as u64);
     let keyspace = database.keyspace("bench", options).expect("a sound disk");
     put_all(&keyspace, entries, &values, 0);
-    settle(&database, &keyspace);
-    let (watch, io) = (Watch::start(dir.path().join(TABLES)), bytes_to_disk());
-    let begun = Instant::now();
+    wait_for_compaction(&database, &keyspace);
+    let (sampler, io) = (DirSampler::start(dir.path().join(TABLES)), bytes_to_disk());
+    let started = Instant::now();
     (1..=PASSES).for_each(|pass| put_all(&keyspace, entries, &values, pass));
-    let put = begun.elapsed();
-    settle(&database, &keyspace);
-    let settled = begun.elapsed();
-    let (io, seen) = (bytes_to_disk() - io, watch.stop());
-    let done = Overwritten {
+    let put = started.elapsed();
+    wait_for_compaction(&database, &keyspace);
+    let compacted = started.elapsed();
+    let (io, usage) = (bytes_to_disk() - io, sampler.stop());
+    let done = OverwriteResult {
         live_bytes: entries * USER_BYTES,
-        bytes_written: seen.written,
-        bytes_peak: seen.peak,
-        bytes_settled: seen.now,
-        took: [put, settled],
+        bytes_written: usage.written,
+        bytes_peak: usage.peak,
+        bytes_compacted: usage.now,
+        elapsed: [put, compacted],
         waited: None,
         cpu: None,
     };
-    done.tell(bench, "fjall: ", false);
+    done.report(bench, "fjall: ", false);
     let all = io as f64 / (entries * PASSES * USER_BYTES) as f64;
-    bench.report.row("fjall: written a user byte, with its log", Asked::Nothing, all, "bytes");
+    bench.report.row("fjall: written a user byte, with its log", Target::None, all, "bytes");
     bench
         .report
         .note("fjall: no compression, its log left to the system, jobs on threads of its own; bytes are the greatest");
@@ -60,16 +60,16 @@ pub fn overwrite(bench: &mut Bench) {
 
 fn put_all(keyspace: &Keyspace, entries: u64, values: &Values, pass: u64) {
     for number in shuffled(entries, pass).into_iter().map(u64::from) {
-        keyspace.insert(present(number), &values.of(number, pass)[..]).expect("a sound disk");
+        keyspace.insert(present(number), &values.for_key(number, pass)[..]).expect("a sound disk");
     }
 }
 
 /// Flushes, and waits until it compacts no more.
-fn settle(database: &Database, keyspace: &Keyspace) {
+fn wait_for_compaction(database: &Database, keyspace: &Keyspace) {
     keyspace.rotate_memtable_and_wait().expect("a sound disk");
     let mut quiet = Instant::now();
-    while quiet.elapsed() < QUIET {
-        thread::sleep(LOOK_EVERY);
+    while quiet.elapsed() < IDLE_PERIOD {
+        thread::sleep(POLL_INTERVAL);
         if database.active_compactions() > 0 || database.outstanding_flushes() > 0 {
             quiet = Instant::now();
         }
@@ -85,7 +85,7 @@ fn bytes_to_disk() -> u64 {
 
 /// What was seen of a folder.
 #[derive(Default)]
-struct Seen {
+struct DirUsage {
     /// Bytes that were not there at the start.
     written: u64,
     peak: u64,
@@ -93,48 +93,48 @@ struct Seen {
 }
 
 /// A thread that looks at a folder.
-struct Watch {
+struct DirSampler {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Seen>,
+    thread: JoinHandle<DirUsage>,
 }
 
-impl Watch {
-    fn start(folder: PathBuf) -> Watch {
+impl DirSampler {
+    fn start(folder: PathBuf) -> DirSampler {
         let (mut lengths, mut before) = (BTreeMap::new(), 0);
-        look(&folder, &mut lengths, &mut before);
+        sample_dir(&folder, &mut lengths, &mut before);
         let at_first: u64 = lengths.values().sum();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = thread::spawn(move || {
-            let mut seen = Seen::default();
+            let mut usage = DirUsage::default();
             loop {
                 // One look is taken after the stop, so that the end is seen.
                 let last = stopped.load(Ordering::Relaxed);
-                seen.now = 0;
-                look(&folder, &mut lengths, &mut seen.now);
-                seen.peak = seen.peak.max(seen.now);
+                usage.now = 0;
+                sample_dir(&folder, &mut lengths, &mut usage.now);
+                usage.peak = usage.peak.max(usage.now);
                 if last {
-                    seen.written = lengths.values().sum::<u64>() - at_first;
-                    return seen;
+                    usage.written = lengths.values().sum::<u64>() - at_first;
+                    return usage;
                 }
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(POLL_INTERVAL);
             }
         });
-        Watch { stop, thread }
+        DirSampler { stop, thread }
     }
 
-    fn stop(self) -> Seen {
+    fn stop(self) -> DirUsage {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the watch does not panic")
     }
 }
 
 /// Notes the greatest length of each file, and adds up those of now. Files may go meanwhile.
-fn look(folder: &Path, lengths: &mut BTreeMap<PathBuf, u64>, now: &mut u64) {
+fn sample_dir(folder: &Path, lengths: &mut BTreeMap<PathBuf, u64>, now: &mut u64) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
-            look(&entry.path(), lengths, now);
+            sample_dir(&entry.path(), lengths, now);
             continue;
         }
         *now += metadata.len();

@@ -10,44 +10,44 @@ use std::path::Path;
 
 /// What is asked of a figure.
 #[derive(Clone, Copy)]
-pub enum Asked {
+pub enum Target {
     /// Nothing: it is there to explain the others.
-    Nothing,
+    None,
     AtLeast(f64),
     AtMost(f64),
 }
 
-impl Asked {
+impl Target {
     fn is_met(self, got: f64) -> Option<bool> {
         match self {
-            Asked::Nothing => None,
-            Asked::AtLeast(least) => Some(got >= least),
-            Asked::AtMost(most) => Some(got <= most),
+            Target::None => None,
+            Target::AtLeast(min) => Some(got >= min),
+            Target::AtMost(max) => Some(got <= max),
         }
     }
 }
 
-impl fmt::Display for Asked {
+impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Asked::Nothing => Ok(()),
-            Asked::AtLeast(least) => write!(f, "≥ {}", shown(*least)),
-            Asked::AtMost(most) => write!(f, "≤ {}", shown(*most)),
+            Target::None => Ok(()),
+            Target::AtLeast(min) => write!(f, "≥ {}", format_number(*min)),
+            Target::AtMost(max) => write!(f, "≤ {}", format_number(*max)),
         }
     }
 }
 
 struct Row {
     name: String,
-    asked: Asked,
-    got: f64,
+    target: Target,
+    actual: f64,
     unit: &'static str,
 }
 
 /// The rows of the scenario that runs, and where all of them are kept.
 pub struct Report {
     json: Option<File>,
-    host: Map<String, Value>,
+    environment: Map<String, Value>,
     scenario: &'static str,
     rows: Vec<Row>,
     notes: Vec<String>,
@@ -55,13 +55,13 @@ pub struct Report {
 
 impl Report {
     /// Appends to `json` when it is given; `host` goes into each line.
-    pub fn new(json: Option<&Path>, host: Map<String, Value>) -> anyhow::Result<Report> {
+    pub fn new(json: Option<&Path>, environment: Map<String, Value>) -> anyhow::Result<Report> {
         let open = |path: &Path| {
             let file = File::options().create(true).append(true).open(path);
             file.with_context(|| format!("opening {}", path.display()))
         };
         let json = json.map(open).transpose()?;
-        Ok(Report { json, host, scenario: "", rows: Vec::new(), notes: Vec::new() })
+        Ok(Report { json, environment, scenario: "", rows: Vec::new(), notes: Vec::new() })
     }
 
     /// The next rows are of this scenario.
@@ -71,9 +71,9 @@ impl Report {
     }
 
     /// Adds a figure.
-    pub fn row(&mut self, name: impl Into<String>, asked: Asked, got: f64, unit: &'static str) {
-        assert!(got.is_finite(), "a figure is a number");
-        self.rows.push(Row { name: name.into(), asked, got, unit });
+    pub fn row(&mut self, name: impl Into<String>, target: Target, actual: f64, unit: &'static str) {
+        assert!(actual.is_finite(), "a figure is a number");
+        self.rows.push(Row { name: name.into(), target, actual, unit });
     }
 
     /// Adds words below the table: how something was counted, or why it was not.
@@ -86,20 +86,20 @@ impl Report {
         let mut table = Table::new();
         table.load_style(TableStyle::new()).set_header([self.scenario, "asked", "got", "unit", ""]);
         for row in &self.rows {
-            let met = row.asked.is_met(row.got).map_or("", |met| if met { "met" } else { "MISSED" });
-            table.add_row([&row.name, &row.asked.to_string(), &shown(row.got), row.unit, met]);
+            let met = row.target.is_met(row.actual).map_or("", |met| if met { "met" } else { "MISSED" });
+            table.add_row([&row.name, &row.target.to_string(), &format_number(row.actual), row.unit, met]);
         }
         table.column_iter_mut().skip(1).take(2).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
         println!("{table}");
         self.notes.drain(..).for_each(|note| println!("  {note}"));
         for row in std::mem::take(&mut self.rows) {
-            let mut line = json!({ "scenario": self.scenario, "row": row.name, "got": row.got, "unit": row.unit });
-            match row.asked {
-                Asked::Nothing => {}
-                Asked::AtLeast(least) => line["asked"] = json!({ "at_least": least }),
-                Asked::AtMost(most) => line["asked"] = json!({ "at_most": most }),
+            let mut line = json!({ "scenario": self.scenario, "row": row.name, "got": row.actual, "unit": row.unit });
+            match row.target {
+                Target::None => {}
+                Target::AtLeast(min) => line["asked"] = json!({ "at_least": min }),
+                Target::AtMost(max) => line["asked"] = json!({ "at_most": max }),
             }
-            line.as_object_mut().expect("it was made as one").extend(self.host.clone());
+            line.as_object_mut().expect("it was made as one").extend(self.environment.clone());
             if let Some(file) = &mut self.json {
                 writeln!(file, "{line}").context("writing the JSON lines")?;
             }
@@ -109,10 +109,10 @@ impl Report {
 }
 
 /// Large numbers whole and with commas, small ones with three digits that count.
-fn shown(number: f64) -> String {
+fn format_number(number: f64) -> String {
     if number.abs() < 100.0 {
-        let places = if number == 0.0 { 0 } else { 2 - number.abs().log10().floor() as i32 };
-        let digits = places.max(0) as usize;
+        let decimals = if number == 0.0 { 0 } else { 2 - number.abs().log10().floor() as i32 };
+        let digits = decimals.max(0) as usize;
         return format!("{number:.digits$}");
     }
     let mut digits = format!("{number:.0}");

@@ -1,7 +1,7 @@
 //! Futures side by side on one thread, over one ring: as a host runs them, without a host.
 
 use crate::host::thread_cpu;
-use ringkv_storage::disk::uring::ring::Ring;
+use ringkv_storage::disk::uring::ring::Uring;
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -12,9 +12,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 /// Set when a future may go on.
-struct Awake(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Awake {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -23,9 +23,9 @@ impl Wake for Awake {
     }
 }
 
-impl Awake {
-    fn new() -> Arc<Awake> {
-        Arc::new(Awake(AtomicBool::new(true)))
+impl WakeFlag {
+    fn new() -> Arc<WakeFlag> {
+        Arc::new(WakeFlag(AtomicBool::new(true)))
     }
     fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
@@ -41,7 +41,7 @@ impl Awake {
 
 struct Task {
     future: Pin<Box<dyn Future<Output = ()>>>,
-    awake: Arc<Awake>,
+    woken: Arc<WakeFlag>,
     waker: Waker,
     /// Where its CPU time is added up, when somebody asks for it.
     cpu: Option<Rc<Cell<Duration>>>,
@@ -49,12 +49,12 @@ struct Task {
 
 impl Task {
     fn poll(&mut self) -> Poll<()> {
-        let Some(cpu) = &self.cpu else { return self.awake.poll(&self.waker, self.future.as_mut()) };
-        if !self.awake.is_set() {
+        let Some(cpu) = &self.cpu else { return self.woken.poll(&self.waker, self.future.as_mut()) };
+        if !self.woken.is_set() {
             return Poll::Pending;
         }
         let before = thread_cpu();
-        let polled = self.awake.poll(&self.waker, self.future.as_mut());
+        let polled = self.woken.poll(&self.waker, self.future.as_mut());
         cpu.set(cpu.get() + (thread_cpu() - before));
         polled
     }
@@ -62,15 +62,15 @@ impl Task {
 
 /// The tasks of a thread and the ring that wakes them. Clones are the same.
 #[derive(Clone)]
-pub struct Tasks {
-    ring: Ring,
+pub struct Executor {
+    uring: Uring,
     tasks: Rc<RefCell<Vec<Task>>>,
 }
 
-impl Tasks {
+impl Executor {
     /// None yet.
-    pub fn new(ring: Ring) -> Tasks {
-        Tasks { ring, tasks: Rc::default() }
+    pub fn new(uring: Uring) -> Executor {
+        Executor { uring, tasks: Rc::default() }
     }
 
     /// Adds one; it runs when somebody turns.
@@ -84,32 +84,32 @@ impl Tasks {
     }
 
     fn add(&self, cpu: Option<Rc<Cell<Duration>>>, future: impl Future<Output = ()> + 'static) {
-        let awake = Awake::new();
-        let waker = Waker::from(awake.clone());
-        self.tasks.borrow_mut().push(Task { future: Box::pin(future), awake, waker, cpu });
+        let woken = WakeFlag::new();
+        let waker = Waker::from(woken.clone());
+        self.tasks.borrow_mut().push(Task { future: Box::pin(future), woken, waker, cpu });
     }
 
     /// Lets each that is awake go on once, then hands out completions; never waits.
-    pub fn turn(&self) {
-        self.poll_all();
-        self.turn_ring();
+    pub fn poll(&self) {
+        self.poll_tasks();
+        self.poll_uring();
     }
 
     /// As [`Tasks::turn`]; sleeps until something completes when nobody can go on.
-    pub fn turn_waiting(&self) {
-        self.poll_all();
+    pub fn poll_blocking(&self) {
+        self.poll_tasks();
         if !self.tasks.borrow().is_empty() {
-            self.rest(false);
+            self.poll_or_park(false);
         }
     }
 
     /// As [`Tasks::turn`]; sleeps for at most `limit`, or until something completes, when nobody can go on.
-    pub fn turn_within(&self, limit: Duration) {
-        self.poll_all();
-        if self.is_awake() {
-            self.turn_ring();
-        } else if self.ring.in_flight() > 0 {
-            self.ring.turn().and_then(|_| self.ring.nap(limit)).expect("the ring works");
+    pub fn poll_timeout(&self, limit: Duration) {
+        self.poll_tasks();
+        if self.any_woken() {
+            self.poll_uring();
+        } else if self.uring.in_flight() > 0 {
+            self.uring.poll().and_then(|_| self.uring.wait_timeout(limit)).expect("the ring works");
         } else {
             std::thread::sleep(limit);
         }
@@ -123,33 +123,33 @@ impl Tasks {
     /// The same; looks for completions for so long before each sleep, as a core that was given a time to spin does.
     pub fn run_spinning(&self, limit: Duration) {
         loop {
-            self.poll_all();
+            self.poll_tasks();
             if self.tasks.borrow().is_empty() {
                 return;
             }
             self.spin(limit);
-            self.rest(false);
+            self.poll_or_park(false);
         }
     }
 
     /// Until somebody is awake, for so long at most.
     fn spin(&self, limit: Duration) {
-        let begun = Instant::now();
-        while !self.is_awake() && begun.elapsed() < limit {
-            self.turn_ring();
+        let started = Instant::now();
+        while !self.any_woken() && started.elapsed() < limit {
+            self.poll_uring();
         }
     }
 
     /// Runs a future to its end, and the tasks beside it.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        let (awake, mut future) = (Awake::new(), pin!(future));
-        let waker = Waker::from(awake.clone());
+        let (woken, mut future) = (WakeFlag::new(), pin!(future));
+        let waker = Waker::from(woken.clone());
         loop {
-            if let Poll::Ready(output) = awake.poll(&waker, future.as_mut()) {
+            if let Poll::Ready(output) = woken.poll(&waker, future.as_mut()) {
                 return output;
             }
-            self.poll_all();
-            self.rest(awake.is_set());
+            self.poll_tasks();
+            self.poll_or_park(woken.is_set());
         }
     }
 
@@ -157,27 +157,27 @@ impl Tasks {
     ///
     /// # Panics
     /// When nobody is awake and nothing is in flight: somebody waits for what never comes.
-    fn rest(&self, awake: bool) {
-        if awake || self.is_awake() {
-            return self.turn_ring();
+    fn poll_or_park(&self, woken: bool) {
+        if woken || self.any_woken() {
+            return self.poll_uring();
         }
-        assert!(self.ring.in_flight() > 0, "a task waits for what never comes");
-        self.ring.turn_waiting().expect("the ring works");
+        assert!(self.uring.in_flight() > 0, "a task waits for what never comes");
+        self.uring.poll_blocking().expect("the ring works");
     }
 
-    fn is_awake(&self) -> bool {
-        self.tasks.borrow().iter().any(|task| task.awake.is_set())
+    fn any_woken(&self) -> bool {
+        self.tasks.borrow().iter().any(|task| task.woken.is_set())
     }
 
-    fn turn_ring(&self) {
-        self.ring.turn().expect("the ring works");
+    fn poll_uring(&self) {
+        self.uring.poll().expect("the ring works");
     }
 
     /// The list is taken out meanwhile, because a task may add others.
-    fn poll_all(&self) {
+    fn poll_tasks(&self) {
         let mut tasks = self.tasks.take();
         tasks.retain_mut(|task| task.poll().is_pending());
-        let fresh = self.tasks.replace(tasks);
-        self.tasks.borrow_mut().extend(fresh);
+        let spawned = self.tasks.replace(tasks);
+        self.tasks.borrow_mut().extend(spawned);
     }
 }

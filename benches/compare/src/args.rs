@@ -3,8 +3,8 @@
 use crate::data::USER_BYTES;
 use crate::error::Error;
 use crate::peer::Engine;
-use crate::row::Row;
-use crate::turn::{Compression, Turn};
+use crate::row::Workload;
+use crate::turn::{Compression, Trial};
 use clap::{Parser, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub struct Args {
     pub engines: Vec<Engine>,
     /// Which work [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub rows: Vec<Row>,
+    pub rows: Vec<Workload>,
     /// Distinct keys, 16 bytes each, with values of 100 bytes.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..1 << 32))]
     pub entries: u64,
@@ -55,12 +55,12 @@ pub struct Args {
     pub svg: Option<PathBuf>,
     /// What the program says to itself.
     #[command(subcommand)]
-    pub inner: Option<Inner>,
+    pub inner: Option<InternalCommand>,
 }
 
 /// What the program starts itself for.
 #[derive(Debug, Subcommand)]
-pub enum Inner {
+pub enum InternalCommand {
     /// One engine does one row's work.
     #[command(hide = true)]
     Turn {
@@ -78,7 +78,7 @@ pub enum Inner {
 /// Of the data, the cache of the row that reads from disk.
 const SMALL_CACHE_PERCENT: u64 = 5;
 /// A cache that holds all, with what an engine keeps beside an entry.
-const LARGE_CACHE_TIMES: u64 = 4;
+const LARGE_CACHE_FACTOR: u64 = 4;
 const GETS_MAX: u64 = 1_000_000;
 /// The smallest cache: an engine needs some to work at all.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
@@ -92,7 +92,7 @@ impl Args {
         engines.dedup();
         if engines.is_empty() {
             let how = "cargo run --release -p ringkv-compare --features peers; RocksDB needs more, see README.md";
-            return Err(Error::Asked(format!("no engine is built in: {how}")));
+            return Err(Error::InvalidArgs(format!("no engine is built in: {how}")));
         }
         match engines.iter().find(|engine| !engine.is_built()).map(|engine| (*engine, engine.feature())) {
             Some((engine, feature)) => Err(Error::NotBuilt { engine, feature: feature.unwrap_or_default() }),
@@ -101,28 +101,28 @@ impl Args {
     }
 
     /// The rows that were asked for, in the order in which they run.
-    pub fn rows(&self) -> Vec<Row> {
-        let mut rows = if self.rows.is_empty() { Row::value_variants().to_vec() } else { self.rows.clone() };
-        rows.sort_unstable();
-        rows.dedup();
-        rows
+    pub fn workloads(&self) -> Vec<Workload> {
+        let mut workloads = if self.rows.is_empty() { Workload::value_variants().to_vec() } else { self.rows.clone() };
+        workloads.sort_unstable();
+        workloads.dedup();
+        workloads
     }
 
     /// A turn of these arguments.
-    pub fn turn(&self, engine: Engine, row: Row, dir: &Path) -> Turn {
+    pub fn trial(&self, engine: Engine, row: Workload, dir: &Path) -> Trial {
         let entries = if row.overwrites() { self.overwrite_entries } else { self.entries };
         let data = entries * USER_BYTES;
         let cache_bytes = match row {
-            Row::GetCached => data * LARGE_CACHE_TIMES,
-            Row::GetDisk => data * SMALL_CACHE_PERCENT / 100,
+            Workload::GetCached => data * LARGE_CACHE_FACTOR,
+            Workload::GetDisk => data * SMALL_CACHE_PERCENT / 100,
             _ => self.cache_mib << 20,
         };
-        Turn {
+        Trial {
             engine,
             row,
             dir: dir.to_owned(),
             entries,
-            passes: if row == Row::Steady { 1 } else { self.overwrites },
+            passes: if row == Workload::Steady { 1 } else { self.overwrites },
             gets: self.gets.unwrap_or(entries.min(GETS_MAX)),
             compression: self.compression,
             write_buffer_bytes: self.write_buffer_mib << 20,
@@ -140,19 +140,19 @@ mod tests {
     }
 
     #[test]
-    fn rows_and_engines_come_in_their_order() {
+    fn workloads_and_engines_are_sorted_and_deduplicated() {
         let args = parsed(&["--rows", "mixed,load-random,mixed", "--engines", "null"]);
-        assert_eq!(args.rows(), [Row::LoadRandom, Row::Mixed]);
+        assert_eq!(args.workloads(), [Workload::LoadRandom, Workload::Mixed]);
         assert_eq!(args.engines().unwrap(), [Engine::Null]);
     }
 
     #[test]
-    fn caches_are_as_large_as_the_row_says() {
+    fn cache_size_depends_on_the_workload() {
         let args = parsed(&["--entries", "1000000", "--cache-mib", "32"]);
-        let cache = |row| args.turn(Engine::Null, row, Path::new("/x")).cache_bytes;
-        assert_eq!(cache(Row::Scan), 32 << 20);
-        assert_eq!(cache(Row::GetDisk), 5_800_000);
-        assert_eq!(cache(Row::GetCached), 464_000_000);
-        assert_eq!(args.turn(Engine::Null, Row::Overwrite, Path::new("/x")).calls(), 20_000_000);
+        let cache = |row| args.trial(Engine::Null, row, Path::new("/x")).cache_bytes;
+        assert_eq!(cache(Workload::Scan), 32 << 20);
+        assert_eq!(cache(Workload::GetDisk), 5_800_000);
+        assert_eq!(cache(Workload::GetCached), 464_000_000);
+        assert_eq!(args.trial(Engine::Null, Workload::Overwrite, Path::new("/x")).calls(), 20_000_000);
     }
 }

@@ -2,13 +2,13 @@
 
 use crate::args::Args;
 use crate::error::Error;
-use crate::figures::Figures;
+use crate::figures::TrialMetrics;
 use crate::peer::Engine;
-use crate::report::json::Lines;
-use crate::report::{Report, bars, number::short, table};
-use crate::row::Row;
-use crate::sweep::Folder;
-use crate::turn::{Compression, Turn, Word};
+use crate::report::json::JsonLines;
+use crate::report::{Report, bars, number::format_short, table};
+use crate::row::Workload;
+use crate::sweep::ScratchDir;
+use crate::turn::{ChildMessage, Compression, Trial};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -20,36 +20,36 @@ use std::process::{Command, Stdio};
 /// # Errors
 /// Those of the first turn that failed.
 pub fn run(args: &Args) -> Result<(), Error> {
-    let (engines, rows) = (args.engines()?, args.rows());
+    let (engines, workloads) = (args.engines()?, args.workloads());
     let mut report = Report::default();
-    let taken = take_all(args, &engines, &rows, &mut report);
-    if !report.rows().is_empty() {
+    let result = run_trials(args, &engines, &workloads, &mut report);
+    if !report.workloads().is_empty() {
         print!("{}", table::tables(&report));
         println!("{}", conditions(args));
     }
     if let Some(dir) = &args.svg {
         bars::write(&report, &conditions(args), dir)?;
     }
-    taken
+    result
 }
 
-fn take_all(args: &Args, engines: &[Engine], rows: &[Row], report: &mut Report) -> Result<(), Error> {
-    let folder = Folder::new(&args.dir)?;
-    let mut lines = args.json.as_deref().map(|path| Lines::open(path, folder.path())).transpose()?;
-    let turns = args.runs * (rows.len() * engines.len()) as u64;
-    let mut taken = 0;
+fn run_trials(args: &Args, engines: &[Engine], workloads: &[Workload], report: &mut Report) -> Result<(), Error> {
+    let scratch = ScratchDir::new(&args.dir)?;
+    let mut lines = args.json.as_deref().map(|path| JsonLines::open(path, scratch.path())).transpose()?;
+    let total = args.runs * (workloads.len() * engines.len()) as u64;
+    let mut started = 0;
     for run in 1..=args.runs {
-        for (row, engine) in order(rows, engines, run) {
-            taken += 1;
-            let label = format!("{taken}/{turns}: run {run} of {}, {row}, {engine}", args.runs);
-            let turn = args.turn(engine, row, &place(&folder, engine, row));
-            let figures = prepared(args, &turn, &label)?;
+        for (workload, engine) in trial_order(workloads, engines, run) {
+            started += 1;
+            let label = format!("{started}/{total}: run {run} of {}, {workload}, {engine}", args.runs);
+            let trial = args.trial(engine, workload, &data_dir(&scratch, engine, workload));
+            let metrics = prepare_and_run(args, &trial, &label)?;
             if let Some(lines) = &mut lines {
-                lines.add(run, &turn, &figures)?;
+                lines.add(run, &trial, &metrics)?;
             }
-            report.add(figures);
-            if is_last_in_place(row, rows) {
-                remove(&turn.dir)?;
+            report.add(metrics);
+            if is_last_user_of_dir(workload, workloads) {
+                remove(&trial.dir)?;
             }
         }
     }
@@ -57,41 +57,41 @@ fn take_all(args: &Args, engines: &[Engine], rows: &[Row], report: &mut Report) 
 }
 
 /// Row by row, in each all engines; in every run another is the first.
-fn order(rows: &[Row], engines: &[Engine], run: u64) -> Vec<(Row, Engine)> {
+fn trial_order(workloads: &[Workload], engines: &[Engine], run: u64) -> Vec<(Workload, Engine)> {
     let mut engines = engines.to_vec();
     let first = run as usize % engines.len();
     engines.rotate_left(first);
-    rows.iter().flat_map(|row| engines.iter().map(|engine| (*row, *engine))).collect()
+    workloads.iter().flat_map(|workload| engines.iter().map(|engine| (*workload, *engine))).collect()
 }
 
 /// Rows that need data find it where the first row has left it.
-fn place(folder: &Folder, engine: Engine, row: Row) -> PathBuf {
-    let row = if row.needs_data() { Row::LoadRandom } else { row };
-    folder.join(&format!("{engine}-{row}"))
+fn data_dir(scratch: &ScratchDir, engine: Engine, workload: Workload) -> PathBuf {
+    let workload = if workload.needs_data() { Workload::LoadRandom } else { workload };
+    scratch.join(&format!("{engine}-{workload}"))
 }
 
 /// Whether no later row works on what this one leaves.
-fn is_last_in_place(row: Row, rows: &[Row]) -> bool {
-    let shares = |row: Row| row == Row::LoadRandom || row.needs_data();
-    !shares(row) || !rows.iter().any(|later| *later > row && shares(*later))
+fn is_last_user_of_dir(workload: Workload, workloads: &[Workload]) -> bool {
+    let shares = |workload: Workload| workload == Workload::LoadRandom || workload.needs_data();
+    !shares(workload) || !workloads.iter().any(|later| *later > workload && shares(*later))
 }
 
 /// Takes a turn, and before it the one that writes what it needs where nobody has.
-fn prepared(args: &Args, turn: &Turn, label: &str) -> Result<Figures, Error> {
-    if !turn.dir.exists() {
-        fs::create_dir(&turn.dir).map_err(Error::file("make", &turn.dir))?;
-        if turn.row.needs_data() {
-            let load = args.turn(turn.engine, Row::LoadRandom, &turn.dir);
-            take(&load, &format!("{label}: loading"))?;
+fn prepare_and_run(args: &Args, trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
+    if !trial.dir.exists() {
+        fs::create_dir(&trial.dir).map_err(Error::file("make", &trial.dir))?;
+        if trial.row.needs_data() {
+            let load = args.trial(trial.engine, Workload::LoadRandom, &trial.dir);
+            run_in_child(&load, &format!("{label}: loading"))?;
         }
     }
-    take(turn, label)
+    run_in_child(trial, label)
 }
 
 /// Takes a turn in a process of its own. What it leaves unwritten is on the disk before the next begins.
-fn take(turn: &Turn, label: &str) -> Result<Figures, Error> {
+fn run_in_child(trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
     let program = std::env::current_exe().map_err(Error::file("find", Path::new("this program")))?;
-    let text = serde_json::to_string(turn).expect("it is made of what JSON has");
+    let text = serde_json::to_string(trial).expect("it is made of what JSON has");
     let mut command = Command::new(&program);
     let mut child = command
         .args(["turn", &text])
@@ -99,27 +99,27 @@ fn take(turn: &Turn, label: &str) -> Result<Figures, Error> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(Error::file("start", &program))?;
-    let progress = progress(label, turn.calls());
+    let progress = progress(label, trial.calls());
     let mut last = Ok(None);
-    for line in child.stdout.take().into_iter().flat_map(|words| BufReader::new(words).lines()) {
+    for line in child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines()) {
         let text = line.map_err(Error::file("hear", &program))?;
         match serde_json::from_str(&text) {
-            Ok(Word::Done(calls)) => progress.set_position(calls),
-            Ok(Word::Figures(figures)) => last = Ok(Some(*figures)),
-            Ok(Word::Failed(why)) => last = Err(Error::Said(why)),
-            Err(_) => last = Err(Error::Garbled { text }),
+            Ok(ChildMessage::Done(calls)) => progress.set_position(calls),
+            Ok(ChildMessage::Figures(metrics)) => last = Ok(Some(*metrics)),
+            Ok(ChildMessage::Failed(reason)) => last = Err(Error::ChildFailed(reason)),
+            Err(_) => last = Err(Error::InvalidMessage { text }),
         }
     }
     progress.finish_and_clear();
     let status = child.wait().map_err(Error::file("wait for", &program))?;
-    sync(&turn.dir)?;
-    let silent = Error::Silent { engine: turn.engine, row: turn.row, status };
-    last?.filter(|_| status.success()).ok_or(silent)
+    sync(&trial.dir)?;
+    let no_result = Error::ChildExited { engine: trial.engine, row: trial.row, status };
+    last?.filter(|_| status.success()).ok_or(no_result)
 }
 
 /// Writes all of a file system that is not on the disk.
 fn sync(dir: &Path) -> Result<(), Error> {
-    let synced = File::open(dir).and_then(|folder| Ok(rustix::fs::syncfs(&folder)?));
+    let synced = File::open(dir).and_then(|scratch| Ok(rustix::fs::syncfs(&scratch)?));
     synced.map_err(Error::file("sync", dir))
 }
 
@@ -143,7 +143,7 @@ fn conditions(args: &Args) -> String {
         Compression::Lz4 => "LZ4, half of each value zeros",
     };
     let runs = if args.runs == 1 { "1 run".to_owned() } else { format!("{} runs", args.runs) };
-    let [entries, overwritten] = [args.entries, args.overwrite_entries].map(|count| short(count as f64));
+    let [entries, overwritten] = [args.entries, args.overwrite_entries].map(|count| format_short(count as f64));
     format!(
         "{entries} entries ({overwritten} overwritten {} times), 16 + 100 bytes, write buffer {} MiB, cache {} MiB, {compression}, {runs}",
         args.overwrites, args.write_buffer_mib, args.cache_mib
@@ -155,18 +155,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engines_take_turns() {
-        let (rows, engines) = ([Row::LoadRandom, Row::Scan], [Engine::Fjall, Engine::Lmdb]);
-        let [odd, even] = [1, 2].map(|run| order(&rows, &engines, run));
-        assert_eq!(odd.first(), Some(&(Row::LoadRandom, Engine::Lmdb)));
-        assert_eq!(even.first(), Some(&(Row::LoadRandom, Engine::Fjall)));
-        assert_eq!(even.get(2), Some(&(Row::Scan, Engine::Fjall)));
+    fn engine_order_rotates_between_runs() {
+        let (workloads, engines) = ([Workload::LoadRandom, Workload::Scan], [Engine::Fjall, Engine::Lmdb]);
+        let [odd, even] = [1, 2].map(|run| trial_order(&workloads, &engines, run));
+        assert_eq!(odd.first(), Some(&(Workload::LoadRandom, Engine::Lmdb)));
+        assert_eq!(even.first(), Some(&(Workload::LoadRandom, Engine::Fjall)));
+        assert_eq!(even.get(2), Some(&(Workload::Scan, Engine::Fjall)));
     }
 
     #[test]
-    fn data_is_kept_for_the_last_that_needs_it() {
-        let rows = [Row::LoadRandom, Row::Scan, Row::Mixed, Row::Synced];
-        let last: Vec<bool> = rows.iter().map(|row| is_last_in_place(*row, &rows)).collect();
+    fn data_is_kept_until_its_last_workload() {
+        let workloads = [Workload::LoadRandom, Workload::Scan, Workload::Mixed, Workload::Synced];
+        let last: Vec<bool> = workloads.iter().map(|workload| is_last_user_of_dir(*workload, &workloads)).collect();
         assert_eq!(last, [false, false, true, true]);
     }
 }

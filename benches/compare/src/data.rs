@@ -16,16 +16,16 @@ const PREFIX: [u8; 8] = *b"compare:";
 pub type Key = [u8; KEY_BYTES];
 
 /// Key number `n` of those that are there: even numbers in the order of bytes.
-pub fn present(n: u64) -> Key {
-    spelled(2 * n)
+pub fn present_key(n: u64) -> Key {
+    encode_key(2 * n)
 }
 
 /// Key number `n` of those that are not: each lies between two that are, so that no range of a table leaves it out.
-pub fn absent(n: u64) -> Key {
-    spelled(2 * n + 1)
+pub fn absent_key(n: u64) -> Key {
+    encode_key(2 * n + 1)
 }
 
-fn spelled(number: u64) -> Key {
+fn encode_key(number: u64) -> Key {
     let mut key = [0; KEY_BYTES];
     let (prefix, digits) = key.split_at_mut(PREFIX.len());
     prefix.copy_from_slice(&PREFIX);
@@ -34,14 +34,14 @@ fn spelled(number: u64) -> Key {
 }
 
 /// Which of the present keys this is.
-pub fn number_of(key: &[u8]) -> Option<u64> {
+pub fn key_number(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(&PREFIX)?.try_into().ok()?;
     let number = u64::from_be_bytes(digits);
     number.is_multiple_of(2).then_some(number / 2)
 }
 
 /// A number without a pattern for each number (Steele et al. 2014, SplitMix64).
-fn mixed(number: u64) -> u64 {
+fn mix64(number: u64) -> u64 {
     let mut x = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -49,18 +49,18 @@ fn mixed(number: u64) -> u64 {
 }
 
 /// Random numbers, the same for everyone who gives the same seed.
-pub struct Random(u64);
+pub struct Rng(u64);
 
-impl Random {
+impl Rng {
     /// Starts anew.
-    pub fn new(seed: u64) -> Random {
-        Random(mixed(seed))
+    pub fn new(seed: u64) -> Rng {
+        Rng(mix64(seed))
     }
 
     /// The next of 64 bits.
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mixed(self.0)
+        mix64(self.0)
     }
 
     /// The next below `bound`, all as likely (but for one part in 2^32 or less).
@@ -81,23 +81,23 @@ pub struct Permutation {
     add: u64,
 }
 
-const ROUNDS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
+const MULTIPLIERS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
 impl Permutation {
     /// An order of the numbers below `count`, at least one, below 2^40.
     pub fn new(count: u64, seed: u64) -> Permutation {
         assert!((1..1 << 40).contains(&count), "{count} numbers cannot be permuted");
         let bits = (64 - (count - 1).leading_zeros()).max(1);
-        Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: mixed(seed) }
+        Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: mix64(seed) }
     }
 
     /// The number at `place`.
-    pub fn at(&self, place: u64) -> u64 {
-        debug_assert!(place < self.count);
-        let mut x = place;
+    pub fn at(&self, index: u64) -> u64 {
+        debug_assert!(index < self.count);
+        let mut x = index;
         loop {
             x = x.wrapping_add(self.add) & self.mask;
-            for odd in ROUNDS {
+            for odd in MULTIPLIERS {
                 x = (x ^ (x >> self.shift)).wrapping_mul(odd) & self.mask;
             }
             x ^= x >> self.shift;
@@ -116,17 +116,17 @@ pub struct Values {
 impl Values {
     /// Values of [`VALUE_BYTES`]; of `compressible` ones every other half is zeros.
     pub fn new(compressible: bool) -> Values {
-        let mut random = Random::new(1);
+        let mut rng = Rng::new(1);
         let byte = |at: usize| {
             let zero = compressible && at % VALUE_BYTES >= VALUE_BYTES / 2;
-            if zero { 0 } else { random.next() as u8 }
+            if zero { 0 } else { rng.next() as u8 }
         };
         Values { pool: (0..POOL_BYTES + VALUE_BYTES).map(byte).collect() }
     }
 
     /// The value that key number `number` gets in pass number `pass`.
-    pub fn of(&self, number: u64, pass: u64) -> &[u8] {
-        let at = ((number ^ pass << 40).wrapping_mul(ROUNDS[0]) >> (64 - POOL_BITS)) as usize;
+    pub fn get(&self, number: u64, pass: u64) -> &[u8] {
+        let at = ((number ^ pass << 40).wrapping_mul(MULTIPLIERS[0]) >> (64 - POOL_BITS)) as usize;
         &self.pool[at..at + VALUE_BYTES]
     }
 }
@@ -136,11 +136,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permutation_gives_each_number_once() {
+    fn permutation_yields_each_number_once() {
         for count in [1, 2, 3, 7, 8, 9, 1000, 4096, 100_003] {
             for seed in 0..3 {
                 let order = Permutation::new(count, seed);
-                let mut seen: Vec<u64> = (0..count).map(|place| order.at(place)).collect();
+                let mut seen: Vec<u64> = (0..count).map(|index| order.at(index)).collect();
                 seen.sort_unstable();
                 assert!(seen.into_iter().eq(0..count), "{count} numbers, seed {seed}");
             }
@@ -148,37 +148,39 @@ mod tests {
     }
 
     #[test]
-    fn a_permutation_has_no_pattern() {
+    fn permutation_looks_random() {
         let count = 100_000;
         let [one, other] = [1, 2].map(|seed| Permutation::new(count, seed));
-        let rising = (1..count).filter(|place| one.at(*place) > one.at(place - 1)).count();
+        let rising = (1..count).filter(|index| one.at(*index) > one.at(index - 1)).count();
         assert!((48_000..52_000).contains(&rising), "{rising} of {count} are greater than the one before");
-        let near = (1..count).filter(|place| one.at(*place).abs_diff(one.at(place - 1)) < 100).count();
+        let near = (1..count).filter(|index| one.at(*index).abs_diff(one.at(index - 1)) < 100).count();
         assert!(near < 400, "{near} of {count} lie near the one before");
-        assert!((0..count).filter(|place| one.at(*place) == other.at(*place)).count() < 20);
+        assert!((0..count).filter(|index| one.at(*index) == other.at(*index)).count() < 20);
     }
 
     #[test]
-    fn keys_are_in_the_order_of_their_numbers() {
-        assert!(present(0) < absent(0) && absent(0) < present(1) && present(255) < present(256));
-        assert_eq!(number_of(&present(77)), Some(77));
-        assert_eq!((number_of(&absent(77)), number_of(b"other")), (None, None));
+    fn keys_sort_by_number() {
+        assert!(
+            present_key(0) < absent_key(0) && absent_key(0) < present_key(1) && present_key(255) < present_key(256)
+        );
+        assert_eq!(key_number(&present_key(77)), Some(77));
+        assert_eq!((key_number(&absent_key(77)), key_number(b"other")), (None, None));
     }
 
     #[test]
-    fn values_differ_and_half_of_some_is_nothing() {
+    fn values_differ_and_compressible_ones_are_half_zeros() {
         let values = Values::new(false);
-        assert_eq!(values.of(5, 0).len(), VALUE_BYTES);
-        assert!(values.of(5, 0) != values.of(5, 1) && values.of(5, 0) != values.of(6, 0));
+        assert_eq!(values.get(5, 0).len(), VALUE_BYTES);
+        assert!(values.get(5, 0) != values.get(5, 1) && values.get(5, 0) != values.get(6, 0));
         let half = Values::new(true);
-        let zeros = half.of(5, 0).iter().filter(|byte| **byte == 0).count();
+        let zeros = half.get(5, 0).iter().filter(|byte| **byte == 0).count();
         assert!((50..55).contains(&zeros), "{zeros} zeros");
     }
 
     #[test]
     fn random_numbers_stay_below_their_bound() {
-        let mut random = Random::new(3);
-        let seen: std::collections::BTreeSet<u64> = (0..1000).map(|_| random.below(10)).collect();
+        let mut rng = Rng::new(3);
+        let seen: std::collections::BTreeSet<u64> = (0..1000).map(|_| rng.below(10)).collect();
         assert!(seen.into_iter().eq(0..10));
     }
 }

@@ -1,13 +1,13 @@
 //! What can go wrong, and what to do about it.
 
 use crate::peer::Engine;
-use crate::row::Row;
+use crate::row::Workload;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 /// An engine's own error, whatever its type.
-pub type Failed = Box<dyn std::error::Error + Send + Sync>;
+pub type EngineError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why there are no figures.
 #[derive(Debug, thiserror::Error)]
@@ -32,17 +32,17 @@ pub enum Error {
         /// What was asked of it.
         doing: &'static str,
         /// What it says.
-        source: Failed,
+        source: EngineError,
     },
     /// An engine answered what is not so.
     #[error(
         "{engine} answered wrongly in {row}: {what}. Figures of wrong answers are not told; leave it out with --engines, or mend its adapter"
     )]
-    Wrong {
+    WrongResult {
         /// Which.
         engine: Engine,
         /// Where.
-        row: Row,
+        row: Workload,
         /// What it answered.
         what: String,
     },
@@ -60,28 +60,28 @@ pub enum Error {
     #[error(
         "the process that measured {engine} in {row} ended without figures ({status}). Was it killed for want of memory? Try fewer --entries"
     )]
-    Silent {
+    ChildExited {
         /// Which.
         engine: Engine,
         /// Where.
-        row: Row,
+        row: Workload,
         /// How.
         status: ExitStatus,
     },
     /// A process that measures said why it could not.
     #[error("{0}")]
-    Said(String),
+    ChildFailed(String),
     /// What a process said is not understood.
     #[error(
         "a process that measures said what is not understood: {text}. Was the program replaced while it ran? Run it again"
     )]
-    Garbled {
+    InvalidMessage {
         /// Its words.
         text: String,
     },
     /// Arguments that cannot be.
     #[error("{0}")]
-    Asked(String),
+    InvalidArgs(String),
 }
 
 impl Error {
@@ -92,7 +92,7 @@ impl Error {
     }
 
     /// For `map_err` on what an engine does.
-    pub fn engine(engine: Engine, doing: &'static str) -> impl FnOnce(Failed) -> Error {
+    pub fn engine(engine: Engine, doing: &'static str) -> impl FnOnce(EngineError) -> Error {
         move |source| Error::Engine { engine, doing, source }
     }
 }

@@ -4,8 +4,8 @@ mod median;
 
 pub use median::Spread;
 
-use crate::peer::{Counted, Engine};
-use crate::row::Row;
+use crate::peer::{Engine, WriteCounters};
+use crate::row::Workload;
 use serde::{Deserialize, Serialize};
 
 /// How long calls took, microseconds.
@@ -25,11 +25,11 @@ pub struct Latencies {
 
 /// What one turn has shown.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct TrialMetrics {
     /// Whose.
     pub engine: Engine,
     /// Of which work.
-    pub row: Row,
+    pub row: Workload,
     /// Calls that were timed.
     pub calls: u64,
     /// Entries of a call that the rate counts, on average.
@@ -55,7 +55,7 @@ pub struct Figures {
     /// Bytes read from the disk, by the kernel's count.
     pub kernel_read_bytes: u64,
     /// Bytes written by the engine's count.
-    pub counted: Counted,
+    pub counted: WriteCounters,
     /// Lengths of tables that came, as they were seen in its folder.
     pub tables_seen_bytes: u64,
     /// By how much its logs became longer.
@@ -74,12 +74,12 @@ pub struct Figures {
     pub hiccup_max_us: f64,
 }
 
-impl Figures {
+impl TrialMetrics {
     fn entries(&self) -> f64 {
         self.calls as f64 * self.entries_each
     }
 
-    fn writes(&self) -> Option<&Figures> {
+    fn if_writes(&self) -> Option<&TrialMetrics> {
         self.row.writes().then_some(self)
     }
 }
@@ -91,55 +91,57 @@ pub struct Metric {
     /// Its name in files.
     pub key: &'static str,
     /// Whether more of it is better.
-    pub more_is_better: bool,
+    pub higher_is_better: bool,
     /// Its value, where a row has it.
-    pub of: fn(&Figures) -> Option<f64>,
+    pub extract: fn(&TrialMetrics) -> Option<f64>,
 }
 
 const MIB: f64 = 1_048_576.0;
 
-const fn more(name: &'static str, key: &'static str, of: fn(&Figures) -> Option<f64>) -> Metric {
-    Metric { name, key, more_is_better: true, of }
+const fn higher_better(name: &'static str, key: &'static str, extract: fn(&TrialMetrics) -> Option<f64>) -> Metric {
+    Metric { name, key, higher_is_better: true, extract }
 }
 
-const fn less(name: &'static str, key: &'static str, of: fn(&Figures) -> Option<f64>) -> Metric {
-    Metric { name, key, more_is_better: false, of }
+const fn lower_better(name: &'static str, key: &'static str, extract: fn(&TrialMetrics) -> Option<f64>) -> Metric {
+    Metric { name, key, higher_is_better: false, extract }
 }
 
 /// All of them, in the order in which they are told.
 pub const METRICS: [Metric; 19] = [
-    more("rate, 1/s", "rate", |f| Some(f.entries() / f.acked_s)),
-    more("rate until settled, 1/s", "rate-settled", |f| Some(f.writes()?.entries() / f.settled_s)),
-    less("p50, us", "p50", |f| Some(f.latency_us.p50)),
-    less("p99, us", "p99", |f| Some(f.latency_us.p99)),
-    less("p99.9, us", "p99.9", |f| Some(f.latency_us.p999)),
-    less("p99.99, us", "p99.99", |f| Some(f.latency_us.p9999)),
-    less("max, us", "max", |f| Some(f.latency_us.max)),
-    less("CPU of each, us", "cpu", |f| Some(f.cpu_s * 1e6 / f.entries())),
-    less("peak memory, MiB", "anonymous", |f| Some(f.peak_anonymous_bytes as f64 / MIB)),
-    less("peak memory with mapped files, MiB", "rss", |f| Some(f.peak_rss_bytes as f64 / MIB)),
-    less("written a user byte, all", "written", |f| {
-        Some(f.writes()?.kernel_written_bytes as f64 / f.user_bytes as f64)
+    higher_better("rate, 1/s", "rate", |f| Some(f.entries() / f.acked_s)),
+    higher_better("rate until settled, 1/s", "rate-settled", |f| Some(f.if_writes()?.entries() / f.settled_s)),
+    lower_better("p50, us", "p50", |f| Some(f.latency_us.p50)),
+    lower_better("p99, us", "p99", |f| Some(f.latency_us.p99)),
+    lower_better("p99.9, us", "p99.9", |f| Some(f.latency_us.p999)),
+    lower_better("p99.99, us", "p99.99", |f| Some(f.latency_us.p9999)),
+    lower_better("max, us", "max", |f| Some(f.latency_us.max)),
+    lower_better("CPU of each, us", "cpu", |f| Some(f.cpu_s * 1e6 / f.entries())),
+    lower_better("peak memory, MiB", "anonymous", |f| Some(f.peak_anonymous_bytes as f64 / MIB)),
+    lower_better("peak memory with mapped files, MiB", "rss", |f| Some(f.peak_rss_bytes as f64 / MIB)),
+    lower_better("written a user byte, all", "written", |f| {
+        Some(f.if_writes()?.kernel_written_bytes as f64 / f.user_bytes as f64)
     }),
-    less("written a user byte, tables", "written-tables", |f| {
-        let tables = f.counted.tables().unwrap_or(f.writes()?.tables_seen_bytes);
+    lower_better("written a user byte, tables", "written-tables", |f| {
+        let tables = f.counted.tables().unwrap_or(f.if_writes()?.tables_seen_bytes);
         (tables > 0).then(|| tables as f64 / f.user_bytes as f64)
     }),
-    less("peak space a live byte", "space-peak", |f| Some(f.writes()?.space_peak_bytes as f64 / f.live_bytes as f64)),
-    less("the same, logs apart", "space-peak-tables", |f| {
-        Some(f.writes()?.space_peak_but_logs_bytes as f64 / f.live_bytes as f64)
+    lower_better("peak space a live byte", "space-peak", |f| {
+        Some(f.if_writes()?.space_peak_bytes as f64 / f.live_bytes as f64)
     }),
-    less("settled space a live byte", "space-settled", |f| {
-        Some(f.writes()?.space_settled_bytes as f64 / f.live_bytes as f64)
+    lower_better("the same, logs apart", "space-peak-tables", |f| {
+        Some(f.if_writes()?.space_peak_but_logs_bytes as f64 / f.live_bytes as f64)
     }),
-    less("the same, logs apart", "space-settled-tables", |f| {
-        Some(f.writes()?.space_settled_bytes.saturating_sub(f.space_settled_logs_bytes) as f64 / f.live_bytes as f64)
+    lower_better("settled space a live byte", "space-settled", |f| {
+        Some(f.if_writes()?.space_settled_bytes as f64 / f.live_bytes as f64)
     }),
-    less("read from disk a call, bytes", "read", |f| {
-        (f.row == Row::GetDisk).then(|| f.kernel_read_bytes as f64 / f.calls as f64)
+    lower_better("the same, logs apart", "space-settled-tables", |f| {
+        Some(f.if_writes()?.space_settled_bytes.saturating_sub(f.space_settled_logs_bytes) as f64 / f.live_bytes as f64)
     }),
-    less("machine's hiccups, p99, us", "hiccup-p99", |f| Some(f.hiccup_p99_us)),
-    less("machine's hiccups, max, us", "hiccup-max", |f| Some(f.hiccup_max_us)),
+    lower_better("read from disk a call, bytes", "read", |f| {
+        (f.row == Workload::GetDisk).then(|| f.kernel_read_bytes as f64 / f.calls as f64)
+    }),
+    lower_better("machine's hiccups, p99, us", "hiccup-p99", |f| Some(f.hiccup_p99_us)),
+    lower_better("machine's hiccups, max, us", "hiccup-max", |f| Some(f.hiccup_max_us)),
 ];
 
 #[cfg(test)]
@@ -147,8 +149,8 @@ pub mod tests {
     use super::*;
 
     /// Figures with round numbers.
-    pub fn figures(engine: Engine, row: Row, acked_s: f64) -> Figures {
-        Figures {
+    pub fn sample_metrics(engine: Engine, row: Workload, acked_s: f64) -> TrialMetrics {
+        TrialMetrics {
             engine,
             row,
             calls: 1000,
@@ -163,7 +165,7 @@ pub mod tests {
             live_bytes: 116_000,
             kernel_written_bytes: 232_000,
             kernel_read_bytes: 4_096_000,
-            counted: Counted::default(),
+            counted: WriteCounters::default(),
             tables_seen_bytes: 116_000,
             logs_seen_bytes: 116_000,
             space_peak_bytes: 232_000,
@@ -175,26 +177,26 @@ pub mod tests {
         }
     }
 
-    fn of(figures: &Figures, key: &str) -> Option<f64> {
+    fn of(metrics: &TrialMetrics, key: &str) -> Option<f64> {
         let metric = METRICS.iter().find(|metric| metric.key == key).unwrap();
-        (metric.of)(figures)
+        (metric.extract)(metrics)
     }
 
     #[test]
-    fn rows_that_read_have_nothing_to_settle() {
-        let wrote = figures(Engine::Fjall, Row::LoadRandom, 0.5);
+    fn read_workloads_have_no_write_metrics() {
+        let wrote = sample_metrics(Engine::Fjall, Workload::LoadRandom, 0.5);
         assert_eq!((of(&wrote, "rate"), of(&wrote, "rate-settled")), (Some(2000.0), Some(1000.0)));
         assert_eq!((of(&wrote, "written"), of(&wrote, "written-tables")), (Some(2.0), Some(1.0)));
         assert_eq!((of(&wrote, "cpu"), of(&wrote, "read")), (Some(100.0), None));
-        let read = figures(Engine::Fjall, Row::GetDisk, 0.5);
+        let read = sample_metrics(Engine::Fjall, Workload::GetDisk, 0.5);
         assert_eq!((of(&read, "rate-settled"), of(&read, "written-tables")), (None, None));
         assert_eq!(of(&read, "read"), Some(4096.0));
     }
 
     #[test]
-    fn an_engine_that_counts_is_believed() {
-        let mut wrote = figures(Engine::Rocksdb, Row::Overwrite, 1.0);
-        wrote.counted = Counted { flushed_bytes: Some(116_000), compacted_bytes: Some(232_000), log_bytes: None };
+    fn engine_counters_take_precedence() {
+        let mut wrote = sample_metrics(Engine::Rocksdb, Workload::Overwrite, 1.0);
+        wrote.counted = WriteCounters { flushed_bytes: Some(116_000), compacted_bytes: Some(232_000), log_bytes: None };
         assert_eq!(of(&wrote, "written-tables"), Some(3.0));
     }
 }

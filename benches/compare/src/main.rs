@@ -14,20 +14,20 @@ mod row;
 mod sweep;
 mod turn;
 
-use args::{Args, Inner};
+use args::{Args, InternalCommand};
 use clap::Parser;
 use error::Error;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::process::ExitCode;
-use turn::Word;
+use turn::ChildMessage;
 
 fn main() -> ExitCode {
     let args = Args::parse();
     let result = match &args.inner {
         None => compare::run(&args),
-        Some(Inner::Sweep { dir }) => sweep::wait_and_remove(dir),
-        Some(Inner::Turn { turn }) => {
-            take(turn).unwrap_or_else(|error| Word::Failed(error.to_string()).say());
+        Some(InternalCommand::Sweep { dir }) => sweep::wait_and_remove(dir),
+        Some(InternalCommand::Turn { turn: trial }) => {
+            run_trial(trial).unwrap_or_else(|error| ChildMessage::Failed(error.to_string()).send());
             Ok(())
         }
     };
@@ -41,10 +41,10 @@ fn main() -> ExitCode {
 }
 
 /// Takes a turn and says its figures. Who started it may be killed: then nobody wants them.
-fn take(text: &str) -> Result<(), Error> {
+fn run_trial(text: &str) -> Result<(), Error> {
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    let turn = serde_json::from_str(text).map_err(|_| Error::Garbled { text: text.to_owned() })?;
-    let figures = turn::run(&turn)?;
-    Word::Figures(Box::new(figures)).say();
+    let trial = serde_json::from_str(text).map_err(|_| Error::InvalidMessage { text: text.to_owned() })?;
+    let metrics = turn::run(&trial)?;
+    ChildMessage::Figures(Box::new(metrics)).send();
     Ok(())
 }

@@ -4,7 +4,7 @@ mod proc;
 mod watch;
 
 pub use proc::{Usage, peak_rss_bytes};
-pub use watch::{Seen, forget_pages, space_bytes};
+pub use watch::{DirUsage, evict_page_cache, space_bytes};
 
 use crate::peer::Engine;
 use hdrhistogram::Histogram;
@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-const NAP: Duration = Duration::from_millis(1);
+const HICCUP_SLEEP: Duration = Duration::from_millis(1);
 /// How often files and memory are looked at: a table lives for longer.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 /// Looks between two words about progress.
-const LOOKS_A_WORD: u64 = 10;
+const SAMPLES_PER_REPORT: u64 = 10;
 
 /// How late a thread woke that slept 1 ms.
 #[derive(Debug, Clone, Copy)]
@@ -34,26 +34,26 @@ pub struct Hiccups {
 pub struct Meters {
     stop: Arc<AtomicBool>,
     hiccups: JoinHandle<(Hiccups, Duration)>,
-    watch: JoinHandle<(Seen, Duration)>,
+    sampler: JoinHandle<(DirUsage, Duration)>,
 }
 
 impl Meters {
     /// Starts them: `say` is told now and then how many calls are `done`.
-    pub fn start(engine: Engine, dir: &Path, done: Arc<AtomicU64>, say: fn(u64)) -> Meters {
+    pub fn start(engine: Engine, dir: &Path, done: Arc<AtomicU64>, on_progress: fn(u64)) -> Meters {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, napping) = (stop.clone(), stop.clone());
+        let (sampler_stop, hiccup_stop) = (stop.clone(), stop.clone());
         let dir = dir.to_owned();
-        let watch = thread::spawn(move || (watch(engine, dir, &stopped, &done, say), thread_cpu()));
-        let hiccups = thread::spawn(move || (hiccups(&napping), thread_cpu()));
-        Meters { stop, hiccups, watch }
+        let sampler = thread::spawn(move || (sample_dir(engine, dir, &sampler_stop, &done, on_progress), thread_cpu()));
+        let hiccups = thread::spawn(move || (hiccups(&hiccup_stop), thread_cpu()));
+        Meters { stop, hiccups, sampler }
     }
 
     /// Ends them; the last is the CPU time that they took themselves.
-    pub fn stop(self) -> (Hiccups, Seen, Duration) {
+    pub fn stop(self) -> (Hiccups, DirUsage, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        let (hiccups, napped) = self.hiccups.join().expect("a meter does not panic");
-        let (seen, watched) = self.watch.join().expect("a meter does not panic");
-        (hiccups, seen, napped + watched)
+        let (hiccups, hiccup_cpu) = self.hiccups.join().expect("a meter does not panic");
+        let (usage, sampler_cpu) = self.sampler.join().expect("a meter does not panic");
+        (hiccups, usage, hiccup_cpu + sampler_cpu)
     }
 }
 
@@ -66,27 +66,27 @@ fn hiccups(stop: &AtomicBool) -> Hiccups {
     let mut late = histogram();
     while !stop.load(Ordering::Relaxed) {
         let from = Instant::now();
-        thread::sleep(NAP);
-        late.saturating_record(from.elapsed().saturating_sub(NAP).as_nanos() as u64);
+        thread::sleep(HICCUP_SLEEP);
+        late.saturating_record(from.elapsed().saturating_sub(HICCUP_SLEEP).as_nanos() as u64);
     }
     Hiccups { p99: Duration::from_nanos(late.value_at_quantile(0.99)), max: Duration::from_nanos(late.max()) }
 }
 
-fn watch(engine: Engine, dir: PathBuf, stop: &AtomicBool, done: &AtomicU64, say: fn(u64)) -> Seen {
-    let mut seen = Seen::of_before(engine, &dir);
-    for look in 0.. {
+fn sample_dir(engine: Engine, dir: PathBuf, stop: &AtomicBool, done: &AtomicU64, on_progress: fn(u64)) -> DirUsage {
+    let mut usage = DirUsage::baseline(engine, &dir);
+    for sample in 0.. {
         // One look is taken after the stop, so that the end is seen.
         let last = stop.load(Ordering::Relaxed);
-        seen.look();
-        if look % LOOKS_A_WORD == 0 {
-            say(done.load(Ordering::Relaxed));
+        usage.sample();
+        if sample % SAMPLES_PER_REPORT == 0 {
+            on_progress(done.load(Ordering::Relaxed));
         }
         if last {
             break;
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(SAMPLE_INTERVAL);
     }
-    seen
+    usage
 }
 
 /// Nanoseconds, up to a minute, three digits that count.

@@ -10,8 +10,8 @@ mod ringkv;
 mod rocksdb;
 
 use crate::data::Key;
-use crate::error::{Error, Failed};
-use crate::turn::Turn;
+use crate::error::{EngineError, Error};
+use crate::turn::Trial;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -19,47 +19,47 @@ use std::path::Path;
 use std::time::Duration;
 
 /// What is done with every engine. One thread calls; what an engine does besides is its own matter.
-pub trait Peer {
+pub trait KvEngine {
     /// Puts an entry: in memory that the kernel owns when this returns, so that it outlives the process, not the machine.
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Failed>;
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
 
     /// Puts entries together: on the disk when this returns.
-    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), Failed>;
+    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), EngineError>;
 
     /// Shows `found` the value of a key, if there is one.
-    fn get(&mut self, key: &[u8], found: &mut dyn FnMut(&[u8])) -> Result<(), Failed>;
+    fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError>;
 
     /// Shows `seen` up to `most` entries from `from` on, in order.
-    fn scan(&mut self, from: &[u8], most: usize, seen: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), Failed>;
+    fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError>;
 
     /// Brings what is in memory into the engine's files.
-    fn flush(&mut self) -> Result<(), Failed>;
+    fn flush(&mut self) -> Result<(), EngineError>;
 
     /// Whether something is flushed or compacted, or waits to be.
-    fn is_busy(&mut self) -> Result<bool, Failed> {
+    fn is_busy(&mut self) -> Result<bool, EngineError> {
         Ok(false)
     }
 
     /// How long it must not be busy until it is settled.
-    fn quiet(&self) -> Duration {
+    fn quiet_period(&self) -> Duration {
         Duration::ZERO
     }
 
     /// Counts what is written from here on.
-    fn mark(&mut self) {}
+    fn reset_counters(&mut self) {}
 
     /// Closes the engine, and tells what it counted since the mark.
-    fn close(self: Box<Self>) -> Result<Counted, Failed>;
+    fn close(self: Box<Self>) -> Result<WriteCounters, EngineError>;
 
     /// Whether it gives back what it was given: only then is that looked at.
-    fn remembers(&self) -> bool {
+    fn stores_data(&self) -> bool {
         true
     }
 }
 
 /// Bytes that an engine wrote by its own count, where it has one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counted {
+pub struct WriteCounters {
     /// Tables from memory.
     pub flushed_bytes: Option<u64>,
     /// Tables from tables.
@@ -68,7 +68,7 @@ pub struct Counted {
     pub log_bytes: Option<u64>,
 }
 
-impl Counted {
+impl WriteCounters {
     /// Tables from memory and from tables.
     pub fn tables(&self) -> Option<u64> {
         Some(self.flushed_bytes? + self.compacted_bytes?)
@@ -93,11 +93,11 @@ pub enum Engine {
 
 /// What a file of an engine holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holds {
+pub enum FileKind {
     /// Sorted entries; never changed, but deleted.
     Table,
     /// Entries as they came.
-    Log,
+    Wal,
     /// Anything else.
     Other,
 }
@@ -135,18 +135,18 @@ impl Engine {
     }
 
     /// What a file of its is, by its path.
-    pub fn holds(self, path: &Path) -> Holds {
+    pub fn file_kind(self, path: &Path) -> FileKind {
         let ends = |with: &str| path.extension().is_some_and(|extension| extension == with);
         match self {
-            Engine::Rocksdb if ends("sst") => Holds::Table,
-            Engine::Rocksdb if self.is_log(path) => Holds::Log,
-            Engine::Fjall if path.components().any(|part| part.as_os_str() == "tables") => Holds::Table,
-            _ => Holds::Other,
+            Engine::Rocksdb if ends("sst") => FileKind::Table,
+            Engine::Rocksdb if self.is_wal(path) => FileKind::Wal,
+            Engine::Fjall if path.components().any(|part| part.as_os_str() == "tables") => FileKind::Table,
+            _ => FileKind::Other,
         }
     }
 
     /// Whether a file is a log, kept ahead or in use: room that does not grow with what is stored.
-    pub fn is_log(self, path: &Path) -> bool {
+    pub fn is_wal(self, path: &Path) -> bool {
         let ends = |with: &str| path.extension().is_some_and(|extension| extension == with);
         match self {
             Engine::Rocksdb => ends("log"),
@@ -157,19 +157,19 @@ impl Engine {
     }
 
     /// Opens it in the folder of this turn, which may hold what an earlier turn wrote.
-    pub fn open(self, turn: &Turn) -> Result<Box<dyn Peer>, Error> {
+    pub fn open(self, trial: &Trial) -> Result<Box<dyn KvEngine>, Error> {
         if let Some(feature) = self.feature().filter(|_| !self.is_built()) {
             return Err(Error::NotBuilt { engine: self, feature });
         }
-        let opened: Result<Box<dyn Peer>, Failed> = match self {
-            Engine::Ringkv => ringkv::open(turn),
+        let opened: Result<Box<dyn KvEngine>, EngineError> = match self {
+            Engine::Ringkv => ringkv::open(trial),
             #[cfg(feature = "fjall")]
-            Engine::Fjall => fjall::open(turn),
+            Engine::Fjall => fjall::open(trial),
             #[cfg(feature = "heed")]
-            Engine::Lmdb => lmdb::open(turn),
+            Engine::Lmdb => lmdb::open(trial),
             #[cfg(feature = "rocksdb")]
-            Engine::Rocksdb => rocksdb::open(turn),
-            _ => Ok(null::open(turn)),
+            Engine::Rocksdb => rocksdb::open(trial),
+            _ => Ok(null::open(trial)),
         };
         opened.map_err(Error::engine(self, "being opened"))
     }

@@ -5,46 +5,46 @@ pub mod json;
 pub mod number;
 pub mod table;
 
-use crate::figures::{Figures, METRICS, Metric, Spread};
+use crate::figures::{METRICS, Metric, Spread, TrialMetrics};
 use crate::peer::Engine;
-use crate::row::Row;
+use crate::row::Workload;
 
 /// What all turns have shown.
 #[derive(Default)]
 pub struct Report {
-    turns: Vec<Figures>,
+    trials: Vec<TrialMetrics>,
 }
 
 impl Report {
     /// Adds a turn.
-    pub fn add(&mut self, figures: Figures) {
-        self.turns.push(figures);
+    pub fn add(&mut self, metrics: TrialMetrics) {
+        self.trials.push(metrics);
     }
 
     /// The rows that there are figures of, in the order in which they ran.
-    pub fn rows(&self) -> Vec<Row> {
-        distinct(self.turns.iter().map(|turn| turn.row))
+    pub fn workloads(&self) -> Vec<Workload> {
+        distinct(self.trials.iter().map(|trial| trial.row))
     }
 
     /// The engines, the one that is compared with each other first.
     pub fn engines(&self) -> Vec<Engine> {
-        distinct(self.turns.iter().map(|turn| turn.engine))
+        distinct(self.trials.iter().map(|trial| trial.engine))
     }
 
     /// A figure of an engine in a row, over all runs.
-    pub fn spread(&self, row: Row, engine: Engine, metric: &Metric) -> Option<Spread> {
-        let of_both = self.turns.iter().filter(|turn| turn.row == row && turn.engine == engine);
-        Spread::of(of_both.filter_map(metric.of).collect())
+    pub fn spread(&self, workload: Workload, engine: Engine, metric: &Metric) -> Option<Spread> {
+        let matching = self.trials.iter().filter(|trial| trial.row == workload && trial.engine == engine);
+        Spread::of(matching.filter_map(metric.extract).collect())
     }
 
     /// The figures that a row has, with those of each engine.
-    fn metrics(&self, row: Row) -> impl Iterator<Item = (&'static Metric, Vec<Option<Spread>>)> {
+    fn metrics(&self, workload: Workload) -> impl Iterator<Item = (&'static Metric, Vec<Option<Spread>>)> {
         let engines = self.engines();
-        let of = move |metric: &'static Metric| {
-            let spreads: Vec<_> = engines.iter().map(|engine| self.spread(row, *engine, metric)).collect();
+        let with_spreads = move |metric: &'static Metric| {
+            let spreads: Vec<_> = engines.iter().map(|engine| self.spread(workload, *engine, metric)).collect();
             (metric, spreads)
         };
-        METRICS.iter().map(of).filter(|(_, spreads)| spreads.iter().any(Option::is_some))
+        METRICS.iter().map(with_spreads).filter(|(_, spreads)| spreads.iter().any(Option::is_some))
     }
 }
 

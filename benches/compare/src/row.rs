@@ -7,7 +7,7 @@ use std::fmt;
 /// One kind of work. In this order they run, so that those that read find what the first has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Row {
+pub enum Workload {
     /// A put each, in random order, each key once; not synced.
     LoadRandom,
     /// Gets of keys that are there, the engine's cache large enough for all of them.
@@ -34,82 +34,82 @@ pub enum Row {
 /// Puts of [`Row::Steady`] in a millisecond.
 pub const STEADY_PER_MS: u64 = 25;
 
-impl Row {
+impl Workload {
     /// Its name on the command line and in files.
     pub fn name(self) -> &'static str {
         match self {
-            Row::LoadRandom => "load-random",
-            Row::GetCached => "get-cached",
-            Row::GetMissing => "get-missing",
-            Row::Scan => "scan",
-            Row::GetDisk => "get-disk",
-            Row::Mixed => "mixed",
-            Row::LoadSequential => "load-sequential",
-            Row::Synced => "synced",
-            Row::Overwrite => "overwrite",
-            Row::Steady => "steady",
+            Workload::LoadRandom => "load-random",
+            Workload::GetCached => "get-cached",
+            Workload::GetMissing => "get-missing",
+            Workload::Scan => "scan",
+            Workload::GetDisk => "get-disk",
+            Workload::Mixed => "mixed",
+            Workload::LoadSequential => "load-sequential",
+            Workload::Synced => "synced",
+            Workload::Overwrite => "overwrite",
+            Workload::Steady => "steady",
         }
     }
 
     /// Its name for people.
     pub fn title(self) -> &'static str {
         match self {
-            Row::LoadRandom => "put, random order, buffered",
-            Row::GetCached => "get, present, cached",
-            Row::GetMissing => "get, missing",
-            Row::Scan => "scan of 100",
-            Row::GetDisk => "get, present, cache of 5%, from disk",
-            Row::Mixed => "get and put, half of each, buffered",
-            Row::LoadSequential => "put, sequential order, buffered",
-            Row::Synced => "put, batches of 128, synced",
-            Row::Overwrite => "overwrite, random order, buffered",
-            Row::Steady => "overwrite, 25,000 a second, buffered",
+            Workload::LoadRandom => "put, random order, buffered",
+            Workload::GetCached => "get, present, cached",
+            Workload::GetMissing => "get, missing",
+            Workload::Scan => "scan of 100",
+            Workload::GetDisk => "get, present, cache of 5%, from disk",
+            Workload::Mixed => "get and put, half of each, buffered",
+            Workload::LoadSequential => "put, sequential order, buffered",
+            Workload::Synced => "put, batches of 128, synced",
+            Workload::Overwrite => "overwrite, random order, buffered",
+            Workload::Steady => "overwrite, 25,000 a second, buffered",
         }
     }
 
     /// Whether something is written that must settle.
     pub fn writes(self) -> bool {
-        !self.only_reads()
+        !self.is_read_only()
     }
 
     /// Whether nothing is written.
-    pub fn only_reads(self) -> bool {
-        matches!(self, Row::GetCached | Row::GetMissing | Row::Scan | Row::GetDisk)
+    pub fn is_read_only(self) -> bool {
+        matches!(self, Workload::GetCached | Workload::GetMissing | Workload::Scan | Workload::GetDisk)
     }
 
     /// Whether it works on what [`Row::LoadRandom`] has written.
     pub fn needs_data(self) -> bool {
-        self.only_reads() || self == Row::Mixed
+        self.is_read_only() || self == Workload::Mixed
     }
 
     /// Whether it writes over what is there.
     pub fn overwrites(self) -> bool {
-        matches!(self, Row::Overwrite | Row::Steady)
+        matches!(self, Workload::Overwrite | Workload::Steady)
     }
 
     /// What its rate counts.
-    pub fn counts(self) -> &'static str {
+    pub fn rate_unit(self) -> &'static str {
         match self {
-            Row::Scan => "scans/s",
-            Row::Mixed => "calls/s",
-            row if row.only_reads() => "gets/s",
+            Workload::Scan => "scans/s",
+            Workload::Mixed => "calls/s",
+            workload if workload.is_read_only() => "gets/s",
             _ => "entries/s",
         }
     }
 
     /// What its latencies are of.
-    pub fn call(self) -> &'static str {
+    pub fn call_label(self) -> &'static str {
         match self {
-            Row::Scan => "a scan",
-            Row::Synced => "a batch",
-            Row::Mixed => "a call",
-            row if row.only_reads() => "a get",
+            Workload::Scan => "a scan",
+            Workload::Synced => "a batch",
+            Workload::Mixed => "a call",
+            workload if workload.is_read_only() => "a get",
             _ => "a put",
         }
     }
 }
 
-impl fmt::Display for Row {
+impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

@@ -9,14 +9,14 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// A folder that is removed when this is dropped, or when this process ends in any other way.
-pub struct Folder {
+pub struct ScratchDir {
     dir: TempDir,
-    sweeper: Child,
+    cleaner: Child,
 }
 
-impl Folder {
+impl ScratchDir {
     /// Makes one in `parent`.
-    pub fn new(parent: &Path) -> Result<Folder, Error> {
+    pub fn new(parent: &Path) -> Result<ScratchDir, Error> {
         fs::create_dir_all(parent).map_err(Error::file("make", parent))?;
         let parent = fs::canonicalize(parent).map_err(Error::file("find", parent))?;
         let dir =
@@ -25,8 +25,8 @@ impl Folder {
         let mut command = Command::new(&program);
         // In a group of its own, the keys that end this program do not end it.
         let command = command.arg("sweep").arg(dir.path()).stdin(Stdio::piped()).process_group(0);
-        let sweeper = command.spawn().map_err(Error::file("start", &program))?;
-        Ok(Folder { dir, sweeper })
+        let cleaner = command.spawn().map_err(Error::file("start", &program))?;
+        Ok(ScratchDir { dir, cleaner })
     }
 
     /// A folder in it.
@@ -40,10 +40,10 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
-        drop(self.sweeper.stdin.take());
-        drop(self.sweeper.wait());
+        drop(self.cleaner.stdin.take());
+        drop(self.cleaner.wait());
     }
 }
 

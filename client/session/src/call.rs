@@ -1,6 +1,6 @@
 //! What can be asked of a session, and what comes back.
 
-use crate::answers::Answers;
+use crate::answers::MultiGetResults;
 use crate::error::Error;
 use crate::keys::Keys;
 use crate::stats::SessionStats;
@@ -25,7 +25,7 @@ impl CallId {
 #[derive(Clone, Debug)]
 pub struct Call {
     /// What is asked.
-    pub ask: Ask,
+    pub command: Command,
     /// How long it may take, ms; the session's default when `None`.
     pub timeout_ms: Option<u64>,
     /// What a read must reflect; the session's default when `None`.
@@ -34,7 +34,7 @@ pub struct Call {
 
 /// What is asked.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum Command {
     /// The value of a key.
     Get {
         /// Of this keyspace.
@@ -86,19 +86,19 @@ pub enum Ask {
 
 impl Call {
     /// A call with the session's defaults.
-    pub fn new(ask: Ask) -> Call {
-        Call { ask, timeout_ms: None, level: None }
+    pub fn new(command: Command) -> Call {
+        Call { command, timeout_ms: None, level: None }
     }
 }
 
-impl Ask {
+impl Command {
     /// How many keys it is about.
-    pub fn keys(&self) -> usize {
+    pub fn key_count(&self) -> usize {
         match self {
-            Ask::Get { .. } | Ask::Put { .. } | Ask::Delete { .. } => 1,
-            Ask::GetMany { keys, .. } => keys.len(),
-            Ask::PutMany { pairs, .. } => pairs.len(),
-            Ask::Map | Ask::Stats | Ask::Status { .. } => 0,
+            Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } => 1,
+            Command::GetMany { keys, .. } => keys.len(),
+            Command::PutMany { pairs, .. } => pairs.len(),
+            Command::Map | Command::Stats | Command::Status { .. } => 0,
         }
     }
 }
@@ -121,7 +121,7 @@ impl std::ops::Deref for Value {
 
 /// A write that was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteAck {
     /// The index, in the log of the key's shard, at which it was applied.
     pub version: u64,
 }
@@ -130,13 +130,13 @@ pub struct Written {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Completion {
     /// Of a get: the value, or that there is none.
-    Got(Result<Option<Value>, Error>),
+    Get(Result<Option<Value>, Error>),
     /// Of a get of many: per key, in the order asked.
-    GotMany(Answers),
+    GetMany(MultiGetResults),
     /// Of a put or delete.
-    Written(Result<Written, Error>),
+    Write(Result<WriteAck, Error>),
     /// Of a put of many: per pair, in the order asked.
-    WrittenMany(Vec<Result<Written, Error>>),
+    WriteMany(Vec<Result<WriteAck, Error>>),
     /// Of a map.
     Map(Result<Arc<ClusterMap>, Error>),
     /// Of a question for what was counted.

@@ -23,7 +23,7 @@ pub struct SessionConfig {
     /// Bytes of requests in flight on one connection. One request is always let through.
     pub window_bytes: usize,
     /// Bytes of keys and values in calls that are not done; beyond it a call is refused at once.
-    pub held_bytes_max: usize,
+    pub pending_bytes_max: usize,
     /// Retries per second in the long run, for all shards together; redirects by a leader's hint are free.
     pub retries_per_s: u32,
     /// What reads must reflect when they do not say.
@@ -41,13 +41,13 @@ impl SessionConfig {
             connections: 4,
             window_requests: 64,
             window_bytes: 16 << 20,
-            held_bytes_max: 256 << 20,
+            pending_bytes_max: 256 << 20,
             retries_per_s: 500,
             read_level: ReadLevel::Linearizable,
         }
     }
     /// What a request says of the time that its keys have, until the latest of their deadlines: not more than an attempt.
-    pub(crate) fn left_ms(&self, now: Now, deadline_ns: u64) -> u32 {
+    pub(crate) fn remaining_ms(&self, now: Now, deadline_ns: u64) -> u32 {
         let left_ms = deadline_ns.saturating_sub(now.boot_ns).div_ceil(1_000_000);
         u32::try_from(left_ms.clamp(1, self.attempt_timeout_ms.max(1))).unwrap_or(u32::MAX)
     }

@@ -46,10 +46,10 @@ pub enum Error {
     Deadline(Box<Failure>),
     /// A store refused, and trying again cannot help.
     #[error("refused: {0}")]
-    Refused(Box<Failure>),
+    Rejected(Box<Failure>),
     /// A write was applied, but the store no longer keeps its answer.
     #[error("applied, but the answer is no longer kept: {0}")]
-    AnswerGone(Box<Failure>),
+    ResultEvicted(Box<Failure>),
 }
 
 /// The last that was heard of a call.
@@ -76,36 +76,36 @@ pub enum Cause {
     /// No seed has given the cluster map.
     NoMap,
     /// It was sent and not yet answered.
-    NoAnswer,
+    NoReply,
     /// It was not answered within the attempt's time.
     TimedOut,
     /// The connection closed before the answer.
     Disconnected,
     /// The store answered with this.
-    Answered(Status),
+    Replied(Status),
 }
 
 /// What an application should do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
     /// The write stands: go on.
-    GoOn,
+    Proceed,
     /// Nothing happened; the same call may be made again, after a while.
     Retry,
     /// The arguments are wrong: the same call will fail again.
-    Fix,
+    FixRequest,
     /// The write may have been applied, or may be still: read the key before deciding.
-    Check,
+    VerifyByRead,
 }
 
 impl Error {
     /// What stands in a result's place until there is one: never seen, and unknown is always a safe answer.
-    pub(crate) const NEVER: Error = Error::Closed { outcome: Outcome::Unknown };
+    pub(crate) const PLACEHOLDER: Error = Error::Closed { outcome: Outcome::Unknown };
 
     /// Applied, not applied, or unknown. For reads: not applied.
     pub fn outcome(&self) -> Outcome {
         match self {
-            Error::Deadline(f) | Error::Refused(f) | Error::AnswerGone(f) => f.outcome,
+            Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
             Error::Closed { outcome } => *outcome,
             _ => Outcome::NotApplied,
         }
@@ -114,11 +114,13 @@ impl Error {
     /// What to do.
     pub fn advice(&self) -> Advice {
         match (self, self.outcome()) {
-            (_, Outcome::Applied) => Advice::GoOn,
-            (_, Outcome::Unknown) => Advice::Check,
-            (Error::KeySize { .. } | Error::ValueSize { .. } | Error::Seed(_) | Error::NoKeyspace(_), _) => Advice::Fix,
-            (Error::Refused(f), _) => match f.cause {
-                Cause::Answered(Status::Malformed | Status::TooLarge | Status::UnknownKeyspace) => Advice::Fix,
+            (_, Outcome::Applied) => Advice::Proceed,
+            (_, Outcome::Unknown) => Advice::VerifyByRead,
+            (Error::KeySize { .. } | Error::ValueSize { .. } | Error::Seed(_) | Error::NoKeyspace(_), _) => {
+                Advice::FixRequest
+            }
+            (Error::Rejected(f), _) => match f.cause {
+                Cause::Replied(Status::Malformed | Status::TooLarge | Status::UnknownKeyspace) => Advice::FixRequest,
                 _ => Advice::Retry,
             },
             _ => Advice::Retry,
@@ -128,7 +130,7 @@ impl Error {
     /// Shard, store, attempts and last cause, when the call got that far.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
-            Error::Deadline(f) | Error::Refused(f) | Error::AnswerGone(f) => Some(f),
+            Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => Some(f),
             _ => None,
         }
     }
@@ -155,10 +157,10 @@ impl fmt::Display for Failure {
         match self.cause {
             Cause::NotSent => write!(f, "never sent"),
             Cause::NoMap => write!(f, "no seed gave the cluster map"),
-            Cause::NoAnswer => write!(f, "not yet answered"),
+            Cause::NoReply => write!(f, "not yet answered"),
             Cause::TimedOut => write!(f, "the last timed out"),
             Cause::Disconnected => write!(f, "the connection was lost"),
-            Cause::Answered(status) => write!(f, "answered {status:?}"),
+            Cause::Replied(status) => write!(f, "answered {status:?}"),
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::session::Session;
 
 /// What waits in a session, between two turns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct QueueDepths {
     /// Calls that are not done.
     pub calls: usize,
     /// Bytes of their keys and values: at most `held_bytes_max`.
@@ -23,17 +23,17 @@ pub struct Held {
 
 impl Session {
     /// What waits. It costs a look at each call and connection.
-    pub fn held(&self) -> Held {
-        let (calls, waiting_keys) = self.waiting();
-        let fullest = |of: fn(&crate::conns::Conn) -> usize| self.links().map(of).max().unwrap_or(0);
-        Held {
+    pub fn queue_depths(&self) -> QueueDepths {
+        let (calls, waiting_keys) = self.pending_counts();
+        let max_over_conns = |of: fn(&crate::conns::Conn) -> usize| self.connections().map(of).max().unwrap_or(0);
+        QueueDepths {
             calls,
-            bytes: self.held_bytes(),
+            bytes: self.pending_bytes(),
             waiting_keys,
             queued_keys: self.queued_keys(),
-            conns: self.links().count(),
-            requests: fullest(|conn| conn.requests),
-            request_bytes: fullest(|conn| conn.bytes),
+            conns: self.connections().count(),
+            requests: max_over_conns(|conn| conn.requests),
+            request_bytes: max_over_conns(|conn| conn.bytes),
         }
     }
 }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 /// The first key's length says no more than this of the others'.
-const GUESS_BYTES_MAX: usize = 64 << 10;
+const RESERVE_BYTES_MAX: usize = 64 << 10;
 
 /// Keys of one call. Many stand one behind the other, so that they cost no more allocations than a few.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys(Form);
+pub struct Keys(Repr);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Form {
+enum Repr {
     One(Bytes),
     Many {
         bytes: Vec<u8>,
@@ -23,8 +23,8 @@ impl Keys {
     /// How many.
     pub fn len(&self) -> usize {
         match &self.0 {
-            Form::One(_) => 1,
-            Form::Many { bounds, .. } => bounds.len() - 1,
+            Repr::One(_) => 1,
+            Repr::Many { bounds, .. } => bounds.len() - 1,
         }
     }
 
@@ -36,8 +36,8 @@ impl Keys {
     /// Bytes of all of them.
     pub fn bytes(&self) -> usize {
         match &self.0 {
-            Form::One(key) => key.len(),
-            Form::Many { bytes, .. } => bytes.len(),
+            Repr::One(key) => key.len(),
+            Repr::Many { bytes, .. } => bytes.len(),
         }
     }
 
@@ -45,8 +45,8 @@ impl Keys {
     #[inline]
     pub fn get(&self, at: usize) -> Option<&[u8]> {
         match &self.0 {
-            Form::One(key) => (at == 0).then_some(key),
-            Form::Many { bytes, bounds } => match bounds.get(at..)? {
+            Repr::One(key) => (at == 0).then_some(key),
+            Repr::Many { bytes, bounds } => match bounds.get(at..)? {
                 [from, to, ..] => bytes.get(*from..*to),
                 _ => None,
             },
@@ -61,7 +61,7 @@ impl Keys {
 
 impl From<Bytes> for Keys {
     fn from(key: Bytes) -> Keys {
-        Keys(Form::One(key))
+        Keys(Repr::One(key))
     }
 }
 
@@ -76,12 +76,12 @@ impl<K: AsRef<[u8]>> FromIterator<K> for Keys {
             let key = key.as_ref();
             if bytes.capacity() == 0 {
                 // Mostly they are of one length.
-                bytes.reserve(count.saturating_mul(key.len()).min(GUESS_BYTES_MAX));
+                bytes.reserve(count.saturating_mul(key.len()).min(RESERVE_BYTES_MAX));
             }
             bytes.extend_from_slice(key);
             bounds.push(bytes.len());
         }
-        Keys(Form::Many { bytes, bounds })
+        Keys(Repr::Many { bytes, bounds })
     }
 }
 

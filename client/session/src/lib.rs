@@ -30,15 +30,15 @@ mod slab;
 mod stats;
 mod tokens;
 
-pub use answers::{Answers, Found, Iter};
-pub use call::{Ask, Call, CallId, Completion, Value, Written};
+pub use answers::{Iter, MultiGetResults, ValueRef};
+pub use call::{Call, CallId, Command, Completion, Value, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, Error, Failure};
-pub use held::Held;
+pub use held::QueueDepths;
 pub use keys::Keys;
 pub use session::{Actions, Session};
-pub use stats::{SessionStats, Stages};
+pub use stats::{LatencyBreakdown, SessionStats};
 
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;

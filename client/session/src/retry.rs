@@ -5,77 +5,79 @@ use ringkv_wire::status::Status;
 /// What to do with an operation after an answer that was not its result. When keys of one shard want different things, the
 /// greatest decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Next {
+pub(crate) enum RetryDecision {
     /// Trying again cannot help.
     GiveUp,
     /// With a new expiry, when every earlier attempt was definitely refused.
     NewExpiry,
     /// The same store, later.
-    Later,
+    Backoff,
     /// The shard is not where the map says.
-    Remap,
+    RefreshMap,
     /// Ask the leader that the reply named, else another replica.
-    Elsewhere,
+    Redirect,
 }
 
 /// What a status asks for.
-pub(crate) fn next(status: Status) -> Next {
+pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     match status {
-        Status::NotLeader | Status::StoreFailed | Status::Starting => Next::Elsewhere,
-        Status::Moved => Next::Remap,
-        Status::Busy | Status::DiskFull | Status::Unknown | Status::Unreadable | Status::Expired => Next::Later,
-        Status::ExpiryWindow => Next::NewExpiry,
+        Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
+        Status::Moved => RetryDecision::RefreshMap,
+        Status::Busy | Status::DiskFull | Status::Unknown | Status::Unreadable | Status::Expired => {
+            RetryDecision::Backoff
+        }
+        Status::ExpiryWindow => RetryDecision::NewExpiry,
         Status::Ok
-        | Status::AnswerGone
-        | Status::BelowFloor
+        | Status::ResultEvicted
+        | Status::StaleSequence
         | Status::Malformed
         | Status::TooLarge
-        | Status::UnknownKeyspace => Next::GiveUp,
+        | Status::UnknownKeyspace => RetryDecision::GiveUp,
     }
 }
 
 /// How long to wait after `failures` in a row, ns: doubling from 4 ms to 128 ms, the upper half of it by chance.
 pub(crate) fn backoff_ns(failures: u32, random: u64) -> u64 {
-    let most_ns = (4_000_000u64 << failures.saturating_sub(1).min(5)).min(128_000_000);
-    most_ns / 2 + random % (most_ns / 2)
+    let max_ns = (4_000_000u64 << failures.saturating_sub(1).min(5)).min(128_000_000);
+    max_ns / 2 + random % (max_ns / 2)
 }
 
 /// Retries allowed: a bucket that fills with time.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct RetryBudget {
     per_s: u64,
     /// When the bucket would have been empty, had it always been filling: it is full a second after.
     empty_at_ns: u64,
 }
 
-impl Budget {
-    pub fn new(per_s: u32) -> Budget {
-        Budget { per_s: u64::from(per_s.max(1)), empty_at_ns: 0 }
+impl RetryBudget {
+    pub fn new(per_s: u32) -> RetryBudget {
+        RetryBudget { per_s: u64::from(per_s.max(1)), empty_at_ns: 0 }
     }
 
     /// Takes one retry; gives the earliest time for it, ns.
     pub fn take(&mut self, now_ns: u64) -> u64 {
-        let one_ns = 1_000_000_000 / self.per_s;
-        self.empty_at_ns = self.empty_at_ns.max(now_ns.saturating_sub(1_000_000_000)) + one_ns;
+        let interval_ns = 1_000_000_000 / self.per_s;
+        self.empty_at_ns = self.empty_at_ns.max(now_ns.saturating_sub(1_000_000_000)) + interval_ns;
         self.empty_at_ns.max(now_ns)
     }
 }
 
 /// The session's chance: splitmix64 over the bits it is given.
 #[derive(Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct Rng(u64);
 
-impl Chance {
-    pub fn new(random: u64) -> Chance {
-        Chance(random)
+impl Rng {
+    pub fn new(random: u64) -> Rng {
+        Rng(random)
     }
 
     /// Mixes in fresh bits.
-    pub fn stir(&mut self, random: u64) {
+    pub fn add_entropy(&mut self, random: u64) {
         self.0 ^= random.rotate_left(17);
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -89,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_and_stay_bounded() {
+    fn backoff_grows_and_is_bounded() {
         for failures in 0..40 {
             for random in [0, 1, u64::MAX] {
                 let wait = backoff_ns(failures, random);
@@ -100,8 +102,8 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_holds_a_second_of_retries() {
-        let mut budget = Budget::new(10);
+    fn budget_allows_a_one_second_burst() {
+        let mut budget = RetryBudget::new(10);
         let now = 5_000_000_000;
         for _ in 0..10 {
             assert_eq!(budget.take(now), now);
@@ -111,10 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn every_status_has_its_next_step() {
+    fn retryable_statuses_never_give_up() {
         for status in Status::ALL {
-            if status.retry() {
-                assert_ne!(next(status), Next::GiveUp, "{status:?}");
+            if status.is_retryable() {
+                assert_ne!(retry_decision(status), RetryDecision::GiveUp, "{status:?}");
             }
         }
     }

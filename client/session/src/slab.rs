@@ -1,6 +1,6 @@
 //! A table whose names are never given twice: an index and how often it was used before.
 
-use ringkv_wire::prefetch::prefetch_whole;
+use ringkv_wire::prefetch::prefetch_all_lines;
 
 /// Values by a 64-bit name.
 #[derive(Debug)]
@@ -26,42 +26,42 @@ impl<T> Slab<T> {
         u64::from(slot.0) << 32 | u64::from(index)
     }
 
-    pub fn get(&self, name: u64) -> Option<&T> {
-        let (uses, value) = self.slots.get(name as u32 as usize)?;
-        value.as_ref().filter(|_| u64::from(*uses) == name >> 32)
+    pub fn get(&self, id: u64) -> Option<&T> {
+        let (generation, value) = self.slots.get(id as u32 as usize)?;
+        value.as_ref().filter(|_| u64::from(*generation) == id >> 32)
     }
 
-    pub fn get_mut(&mut self, name: u64) -> Option<&mut T> {
-        let (uses, value) = self.slots.get_mut(name as u32 as usize)?;
-        value.as_mut().filter(|_| u64::from(*uses) == name >> 32)
+    pub fn get_mut(&mut self, id: u64) -> Option<&mut T> {
+        let (generation, value) = self.slots.get_mut(id as u32 as usize)?;
+        value.as_mut().filter(|_| u64::from(*generation) == id >> 32)
     }
 
     /// Asks for the memory of a value that is about to be used.
-    pub fn prefetch(&self, name: u64) {
-        prefetch_whole(self.slots.get(name as u32 as usize));
+    pub fn prefetch(&self, id: u64) {
+        prefetch_all_lines(self.slots.get(id as u32 as usize));
     }
 
-    pub fn remove(&mut self, name: u64) -> Option<T> {
-        let value = self.take(name)?;
-        self.release(name);
+    pub fn remove(&mut self, id: u64) -> Option<T> {
+        let value = self.take(id)?;
+        self.release(id);
         Some(value)
     }
 
     /// Removes a value; its index is not used again before [`Slab::release`].
-    pub fn take(&mut self, name: u64) -> Option<T> {
-        self.get(name)?;
-        self.slots.get_mut(name as u32 as usize)?.1.take()
+    pub fn take(&mut self, id: u64) -> Option<T> {
+        self.get(id)?;
+        self.slots.get_mut(id as u32 as usize)?.1.take()
     }
 
     /// After [`Slab::take`], once.
-    pub fn release(&mut self, name: u64) {
-        self.free.push(name as u32);
+    pub fn release(&mut self, id: u64) {
+        self.free.push(id as u32);
     }
 
     /// Names and values, in order of their index.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
-        let name = |index: usize, uses: u32| u64::from(uses) << 32 | index as u64;
-        self.slots.iter().enumerate().filter_map(move |(i, (uses, v))| Some((name(i, *uses), v.as_ref()?)))
+        let id = |index: usize, generation: u32| u64::from(generation) << 32 | index as u64;
+        self.slots.iter().enumerate().filter_map(move |(i, (generation, v))| Some((id(i, *generation), v.as_ref()?)))
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_good_once() {
+    fn ids_are_never_reused() {
         let mut slab = Slab::new();
         let a = slab.insert('a');
         assert_eq!(slab.remove(a), Some('a'));

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{Answer, HELLO_BYTES, Hello};
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::*;
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
@@ -23,15 +23,15 @@ const NO_SHARD: RequestHeader =
 
 /// What a store does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Do {
+pub enum Behavior {
     /// What it should.
-    Right,
+    Normal,
     /// Refuses it.
-    Refuse(Status),
+    Reject(Status),
     /// Nothing: neither applies nor answers.
-    Nothing,
+    Ignore,
     /// Applies it and answers nothing.
-    Swallow,
+    ApplyAndDropReply,
     /// Applies it and closes the connection.
     ApplyAndClose,
     /// Closes the connection.
@@ -40,7 +40,7 @@ pub enum Do {
 
 /// A request as it came.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub store: StoreId,
     pub kind: Kind,
     pub keys: usize,
@@ -49,7 +49,7 @@ pub struct Seen {
     pub tokens: Vec<(ShardId, u64, u64)>,
 }
 
-type Plan = Box<dyn FnMut(&Seen) -> Do + Send>;
+type BehaviorFn = Box<dyn FnMut(&RecordedRequest) -> Behavior + Send>;
 
 #[derive(Default)]
 pub struct State {
@@ -57,25 +57,25 @@ pub struct State {
     /// The exactly-once table.
     applied: BTreeMap<(ClientId, ShardId, u64), WriteResult>,
     /// Operations applied, repeats left out.
-    pub applications: u64,
-    pub seen: Vec<Seen>,
+    pub applied_count: u64,
+    pub requests: Vec<RecordedRequest>,
     /// Leaders other than the preferred ones.
     pub leaders: BTreeMap<ShardId, StoreId>,
     /// Stores that accept no connection.
     pub down: Vec<StoreId>,
-    plan: Option<Plan>,
+    behavior: Option<BehaviorFn>,
 }
 
 /// A running cluster; it ends with the runtime.
 #[derive(Clone)]
-pub struct Fake {
+pub struct FakeCluster {
     pub map: Arc<ClusterMap>,
     pub state: Arc<Mutex<State>>,
 }
 
-impl Fake {
+impl FakeCluster {
     /// Three nodes of one store each, sixteen shards.
-    pub async fn start() -> Fake {
+    pub async fn start() -> FakeCluster {
         let mut listeners = Vec::new();
         let mut members = Vec::new();
         for id in 1..=3 {
@@ -90,7 +90,7 @@ impl Fake {
         let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
         let keyspaces = [keyspace(1, "default"), keyspace(2, "other")];
         let map = ClusterMap::from_members(ClusterId([3; 16]), &members, &keyspaces, &[pool]);
-        let fake = Fake { map: Arc::new(map), state: Arc::default() };
+        let fake = FakeCluster { map: Arc::new(map), state: Arc::default() };
         for (at, listener) in listeners.into_iter().enumerate() {
             let (fake, store) = (fake.clone(), StoreId::new(at as u32 + 1, 0));
             tokio::spawn(async move {
@@ -111,8 +111,8 @@ impl Fake {
     }
 
     /// From now on every request of a shard is treated as `plan` says.
-    pub fn plan(&self, plan: impl FnMut(&Seen) -> Do + Send + 'static) {
-        self.state().plan = Some(Box::new(plan));
+    pub fn set_behavior(&self, plan: impl FnMut(&RecordedRequest) -> Behavior + Send + 'static) {
+        self.state().behavior = Some(Box::new(plan));
     }
 
     async fn serve(self, store: StoreId, mut stream: TcpStream) -> Option<()> {
@@ -122,16 +122,16 @@ impl Fake {
         if self.state().down.contains(&store) {
             return None;
         }
-        let answer = Hello { answer: Answer::Welcome, from: store, cluster: self.map.cluster, ..hello };
-        stream.write_all(&answer.encode()).await.ok()?;
+        let reply = Hello { status: HandshakeStatus::Accepted, from: store, cluster: self.map.cluster, ..hello };
+        stream.write_all(&reply.encode()).await.ok()?;
         let mut decoder = Decoder::new(64 << 20);
         let mut buffer = vec![0; 64 << 10];
         loop {
             let n = stream.read(&mut buffer).await.ok().filter(|&n| n > 0)?;
             decoder.feed(&buffer[..n]);
             while let Some(message) = decoder.next().expect("the client speaks the protocol") {
-                for message in parts(message) {
-                    let (out, close) = self.answer(store, &message);
+                for message in split_by_shard(message) {
+                    let (out, close) = self.handle(store, &message);
                     stream.write_all(&out).await.ok()?;
                     if close {
                         return None;
@@ -142,7 +142,7 @@ impl Fake {
     }
 
     /// The bytes to answer with, and whether to close.
-    fn answer(&self, store: StoreId, message: &Message) -> (Vec<u8>, bool) {
+    fn handle(&self, store: StoreId, message: &Message) -> (Vec<u8>, bool) {
         let mut state = self.state();
         let (mut body, mut out) = (Vec::new(), Vec::new());
         let kind = match message.kind {
@@ -156,18 +156,18 @@ impl Fake {
                 Kind::StatusReply
             }
             Kind::Write | Kind::Read => {
-                let (request, seen) = look(store, message);
-                let what = state.plan.as_mut().map_or(Do::Right, |plan| plan(&seen));
-                state.seen.push(seen);
-                match what {
-                    Do::Nothing => return (out, false),
-                    Do::Close => return (out, true),
-                    Do::Refuse(status) => header(request, status).encode(0, &mut body),
-                    _ => body = self.right(&mut state, store, request, message),
+                let (request, recorded) = inspect_request(store, message);
+                let action = state.behavior.as_mut().map_or(Behavior::Normal, |plan| plan(&recorded));
+                state.requests.push(recorded);
+                match action {
+                    Behavior::Ignore => return (out, false),
+                    Behavior::Close => return (out, true),
+                    Behavior::Reject(status) => header(request, status).encode(0, &mut body),
+                    _ => body = self.execute(&mut state, store, request, message),
                 }
-                match what {
-                    Do::Swallow => return (out, false),
-                    Do::ApplyAndClose => return (out, true),
+                match action {
+                    Behavior::ApplyAndDropReply => return (out, false),
+                    Behavior::ApplyAndClose => return (out, true),
                     _ if message.kind == Kind::Write => Kind::WriteReply,
                     _ => Kind::ReadReply,
                 }
@@ -178,7 +178,7 @@ impl Fake {
         (out, false)
     }
 
-    fn right(&self, state: &mut State, store: StoreId, request: RequestHeader, message: &Message) -> Vec<u8> {
+    fn execute(&self, state: &mut State, store: StoreId, request: RequestHeader, message: &Message) -> Vec<u8> {
         let mut body = Vec::new();
         let shard = self.map.shard(request.shard).expect("a shard of the map");
         let leader = state.leaders.get(&shard.id).copied().unwrap_or(shard.replicas[0]);
@@ -189,11 +189,11 @@ impl Fake {
             let results = state.apply(request.shard, Operations::decode(write.body).expect("operations"));
             encode_write_reply(&header(request, Status::Ok), &results, &mut body);
         } else {
-            let read = read(message);
+            let read = decode_read(message);
             header(request, Status::Ok).encode(read.keys.len() as u32, &mut body);
             for (keyspace, key) in read.keys.iter() {
                 let result = match state.data.get(&(keyspace, Bytes::copy_from_slice(key))) {
-                    Some(_) if body.len() > limits::MESSAGE_BYTES_MAX - (17 << 20) => ReadResult::AskAgain,
+                    Some(_) if body.len() > limits::MESSAGE_BYTES_MAX - (17 << 20) => ReadResult::Retry,
                     Some((value, version)) => ReadResult::Found { value: value.clone(), version: *version },
                     None => ReadResult::Absent,
                 };
@@ -211,8 +211,8 @@ impl State {
             if let Some(&known) = self.applied.get(&(client, shard, op.seq)) {
                 return known;
             }
-            self.applications += 1;
-            let result = WriteResult { status: Status::Ok, version: self.applications };
+            self.applied_count += 1;
+            let result = WriteResult { status: Status::Ok, version: self.applied_count };
             match op.kind {
                 OpKind::Put => drop(self.data.insert((op.keyspace, op.key), (op.value, result.version))),
                 OpKind::Delete => drop(self.data.remove(&(op.keyspace, op.key))),
@@ -225,33 +225,33 @@ impl State {
 }
 
 /// A read as one of its own for each shard: they are answered one by one. Another message as it is.
-fn parts(message: Message) -> Vec<Message> {
+fn split_by_shard(message: Message) -> Vec<Message> {
     if message.kind != Kind::Read {
         return vec![message];
     }
-    let alone = |part: ReadRequest| {
+    let encode_part = |part: ReadRequest| {
         let mut body = Vec::new();
         part.encode(&mut body);
         Message { body: body.into(), ..message }
     };
-    ReadRequest::decode_all(message.body.clone()).expect("a read").into_iter().map(alone).collect()
+    ReadRequest::decode_all(message.body.clone()).expect("a read").into_iter().map(encode_part).collect()
 }
 
-fn read(message: &Message) -> ReadRequest {
+fn decode_read(message: &Message) -> ReadRequest {
     ReadRequest::decode_all(message.body.clone()).expect("a read").swap_remove(0)
 }
 
-fn look(store: StoreId, message: &Message) -> (RequestHeader, Seen) {
+fn inspect_request(store: StoreId, message: &Message) -> (RequestHeader, RecordedRequest) {
     let (header, keys, tokens) = if message.kind == Kind::Write {
         let write = WriteRequest::decode(message.body.clone()).expect("a write");
         let ops = Operations::decode(write.body).expect("operations");
         let tokens: Vec<_> = ops.ops.iter().map(|o| (write.header.shard, o.seq, o.expiry_ms)).collect();
         (write.header, ops.ops.len(), tokens)
     } else {
-        let read = read(message);
+        let read = decode_read(message);
         (read.header, read.keys.len(), Vec::new())
     };
-    (header, Seen { store, kind: message.kind, keys, attempt: header.attempt, tokens })
+    (header, RecordedRequest { store, kind: message.kind, keys, attempt: header.attempt, tokens })
 }
 
 fn header(request: RequestHeader, status: Status) -> StatusHeader {

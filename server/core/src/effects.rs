@@ -30,11 +30,11 @@ pub struct Committed {
 
 /// Answer to [`crate::raft::Input::Read`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadGrant {
+pub struct ReadState {
     /// The token given with the read.
     pub token: u64,
     /// The state at this applied index, or a later one, answers the read.
-    pub index: Result<ReadAt, Refusal>,
+    pub index: Result<ReadAt, Rejection>,
 }
 
 /// When and why a read may be answered.
@@ -48,7 +48,7 @@ pub struct ReadAt {
 
 /// Why something was surely not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// Not the leader; who may be.
     NotLeader {
         /// The leader of this term, when known.
@@ -77,7 +77,7 @@ pub struct Effects {
     pub persist: Vec<Persist>,
     /// Number of the newest thing to persist: given back as [`crate::raft::Input::Persisted`] once it and everything before
     /// it is durable. 0: nothing was ever to be persisted.
-    pub ticket: u64,
+    pub persist_seq: u64,
     /// May leave at once: nothing in it promises durability.
     pub send: Vec<(StoreId, Outgoing)>,
     /// May leave only when everything up to `ticket` is durable.
@@ -85,11 +85,11 @@ pub struct Effects {
     /// Committed entries in index order, each exactly once.
     pub apply: Vec<Committed>,
     /// Reads that may be answered or were refused.
-    pub reads: Vec<ReadGrant>,
+    pub reads: Vec<ReadState>,
     /// Tokens of proposals that this replica no longer answers for: their outcome is unknown.
     pub dropped: Vec<u64>,
     /// Tokens of proposals that were surely not made.
-    pub refused: Vec<(u64, Refusal)>,
+    pub rejected: Vec<(u64, Rejection)>,
     /// Entries wanted from the log.
     pub fetch: Vec<Fetch>,
     /// Followers that the log no longer reaches: they need a snapshot.

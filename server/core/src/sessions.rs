@@ -18,28 +18,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a leader may do with an operation before proposing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Check {
+pub enum ProposeDecision {
     /// Propose it: apply decides.
     Propose,
     /// It was applied: this is the answer it had.
-    Answer(WriteResult),
+    Duplicate(WriteResult),
     /// Not to be proposed: `ExpiryWindow`, `BelowFloor`, or `Busy` (the table is over its byte budget).
-    Refuse(Status),
+    Reject(Status),
 }
 
 /// What apply does with an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applied {
+pub enum ApplyDecision {
     /// Run it. Its outcome (`Ok`, version = the entry's index) is recorded already.
-    Run,
+    Execute,
     /// It ran before: do not run it, answer this.
-    Repeat(WriteResult),
+    Duplicate(WriteResult),
     /// Do not run it: `ExpiryWindow` or `BelowFloor`.
-    Refused(Status),
+    Reject(Status),
 }
 
 /// Log time of one bucket of the sweep, ms.
-const SWEEP_MS: u64 = 4_096;
+const EXPIRY_BUCKET_MS: u64 = 4_096;
 
 /// The table of one shard.
 #[derive(Clone, Debug)]
@@ -50,30 +50,37 @@ pub struct Sessions {
     log_time_ms: u64,
     clients: BTreeMap<ClientId, Record>,
     /// Clients to look at once log time has passed the bucket (expiry / [`SWEEP_MS`]). A client may stand in it in vain.
-    sweep: BTreeMap<u64, BTreeSet<ClientId>>,
+    expiry_buckets: BTreeMap<u64, BTreeSet<ClientId>>,
 }
 
 impl Sessions {
     /// An empty table. Beyond `budget_bytes` new operations are refused before they are proposed.
     pub fn new(budget_bytes: usize) -> Sessions {
-        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients: BTreeMap::new(), sweep: BTreeMap::new() }
+        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients: BTreeMap::new(), expiry_buckets: BTreeMap::new() }
     }
 
     /// The leader's question before it proposes. `log_time_ms`: what it would stamp now. Applies the rules of
     /// [`Sessions::apply_one`] to the table as it is; entries on their way may change what apply says.
-    pub fn check(&self, client: ClientId, floor: u64, seq: u64, expiry_ms: u64, log_time_ms: u64) -> Check {
+    pub fn check(
+        &self,
+        client: ClientId,
+        first_open_seq: u64,
+        seq: u64,
+        expiry_ms: u64,
+        log_time_ms: u64,
+    ) -> ProposeDecision {
         let now = log_time_ms.max(self.log_time_ms);
-        match decide(self.clients.get(&client), floor, seq, expiry_ms, now) {
-            Applied::Repeat(result) => Check::Answer(result),
-            Applied::Refused(status) => Check::Refuse(status),
-            Applied::Run if self.bytes >= self.budget_bytes => Check::Refuse(Status::Busy),
-            Applied::Run => Check::Propose,
+        match decide(self.clients.get(&client), first_open_seq, seq, expiry_ms, now) {
+            ApplyDecision::Duplicate(result) => ProposeDecision::Duplicate(result),
+            ApplyDecision::Reject(status) => ProposeDecision::Reject(status),
+            ApplyDecision::Execute if self.bytes >= self.budget_bytes => ProposeDecision::Reject(Status::Busy),
+            ApplyDecision::Execute => ProposeDecision::Propose,
         }
     }
 
     /// An entry of this client begins: its floor holds for all its operations. `log_time_ms`: the entry's.
-    pub fn begin(&mut self, client: ClientId, floor: u64, log_time_ms: u64) {
-        self.advance(log_time_ms);
+    pub fn begin_entry(&mut self, client: ClientId, first_open_seq: u64, log_time_ms: u64) {
+        self.set_log_time(log_time_ms);
         let now = self.log_time_ms;
         // A record whose highest expiry has passed is gone, swept or not.
         if self.clients.get(&client).is_some_and(|record| record.highest_expiry_ms <= now) {
@@ -82,49 +89,58 @@ impl Sessions {
         let record = self.clients.entry(client).or_insert_with(|| {
             self.bytes += record::RECORD_BYTES;
             // Nothing was accepted yet: if nothing is, the next sweep takes it.
-            self.sweep.entry(now / SWEEP_MS).or_default().insert(client);
+            self.expiry_buckets.entry(now / EXPIRY_BUCKET_MS).or_default().insert(client);
             Record::default()
         });
-        self.bytes -= record.raise_floor(floor);
+        self.bytes -= record.advance_first_open_seq(first_open_seq);
     }
 
     /// One operation of the entry, after [`Sessions::begin`] for this client. `index`: the entry's.
-    pub fn apply_one(&mut self, client: ClientId, seq: u64, expiry_ms: u64, log_time_ms: u64, index: u64) -> Applied {
+    pub fn apply_one(
+        &mut self,
+        client: ClientId,
+        seq: u64,
+        expiry_ms: u64,
+        log_time_ms: u64,
+        index: u64,
+    ) -> ApplyDecision {
         let now = self.log_time_ms.max(log_time_ms);
-        let place = self.clients.entry(client);
-        let known = if let Entry::Occupied(record) = &place { Some(record.get()) } else { None };
-        let decided = decide(known, known.map_or(0, |record| record.floor), seq, expiry_ms, now);
-        if decided != Applied::Run {
-            return decided;
+        let entry = self.clients.entry(client);
+        let existing = if let Entry::Occupied(record) = &entry { Some(record.get()) } else { None };
+        let decision = decide(existing, existing.map_or(0, |record| record.first_open_seq), seq, expiry_ms, now);
+        if decision != ApplyDecision::Execute {
+            return decision;
         }
         let result = WriteResult { status: Status::Ok, version: index };
-        let record = place.or_insert_with(|| {
+        let record = entry.or_insert_with(|| {
             self.bytes += record::RECORD_BYTES;
             Record::default()
         });
         self.bytes += record.insert(Outcome { seq, expiry_ms, result });
-        let bucket = expiry_ms / SWEEP_MS;
+        let bucket = expiry_ms / EXPIRY_BUCKET_MS;
         if record.last_bucket != bucket {
             record.last_bucket = bucket;
-            self.sweep.entry(bucket).or_default().insert(client);
+            self.expiry_buckets.entry(bucket).or_default().insert(client);
         }
-        Applied::Run
+        ApplyDecision::Execute
     }
 
     /// Log time moved on (any entry, also ticks): forgets what it has passed.
-    pub fn advance(&mut self, log_time_ms: u64) {
+    pub fn set_log_time(&mut self, log_time_ms: u64) {
         if log_time_ms <= self.log_time_ms {
             return;
         }
         self.log_time_ms = log_time_ms;
-        while let Some(bucket) = self.sweep.first_entry().filter(|first| *first.key() < log_time_ms / SWEEP_MS) {
+        while let Some(bucket) =
+            self.expiry_buckets.first_entry().filter(|first| *first.key() < log_time_ms / EXPIRY_BUCKET_MS)
+        {
             for client in bucket.remove() {
-                self.sweep_client(client);
+                self.expire_client(client);
             }
         }
     }
 
-    fn sweep_client(&mut self, client: ClientId) {
+    fn expire_client(&mut self, client: ClientId) {
         let Some(record) = self.clients.get_mut(&client) else { return };
         if record.highest_expiry_ms <= self.log_time_ms {
             return self.remove(client);
@@ -144,29 +160,29 @@ impl Sessions {
     }
 
     /// At half its budget the table asks for ticks, so that log time passes what can go.
-    pub fn wants_tick(&self) -> bool {
+    pub fn needs_time_advance(&self) -> bool {
         self.bytes > self.budget_bytes / 2
     }
 
     /// Records that log time has not passed.
-    fn live(&self) -> impl Iterator<Item = (&ClientId, &Record)> {
+    fn live_records(&self) -> impl Iterator<Item = (&ClientId, &Record)> {
         self.clients.iter().filter(|(_, record)| record.highest_expiry_ms > self.log_time_ms)
     }
 }
 
 /// The rules, in order: below the floor; known; outside the window; new.
-fn decide(record: Option<&Record>, floor: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> Applied {
+fn decide(record: Option<&Record>, first_open_seq: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> ApplyDecision {
     let record = record.filter(|record| record.highest_expiry_ms > now_ms);
-    if seq < record.map_or(floor, |record| record.floor.max(floor)) {
-        return Applied::Refused(Status::BelowFloor);
+    if seq < record.map_or(first_open_seq, |record| record.first_open_seq.max(first_open_seq)) {
+        return ApplyDecision::Reject(Status::StaleSequence);
     }
-    let known = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
-    if let Some(outcome) = known {
-        return Applied::Repeat(outcome.result);
+    let existing = record.and_then(|record| record.get(seq)).filter(|outcome| outcome.expiry_ms > now_ms);
+    if let Some(outcome) = existing {
+        return ApplyDecision::Duplicate(outcome.result);
     }
     // Expiry in (L, L + window].
     if expiry_ms <= now_ms || expiry_ms - now_ms > EXPIRY_WINDOW_MS {
-        return Applied::Refused(Status::ExpiryWindow);
+        return ApplyDecision::Reject(Status::ExpiryWindow);
     }
-    Applied::Run
+    ApplyDecision::Execute
 }

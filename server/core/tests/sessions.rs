@@ -1,7 +1,7 @@
 //! The session table: every rule of PROTOCOL.md §8, equal bytes for equal entries, and hostile bytes.
 
 use proptest::prelude::*;
-use ringkv_core::sessions::{Applied, Check, Sessions};
+use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
 use ringkv_wire::ids::ClientId;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
@@ -14,8 +14,16 @@ fn table() -> Sessions {
 }
 
 /// One entry with one operation.
-fn put(table: &mut Sessions, client: ClientId, floor: u64, seq: u64, expiry: u64, now: u64, index: u64) -> Applied {
-    table.begin(client, floor, now);
+fn put(
+    table: &mut Sessions,
+    client: ClientId,
+    first_open_seq: u64,
+    seq: u64,
+    expiry: u64,
+    now: u64,
+    index: u64,
+) -> ApplyDecision {
+    table.begin_entry(client, first_open_seq, now);
     table.apply_one(client, seq, expiry, now, index)
 }
 
@@ -24,94 +32,118 @@ fn ok(version: u64) -> WriteResult {
 }
 
 #[test]
-fn a_repeated_operation_is_answered_and_not_run() {
+fn duplicate_operation_returns_the_recorded_result() {
     let mut t = table();
-    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_000), Check::Propose);
-    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7), Applied::Run);
-    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_500), Check::Answer(ok(7)));
-    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 9), Applied::Repeat(ok(7)));
-    assert_eq!(put(&mut t, BOB, 1, 1, 61_000, 2_000, 10), Applied::Run, "another client's sequence is its own");
+    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_000), ProposeDecision::Propose);
+    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7), ApplyDecision::Execute);
+    assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_500), ProposeDecision::Duplicate(ok(7)));
+    assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 9), ApplyDecision::Duplicate(ok(7)));
+    assert_eq!(
+        put(&mut t, BOB, 1, 1, 61_000, 2_000, 10),
+        ApplyDecision::Execute,
+        "another client's sequence is its own"
+    );
 }
 
 #[test]
-fn the_window_is_open_below_and_closed_above() {
+fn expiry_window_excludes_its_start_and_includes_its_end() {
     let mut t = table();
     for (expiry, fits) in [(10_000, false), (10_001, true), (130_000, true), (130_001, false), (u64::MAX, false)] {
         let seq = expiry;
         let checked = t.check(ALICE, 0, seq, expiry, 10_000);
         let applied = put(&mut t, ALICE, 0, seq, expiry, 10_000, 5);
         match fits {
-            true => assert_eq!((checked, applied), (Check::Propose, Applied::Run)),
+            true => assert_eq!((checked, applied), (ProposeDecision::Propose, ApplyDecision::Execute)),
             false => assert_eq!(
                 (checked, applied),
-                (Check::Refuse(Status::ExpiryWindow), Applied::Refused(Status::ExpiryWindow))
+                (ProposeDecision::Reject(Status::ExpiryWindow), ApplyDecision::Reject(Status::ExpiryWindow))
             ),
         }
     }
 }
 
 #[test]
-fn below_the_floor_nothing_runs_and_nothing_is_answered() {
+fn stale_sequence_is_rejected() {
     let mut t = table();
     put(&mut t, ALICE, 1, 5, 50_000, 1_000, 1);
     put(&mut t, ALICE, 6, 6, 50_000, 1_000, 2);
-    assert_eq!(t.check(ALICE, 1, 5, 50_000, 1_000), Check::Refuse(Status::BelowFloor));
-    assert_eq!(put(&mut t, ALICE, 1, 5, 50_000, 1_000, 3), Applied::Refused(Status::BelowFloor), "a floor never sinks");
-    assert_eq!(put(&mut t, ALICE, 9, 8, 50_000, 1_000, 4), Applied::Refused(Status::BelowFloor), "its own floor");
-    assert_eq!(put(&mut t, ALICE, 9, 9, 50_000, 1_000, 5), Applied::Run);
+    assert_eq!(t.check(ALICE, 1, 5, 50_000, 1_000), ProposeDecision::Reject(Status::StaleSequence));
+    assert_eq!(
+        put(&mut t, ALICE, 1, 5, 50_000, 1_000, 3),
+        ApplyDecision::Reject(Status::StaleSequence),
+        "a floor never sinks"
+    );
+    assert_eq!(
+        put(&mut t, ALICE, 9, 8, 50_000, 1_000, 4),
+        ApplyDecision::Reject(Status::StaleSequence),
+        "its own floor"
+    );
+    assert_eq!(put(&mut t, ALICE, 9, 9, 50_000, 1_000, 5), ApplyDecision::Execute);
 }
 
 #[test]
-fn an_outcome_goes_with_its_expiry_and_the_record_with_the_highest() {
+fn outcomes_expire_individually_and_the_record_with_the_last() {
     let mut t = table();
     put(&mut t, ALICE, 3, 3, 20_000, 1_000, 1);
     put(&mut t, ALICE, 3, 4, 90_000, 1_000, 2);
-    assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 19_999, 3), Applied::Repeat(ok(1)));
-    assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 20_000, 4), Applied::Refused(Status::ExpiryWindow));
-    assert_eq!(t.check(ALICE, 0, 2, 100_000, 89_999), Check::Refuse(Status::BelowFloor), "the record still holds");
-    assert_eq!(t.check(ALICE, 0, 2, 100_000, 90_000), Check::Propose, "log time has passed its highest expiry");
-    t.advance(90_000);
+    assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 19_999, 3), ApplyDecision::Duplicate(ok(1)));
+    assert_eq!(put(&mut t, ALICE, 3, 3, 20_000, 20_000, 4), ApplyDecision::Reject(Status::ExpiryWindow));
+    assert_eq!(
+        t.check(ALICE, 0, 2, 100_000, 89_999),
+        ProposeDecision::Reject(Status::StaleSequence),
+        "the record still holds"
+    );
+    assert_eq!(
+        t.check(ALICE, 0, 2, 100_000, 90_000),
+        ProposeDecision::Propose,
+        "log time has passed its highest expiry"
+    );
+    t.set_log_time(90_000);
     assert_eq!(t.encode(), {
         let mut empty = table();
-        empty.advance(90_000);
+        empty.set_log_time(90_000);
         empty.encode()
     });
-    t.advance(100_000);
+    t.set_log_time(100_000);
     assert_eq!(t.bytes(), 0, "swept out");
 }
 
 #[test]
-fn a_refused_operation_leaves_no_record_behind() {
+fn rejected_operation_leaves_no_record() {
     let mut t = table();
-    assert_eq!(put(&mut t, ALICE, 1, 1, u64::MAX, 1_000, 1), Applied::Refused(Status::ExpiryWindow));
+    assert_eq!(put(&mut t, ALICE, 1, 1, u64::MAX, 1_000, 1), ApplyDecision::Reject(Status::ExpiryWindow));
     let mut other = table();
-    other.advance(1_000);
+    other.set_log_time(1_000);
     assert_eq!(t.encode(), other.encode());
-    t.advance(20_000);
+    t.set_log_time(20_000);
     assert_eq!(t.bytes(), 0);
 }
 
 #[test]
-fn over_its_budget_it_refuses_what_is_new_and_answers_what_is_known() {
+fn full_table_rejects_new_operations_but_serves_duplicates() {
     let mut t = Sessions::new(2_000);
     let mut index = 0;
     while t.bytes() < 2_000 {
-        assert_eq!(t.wants_tick(), t.bytes() > 1_000);
+        assert_eq!(t.needs_time_advance(), t.bytes() > 1_000);
         index += 1;
-        assert_eq!(put(&mut t, ALICE, 1, index, 50_000, 1_000, index), Applied::Run, "apply never refuses for room");
+        assert_eq!(
+            put(&mut t, ALICE, 1, index, 50_000, 1_000, index),
+            ApplyDecision::Execute,
+            "apply never refuses for room"
+        );
     }
-    assert_eq!(t.check(ALICE, 1, index + 1, 50_000, 1_000), Check::Refuse(Status::Busy));
-    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), Check::Answer(ok(1)));
+    assert_eq!(t.check(ALICE, 1, index + 1, 50_000, 1_000), ProposeDecision::Reject(Status::Busy));
+    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), ProposeDecision::Duplicate(ok(1)));
     put(&mut t, ALICE, index + 1, index + 1, 50_000, 1_000, index + 1);
-    assert_eq!(t.check(ALICE, 1, index + 2, 50_000, 1_000), Check::Propose, "the floor made room");
+    assert_eq!(t.check(ALICE, 1, index + 2, 50_000, 1_000), ProposeDecision::Propose, "the floor made room");
 }
 
 #[test]
-fn log_time_never_goes_back() {
+fn log_time_is_monotonic() {
     let mut t = table();
-    t.advance(50_000);
-    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), Check::Refuse(Status::ExpiryWindow));
-    assert_eq!(put(&mut t, ALICE, 1, 1, 50_000, 1_000, 1), Applied::Refused(Status::ExpiryWindow));
+    t.set_log_time(50_000);
+    assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), ProposeDecision::Reject(Status::ExpiryWindow));
+    assert_eq!(put(&mut t, ALICE, 1, 1, 50_000, 1_000, 1), ApplyDecision::Reject(Status::ExpiryWindow));
 }
 
 /// (client, floor, sequence, lifetime, time passed)
@@ -122,32 +154,32 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Applies steps; `swept`: also as a leader does, that advances by ticks in between.
-fn run(table: &mut Sessions, steps: &[Step], mut now: u64, from: u64, ticks: bool) -> (Vec<Applied>, u64) {
-    let mut answers = Vec::new();
-    for (i, &(client, floor, seq, life, passed)) in steps.iter().enumerate() {
-        now += passed;
+fn run(table: &mut Sessions, steps: &[Step], mut now: u64, from: u64, ticks: bool) -> (Vec<ApplyDecision>, u64) {
+    let mut decisions = Vec::new();
+    for (i, &(client, first_open_seq, seq, ttl_ms, elapsed_ms)) in steps.iter().enumerate() {
+        now += elapsed_ms;
         if ticks {
-            table.advance(now);
+            table.set_log_time(now);
         }
-        answers.push(put(table, ClientId([client; 16]), floor, seq, now + life, now, from + i as u64));
+        decisions.push(put(table, ClientId([client; 16]), first_open_seq, seq, now + ttl_ms, now, from + i as u64));
     }
-    (answers, now)
+    (decisions, now)
 }
 
 proptest! {
     #[test]
-    fn a_table_restored_in_between_is_the_same_table(before in steps(), after in steps()) {
-        let mut whole = table();
-        let (_, now) = run(&mut whole, &before, 0, 1, false);
-        let mut restored = Sessions::decode(&whole.encode(), 1 << 20).expect("own bytes");
-        prop_assert_eq!(restored.encode(), whole.encode());
-        let (a, _) = run(&mut whole, &after, now, 1_000, false);
+    fn decoded_table_behaves_like_the_original(before in steps(), after in steps()) {
+        let mut original = table();
+        let (_, now) = run(&mut original, &before, 0, 1, false);
+        let mut restored = Sessions::decode(&original.encode(), 1 << 20).expect("own bytes");
+        prop_assert_eq!(restored.encode(), original.encode());
+        let (a, _) = run(&mut original, &after, now, 1_000, false);
         let (b, _) = run(&mut restored, &after, now, 1_000, true);
         prop_assert_eq!(a, b);
-        prop_assert_eq!(restored.encode(), whole.encode());
-        whole.advance(u64::MAX);
-        restored.advance(u64::MAX);
-        prop_assert_eq!((whole.bytes(), restored.bytes()), (0, 0));
+        prop_assert_eq!(restored.encode(), original.encode());
+        original.set_log_time(u64::MAX);
+        restored.set_log_time(u64::MAX);
+        prop_assert_eq!((original.bytes(), restored.bytes()), (0, 0));
     }
 
     #[test]
@@ -156,17 +188,17 @@ proptest! {
         let mut t = table();
         let mut ran = std::collections::BTreeSet::new();
         let mut now = 1_000;
-        for (i, &(client, floor, seq, _, passed)) in all.iter().enumerate() {
-            now += passed;
+        for (i, &(client, first_open_seq, seq, _, elapsed_ms)) in all.iter().enumerate() {
+            now += elapsed_ms;
             let expiry = 60_000 + seq * 5_000;
-            if put(&mut t, ClientId([client; 16]), floor.min(seq), seq, expiry, now, i as u64) == Applied::Run {
+            if put(&mut t, ClientId([client; 16]), first_open_seq.min(seq), seq, expiry, now, i as u64) == ApplyDecision::Execute {
                 prop_assert!(ran.insert((client, seq)), "sequence {} of {} ran twice", seq, client);
             }
         }
     }
 
     #[test]
-    fn hostile_bytes_are_refused_or_read_and_never_panic(all in steps(), at in any::<usize>(), with in any::<u8>(), cut in any::<usize>()) {
+    fn corrupt_encoding_never_panics(all in steps(), at in any::<usize>(), with in any::<u8>(), cut in any::<usize>()) {
         let mut t = table();
         run(&mut t, &all, 0, 1, false);
         let mut bytes = t.encode();
@@ -174,14 +206,14 @@ proptest! {
         bytes[at] ^= with;
         if let Ok(mut read) = Sessions::decode(&bytes, 1 << 20) {
             prop_assert_eq!(read.encode(), bytes.clone(), "what is read is what was written");
-            read.advance(u64::MAX);
+            read.set_log_time(u64::MAX);
         }
         bytes.truncate(cut % (bytes.len() + 1));
         let _ = Sessions::decode(&bytes, 1 << 20);
     }
 
     #[test]
-    fn noise_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = Sessions::decode(&bytes, 1 << 20);
     }
 }

@@ -2,15 +2,15 @@
 
 use crate::config::{Config, ConfigError};
 use crate::dir::{DataDir, DirError};
-use crate::front::Front;
+use crate::front::Supervisor;
 use crate::host::HostKind;
-use crate::host::core::{CoreConfig, Ended, Limits, ToCore};
+use crate::host::core::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
 use crate::host::mailbox::Mailbox;
 use crate::members::Members;
 use crate::pin;
 use crate::plan::{self, CorePlan, HostPlan};
 use crate::probe::{self, Probes};
-use crate::tenant::Stores;
+use crate::tenant::NodeStoreFactory;
 use ringkv_wire::ids::ClusterId;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -63,73 +63,74 @@ impl NodeError {
 /// Boots the node and serves until it is asked to end. Blocks; signals are taken while it runs.
 pub fn run(config: Config) -> Result<(), NodeError> {
     let open_files = probe::raise_open_files();
-    let allowed = pin::allowed();
-    let members = Members::find(&config)?;
-    let mut dir = DataDir::open(&config.data_dir, &members.asker(&config, &allowed)?)?;
+    let allowed = pin::allowed_cpus();
+    let members = Members::resolve(&config)?;
+    let mut dir = DataDir::open(&config.data_dir, &members.expected_identity(&config, &allowed)?)?;
     let stores = dir.identity().stores;
-    let own = members.own_or_alone(&config, stores)?;
+    let own = members.own_entry_or_default(&config, stores)?;
     let map = members.map(&config, dir.identity().cluster, &own);
-    dir.settle_places(&map)?;
+    dir.check_key_placement(&map)?;
 
-    let probes = Probes::take(dir.path());
+    let probes = Probes::run(dir.path());
     let cores = plan::cores(&config, stores, &allowed)?;
-    let ring_bytes = plan::ring_bytes(&probes, &map.nodes, &own, cores.len());
-    let host = plan::host(config.host, &probes, ring_bytes)?;
-    let common = listen(config.listen, LISTEN_PATIENCE)?;
+    let memlock_bytes = plan::memlock_per_core(&probes, &map.nodes, &own, cores.len());
+    let host = plan::host(config.host, &probes, memlock_bytes)?;
+    let common_listener = listen(config.listen, BIND_TIMEOUT)?;
     let mut listeners = Vec::new();
     for address in &own.stores {
-        listeners.push(listen(SocketAddr::new(config.listen.ip(), address.port()), LISTEN_PATIENCE)?);
+        listeners.push(listen(SocketAddr::new(config.listen.ip(), address.port()), BIND_TIMEOUT)?);
     }
-    announce(&config, &dir, &probes, &host, &cores);
+    log_startup_summary(&config, &dir, &probes, &host, &cores);
 
-    let (opened, opened_stores) = unbounded_channel();
-    let (ended, ended_stores) = unbounded_channel();
+    let (opened_tx, opened_rx) = unbounded_channel();
+    let (exit_tx, exit_rx) = unbounded_channel();
     let limits = plan::limits(open_files, stores);
-    let starter = Starter {
-        tenant: Stores {
+    let launcher = CoreLauncher {
+        factory: NodeStoreFactory {
             node: config.node,
             incarnation: dir.identity().incarnation,
             map: Arc::new(map),
-            made: dir.identity().made,
-            budgets: config.budgets,
-            opened,
+            initialized: dir.identity().initialized,
+            limits: config.store_limits,
+            opened_tx,
         },
         data_dir: dir.path(),
         host,
         spin: config.spin,
-        ring_bytes: usize::try_from(ring_bytes).unwrap_or(usize::MAX),
+        memlock_bytes: usize::try_from(memlock_bytes).unwrap_or(usize::MAX),
         limits,
-        ended,
+        exit_tx,
     };
-    let mut mails: Vec<Mailbox<ToCore>> = Vec::new();
+    let mut mailboxes: Vec<Mailbox<CoreMessage>> = Vec::new();
     for (number, core) in cores.iter().enumerate() {
-        let started = starter.start(number, core, &listeners);
-        mails.push(started.map_err(|source| NodeError::Start { what: "a core", source })?);
+        let started = launcher.start(number, core, &listeners);
+        mailboxes.push(started.map_err(|source| NodeError::Start { what: "a core", source })?);
     }
     // Each core has descriptors of its own.
-    drop((starter, listeners));
-    let front = Front { dir, common, cores, mails, limits, exit_with_stdin: config.exit_with_stdin };
-    front.run(opened_stores, ended_stores)
+    drop((launcher, listeners));
+    let supervisor =
+        Supervisor { dir, common_listener, cores, mailboxes, limits, exit_on_stdin_close: config.exit_on_stdin_close };
+    supervisor.run(opened_rx, exit_rx)
 }
 
 /// What all cores are started with.
-struct Starter<'a> {
-    tenant: Stores,
+struct CoreLauncher<'a> {
+    factory: NodeStoreFactory,
     data_dir: &'a Path,
     host: HostPlan,
     spin: Duration,
-    ring_bytes: usize,
-    limits: Limits,
-    ended: UnboundedSender<Ended>,
+    memlock_bytes: usize,
+    limits: ConnLimits,
+    exit_tx: UnboundedSender<StoreExit>,
 }
 
-impl Starter<'_> {
+impl CoreLauncher<'_> {
     /// Starts a core; on the plain host when it cannot start on the picked one and nobody insisted.
-    fn start(&self, number: usize, core: &CorePlan, listeners: &[TcpListener]) -> io::Result<Mailbox<ToCore>> {
+    fn start(&self, number: usize, core: &CorePlan, listeners: &[TcpListener]) -> io::Result<Mailbox<CoreMessage>> {
         match self.start_on(self.host.kind, number, core, listeners) {
             Err(e) if self.host.may_fall_back => {
                 tracing::warn!("core {number} cannot start on host {}, so it starts on plain: {e}", self.host.kind);
-                self.start_on(HostKind::Plain, number, core, listeners)
+                self.start_on(HostKind::Epoll, number, core, listeners)
             }
             started => started,
         }
@@ -141,45 +142,45 @@ impl Starter<'_> {
         number: usize,
         core: &CorePlan,
         listeners: &[TcpListener],
-    ) -> io::Result<Mailbox<ToCore>> {
+    ) -> io::Result<Mailbox<CoreMessage>> {
         let mut stores = Vec::new();
         for store in &core.stores {
             stores.push((*store, listeners[usize::from(*store)].try_clone()?));
         }
-        let mail = Mailbox::default();
+        let mailbox = Mailbox::default();
         let core = CoreConfig {
             number,
             cpu: core.cpu,
             spin: self.spin,
             data_dir: self.data_dir.to_owned(),
             stores,
-            mail: mail.clone(),
+            mailbox: mailbox.clone(),
             limits: self.limits,
-            ring_bytes: self.ring_bytes,
+            memlock_bytes: self.memlock_bytes,
         };
-        crate::host::start(kind, core, self.tenant.clone(), self.ended.clone())?;
-        Ok(mail)
+        crate::host::start(kind, core, self.factory.clone(), self.exit_tx.clone())?;
+        Ok(mailbox)
     }
 }
 
 /// How long a node waits for an address that is taken. A process that was killed is gone before the kernel has torn
 /// its rings down, and until then they hold its sockets: a supervisor that restarts it at once would meet itself.
-const LISTEN_PATIENCE: Duration = Duration::from_secs(5);
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Listens on `address`, trying again while somebody else does, for at most `patience`. Blocks.
-fn listen(address: SocketAddr, patience: Duration) -> Result<TcpListener, NodeError> {
+fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeError> {
     let since = Instant::now();
-    let mut told = false;
+    let mut logged = false;
     loop {
         let listener = TcpListener::bind(address).and_then(|listener| {
             listener.set_nonblocking(true)?;
             Ok(listener)
         });
         match listener {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && since.elapsed() < patience => {
-                if !told {
-                    tracing::info!("{address} is in use: trying again for {} s", patience.as_secs());
-                    told = true;
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && since.elapsed() < timeout => {
+                if !logged {
+                    tracing::info!("{address} is in use: trying again for {} s", timeout.as_secs());
+                    logged = true;
                 }
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -189,7 +190,7 @@ fn listen(address: SocketAddr, patience: Duration) -> Result<TcpListener, NodeEr
 }
 
 /// The one line that says what was found and chosen.
-fn announce(config: &Config, dir: &DataDir, probes: &Probes, host: &HostPlan, cores: &[CorePlan]) {
+fn log_startup_summary(config: &Config, dir: &DataDir, probes: &Probes, host: &HostPlan, cores: &[CorePlan]) {
     let cpus: Vec<String> = cores.iter().filter_map(|c| c.cpu).map(|cpu| cpu.to_string()).collect();
     let pinned = if cpus.is_empty() { "not pinned".to_owned() } else { format!("pinned to CPU {}", cpus.join(",")) };
     let cluster: ClusterId = dir.identity().cluster;
@@ -210,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_is_given_back_is_waited_for() {
+    fn listen_retries_until_address_is_released() {
         let held = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = held.local_addr().unwrap();
         let waiting = std::thread::spawn(move || listen(address, Duration::from_secs(60)));
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_stays_taken_is_an_error_with_its_name() {
+    fn listen_error_names_the_address_in_use() {
         let held = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = held.local_addr().unwrap();
         let error = listen(address, Duration::from_millis(30)).unwrap_err();

@@ -7,9 +7,9 @@ use rustix::time::{ClockId, clock_gettime};
 pub fn now() -> Now {
     let boot = clock_gettime(ClockId::Boottime);
     let wall = clock_gettime(ClockId::Realtime);
-    let whole = |n: i64| u64::try_from(n).unwrap_or(0);
+    let unsigned = |n: i64| u64::try_from(n).unwrap_or(0);
     Now {
-        boot_ns: whole(boot.tv_sec) * 1_000_000_000 + whole(boot.tv_nsec),
-        wall_ms: whole(wall.tv_sec) * 1000 + whole(wall.tv_nsec) / 1_000_000,
+        boot_ns: unsigned(boot.tv_sec) * 1_000_000_000 + unsigned(boot.tv_nsec),
+        wall_ms: unsigned(wall.tv_sec) * 1000 + unsigned(wall.tv_nsec) / 1_000_000,
     }
 }

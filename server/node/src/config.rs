@@ -7,7 +7,7 @@ mod parse;
 pub use flags::Flags;
 pub use parse::store_addresses;
 
-use ringkv_shard::config::Budgets;
+use ringkv_shard::config::StoreLimits;
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub enum HostChoice {
     /// glommio, or an error.
     Glommio,
     /// Ordinary system calls.
-    Plain,
+    Epoll,
 }
 
 /// How many executor threads, or on which CPUs.
@@ -79,7 +79,7 @@ pub struct Config {
     /// May listen beyond loopback, without encryption.
     pub insecure: bool,
     /// End when standard input does.
-    pub exit_with_stdin: bool,
+    pub exit_on_stdin_close: bool,
     /// The cluster; `None`: of this node alone, named at its first boot.
     pub cluster: Option<ClusterId>,
     /// All members, this node among them; empty: this node alone.
@@ -89,35 +89,35 @@ pub struct Config {
     /// The pools.
     pub pools: Vec<PoolInfo>,
     /// Memory and file sizes of each store.
-    pub budgets: Budgets,
+    pub store_limits: StoreLimits,
 }
 
 impl Config {
     /// Reads the file that `flags` names, lays the flags over it, checks the whole.
     pub fn load(flags: Flags) -> Result<Config, ConfigError> {
         let file = match &flags.config {
-            Some(path) => file::File::read(path)?,
-            None => file::File::default(),
+            Some(path) => file::ConfigFile::read(path)?,
+            None => file::ConfigFile::default(),
         };
-        let config = merge(flags, file)?;
-        config.check()?;
+        let config = apply_flags(flags, file)?;
+        config.validate()?;
         Ok(config)
     }
 
-    fn check(&self) -> Result<(), ConfigError> {
-        let refuse = |what: String| Err(ConfigError(what));
+    fn validate(&self) -> Result<(), ConfigError> {
+        let invalid = |message: String| Err(ConfigError(message));
         if self.node.0 == 0 {
-            return refuse("node ids count from 1".into());
+            return invalid("node ids count from 1".into());
         }
         if !self.insecure && !self.listen.ip().is_loopback() {
-            return refuse(format!(
+            return invalid(format!(
                 "listening on {} without encryption lets anyone who reaches it read and write: listen on 127.0.0.1, or say \
                  --insecure",
                 self.listen
             ));
         }
         if self.listen.port() == 0 {
-            return refuse("listen needs a port: clients and other nodes must know it".into());
+            return invalid("listen needs a port: clients and other nodes must know it".into());
         }
         if let Some(stores) = self.stores.filter(|_| self.members.is_empty()) {
             // Before a new data directory is told of them.
@@ -125,40 +125,40 @@ impl Config {
         }
         if !self.members.is_empty() {
             if self.cluster.is_none() {
-                return refuse("a member list needs a cluster id: 32 hex digits, the same on every member".into());
+                return invalid("a member list needs a cluster id: 32 hex digits, the same on every member".into());
             }
             if self.members.iter().all(|m| m.id != self.node) {
-                return refuse(format!("node {} is not among the members", self.node.0));
+                return invalid(format!("node {} is not among the members", self.node.0));
             }
         }
-        unique("member", self.members.iter().map(|m| m.id.0))?;
-        unique("pool", self.pools.iter().map(|p| u32::from(p.id)))?;
-        unique("keyspace", self.keyspaces.iter().map(|k| k.id.0))?;
+        check_unique("member", self.members.iter().map(|m| m.id.0))?;
+        check_unique("pool", self.pools.iter().map(|p| u32::from(p.id)))?;
+        check_unique("keyspace", self.keyspaces.iter().map(|k| k.id.0))?;
         for pool in &self.pools {
             if pool.replicas == 0 || pool.shard_bits > 16 {
-                return refuse(format!("pool {}: replicas count from 1, shard_bits go up to 16", pool.id));
+                return invalid(format!("pool {}: replicas count from 1, shard_bits go up to 16", pool.id));
             }
         }
         for keyspace in &self.keyspaces {
             if keyspace.id.0 == 0 || self.pools.iter().all(|p| p.id != keyspace.pool) {
-                return refuse(format!("keyspace {}: ids count from 1 and its pool must exist", keyspace.name));
+                return invalid(format!("keyspace {}: ids count from 1 and its pool must exist", keyspace.name));
             }
         }
         let names = self.keyspaces.iter().map(|keyspace| &keyspace.name).chain(self.members.iter().map(|m| &m.rack));
         if let Some(long) = names.into_iter().find(|name| name.len() > NAME_BYTES_MAX) {
-            return refuse(format!("{long:?}: names have at most {NAME_BYTES_MAX} bytes"));
+            return invalid(format!("{long:?}: names have at most {NAME_BYTES_MAX} bytes"));
         }
-        if self.budgets.segment_bytes < 4 << 20 {
-            return refuse("memory.segment_mib: at least 4".into());
+        if self.store_limits.segment_bytes < 4 << 20 {
+            return invalid("memory.segment_mib: at least 4".into());
         }
-        if self.budgets.session_bytes == 0 {
-            return refuse("memory.session_mib: at least 1, else no write has room".into());
+        if self.store_limits.session_bytes == 0 {
+            return invalid("memory.session_mib: at least 1, else no write has room".into());
         }
         Ok(())
     }
 }
 
-fn unique(what: &str, ids: impl Iterator<Item = u32>) -> Result<(), ConfigError> {
+fn check_unique(what: &str, ids: impl Iterator<Item = u32>) -> Result<(), ConfigError> {
     let mut ids: Vec<u32> = ids.collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -167,10 +167,10 @@ fn unique(what: &str, ids: impl Iterator<Item = u32>) -> Result<(), ConfigError>
     }
 }
 
-fn merge(flags: Flags, file: file::File) -> Result<Config, ConfigError> {
-    let need = |what: &str| ConfigError(format!("{what} is missing: give --{what} or set it in the --config file"));
+fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigError> {
+    let missing = |what: &str| ConfigError(format!("{what} is missing: give --{what} or set it in the --config file"));
     let text = |flag: Option<String>, in_file: Option<String>| flag.or(in_file);
-    let listen = flags.listen.or(file.listen).ok_or_else(|| need("listen"))?;
+    let listen = flags.listen.or(file.listen).ok_or_else(|| missing("listen"))?;
     let members = match flags.member.is_empty() {
         false => flags.member.iter().map(|m| parse::member(m)).collect::<Result<Vec<_>, _>>()?,
         true => file.member.into_iter().map(file::MemberEntry::resolve).collect::<Result<Vec<_>, _>>()?,
@@ -190,8 +190,8 @@ fn merge(flags: Flags, file: file::File) -> Result<Config, ConfigError> {
         keyspaces.push(file::default_keyspace(pools[0].id));
     }
     Ok(Config {
-        data_dir: flags.data_dir.or(file.data_dir).ok_or_else(|| need("data-dir"))?,
-        node: NodeId(flags.node_id.or(file.node).ok_or_else(|| need("node-id"))?),
+        data_dir: flags.data_dir.or(file.data_dir).ok_or_else(|| missing("data-dir"))?,
+        node: NodeId(flags.node_id.or(file.node).ok_or_else(|| missing("node-id"))?),
         listen,
         stores: flags.stores.or(file.stores),
         cores: match (text(flags.cores, None), file.cores) {
@@ -204,12 +204,12 @@ fn merge(flags: Flags, file: file::File) -> Result<Config, ConfigError> {
         host: text(flags.host, file.host).map_or(Ok(HostChoice::Auto), |h| parse::host(&h))?,
         seeds: if flags.seeds.is_empty() { file.seeds } else { flags.seeds },
         insecure: flags.insecure || file.insecure,
-        exit_with_stdin: flags.exit_with_stdin,
+        exit_on_stdin_close: flags.exit_with_stdin,
         cluster: text(flags.cluster, file.cluster).map(|c| parse::cluster(&c)).transpose()?,
         members,
         keyspaces,
         pools,
-        budgets: file.tables.apply(file.memory.resolve()),
+        store_limits: file.tables.apply(file.memory.resolve()),
     })
 }
 

@@ -35,7 +35,7 @@ pub enum DirError {
     },
     /// Made by a newer ringkv.
     #[error("{dir}: format version {got}, this build reads up to {known}: use a newer kvnode")]
-    Newer {
+    UnsupportedVersion {
         /// The directory.
         dir: PathBuf,
         /// Its version.
@@ -45,7 +45,7 @@ pub enum DirError {
     },
     /// Its identity cannot be read, or is not there although stores are.
     #[error("{dir}: {what}; it is left untouched")]
-    Damaged {
+    Corruption {
         /// The directory.
         dir: PathBuf,
         /// What is wrong.
@@ -73,7 +73,7 @@ pub struct DataDir {
 
 /// Who asks for a directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Asker {
+pub struct ExpectedIdentity {
     /// The node.
     pub node: NodeId,
     /// The cluster; `None`: whichever the directory says, or a new one.
@@ -86,7 +86,7 @@ pub struct Asker {
 
 impl DataDir {
     /// Opens `path`, making it when it is not there: locks it, reads or writes its identity, refuses what is not ours.
-    pub fn open(path: &Path, asker: &Asker) -> Result<DataDir, DirError> {
+    pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
             move |source| DirError::Io { path, what, source }
@@ -97,21 +97,21 @@ impl DataDir {
         let identity = match Identity::read(&path)? {
             Some(identity) => identity,
             None => {
-                refuse_orphans(&path)?;
+                reject_orphan_stores(&path)?;
                 let identity = Identity {
-                    cluster: asker.cluster.unwrap_or_else(|| ClusterId(rand::random())),
-                    node: asker.node,
-                    stores: asker.stores.unwrap_or(asker.stores_if_new),
+                    cluster: expected.cluster.unwrap_or_else(|| ClusterId(rand::random())),
+                    node: expected.node,
+                    stores: expected.stores.unwrap_or(expected.stores_if_new),
                     incarnation: ringkv_wire::ids::Incarnation(rand::random_range(1..=u64::MAX)),
-                    made: false,
-                    places: BTreeMap::new(),
+                    initialized: false,
+                    placement: BTreeMap::new(),
                 };
                 identity.write(&path).map_err(fail("write the identity", &path))?;
                 identity
             }
         };
         let dir = DataDir { path, identity, _lock: lock };
-        dir.check(asker)?;
+        dir.check(expected)?;
         Ok(dir)
     }
 
@@ -126,18 +126,18 @@ impl DataDir {
     }
 
     /// Records that every store's log exists: from now on a store without one is damage.
-    pub fn set_made(&mut self) -> io::Result<()> {
-        if self.identity.made {
+    pub fn mark_initialized(&mut self) -> io::Result<()> {
+        if self.identity.initialized {
             return Ok(());
         }
-        let made = Identity { made: true, ..self.identity.clone() };
-        made.write(&self.path)?;
-        self.identity = made;
+        let updated = Identity { initialized: true, ..self.identity.clone() };
+        updated.write(&self.path)?;
+        self.identity = updated;
         Ok(())
     }
 
     /// Refuses a map by which keys would be looked for in other shards than they were written to. The first one is noted.
-    pub fn settle_places(&mut self, map: &ClusterMap) -> Result<(), DirError> {
+    pub fn check_key_placement(&mut self, map: &ClusterMap) -> Result<(), DirError> {
         let mut identity = self.identity.clone();
         let pools =
             map.pools.iter().map(|pool| (format!("pool {}", pool.id), format!("{} shards", 1u32 << pool.shard_bits)));
@@ -149,11 +149,11 @@ impl DataDir {
             };
             (format!("keyspace {}", keyspace.id.0), format!("pool {} by {routing}", keyspace.pool))
         });
-        for (what, place) in pools.chain(keyspaces) {
-            let known = identity.places.entry(what.clone()).or_insert_with(|| place.clone());
-            if *known != place {
-                let cluster = |place: &str| format!("a cluster with {what} in {place}");
-                let (dir, theirs, ours) = (self.path.clone(), cluster(known), cluster(&place));
+        for (name, placement) in pools.chain(keyspaces) {
+            let known = identity.placement.entry(name.clone()).or_insert_with(|| placement.clone());
+            if *known != placement {
+                let cluster = |placement: &str| format!("a cluster with {name} in {placement}");
+                let (dir, theirs, ours) = (self.path.clone(), cluster(known), cluster(&placement));
                 return Err(DirError::Foreign { dir, theirs, ours });
             }
         }
@@ -168,21 +168,21 @@ impl DataDir {
         Ok(())
     }
 
-    fn check(&self, asker: &Asker) -> Result<(), DirError> {
-        let (has, wants) = (&self.identity, asker);
+    fn check(&self, expected: &ExpectedIdentity) -> Result<(), DirError> {
+        let (actual, wants) = (&self.identity, expected);
         let foreign = |theirs: String, ours: String| Err(DirError::Foreign { dir: self.path.clone(), theirs, ours });
-        if has.node != wants.node {
-            return foreign(format!("node {}", has.node.0), format!("node {}", wants.node.0));
+        if actual.node != wants.node {
+            return foreign(format!("node {}", actual.node.0), format!("node {}", wants.node.0));
         }
         match wants.cluster {
-            Some(cluster) if cluster != has.cluster => {
-                return foreign(format!("cluster {}", has.cluster), format!("cluster {cluster}"));
+            Some(cluster) if cluster != actual.cluster => {
+                return foreign(format!("cluster {}", actual.cluster), format!("cluster {cluster}"));
             }
             _ => {}
         }
         match wants.stores {
-            Some(stores) if stores != has.stores => {
-                foreign(format!("a node of {} stores", has.stores), format!("one configured with {stores}"))
+            Some(stores) if stores != actual.stores => {
+                foreign(format!("a node of {} stores", actual.stores), format!("one configured with {stores}"))
             }
             _ => Ok(()),
         }
@@ -214,13 +214,13 @@ fn lock(dir: &Path) -> Result<File, DirError> {
 }
 
 /// Stores without an identity: someone lost the file, and a new one would make them strangers to themselves.
-fn refuse_orphans(dir: &Path) -> Result<(), DirError> {
+fn reject_orphan_stores(dir: &Path) -> Result<(), DirError> {
     let names = std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
     for name in names.flatten() {
         let name = name.file_name().to_string_lossy().into_owned();
         if name.starts_with("store-") {
             let what = format!("{name} is here, but no identity file that says whose it is");
-            return Err(DirError::Damaged { dir: dir.to_owned(), what });
+            return Err(DirError::Corruption { dir: dir.to_owned(), what });
         }
     }
     Ok(())

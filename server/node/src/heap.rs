@@ -12,7 +12,7 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 ///
 /// # Safety
 /// No other thread uses the allocator meanwhile.
-pub unsafe fn keep_memory() {
+pub unsafe fn disable_purge() {
     // SAFETY: it sets a number that nobody else reads now.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
 }
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     /// Page faults of this thread while it fills 8,192 pages, after the allocator was asked to tidy up.
-    fn faults_of_a_burst() -> u64 {
+    fn page_faults_in_burst() -> u64 {
         let faults = || {
             let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
             stat.rsplit(')').next().unwrap().split_whitespace().nth(7).unwrap().parse::<u64>().unwrap()
@@ -36,10 +36,10 @@ mod tests {
 
     /// Fails when a new mimalloc numbers its options otherwise; `kvbench` has the same number.
     #[test]
-    fn the_second_burst_finds_the_pages_of_the_first() {
+    fn second_allocation_burst_reuses_pages() {
         // SAFETY: this is the program's only test, for which the other thread waits.
-        unsafe { keep_memory() };
-        let (first, second) = (faults_of_a_burst(), faults_of_a_burst());
+        unsafe { disable_purge() };
+        let (first, second) = (page_faults_in_burst(), page_faults_in_burst());
         assert!(second < first / 4, "{first} faults, then {second}");
     }
 }

@@ -10,7 +10,7 @@ mod outbox;
 pub mod plain;
 mod socket;
 
-use crate::host::core::{CoreConfig, Ended, Tenant};
+use crate::host::core::{CoreConfig, StoreExit, StoreFactory};
 use std::io;
 use std::thread::JoinHandle;
 
@@ -21,7 +21,7 @@ use ringkv_shard::host::Host;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostKind {
     /// epoll and a helper thread for the disk.
-    Plain,
+    Epoll,
     /// One glommio executor per core and one io_uring ring in it.
     Glommio,
 }
@@ -29,21 +29,21 @@ pub enum HostKind {
 impl std::fmt::Display for HostKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            HostKind::Plain => "plain",
+            HostKind::Epoll => "plain",
             HostKind::Glommio => "glommio",
         })
     }
 }
 
 /// Starts a core's thread on the chosen host. It ends when all its stores have.
-pub fn start<T: Tenant>(
+pub fn start<T: StoreFactory>(
     kind: HostKind,
     core: CoreConfig,
-    tenant: T,
-    ended: tokio::sync::mpsc::UnboundedSender<Ended>,
+    factory: T,
+    ended: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 ) -> io::Result<JoinHandle<()>> {
     match kind {
-        HostKind::Plain => plain::start(core, tenant, ended),
-        HostKind::Glommio => glommio::start(core, tenant, ended),
+        HostKind::Epoll => plain::start(core, factory, ended),
+        HostKind::Glommio => glommio::start(core, factory, ended),
     }
 }

@@ -3,7 +3,7 @@
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// The CPUs this process may run on, ascending.
-pub fn allowed() -> Vec<usize> {
+pub fn allowed_cpus() -> Vec<usize> {
     match sched_getaffinity(None) {
         Ok(set) => (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect(),
         Err(e) => {
@@ -14,7 +14,7 @@ pub fn allowed() -> Vec<usize> {
 }
 
 /// Binds the calling thread to `cpu`; goes on where it may not.
-pub fn this_thread(cpu: usize) {
+pub fn pin_current_thread(cpu: usize) {
     let mut set = CpuSet::new();
     set.set(cpu);
     if let Err(e) = sched_setaffinity(None, &set) {

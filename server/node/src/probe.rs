@@ -6,19 +6,19 @@ use std::path::Path;
 #[derive(Clone, Debug)]
 pub struct Probes {
     /// io_uring with the features that a fast host needs (kernel 6.1), or the system's word.
-    pub ring: Result<(), String>,
+    pub uring: Result<(), String>,
     /// A file in the data directory was written and read with O_DIRECT.
-    pub direct: bool,
+    pub direct_io: bool,
     /// Bytes that may be locked in memory; `None`: any number.
     pub lockable_bytes: Option<u64>,
 }
 
 impl Probes {
     /// Probes, with real files in `data_dir`.
-    pub fn take(data_dir: &Path) -> Probes {
+    pub fn run(data_dir: &Path) -> Probes {
         Probes {
-            ring: ring(),
-            direct: ringkv_storage::disk::files::takes_direct(data_dir),
+            uring: probe_uring(),
+            direct_io: ringkv_storage::disk::files::supports_direct_io(data_dir),
             lockable_bytes: lockable_bytes(),
         }
     }
@@ -26,11 +26,11 @@ impl Probes {
 
 impl std::fmt::Display for Probes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.ring {
+        match &self.uring {
             Ok(()) => write!(f, "io_uring yes")?,
             Err(e) => write!(f, "io_uring no ({e})")?,
         }
-        write!(f, ", O_DIRECT {}", if self.direct { "yes" } else { "no" })?;
+        write!(f, ", O_DIRECT {}", if self.direct_io { "yes" } else { "no" })?;
         match self.lockable_bytes {
             None => write!(f, ", locked memory unlimited"),
             Some(bytes) => write!(f, ", locked memory {} KiB", bytes >> 10),
@@ -39,12 +39,12 @@ impl std::fmt::Display for Probes {
 }
 
 /// Whether io_uring can be used here as a fast host needs it; else why not.
-pub fn ring() -> Result<(), String> {
+pub fn probe_uring() -> Result<(), String> {
     let probe = || {
-        let ring = io_uring::IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(8);
-        let ring: io_uring::IoUring = ring.map_err(|e| e.to_string())?;
+        let uring = io_uring::IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(8);
+        let uring: io_uring::IoUring = uring.map_err(|e| e.to_string())?;
         // A filter may allow the making of a ring and forbid its use.
-        ring.submit().map(drop).map_err(|e| e.to_string())
+        uring.submit().map(drop).map_err(|e| e.to_string())
     };
     // On a thread of its own: when the kernel takes a ring down it interrupts the thread that used it, at some later time and
     // in the middle of whatever that does then.

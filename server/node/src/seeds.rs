@@ -2,7 +2,7 @@
 
 use crate::config::ConfigError;
 use ringkv_wire::frame::{self, Decoder, Kind};
-use ringkv_wire::hello::{ANY_STORE, Answer, HELLO_BYTES, Hello};
+use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
 use ringkv_wire::limits::{HELLO_TIMEOUT_MS, MESSAGE_BYTES_MAX};
 use ringkv_wire::msg::node::{decode_map_reply, encode_map_request};
@@ -12,63 +12,63 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 /// Between two rounds over all seeds.
-const PAUSE: Duration = Duration::from_millis(250);
-const TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const IO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 /// A seed has given all of its map by then: one whose bytes trickle in must not keep the others from being asked.
-const ANSWER: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Asks the seeds in turn until one answers with its map, for at most `patience`. Blocks.
-pub fn fetch(seeds: &[SocketAddr], patience: Duration) -> Result<ClusterMap, ConfigError> {
-    let give_up = Instant::now() + patience;
+pub fn fetch(seeds: &[SocketAddr], timeout: Duration) -> Result<ClusterMap, ConfigError> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let mut said = Vec::new();
+        let mut errors = Vec::new();
         for seed in seeds {
-            match ask(*seed, ANSWER) {
+            match request_map(*seed, REPLY_TIMEOUT) {
                 Ok(map) => return Ok(map),
-                Err(e) => said.push(format!("{seed}: {e}")),
+                Err(e) => errors.push(format!("{seed}: {e}")),
             }
         }
-        let said = said.join("; ");
-        if Instant::now() >= give_up {
-            return Err(ConfigError(format!("no seed gives the cluster map: {said}")));
+        let errors = errors.join("; ");
+        if Instant::now() >= deadline {
+            return Err(ConfigError(format!("no seed gives the cluster map: {errors}")));
         }
-        tracing::debug!("no seed gives the cluster map yet: {said}");
-        std::thread::sleep(PAUSE);
+        tracing::debug!("no seed gives the cluster map yet: {errors}");
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
 /// Reads until a moment, however many bytes come.
-struct Until {
+struct DeadlineReader {
     socket: TcpStream,
-    end: Instant,
+    deadline: Instant,
 }
 
-impl Read for Until {
+impl Read for DeadlineReader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let left = self.end.saturating_duration_since(Instant::now());
+        let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        self.socket.set_read_timeout(Some(left.min(TIMEOUT)))?;
+        self.socket.set_read_timeout(Some(left.min(IO_TIMEOUT)))?;
         self.socket.read(to)
     }
 }
 
-fn ask(seed: SocketAddr, answer: Duration) -> io::Result<ClusterMap> {
-    let mut socket = TcpStream::connect_timeout(&seed, TIMEOUT)?;
-    socket.set_write_timeout(Some(TIMEOUT))?;
+fn request_map(seed: SocketAddr, timeout: Duration) -> io::Result<ClusterMap> {
+    let mut socket = TcpStream::connect_timeout(&seed, IO_TIMEOUT)?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
     let any = StoreId::new(0, ANY_STORE);
     let mut request = Hello::client(ClientId(rand::random()), any).encode().to_vec();
     let mut body = Vec::new();
     encode_map_request(0, &mut body);
     frame::encode(Kind::Map, 1, &body, &mut request);
     socket.write_all(&request)?;
-    let mut socket = Until { socket, end: Instant::now() + answer };
+    let mut socket = DeadlineReader { socket, deadline: Instant::now() + timeout };
     let mut hello = [0; HELLO_BYTES];
     socket.read_exact(&mut hello)?;
     let hello = Hello::decode(&hello).map_err(io::Error::other)?;
-    if hello.answer != Answer::Welcome {
-        return Err(io::Error::other(format!("it answers {:?}", hello.answer)));
+    if hello.status != HandshakeStatus::Accepted {
+        return Err(io::Error::other(format!("it answers {:?}", hello.status)));
     }
     let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
     let mut chunk = vec![0; 64 << 10];
@@ -103,15 +103,15 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_that_answers_is_believed() {
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    fn map_is_fetched_from_the_reachable_seed() {
+        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let seeds = [gone, listener.local_addr().unwrap()];
+        let seeds = [unreachable, listener.local_addr().unwrap()];
         let seed = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let mut hello = [0; HELLO_BYTES];
             socket.read_exact(&mut hello).unwrap();
-            let answer = Hello { answer: Answer::Welcome, ..Hello::decode(&hello).unwrap() };
+            let answer = Hello { status: HandshakeStatus::Accepted, ..Hello::decode(&hello).unwrap() };
             let header = StatusHeader {
                 shard: Default::default(),
                 generation: Default::default(),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_whose_answer_trickles_in_is_given_up() {
+    fn slow_seed_reply_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let seed = std::thread::spawn(move || {
@@ -147,15 +147,15 @@ mod tests {
             });
             given.count()
         });
-        let error = ask(address, Duration::from_millis(100)).unwrap_err();
+        let error = request_map(address, Duration::from_millis(100)).unwrap_err();
         assert!(matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock), "{error}");
         assert!(seed.join().unwrap() < HELLO_BYTES, "it was waited for");
     }
 
     #[test]
-    fn seeds_that_do_not_answer_are_named() {
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let said = fetch(&[gone], Duration::ZERO).unwrap_err().to_string();
-        assert!(said.contains(&gone.to_string()), "{said}");
+    fn error_names_unreachable_seeds() {
+        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let message = fetch(&[unreachable], Duration::ZERO).unwrap_err().to_string();
+        assert!(message.contains(&unreachable.to_string()), "{message}");
     }
 }

@@ -1,7 +1,7 @@
 //! The store as a host's tenant.
 
-use crate::host::core::{Seated, Tenant};
-use ringkv_shard::config::{Budgets, Control, StoreConfig};
+use crate::host::core::{RunningStore, StoreFactory};
+use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -10,7 +10,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 /// What all stores of a node have in common.
 #[derive(Clone, Debug)]
-pub struct Stores {
+pub struct NodeStoreFactory {
     /// The node.
     pub node: NodeId,
     /// The incarnation of its data directory.
@@ -18,33 +18,33 @@ pub struct Stores {
     /// The cluster map.
     pub map: Arc<ClusterMap>,
     /// Every store's log has existed before.
-    pub made: bool,
+    pub initialized: bool,
     /// Memory and file sizes of each store.
-    pub budgets: Budgets,
+    pub limits: StoreLimits,
     /// Is told the number of each store that has opened.
-    pub opened: UnboundedSender<u16>,
+    pub opened_tx: UnboundedSender<u16>,
 }
 
-impl Tenant for Stores {
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
-        let control = Control::new();
+impl StoreFactory for NodeStoreFactory {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let handle = StoreHandle::new();
         let config = StoreConfig {
             id: StoreId { node: self.node, store },
             incarnation: self.incarnation,
             map: self.map.clone(),
             dir: format!("store-{store:04}"),
-            made: self.made,
-            budgets: self.budgets,
+            initialized: self.initialized,
+            limits: self.limits,
         };
-        let opened = self.opened.clone();
-        control.when_open(move || {
+        let opened = self.opened_tx.clone();
+        handle.on_open(move || {
             // Nobody listens when the node is ending already.
             let _ = opened.send(store);
         });
-        let life = ringkv_shard::store::run(host, config, control.clone());
-        Seated {
-            run: Box::pin(async move { life.await.map_err(|e| e.to_string()) }),
-            stop: Box::new(move || control.shutdown()),
+        let task = ringkv_shard::store::run(host, config, handle.clone());
+        RunningStore {
+            run: Box::pin(async move { task.await.map_err(|e| e.to_string()) }),
+            stop: Box::new(move || handle.shutdown()),
         }
     }
 }

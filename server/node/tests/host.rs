@@ -3,13 +3,13 @@
 mod stand;
 
 use kvnode::host::HostKind;
-use kvnode::host::core::{Limits, Seated, Tenant, ToCore};
+use kvnode::host::core::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
 use ringkv_shard::host::{Host, NetEvent};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_wire::frame::{self, Kind};
-use ringkv_wire::hello::{Answer, Hello, Role};
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
-use stand::{Client, Core, Seen, hello, kinds, wait_until};
+use stand::{Client, Counters, TestCore, available_hosts, hello, wait_until};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::Write;
@@ -21,9 +21,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 #[test]
-fn frames_are_answered_small_and_large() {
-    for kind in kinds() {
-        let core = Core::start(kind, 2, Limits::default());
+fn small_and_large_frames_are_echoed() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 2, ConnLimits::default());
         for address in &core.addresses {
             let mut client = Client::connect(*address);
             client.echo(1, b"");
@@ -36,29 +36,29 @@ fn frames_are_answered_small_and_large() {
 
 /// Uses its disk, then waits for nothing but the time, and counts how often that came.
 #[derive(Clone, Default)]
-struct Sleeper(Arc<Seen>);
+struct TimerStore(Arc<Counters>);
 
-impl Tenant for Sleeper {
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
-        let seen = self.0.clone();
-        with_file(host, store, async move |host, file, ended| {
+impl StoreFactory for TimerStore {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let counters = self.0.clone();
+        with_file(host, store, async move |host, file, stopped| {
             for _ in 0..20 {
                 // Busy with itself, while the host may fall asleep; then waits, and nothing but the time comes.
                 for _ in 0..100 {
-                    once_more().await;
+                    yield_once().await;
                 }
                 host.wait(host.now().boot_ns + 1_000_000).await;
             }
-            while !ended.get() {
+            while !stopped.get() {
                 host.wait(host.now().boot_ns + 2_000_000).await;
-                seen.opened.fetch_add(1, Ordering::SeqCst);
+                counters.opened.fetch_add(1, Ordering::SeqCst);
                 // A job that ends without any other event, at the disk's time.
                 let (file, after) = (file.clone(), host.clone());
-                let commit = async move { after.disk().commit(&file, 4096, DiskBuf::zeroed(4096)).await.0 };
-                let (seen, waker) = (seen.clone(), host.clone());
+                let write = async move { after.disk().write_durable(&file, 4096, DiskBuf::zeroed(4096)).await.0 };
+                let (counters, waker) = (counters.clone(), host.clone());
                 host.spawn(async move {
                     // The last ones may be given up with the core.
-                    seen.closed.fetch_add(u64::from(commit.await.is_ok()), Ordering::SeqCst);
+                    counters.closed.fetch_add(u64::from(write.await.is_ok()), Ordering::SeqCst);
                     waker.wake();
                 });
             }
@@ -71,25 +71,25 @@ fn with_file<H: Host>(
     host: H,
     store: u16,
     work: impl AsyncFnOnce(H, <H::Disk as Disk>::File, Rc<Cell<bool>>) + 'static,
-) -> Seated {
-    let ended = Rc::new(Cell::new(false));
-    let (stop, waker) = (ended.clone(), host.clone());
+) -> RunningStore {
+    let stopped = Rc::new(Cell::new(false));
+    let (stop, waker) = (stopped.clone(), host.clone());
     let run = async move {
         let disk = host.disk();
         let file = disk.open(&format!("file-{store}"), OpenMode::Create).await.map_err(|e| e.to_string())?;
         disk.allocate(&file, 1 << 20).await.map_err(|e| e.to_string())?;
-        work(host, file, ended).await;
+        work(host, file, stopped).await;
         Ok(())
     };
     let stop = move || {
         stop.set(true);
         waker.wake();
     };
-    Seated { run: Box::pin(run), stop: Box::new(stop) }
+    RunningStore { run: Box::pin(run), stop: Box::new(stop) }
 }
 
 /// Lets others run.
-async fn once_more() {
+async fn yield_once() {
     let mut again = true;
     poll_fn(|cx| {
         if std::mem::take(&mut again) {
@@ -102,118 +102,119 @@ async fn once_more() {
 }
 
 #[test]
-fn a_store_without_visitors_wakes_at_its_times_and_with_its_jobs() {
-    for kind in kinds() {
-        let sleeper = Sleeper::default();
-        let core = Core::with(kind, 2, Limits::default(), sleeper.0.clone(), sleeper);
-        wait_until(|| core.seen.opened.load(Ordering::SeqCst) > 200);
+fn idle_store_wakes_for_timers_and_tasks() {
+    for kind in available_hosts() {
+        let factory = TimerStore::default();
+        let core = TestCore::with_factory(kind, 2, ConnLimits::default(), factory.0.clone(), factory);
+        wait_until(|| core.counters.opened.load(Ordering::SeqCst) > 200);
         core.wait_closed(200);
     }
 }
 
-const REST_NS: u64 = 1_000_000;
+const BATCH_DELAY_NS: u64 = 1_000_000;
 
 /// Writes to its disk, says that this has no hurry, and counts its waits, and those in which it was left alone for so long.
 #[derive(Clone, Default)]
-struct Rester(Arc<Seen>);
+struct BatchingStore(Arc<Counters>);
 
-impl Tenant for Rester {
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
-        let seen = self.0.clone();
-        with_file(host, store, async move |host, file, ended| {
-            while !ended.get() {
-                let (file, after, began_ns) = (file.clone(), host.clone(), host.now().boot_ns);
+impl StoreFactory for BatchingStore {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let counters = self.0.clone();
+        with_file(host, store, async move |host, file, stopped| {
+            while !stopped.get() {
+                let (file, after, start_ns) = (file.clone(), host.clone(), host.now().boot_ns);
                 host.spawn(async move {
-                    let _ = after.disk().commit(&file, 4096, DiskBuf::zeroed(4096)).await;
+                    let _ = after.disk().write_durable(&file, 4096, DiskBuf::zeroed(4096)).await;
                     after.wake();
                 });
-                host.rest(Some(REST_NS));
-                host.wait(began_ns + 1_000_000_000).await;
-                let rested = host.now().boot_ns - began_ns >= REST_NS;
-                seen.opened.fetch_add(u64::from(rested), Ordering::SeqCst);
-                seen.closed.fetch_add(1, Ordering::SeqCst);
+                host.delay_next_poll(Some(BATCH_DELAY_NS));
+                host.wait(start_ns + 1_000_000_000).await;
+                let delayed = host.now().boot_ns - start_ns >= BATCH_DELAY_NS;
+                counters.opened.fetch_add(u64::from(delayed), Ordering::SeqCst);
+                counters.closed.fetch_add(1, Ordering::SeqCst);
             }
         })
     }
 }
 
 #[test]
-fn what_comes_in_gathers_while_a_store_rests() {
-    for kind in kinds() {
-        let rester = Rester::default();
-        let core = Core::with(kind, 1, Limits::default(), rester.0.clone(), rester);
+fn batching_delay_postpones_the_next_poll() {
+    for kind in available_hosts() {
+        let factory = BatchingStore::default();
+        let core = TestCore::with_factory(kind, 1, ConnLimits::default(), factory.0.clone(), factory);
         core.wait_closed(200);
-        let (rested, waits) = (core.seen.opened.load(Ordering::SeqCst), core.seen.closed.load(Ordering::SeqCst));
-        assert!(kind == HostKind::Plain || rested * 2 > waits, "{kind:?}: left alone in {rested} of {waits} waits");
+        let (delayed, waits) =
+            (core.counters.opened.load(Ordering::SeqCst), core.counters.closed.load(Ordering::SeqCst));
+        assert!(kind == HostKind::Epoll || delayed * 2 > waits, "{kind:?}: left alone in {delayed} of {waits} waits");
     }
 }
 
 /// Rests until a turn has brought more than a usual share, and is in a hurry then. From there on it counts bytes (`closed`), and notes
 /// the most of one turn (`backlog`).
 #[derive(Clone, Default)]
-struct Sink(Arc<Seen>);
+struct Sink(Arc<Counters>);
 
 /// A share, and the piece in which it ends.
-const USUAL_BYTES_MAX: u64 = 80 << 10;
+const NORMAL_QUOTA_BYTES_MAX: u64 = 80 << 10;
 
-impl Tenant for Sink {
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
-        let seen = self.0.clone();
-        with_file(host, store, async move |host, _, ended| {
-            let (mut events, mut rests) = (Vec::new(), true);
-            while !ended.get() {
-                host.rest(rests.then_some(REST_NS));
-                host.wait(host.now().boot_ns + REST_NS).await;
+impl StoreFactory for Sink {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let counters = self.0.clone();
+        with_file(host, store, async move |host, _, stopped| {
+            let (mut events, mut batching) = (Vec::new(), true);
+            while !stopped.get() {
+                host.delay_next_poll(batching.then_some(BATCH_DELAY_NS));
+                host.wait(host.now().boot_ns + BATCH_DELAY_NS).await;
                 host.take_events(&mut events);
                 let bytes = |event| if let NetEvent::Received { bytes, .. } = event { bytes.len() as u64 } else { 0 };
                 let bytes = events.drain(..).map(bytes).sum();
-                if !rests {
-                    seen.backlog.fetch_max(bytes, Ordering::SeqCst);
-                    seen.closed.fetch_add(bytes, Ordering::SeqCst);
+                if !batching {
+                    counters.backlog.fetch_max(bytes, Ordering::SeqCst);
+                    counters.closed.fetch_add(bytes, Ordering::SeqCst);
                 }
-                rests &= bytes <= USUAL_BYTES_MAX;
+                batching &= bytes <= NORMAL_QUOTA_BYTES_MAX;
             }
         })
     }
 }
 
 #[test]
-fn a_store_that_rests_is_given_more_of_a_client_at_once_until_it_is_in_a_hurry() {
-    for kind in kinds().into_iter().filter(|kind| *kind != HostKind::Plain) {
+fn read_quota_is_larger_only_while_batching() {
+    for kind in available_hosts().into_iter().filter(|kind| *kind != HostKind::Epoll) {
         let sink = Sink::default();
-        let core = Core::with(kind, 1, Limits::default(), sink.0.clone(), sink);
+        let core = TestCore::with_factory(kind, 1, ConnLimits::default(), sink.0.clone(), sink);
         let mut socket = TcpStream::connect(core.addresses[0]).unwrap();
         socket.write_all(&hello(Role::Client).encode()).unwrap();
         wait_until(|| {
             socket.write_all(&vec![0; 1 << 20]).unwrap();
-            core.seen.closed.load(Ordering::SeqCst) > 20 << 20
+            core.counters.closed.load(Ordering::SeqCst) > 20 << 20
         });
-        let most = core.seen.backlog.load(Ordering::SeqCst);
-        assert!(most <= USUAL_BYTES_MAX, "{most} bytes in a hurry");
+        let max_bytes = core.counters.backlog.load(Ordering::SeqCst);
+        assert!(max_bytes <= NORMAL_QUOTA_BYTES_MAX, "{max_bytes} bytes in a hurry");
     }
 }
 
 #[test]
 fn pipelined_frames_come_back_in_order() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
         for id in 0..2000u64 {
             client.send(Kind::Read, id, &vec![id as u8; (id % 300) as usize]).unwrap();
         }
         for id in 0..2000u64 {
-            let back = client.receive().unwrap();
-            assert_eq!((back.id, back.body.len()), (id, (id % 300) as usize));
+            let reply = client.receive().unwrap();
+            assert_eq!((reply.id, reply.body.len()), (id, (id % 300) as usize));
         }
     }
 }
 
 #[test]
-fn who_does_not_say_hello_is_closed() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
-        let mut mute = Client::silent(core.addresses[0]);
-        let mut slow = Client::silent(core.addresses[0]);
+fn handshake_timeout_closes_the_connection() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
+        let mut mute = Client::without_hello(core.addresses[0]);
+        let mut slow = Client::without_hello(core.addresses[0]);
         let bytes = hello(Role::Client).encode();
         let mut closed = false;
         for byte in bytes {
@@ -227,24 +228,24 @@ fn who_does_not_say_hello_is_closed() {
         assert!(closed, "a hello of one byte in 100 ms was waited for");
         assert!(mute.is_closed());
         // The store never heard of them.
-        assert_eq!(core.seen.opened.load(Ordering::SeqCst), 0);
+        assert_eq!(core.counters.opened.load(Ordering::SeqCst), 0);
         Client::connect(core.addresses[0]).echo(1, b"still here");
     }
 }
 
 #[test]
 fn garbage_instead_of_hello_is_closed() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut flipped = hello(Role::Client).encode();
         flipped[50] ^= 1;
-        let answered = Hello { answer: Answer::Welcome, ..hello(Role::Client) }.encode();
+        let answered = Hello { status: HandshakeStatus::Accepted, ..hello(Role::Client) }.encode();
         for bytes in [[0xff; 96], flipped, answered] {
-            let mut client = Client::silent(core.addresses[0]);
+            let mut client = Client::without_hello(core.addresses[0]);
             client.socket.write_all(&bytes).unwrap();
             assert!(client.is_closed());
         }
-        assert_eq!(core.seen.opened.load(Ordering::SeqCst), 0);
+        assert_eq!(core.counters.opened.load(Ordering::SeqCst), 0);
         // Garbage behind the hello costs its own connection.
         let mut client = Client::connect(core.addresses[0]);
         client.socket.write_all(&[0xff; 64]).unwrap();
@@ -254,19 +255,19 @@ fn garbage_instead_of_hello_is_closed() {
 }
 
 #[test]
-fn a_crowd_without_hello_does_not_keep_friends_out() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits { silent_max: 16, ..Limits::default() });
-        let crowd: Vec<_> = (0..200).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
+fn pending_handshakes_do_not_block_new_clients() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits { handshakes_max: 16, ..ConnLimits::default() });
+        let idle_conns: Vec<_> = (0..200).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
         Client::connect(core.addresses[0]).echo(1, b"a friend");
-        drop(crowd);
+        drop(idle_conns);
     }
 }
 
 #[test]
-fn many_connections() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
+fn many_connections_are_served() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut clients: Vec<_> = (0..300).map(|_| Client::connect(core.addresses[0])).collect();
         for (id, client) in clients.iter_mut().enumerate() {
             client.send(Kind::Read, id as u64, b"all at once").unwrap();
@@ -280,31 +281,31 @@ fn many_connections() {
 }
 
 #[test]
-fn too_many_clients_are_told_so_and_stores_still_come_in() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits { clients_max: 2, ..Limits::default() });
+fn client_limit_rejects_clients_but_admits_peers() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits { clients_max: 2, ..ConnLimits::default() });
         let first = Client::connect(core.addresses[0]);
         let _second = Client::connect(core.addresses[0]);
         // It is told although it has said more than hello, which nobody reads.
-        let mut third = Client::silent(core.addresses[0]);
+        let mut third = Client::without_hello(core.addresses[0]);
         let mut bytes = hello(Role::Client).encode().to_vec();
         bytes.resize(200_000, 1);
         third.socket.write_all(&bytes).unwrap();
         std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(third.hello().answer, Answer::Busy);
+        assert_eq!(third.read_hello().status, HandshakeStatus::Busy);
         drop(third);
-        let (_, answer) = Client::greet(core.addresses[0], Role::Store);
-        assert_eq!(answer.answer, Answer::Welcome);
+        let (_, reply) = Client::handshake(core.addresses[0], Role::Store);
+        assert_eq!(reply.status, HandshakeStatus::Accepted);
         drop(first);
         core.wait_closed(1);
-        wait_until(|| Client::greet(core.addresses[0], Role::Client).1.answer == Answer::Welcome);
+        wait_until(|| Client::handshake(core.addresses[0], Role::Client).1.status == HandshakeStatus::Accepted);
     }
 }
 
 #[test]
-fn a_half_closed_connection_ends() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
+fn half_closed_connection_is_closed() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
         client.socket.shutdown(Shutdown::Write).unwrap();
         core.wait_closed(1);
@@ -313,9 +314,9 @@ fn a_half_closed_connection_ends() {
 }
 
 #[test]
-fn what_was_sent_before_close_arrives() {
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
+fn queued_bytes_are_delivered_before_close() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
         // A request, then the one that is answered by 6 MiB and a close, then bytes that nobody will read: a careless
         // close would reset the connection and lose the answer.
@@ -332,56 +333,57 @@ fn what_was_sent_before_close_arrives() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_not_read_from() {
-    for kind in kinds() {
+fn non_reading_client_gets_backpressure() {
+    for kind in available_hosts() {
         // What is held back of it alone is more than a store takes in at once.
-        let limits = Limits { backlog_bytes_pause: 1 << 20, received_bytes_pause: 64 << 10, ..Limits::default() };
-        let core = Core::start(kind, 1, limits);
-        let mut deaf = Client::connect(core.addresses[0]);
+        let limits =
+            ConnLimits { backlog_bytes_pause: 1 << 20, received_bytes_pause: 64 << 10, ..ConnLimits::default() };
+        let core = TestCore::start(kind, 1, limits);
+        let mut non_reader = Client::connect(core.addresses[0]);
         // Each asks for 16 KiB: 256 MiB in all, far above the limit, were they all read at once.
-        let mut asked = Vec::new();
-        (0..16_384).for_each(|id| frame::encode(Kind::Write, id, &(16u32 << 10).to_le_bytes(), &mut asked));
-        deaf.socket.write_all(&asked).unwrap();
+        let mut requests = Vec::new();
+        (0..16_384).for_each(|id| frame::encode(Kind::Write, id, &(16u32 << 10).to_le_bytes(), &mut requests));
+        non_reader.socket.write_all(&requests).unwrap();
         let mut other = Client::connect(core.addresses[0]);
         for id in 0..100 {
             other.echo(id, b"unharmed");
         }
         // It may still be served: slow is no crime. Dropping it ends it.
-        assert_eq!(core.seen.closed.load(Ordering::SeqCst), 0, "{kind}");
-        drop(deaf);
+        assert_eq!(core.counters.closed.load(Ordering::SeqCst), 0, "{kind}");
+        drop(non_reader);
         core.wait_closed(1);
     }
 }
 
 #[test]
-fn a_backlog_beyond_its_limit_costs_the_connection() {
-    for kind in kinds() {
-        let limits = Limits { backlog_bytes_max: 4 << 20, ..Limits::default() };
-        let core = Core::start(kind, 1, limits);
-        let (mut deaf, _) = Client::greet(core.addresses[0], Role::Store);
+fn backlog_over_limit_closes_the_connection() {
+    for kind in available_hosts() {
+        let limits = ConnLimits { backlog_bytes_max: 4 << 20, ..ConnLimits::default() };
+        let core = TestCore::start(kind, 1, limits);
+        let (mut non_reader, _) = Client::handshake(core.addresses[0], Role::Store);
         for id in 0..4096 {
-            if deaf.send(Kind::Write, id, &(256u32 << 10).to_le_bytes()).is_err() {
+            if non_reader.send(Kind::Write, id, &(256u32 << 10).to_le_bytes()).is_err() {
                 break;
             }
         }
         core.wait_closed(1);
-        assert!(core.seen.backlog.load(Ordering::SeqCst) < 6 << 20);
+        assert!(core.counters.backlog.load(Ordering::SeqCst) < 6 << 20);
         Client::connect(core.addresses[0]).echo(1, b"still here");
     }
 }
 
 #[test]
-fn dialling_ends_in_an_opened_or_a_closed() {
-    for kind in kinds() {
-        let core = Core::start(kind, 2, Limits::default());
+fn dial_reports_opened_or_closed() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 2, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
         // Another store: both sides see the connection.
         client.send(Kind::Map, 1, core.addresses[1].to_string().as_bytes()).unwrap();
         client.receive().unwrap();
-        wait_until(|| core.seen.opened.load(Ordering::SeqCst) == 3);
+        wait_until(|| core.counters.opened.load(Ordering::SeqCst) == 3);
         // Nobody listens there.
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        client.send(Kind::Map, 2, gone.to_string().as_bytes()).unwrap();
+        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        client.send(Kind::Map, 2, unreachable.to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         core.wait_closed(1);
         // Somebody listens and never answers.
@@ -394,22 +396,22 @@ fn dialling_ends_in_an_opened_or_a_closed() {
 }
 
 #[test]
-fn a_connection_can_be_handed_to_a_core() {
-    for kind in kinds() {
-        let core = Core::start(kind, 2, Limits::default());
+fn core_adopts_a_handed_over_connection() {
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 2, ConnLimits::default());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = Client::silent(listener.local_addr().unwrap());
+        let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
         socket.set_nonblocking(true).unwrap();
         // What the client said behind its hello is still in the socket.
         client.send(Kind::Read, 1, b"early").unwrap();
-        core.mail.post(ToCore::Adopt { store: 1, socket, hello: hello(Role::Client) });
-        assert_eq!(client.hello().from.store, 1);
+        core.mailbox.post(CoreMessage::Adopt { store: 1, socket, hello: hello(Role::Client) });
+        assert_eq!(client.read_hello().from.store, 1);
         assert_eq!(&client.receive().unwrap().body[..], b"early");
         // A store that is not here: closed.
-        let mut client = Client::silent(listener.local_addr().unwrap());
+        let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
-        core.mail.post(ToCore::Adopt { store: 9, socket, hello: hello(Role::Client) });
+        core.mailbox.post(CoreMessage::Adopt { store: 9, socket, hello: hello(Role::Client) });
         assert!(client.is_closed());
     }
 }

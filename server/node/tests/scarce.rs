@@ -3,20 +3,20 @@
 #[expect(dead_code, reason = "the stand serves more tests than these")]
 mod stand;
 
-use kvnode::host::core::Limits;
+use kvnode::host::core::ConnLimits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use stand::{Client, Core, kinds};
+use stand::{Client, TestCore, available_hosts};
 use std::net::TcpStream;
 use std::time::Duration;
 
 #[test]
-fn accepting_without_descriptors_waits_for_them() {
+fn accept_resumes_after_fd_exhaustion() {
     let before = getrlimit(Resource::Nofile);
-    for kind in kinds() {
-        let core = Core::start(kind, 1, Limits::default());
-        let mut friend = Client::connect(core.addresses[0]);
-        let crowd: Vec<_> = (0..8).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
-        friend.echo(1, b"before");
+    for kind in available_hosts() {
+        let core = TestCore::start(kind, 1, ConnLimits::default());
+        let mut client = Client::connect(core.addresses[0]);
+        let idle_conns: Vec<_> = (0..8).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
+        client.echo(1, b"before");
         // The highest number in use, and no more: what is free below it goes to the crowd.
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count() as u64 + 6;
         setrlimit(Resource::Nofile, Rlimit { current: Some(open), maximum: before.maximum }).unwrap();
@@ -24,10 +24,10 @@ fn accepting_without_descriptors_waits_for_them() {
         assert!(more.len() < 32, "descriptors have run out");
         std::thread::sleep(Duration::from_millis(200));
         for id in 2..20 {
-            friend.echo(id, b"still served");
+            client.echo(id, b"still served");
         }
         setrlimit(Resource::Nofile, before).unwrap();
-        drop((crowd, more));
+        drop((idle_conns, more));
         Client::connect(core.addresses[0]).echo(1, b"served again");
     }
 }

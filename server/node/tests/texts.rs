@@ -10,11 +10,11 @@ use std::fs;
 const MUTATIONS: u64 = 300;
 
 /// One of many mutations of `text`, always the same for one `number`: bytes overwritten, cut off, repeated, lines swapped.
-fn mutation(text: &str, number: u64) -> Vec<u8> {
-    let mut dice = number;
+fn mutation(text: &str, seed: u64) -> Vec<u8> {
+    let mut rng = seed;
     let mut draw = |n: usize| {
-        dice = dice.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        (dice >> 33) as usize % n.max(1)
+        rng = rng.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+        (rng >> 33) as usize % n.max(1)
     };
     let mut bytes = text.as_bytes().to_vec();
     for _ in 0..=draw(3) {
@@ -37,43 +37,43 @@ fn mutation(text: &str, number: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_configuration_is_refused_or_served_but_never_a_panic() {
+fn mutated_config_never_panics() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
-    let (mut served, mut refused) = (0, 0);
-    for number in 0..MUTATIONS {
-        fs::write(&path, mutation(include_str!("../example.toml"), number)).unwrap();
+    let (mut accepted, mut rejected) = (0, 0);
+    for seed in 0..MUTATIONS {
+        fs::write(&path, mutation(include_str!("../example.toml"), seed)).unwrap();
         match Config::load(Flags { config: Some(path.clone()), ..Flags::default() }) {
             Ok(config) => {
-                served += 1;
+                accepted += 1;
                 assert!(config.node.0 > 0 && config.listen.port() > 0, "{config:?}");
             }
             Err(error) => {
-                refused += 1;
+                rejected += 1;
                 assert!(!error.to_string().is_empty());
             }
         }
     }
-    assert!(served > 20 && refused > 20, "the mutations say nothing: {served} served, {refused} refused");
+    assert!(accepted > 20 && rejected > 20, "the mutations say nothing: {accepted} served, {rejected} refused");
 }
 
 #[test]
-fn an_identity_is_read_as_it_was_written_or_not_at_all() {
+fn mutated_identity_round_trips_or_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let good = Identity {
         cluster: ClusterId([0x5a; 16]),
         node: NodeId(3),
         stores: 2,
         incarnation: Incarnation(0x1122_3344_5566_7788),
-        made: true,
-        places: [("pool 1".to_owned(), "16 shards".to_owned())].into(),
+        initialized: true,
+        placement: [("pool 1".to_owned(), "16 shards".to_owned())].into(),
     };
     good.write(dir.path()).unwrap();
     let path = dir.path().join("identity");
     let text = fs::read_to_string(&path).unwrap();
-    let (mut read, mut refused) = (0, 0);
-    for number in 0..MUTATIONS {
-        fs::write(&path, mutation(&text, number)).unwrap();
+    let (mut read, mut rejected) = (0, 0);
+    for seed in 0..MUTATIONS {
+        fs::write(&path, mutation(&text, seed)).unwrap();
         match Identity::read(dir.path()) {
             Ok(identity) => {
                 read += 1;
@@ -83,10 +83,10 @@ fn an_identity_is_read_as_it_was_written_or_not_at_all() {
                 assert_eq!(Identity::read(again.path()).unwrap(), Some(identity));
             }
             Err(error) => {
-                refused += 1;
+                rejected += 1;
                 assert!(!error.to_string().is_empty());
             }
         }
     }
-    assert!(read > 20 && refused > 20, "the mutations say nothing: {read} read, {refused} refused");
+    assert!(read > 20 && rejected > 20, "the mutations say nothing: {read} read, {rejected} refused");
 }

@@ -1,8 +1,8 @@
 //! What a store is told at its start, and how it is told to stop and asked how it is.
 
-use crate::counters::Named;
-use crate::digest::{Digester, Digesting};
-use crate::witness::Witness;
+use crate::counters::CounterMap;
+use crate::digest::{DigestFn, DigestFuture};
+use crate::witness::StoreObserver;
 use ringkv_core::raft::Role;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::sst::compress::Compression;
@@ -25,21 +25,21 @@ pub struct StoreConfig {
     /// Its folder below the disk's root, for instance `store-0000`.
     pub dir: String,
     /// The store has had a log before: finding none is damage, not a first boot.
-    pub made: bool,
+    pub initialized: bool,
     /// Memory and file sizes.
-    pub budgets: Budgets,
+    pub limits: StoreLimits,
 }
 
 impl StoreConfig {
     /// Binds the log to this directory's life: another cluster's, node's or incarnation's log does not open here.
-    pub fn log_identity(&self) -> [u8; 16] {
+    pub fn wal_identity(&self) -> [u8; 16] {
         store_identity(self.id, self.incarnation)
     }
 }
 
 /// Memory and file sizes of one store.
 #[derive(Clone, Copy, Debug)]
-pub struct Budgets {
+pub struct StoreLimits {
     /// All memtables together: above it the largest is flushed, and writers wait the longer the more it gets meanwhile. See
     /// [`Budgets::memory_bytes`].
     pub memtable_bytes: usize,
@@ -52,49 +52,49 @@ pub struct Budgets {
     /// One log segment.
     pub segment_bytes: u64,
     /// Log that is kept: for followers that come back, and for what memtables hold. Memtables that need older log are flushed.
-    pub log_keep_bytes: u64,
+    pub wal_retention_bytes: u64,
     /// One shard's session table.
     pub session_bytes: usize,
     /// Tables are read and checked at this rate, bytes per second; 0: not at all.
     pub scrub_bytes_per_s: u64,
     /// Unanswered requests of one connection.
-    pub inflight_requests: usize,
+    pub in_flight_requests: usize,
     /// What one turn looks at of what clients sent, bytes; the rest waits for the next one, and peers are heard between them.
-    pub turn_bytes: usize,
+    pub ingress_bytes: usize,
 }
 
-impl Budgets {
+impl StoreLimits {
     /// Most that memtables take, with those being flushed and memory kept for the next ones: beyond it writes are refused.
-    pub fn memtables_most_bytes(&self) -> usize {
+    pub fn memtable_bytes_max(&self) -> usize {
         self.memtable_bytes / 2 * 5
     }
 
     /// What a store takes for its data, in all.
     pub fn memory_bytes(&self) -> usize {
-        self.memtables_most_bytes() + self.cache_bytes
+        self.memtable_bytes_max() + self.cache_bytes
     }
 
     /// Log that is worth keeping beside memtables of so many bytes: twice as much, since a log that may hold less than they do
     /// flushes them before they are full. (An entry takes about as much in both; those of the tree that is flushed next are the
     /// oldest of the log.)
-    pub fn log_keep_for(memtable_bytes: usize) -> u64 {
+    pub fn wal_retention_for(memtable_bytes: usize) -> u64 {
         2 * memtable_bytes as u64
     }
 }
 
-impl Default for Budgets {
-    fn default() -> Budgets {
-        Budgets {
+impl Default for StoreLimits {
+    fn default() -> StoreLimits {
+        StoreLimits {
             memtable_bytes: 64 << 20,
             cache_bytes: 64 << 20,
             table_bytes: 8 << 20,
             compression: Compression::Lz4,
             segment_bytes: 32 << 20,
-            log_keep_bytes: Budgets::log_keep_for(64 << 20),
+            wal_retention_bytes: StoreLimits::wal_retention_for(64 << 20),
             session_bytes: 8 << 20,
             scrub_bytes_per_s: 4 << 20,
-            inflight_requests: 4096,
-            turn_bytes: 256 << 10,
+            in_flight_requests: 4096,
+            ingress_bytes: 256 << 10,
         }
     }
 }
@@ -149,19 +149,19 @@ pub struct ShardView {
 
 /// What waits in a store: each is bounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Queues {
+pub struct StoreQueues {
     /// Requests that the busiest connection waits for.
-    pub unanswered: usize,
+    pub in_flight_requests: usize,
     /// Bytes of answers that the slowest connection has not taken.
-    pub unread_bytes: usize,
+    pub unsent_bytes: usize,
     /// Reads that wait for the disk.
     pub disk_reads: usize,
     /// Commits on their way to the log.
-    pub commits: usize,
+    pub wal_batches: usize,
     /// Snapshots on their way out and in.
     pub snapshots: usize,
     /// Bytes of all segment files of the log.
-    pub log_bytes: u64,
+    pub wal_bytes: u64,
 }
 
 /// A store as seen from outside.
@@ -176,34 +176,34 @@ pub struct StoreView {
     /// Bytes of all memtables.
     pub memtable_bytes: usize,
     /// What waits in it.
-    pub queues: Queues,
+    pub queues: StoreQueues,
     /// Its shards, by id.
     pub shards: Vec<ShardView>,
 }
 
 /// Looks at a store.
-pub type Look = Rc<dyn Fn() -> StoreView>;
+pub type ViewFn = Rc<dyn Fn() -> StoreView>;
 
 #[derive(Default)]
 struct Shared {
     stop: Cell<bool>,
     wake: RefCell<Option<Rc<dyn Fn()>>>,
-    look: RefCell<Option<Look>>,
-    digest: RefCell<Option<Digester>>,
-    count: RefCell<Option<Rc<dyn Fn() -> Named>>>,
-    counted: RefCell<Named>,
-    witness: RefCell<Option<Rc<dyn Witness>>>,
-    opened: RefCell<Option<Box<dyn FnOnce()>>>,
+    view: RefCell<Option<ViewFn>>,
+    digest: RefCell<Option<DigestFn>>,
+    counters: RefCell<Option<Rc<dyn Fn() -> CounterMap>>>,
+    final_counters: RefCell<CounterMap>,
+    observer: RefCell<Option<Rc<dyn StoreObserver>>>,
+    on_open: RefCell<Option<Box<dyn FnOnce()>>>,
 }
 
 /// The handle by which whoever runs a store stops it and looks at it. On the store's own thread.
 #[derive(Clone, Default)]
-pub struct Control(Rc<Shared>);
+pub struct StoreHandle(Rc<Shared>);
 
-impl Control {
+impl StoreHandle {
     /// A handle, to be given to one store.
-    pub fn new() -> Control {
-        Control::default()
+    pub fn new() -> StoreHandle {
+        StoreHandle::default()
     }
 
     /// Asks the store to hand leadership over and end. Its `run` then returns.
@@ -216,69 +216,69 @@ impl Control {
 
     /// How the store is between two turns; `None` before it has opened or after it ended.
     pub fn observe(&self) -> Option<StoreView> {
-        let look = self.0.look.borrow().clone();
-        look.map(|look| look())
+        let view = self.0.view.borrow().clone();
+        view.map(|view| view())
     }
 
     /// Begins a digest of a shard between two turns, to be compared with those of its other replicas at the same index;
     /// `None` when it is not here or not whole now. Reading goes on beside the store and holds it up no more than a reader.
-    pub fn digest(&self, shard: ShardId) -> Option<Digesting> {
+    pub fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let digest = self.0.digest.borrow().clone();
         digest.and_then(|digest| digest(shard))
     }
 
     /// The store's side: how to begin a digest. Until [`Control::detach`].
-    pub fn attach_digest(&self, digest: Digester) {
+    pub fn attach_digest(&self, digest: DigestFn) {
         *self.0.digest.borrow_mut() = Some(digest);
     }
 
     /// What the store has counted since it was opened; what it had counted when it ended; empty when it did not open.
-    pub fn counters(&self) -> Named {
-        let count = self.0.count.borrow().clone();
-        count.map_or_else(|| self.0.counted.borrow().clone(), |count| count())
+    pub fn counters(&self) -> CounterMap {
+        let count = self.0.counters.borrow().clone();
+        count.map_or_else(|| self.0.final_counters.borrow().clone(), |count| count())
     }
 
     /// The store's side: how to ask for its counters. Until [`Control::detach`].
-    pub fn attach_counters(&self, count: Rc<dyn Fn() -> Named>) {
-        *self.0.count.borrow_mut() = Some(count);
+    pub fn attach_counters(&self, count: Rc<dyn Fn() -> CounterMap>) {
+        *self.0.counters.borrow_mut() = Some(count);
     }
 
     /// Lets someone look on. To be set before the store runs.
-    pub fn set_witness(&self, witness: Rc<dyn Witness>) {
-        *self.0.witness.borrow_mut() = Some(witness);
+    pub fn set_observer(&self, observer: Rc<dyn StoreObserver>) {
+        *self.0.observer.borrow_mut() = Some(observer);
     }
 
     /// Calls `then` once the store has opened: its log exists, it begins to serve. To be set before the store runs.
-    pub fn when_open(&self, then: impl FnOnce() + 'static) {
-        *self.0.opened.borrow_mut() = Some(Box::new(then));
+    pub fn on_open(&self, callback: impl FnOnce() + 'static) {
+        *self.0.on_open.borrow_mut() = Some(Box::new(callback));
     }
 
     /// Whether [`Control::shutdown`] was called.
-    pub fn stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.0.stop.get()
     }
 
     /// The store's side: it has opened; how to wake it, how to look at it.
-    pub fn attach(&self, wake: Rc<dyn Fn()>, look: Look) {
+    pub fn attach(&self, wake: Rc<dyn Fn()>, view: ViewFn) {
         *self.0.wake.borrow_mut() = Some(wake);
-        *self.0.look.borrow_mut() = Some(look);
-        let opened = self.0.opened.borrow_mut().take();
-        if let Some(then) = opened {
-            then();
+        *self.0.view.borrow_mut() = Some(view);
+        let opened = self.0.on_open.borrow_mut().take();
+        if let Some(callback) = opened {
+            callback();
         }
     }
 
     /// The store's side: it ended.
     pub fn detach(&self) {
-        *self.0.counted.borrow_mut() = self.counters();
-        *self.0.count.borrow_mut() = None;
+        *self.0.final_counters.borrow_mut() = self.counters();
+        *self.0.counters.borrow_mut() = None;
         *self.0.wake.borrow_mut() = None;
-        *self.0.look.borrow_mut() = None;
+        *self.0.view.borrow_mut() = None;
         *self.0.digest.borrow_mut() = None;
     }
 
     /// The store's side: who looks on.
-    pub fn witness(&self) -> Option<Rc<dyn Witness>> {
-        self.0.witness.borrow().clone()
+    pub fn observer(&self) -> Option<Rc<dyn StoreObserver>> {
+        self.0.observer.borrow().clone()
     }
 }

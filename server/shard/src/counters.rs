@@ -1,11 +1,11 @@
 //! What a store has counted since it was opened: shown by `kvctl status --counters`, added up by the simulator.
 
 use ringkv_core::raft::RaftCounters;
-use ringkv_storage::wal::{LogStats, RecoveryReport};
+use ringkv_storage::wal::{RecoveryReport, WalStats};
 use std::collections::BTreeMap;
 
 /// Counters by name. A name appears once; all values only grow while a store is open.
-pub type Named = BTreeMap<&'static str, u64>;
+pub type CounterMap = BTreeMap<&'static str, u64>;
 
 macro_rules! counters {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
@@ -30,39 +30,39 @@ counters! {
     /// Operations written and answered.
     writes,
     /// Answers to writes that waited, because flushes or merges were behind.
-    paced,
+    writes_throttled,
     /// Requests refused as a whole, for whatever reason.
-    refused,
+    rejected,
     /// Of these: sent to a store that does not lead the shard. Some with every change of leaders.
     redirects,
     /// Of these: refused for want of memory, of room on the connection or in the session table. The store is overloaded.
     busy,
     /// Of these: refused because the disk is full.
-    disk_full_refused,
+    disk_full_rejected,
     /// Of these: proposed, and then the leader was lost; the client asks again.
-    unknown,
+    unknown_outcomes,
     /// Retried operations that were answered from the session table: they ran once, some time before.
-    repeats,
+    duplicates,
     /// Operations refused because their expiry had passed, or lay too far ahead: clients' clocks, or late retries.
     expired,
     /// Operations refused because their client has given them up.
-    below_floor,
+    stale_sequence,
     /// Turns that left some of what clients sent to the next one.
-    put_off,
+    ingress_deferred,
     /// Messages that break the protocol.
     bad_frames,
     /// Bytes that came on a connection which the store had given up, by the piece: ignored.
-    stale_received,
+    received_after_close,
     /// Memtables flushed to a table.
     flushes,
     /// Merges of a tree's tables.
-    merges,
+    compactions,
     /// Keys that could not be read because the bytes at rest are damaged.
     unreadable,
     /// Trees found damaged.
-    rot_found,
+    corruptions_found,
     /// Of these: replaced by the tables of a peer.
-    rot_repaired,
+    corruptions_repaired,
     /// Snapshots offered to followers that the log no longer reaches.
     snapshots_sent,
     /// Snapshots installed.
@@ -72,27 +72,27 @@ counters! {
     /// Times that the log found no space for its next segment.
     disk_full,
     /// Times that there was space again.
-    disk_freed,
+    disk_full_cleared,
     /// Times that the log failed and the store stopped serving: 0 or 1.
     failed,
     /// Admissions to the cluster, at the first boot: 0 or 1.
     admitted,
     /// Opened behind an unfinished tail of the log, which was cut: 0 or 1. Usual after a crash.
-    tails_cut,
+    wal_tails_truncated,
     /// Entries found in the log at opening that the tables did not hold: applied again.
-    redone,
+    entries_replayed,
 }
 
 impl StoreCounters {
     /// What opening the log found.
-    pub(crate) fn recovered(report: &RecoveryReport) -> StoreCounters {
-        StoreCounters { tails_cut: u64::from(report.cut.is_some()), ..StoreCounters::default() }
+    pub(crate) fn from_recovery(report: &RecoveryReport) -> StoreCounters {
+        StoreCounters { wal_tails_truncated: u64::from(report.truncated_at.is_some()), ..StoreCounters::default() }
     }
 }
 
 /// The counters of a store, of its log, and of its replicas together.
-pub(crate) fn named(store: &StoreCounters, log: &LogStats, rafts: impl Iterator<Item = RaftCounters>) -> Named {
-    let mut all: Named = store.named().chain(log.named()).collect();
+pub(crate) fn named(store: &StoreCounters, wal: &WalStats, rafts: impl Iterator<Item = RaftCounters>) -> CounterMap {
+    let mut all: CounterMap = store.named().chain(wal.named()).collect();
     for raft in rafts {
         for (name, n) in raft.named() {
             *all.entry(name).or_default() += n;
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_not_used_twice_and_replicas_add_up() {
-        let (store, log) = (StoreCounters { writes: 7, ..StoreCounters::default() }, LogStats::default());
+    fn counter_names_are_unique_and_replicas_are_summed() {
+        let (store, wal) = (StoreCounters { writes: 7, ..StoreCounters::default() }, WalStats::default());
         let raft = RaftCounters { elections_won: 2, ..RaftCounters::default() };
-        let all = named(&store, &log, [raft, raft].into_iter());
+        let all = named(&store, &wal, [raft, raft].into_iter());
         assert_eq!((all["writes"], all["elections_won"]), (7, 4));
-        assert_eq!(all.len(), store.named().count() + log.named().len() + raft.named().len());
+        assert_eq!(all.len(), store.named().count() + wal.named().len() + raft.named().len());
     }
 }

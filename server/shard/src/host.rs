@@ -71,7 +71,7 @@ pub trait Host: Clone + 'static {
     async fn wait(&self, until_boot_ns: u64);
     /// What comes in may gather for so much longer, at the next wait that finds nothing to do: much was written. `None`: not at all, until
     /// something else is said. A hint, of use where stores share processors.
-    fn rest(&self, _ns: Option<u64>) {}
+    fn delay_next_poll(&self, _ns: Option<u64>) {}
     /// Moves all events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);
 }

@@ -2,18 +2,18 @@
 
 use crate::disk::Disk;
 use crate::engine::EngineState;
-use crate::engine::maker::Maker;
+use crate::engine::maker::TableFactory;
 use crate::error::StorageError;
-use crate::gate::{Pace, Work};
-use crate::iter::{Head, MergeIter};
+use crate::gate::{JobKind, YieldBudget};
+use crate::iter::{CurrentEntry, MergeIter};
 use crate::manifest::{Bounds, TableEntry};
 use crate::sst::TreeKey;
 use crate::sst::reader::TableRef;
-use crate::sst::resident::Resident;
-use crate::sst::view::{key_of, order};
-use crate::sst::writer::{Finished, TableWriter, Unborn};
-use crate::tree::Inside;
-use crate::tree::run::Member;
+use crate::sst::resident::Pinning;
+use crate::sst::view::{compare_keys, decode_key};
+use crate::sst::writer::{SyncingTable, TableWriter, TempFile};
+use crate::tree::KeyFilter;
+use crate::tree::run::LiveTable;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// Where tables are cut, and what is left out.
 #[derive(Clone)]
-pub(crate) struct Shape {
+pub(crate) struct OutputOptions {
     /// From memtables: not from tables.
     pub(crate) is_flush: bool,
     /// The level of the result.
@@ -30,76 +30,79 @@ pub(crate) struct Shape {
     /// Its run.
     pub(crate) run: u64,
     /// Nothing is older: tombstones are left out.
-    pub(crate) to_the_oldest: bool,
+    pub(crate) bottommost: bool,
     /// What of it is the tree's, when not all is.
-    pub(crate) inside: Option<Inside>,
+    pub(crate) key_filter: Option<KeyFilter>,
     /// What has expired by then is a tombstone, ms.
     pub(crate) log_time_ms: u64,
     /// Cut before a table gets longer.
     pub(crate) table_bytes: u64,
     /// Cut before each of these keys, as they are laid, unless the table is still shorter than `piece_bytes`.
-    pub(crate) guards: Vec<Vec<u8>>,
+    pub(crate) boundaries: Vec<Vec<u8>>,
     /// See `guards`.
-    pub(crate) piece_bytes: u64,
+    pub(crate) min_table_bytes: u64,
 }
 
 /// Tables that are durable with their names, and that nobody knows yet. Dropped, they go.
-pub(crate) struct Written {
+pub(crate) struct UninstalledTables {
     level: u8,
     run: u64,
-    tables: Vec<(TableRef, Unborn)>,
+    tables: Vec<(TableRef, TempFile)>,
 }
 
-impl Written {
+impl UninstalledTables {
     /// These, and those of the same run that lie behind them.
-    pub(crate) fn and(mut self, behind: Written) -> Written {
-        self.tables.extend(behind.tables);
+    pub(crate) fn concat(mut self, other: UninstalledTables) -> UninstalledTables {
+        self.tables.extend(other.tables);
         self
     }
 }
 
 /// The same, open. Dropped, they go.
-pub(crate) struct Made<D: Disk> {
-    tables: Vec<(Member<D>, Unborn)>,
+pub(crate) struct OpenedTables<D: Disk> {
+    tables: Vec<(LiveTable<D>, TempFile)>,
 }
 
-impl<D: Disk> Made<D> {
+impl<D: Disk> OpenedTables<D> {
     /// Opens what was written.
-    pub(crate) async fn open(engine: &Rc<EngineState<D>>, written: Written) -> Result<Made<D>, StorageError> {
-        let Written { level, run, tables } = written;
-        let mut made = Made { tables: Vec::with_capacity(tables.len()) };
-        for (place, unborn) in tables {
-            let table = engine.open_table(place).await?;
-            if table.resident() < Resident::All {
+    pub(crate) async fn open(
+        engine: &Rc<EngineState<D>>,
+        written: UninstalledTables,
+    ) -> Result<OpenedTables<D>, StorageError> {
+        let UninstalledTables { level, run, tables } = written;
+        let mut opened = OpenedTables { tables: Vec::with_capacity(tables.len()) };
+        for (file, temp_file) in tables {
+            let table = engine.open_table(file).await?;
+            if table.pinning() < Pinning::All {
                 // What it is made of goes when the manifest names it: until then all of it was read back.
-                table.holding(Resident::All).await?.sound()?;
+                table.with_pinning(Pinning::All).await?.reject_degraded()?;
             }
-            let bounds = Bounds::of(table.properties().least(), table.properties().greatest());
-            let entry = Arc::new(TableEntry { place, level, run, bounds });
-            made.tables.push((Member { entry, table: Ok(table) }, unborn));
+            let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
+            let entry = Arc::new(TableEntry { file, level, run, bounds });
+            opened.tables.push((LiveTable { entry, table: Ok(table) }, temp_file));
         }
-        Ok(made)
+        Ok(opened)
     }
 
     /// As members of a version.
-    pub(crate) fn members(&self) -> Vec<Member<D>> {
-        self.tables.iter().map(|(member, _)| member.clone()).collect()
+    pub(crate) fn live_tables(&self) -> Vec<LiveTable<D>> {
+        self.tables.iter().map(|(live, _)| live.clone()).collect()
     }
 
     /// Bytes of their files.
     pub(crate) fn bytes(&self) -> u64 {
-        self.tables.iter().map(|(member, _)| member.entry.place.bytes).sum()
+        self.tables.iter().map(|(live, _)| live.entry.file.bytes).sum()
     }
 
     /// Their blocks.
     pub(crate) fn blocks(&self) -> usize {
-        let tables = self.tables.iter().filter_map(|(member, _)| member.table.as_ref().ok());
+        let tables = self.tables.iter().filter_map(|(live, _)| live.table.as_ref().ok());
         tables.map(|table| table.footer().blocks as usize).sum()
     }
 
     /// The manifest names them now.
     pub(crate) fn keep(self) {
-        self.tables.into_iter().for_each(|(_, unborn)| unborn.keep());
+        self.tables.into_iter().for_each(|(_, temp_file)| temp_file.keep());
     }
 }
 
@@ -108,30 +111,30 @@ const SYNCS_MAX: usize = 8;
 
 /// Tables that are written; the last ones are synced while the next one is made.
 #[derive(Default)]
-struct Closed {
-    synced: Vec<(TableRef, Unborn)>,
-    syncing: VecDeque<Finished>,
+struct SyncQueue {
+    synced: Vec<(TableRef, TempFile)>,
+    syncing: VecDeque<SyncingTable>,
 }
 
-impl Closed {
-    async fn add(&mut self, finished: Finished) -> Result<(), StorageError> {
+impl SyncQueue {
+    async fn add(&mut self, finished: SyncingTable) -> Result<(), StorageError> {
         self.syncing.push_back(finished);
-        self.wait_for(SYNCS_MAX).await
+        self.drain_to(SYNCS_MAX).await
     }
 
     /// Until so many are not synced yet.
-    async fn wait_for(&mut self, left: usize) -> Result<(), StorageError> {
+    async fn drain_to(&mut self, left: usize) -> Result<(), StorageError> {
         while self.syncing.len() > left {
             if let Some(first) = self.syncing.pop_front() {
-                self.synced.push(first.synced().await?);
+                self.synced.push(first.wait_synced().await?);
             }
         }
         Ok(())
     }
 
     /// All of them, synced.
-    async fn all(mut self) -> Result<Vec<(TableRef, Unborn)>, StorageError> {
-        self.wait_for(0).await?;
+    async fn finish(mut self) -> Result<Vec<(TableRef, TempFile)>, StorageError> {
+        self.drain_to(0).await?;
         Ok(self.synced)
     }
 }
@@ -139,28 +142,28 @@ impl Closed {
 /// Writes the newest version of each key into new tables, durable with their names. The guards remove the files unless they are
 /// kept.
 pub(crate) async fn write_tables<D: Disk>(
-    maker: &Maker<D>,
+    factory: &TableFactory<D>,
     mut records: MergeIter<D>,
-    shape: &Shape,
-) -> Result<Written, StorageError> {
-    let work = if shape.is_flush { Work::Flush } else { Work::Merge };
-    let pace = Pace::beside(&maker.share, work);
-    let (mut writer, mut closed, mut sorter) = (None, Closed::default(), Sorter::new(shape, pace));
+    output: &OutputOptions,
+) -> Result<UninstalledTables, StorageError> {
+    let kind = if output.is_flush { JobKind::Flush } else { JobKind::Compaction };
+    let yielder = YieldBudget::for_job(&factory.shares, kind);
+    let (mut writer, mut syncs, mut splitter) = (None, SyncQueue::default(), OutputSplitter::new(output, yielder));
     let mut any = records.next().await?;
-    while let Some(head) = records.head().filter(|_| any) {
-        match sorter.put(head, &mut writer) {
-            Put::Done => {}
-            Put::Spent => sorter.pace.rest().await,
-            Put::Care => {
+    while let Some(current) = records.current().filter(|_| any) {
+        match splitter.put(current, &mut writer) {
+            PutOutcome::Done => {}
+            PutOutcome::NeedsYield => splitter.yielder.yield_now().await,
+            PutOutcome::NeedsWrite => {
                 if let Some(writer) = &mut writer {
-                    writer.care().await?;
+                    writer.write_and_yield().await?;
                 }
             }
-            Put::Nowhere => {
+            PutOutcome::NeedsNewTable => {
                 if let Some(full) = writer.take() {
-                    closed.add(full.finish().await?).await?;
+                    syncs.add(full.finish().await?).await?;
                 }
-                writer = Some(maker.table(shape.level, work).await?);
+                writer = Some(factory.create_table(output.level, kind).await?);
                 continue;
             }
         }
@@ -170,64 +173,64 @@ pub(crate) async fn write_tables<D: Disk>(
         };
     }
     if let Some(last) = writer {
-        closed.add(last.finish().await?).await?;
+        syncs.add(last.finish().await?).await?;
     }
-    let tables = closed.all().await?;
+    let tables = syncs.finish().await?;
     if !tables.is_empty() {
-        maker.disk.sync_dir(&maker.common.dir).await?;
+        factory.disk.sync_dir(&factory.context.dir).await?;
     }
-    Ok(Written { level: shape.level, run: shape.run, tables })
+    Ok(UninstalledTables { level: output.level, run: output.run, tables })
 }
 
 /// What became of a record.
-enum Put {
+enum PutOutcome {
     /// It is where it belongs, or left out.
     Done,
     /// The same, and the slice of time is used up.
-    Spent,
+    NeedsYield,
     /// The same, and the writer wants [`TableWriter::care`].
-    Care,
+    NeedsWrite,
     /// Nothing yet: it begins a table.
-    Nowhere,
+    NeedsNewTable,
 }
 
 /// Says what comes into which table.
-struct Sorter<'s> {
-    shape: &'s Shape,
-    guards: Peekable<std::slice::Iter<'s, Vec<u8>>>,
-    pace: Pace,
+struct OutputSplitter<'s> {
+    output: &'s OutputOptions,
+    boundaries: Peekable<std::slice::Iter<'s, Vec<u8>>>,
+    yielder: YieldBudget,
 }
 
-impl<'s> Sorter<'s> {
-    fn new(shape: &'s Shape, pace: Pace) -> Sorter<'s> {
-        Sorter { shape, guards: shape.guards.iter().peekable(), pace }
+impl<'s> OutputSplitter<'s> {
+    fn new(output: &'s OutputOptions, yielder: YieldBudget) -> OutputSplitter<'s> {
+        OutputSplitter { output, boundaries: output.boundaries.iter().peekable(), yielder }
     }
 
     /// Puts a record where it belongs. Not async: what a future keeps while something is waited for stands in memory, and a record
     /// that is stored and read again field by field is waited for longer than anything else is done for it.
     #[inline]
-    fn put<D: Disk>(&mut self, head: Head<'_>, writer: &mut Option<TableWriter<D>>) -> Put {
-        let shape = self.shape;
-        let record = head.record.at(shape.log_time_ms);
-        let is_foreign = shape.inside.as_ref().is_some_and(|inside| !inside(head.key));
-        if is_foreign || (record.value.is_none() && shape.to_the_oldest) {
-            return if self.pace.spend(head.key.1.len()) { Put::Spent } else { Put::Done };
+    fn put<D: Disk>(&mut self, current: CurrentEntry<'_>, writer: &mut Option<TableWriter<D>>) -> PutOutcome {
+        let output = self.output;
+        let record = current.record.as_of(output.log_time_ms);
+        let is_foreign = output.key_filter.as_ref().is_some_and(|key_filter| !key_filter(current.key));
+        if is_foreign || (record.value.is_none() && output.bottommost) {
+            return if self.yielder.spend(current.key.1.len()) { PutOutcome::NeedsYield } else { PutOutcome::Done };
         }
-        let passed = self.pass(head.key);
+        let passed = self.skip_boundaries(current.key);
         match writer {
-            Some(open) if !self.is_full(open, passed) => match open.put(head.key, &record) {
-                true => Put::Care,
-                false => Put::Done,
+            Some(open) if !self.is_full(open, passed) => match open.add_buffered(current.key, &record) {
+                true => PutOutcome::NeedsWrite,
+                false => PutOutcome::Done,
             },
-            _ => Put::Nowhere,
+            _ => PutOutcome::NeedsNewTable,
         }
     }
 
     /// Goes on to a key; answers how many guards it passed.
     #[inline]
-    fn pass(&mut self, key: TreeKey<'_>) -> usize {
+    fn skip_boundaries(&mut self, key: TreeKey<'_>) -> usize {
         let mut passed = 0;
-        while self.guards.next_if(|guard| is_at_or_behind(key, guard)).is_some() {
+        while self.boundaries.next_if(|boundary| is_at_or_after(key, boundary)).is_some() {
             passed += 1;
         }
         passed
@@ -236,15 +239,15 @@ impl<'s> Sorter<'s> {
     /// Whether a table ends in front of a record that passed so many guards.
     #[inline]
     fn is_full<D: Disk>(&self, writer: &TableWriter<D>, passed: usize) -> bool {
-        let shape = self.shape;
+        let output = self.output;
         // Keys far from each other, as those of sessions and of sequences: one table would lie above all between them.
-        let far = passed > 1 && passed >= shape.guards.len() / 2;
-        writer.bytes() >= shape.table_bytes || far || (passed > 0 && writer.bytes() >= shape.piece_bytes)
+        let is_large_gap = passed > 1 && passed >= output.boundaries.len() / 2;
+        writer.bytes() >= output.table_bytes || is_large_gap || (passed > 0 && writer.bytes() >= output.min_table_bytes)
     }
 }
 
-fn is_at_or_behind(key: TreeKey<'_>, guard: &[u8]) -> bool {
-    key_of(guard).is_none_or(|guard| order(guard, key) != Ordering::Greater)
+fn is_at_or_after(key: TreeKey<'_>, boundary: &[u8]) -> bool {
+    decode_key(boundary).is_none_or(|boundary| compare_keys(boundary, key) != Ordering::Greater)
 }
 
 #[cfg(test)]

@@ -10,21 +10,21 @@ mod snapshot;
 pub(super) mod tests;
 mod tree;
 
-pub(super) use lane::Lanes;
+pub(super) use lane::SerialQueues;
 pub use range::AsyncRange;
 pub use snapshot::AsyncSnapshot;
 pub use tree::AsyncTree;
 
-use crate::db::driver::{Job, Reply, heard, rest};
+use crate::db::driver::{Job, Reply, job_result, sleep};
 use crate::db::log::Position;
-use crate::db::state::{Core, Since, Written};
-use crate::db::view::{Seen, View};
+use crate::db::state::{AppliedWrite, Core, Precondition};
+use crate::db::view::{CachedLookup, SuperVersion};
 use crate::db::{Batch, Builder, Db, Durability, Error, Stats};
-use crate::disk::helper::Answer;
+use crate::disk::helper::OneshotReceiver;
 use crate::error::StorageError;
 use crate::sst::Value;
-use crate::tree::Sought;
-use crate::tree::version::Unread;
+use crate::tree::LookupKey;
+use crate::tree::version::ResumePoint;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,12 +36,12 @@ use std::time::Duration;
 pub struct AsyncDb(Db);
 
 impl AsyncDb {
-    pub(super) fn of(db: Db) -> AsyncDb {
+    pub(super) fn new(db: Db) -> AsyncDb {
         AsyncDb(db)
     }
 
     pub(super) async fn open_with(builder: Builder, path: PathBuf) -> Result<AsyncDb, Error> {
-        told(pool::run(move || builder.open(path)).await).map(AsyncDb)
+        pool_result(pool::run(move || builder.open(path)).await).map(AsyncDb)
     }
 
     /// Opens a database, as [`Db::open`]; [`Builder::open_async`] takes settings.
@@ -66,15 +66,15 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::tree`].
     pub async fn tree(&self, name: &str) -> Result<AsyncTree, Error> {
-        let known = self.0.known_tree(name);
-        let tree = match known {
+        let existing = self.0.existing_tree(name);
+        let tree = match existing {
             Some(tree) => tree,
             None => {
                 let (db, name) = (self.0.clone(), name.to_owned());
-                told(self.0.0.lanes.writes.run(move || db.tree(&name)).await)?
+                pool_result(self.0.0.queues.writes.run(move || db.tree(&name)).await)?
             }
         };
-        Ok(AsyncTree::of(tree))
+        Ok(AsyncTree::new(tree))
     }
 
     /// Removes a tree with all that is in it; as [`Db::remove_tree`].
@@ -83,7 +83,7 @@ impl AsyncDb {
     /// As [`Db::remove_tree`].
     pub async fn remove_tree(&self, name: &str) -> Result<bool, Error> {
         let (db, name) = (self.0.clone(), name.to_owned());
-        told(self.0.0.lanes.writes.run(move || db.remove_tree(&name)).await)
+        pool_result(self.0.0.queues.writes.run(move || db.remove_tree(&name)).await)
     }
 
     /// An empty batch; its trees are told by [`AsyncTree::blocking`].
@@ -99,12 +99,12 @@ impl AsyncDb {
     /// # Panics
     /// When a tree in it is another database's.
     pub async fn write(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
-        let tried = {
+        let attempt = {
             let ops = batch.ops(&self.0)?;
             if ops.is_empty() { None } else { Some(self.core().try_write(&ops, None)?) }
         };
-        match tried {
-            Some(tried) => finish(&self.0, tried, || batch, None, durability).await.map(drop),
+        match attempt {
+            Some(attempt) => finish_write(&self.0, attempt, || batch, None, durability).await.map(drop),
             None if durability == Durability::Synced => self.sync().await,
             None => Ok(()),
         }
@@ -115,12 +115,12 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::sync`].
     pub async fn sync(&self) -> Result<(), Error> {
-        sync_to(&self.0, Position(self.core().visible.load(Ordering::Acquire))).await
+        sync_to(&self.0, Position(self.core().visible_seq.load(Ordering::Acquire))).await
     }
 
     /// What there is now; as [`Db::snapshot`].
     pub fn snapshot(&self) -> AsyncSnapshot {
-        AsyncSnapshot::of(self.0.snapshot())
+        AsyncSnapshot::new(self.0.snapshot())
     }
 
     /// Makes tables of all that was written before this call; as [`Db::flush`].
@@ -128,15 +128,15 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::flush`].
     pub async fn flush(&self) -> Result<(), Error> {
-        self.ask(Job::Flushed).await
+        self.rotate_and_request(Job::WaitForFlush).await
     }
 
     /// Flushes, then waits until no merge is wanted; as [`Db::settle`].
     ///
     /// # Errors
     /// As [`Db::settle`].
-    pub async fn settle(&self) -> Result<(), Error> {
-        self.ask(Job::Settled).await
+    pub async fn wait_for_compaction(&self) -> Result<(), Error> {
+        self.rotate_and_request(Job::WaitForCompaction).await
     }
 
     /// Flushes, then merges all tables; as [`Db::compact`].
@@ -144,7 +144,7 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::compact`].
     pub async fn compact(&self) -> Result<(), Error> {
-        self.ask(Job::Compact).await
+        self.rotate_and_request(Job::CompactAll).await
     }
 
     /// Makes `dir` a database with all that was written before this call; as [`Db::checkpoint`].
@@ -153,13 +153,13 @@ impl AsyncDb {
     /// As [`Db::checkpoint`].
     pub async fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let dir = dir.as_ref().components().collect();
-        self.ask(|reply| Job::Checkpoint(dir, reply)).await
+        self.rotate_and_request(|reply| Job::Checkpoint(dir, reply)).await
     }
 
-    async fn ask(&self, job: impl FnOnce(Reply) -> Job) -> Result<(), Error> {
+    async fn rotate_and_request(&self, job: impl FnOnce(Reply) -> Job) -> Result<(), Error> {
         let db = self.0.clone();
-        told(self.0.0.lanes.writes.run(move || db.rotate()).await)?;
-        heard(self.core().mail.ask(job).await)
+        pool_result(self.0.0.queues.writes.run(move || db.rotate_memtable()).await)?;
+        job_result(self.core().job_sender.request(job).await)
     }
 
     /// As [`Db::stats`].
@@ -176,61 +176,66 @@ impl AsyncDb {
 }
 
 /// What a job of the pool came to.
-fn told<T>(answer: Option<Result<T, Error>>) -> Result<T, Error> {
-    answer.unwrap_or(Err(Error::Storage(StorageError::Interrupted { what: "work for a future" })))
+fn pool_result<T>(response: Option<Result<T, Error>>) -> Result<T, Error> {
+    response.unwrap_or(Err(Error::Storage(StorageError::Interrupted { what: "work for a future" })))
 }
 
 /// Goes on with a write that was tried: makes it if it had to wait, syncs it if it is to be, waits what it owes. False when it was not to
 /// be made; see [`Core::write`].
-async fn finish(
+async fn finish_write(
     db: &Db,
-    tried: Option<Option<Written>>,
+    attempt: Option<Option<AppliedWrite>>,
     batch: impl FnOnce() -> Batch,
-    since: Option<Since>,
+    precondition: Option<Precondition>,
     durability: Durability,
 ) -> Result<bool, Error> {
-    let written = match tried {
+    let written = match attempt {
         Some(written) => written,
         None => {
-            let (batch, db_there) = (batch(), db.clone());
-            let write = move || db_there.core().write(&batch.ops(&db_there)?, since);
-            told(db.0.lanes.writes.run(write).await)?
+            let (batch, db_clone) = (batch(), db.clone());
+            let write = move || db_clone.core().write(&batch.ops(&db_clone)?, precondition);
+            pool_result(db.0.queues.writes.run(write).await)?
         }
     };
-    let Some(Written { position, owed_ns }) = written else { return Ok(false) };
+    let Some(AppliedWrite { position, delay_ns }) = written else { return Ok(false) };
     if durability == Durability::Synced {
         sync_to(db, position).await?;
     }
-    if owed_ns > 0 {
-        let waits = move || rest(Duration::from_nanos(owed_ns));
+    if delay_ns > 0 {
+        let delay = move || sleep(Duration::from_nanos(delay_ns));
         // It is written, whether there is a thread to wait on or not.
-        let _ = db.0.lanes.writes.run(waits).await;
+        let _ = db.0.queues.writes.run(delay).await;
     }
     Ok(true)
 }
 
 /// Waits until everything before a position is durable.
 async fn sync_to(db: &Db, position: Position) -> Result<(), Error> {
-    if db.core().log.is_synced(position)? {
+    if db.core().journal.is_synced(position)? {
         return Ok(());
     }
-    let db_there = db.clone();
-    told(db.0.lanes.syncs.run(move || Ok(db_there.core().log.sync_to(position)?)).await)
+    let db_clone = db.clone();
+    pool_result(db.0.queues.syncs.run(move || Ok(db_clone.core().journal.sync_to(position)?)).await)
 }
 
 /// The newest write of a key with a version up to `version`, unless it has expired.
-async fn find(db: &Db, view: &Arc<View>, key: Sought<'_>, version: u64) -> Result<Option<Value>, Error> {
+async fn find(db: &Db, view: &Arc<SuperVersion>, key: LookupKey<'_>, version: u64) -> Result<Option<Value>, Error> {
     let core = db.core();
-    match view.look(&core.cache, key, version)? {
-        Seen::Told(found) => Ok(core.alive(found)),
-        Seen::Unread(unread) => read_on(db, view.clone(), key, unread).await,
+    match view.get_cached(&core.cache, key, version)? {
+        CachedLookup::Resolved(found) => Ok(core.unexpired(found)),
+        CachedLookup::NeedsIo(unread) => read_from_disk(db, view.clone(), key, unread).await,
     }
 }
 
 /// Goes on with a lookup where a block must be read.
-async fn read_on(db: &Db, view: Arc<View>, key: Sought<'_>, unread: Unread) -> Result<Option<Value>, Error> {
-    let (db_there, keyspace, key) = (db.clone(), key.keyspace, key.key.to_vec());
-    let read = move || view.read_on(&*db_there.core().cache, Sought::new(keyspace, &key), unread);
-    let answer: Answer<Result<Option<Value>, Error>> = pool::run(read);
-    Ok(db.core().alive(told(answer.await)?))
+async fn read_from_disk(
+    db: &Db,
+    view: Arc<SuperVersion>,
+    key: LookupKey<'_>,
+    unread: ResumePoint,
+) -> Result<Option<Value>, Error> {
+    let (db_clone, keyspace, key) = (db.clone(), key.keyspace, key.key.to_vec());
+    let read = move || view.read_from_disk(&*db_clone.core().cache, LookupKey::new(keyspace, &key), unread);
+    let response: OneshotReceiver<Result<Option<Value>, Error>> = pool::run(read);
+    Ok(db.core().unexpired(pool_result(response.await)?))
 }

@@ -14,23 +14,23 @@ pub struct Batch {
     db: Db,
     /// Keys and values, one behind the other.
     bytes: Vec<u8>,
-    parts: Vec<Part>,
+    entries: Vec<BatchOp>,
     /// The first thing wrong with it.
-    wrong: Option<Error>,
+    first_error: Option<Error>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Part {
+struct BatchOp {
     keyspace: KeyspaceId,
     /// Where the key begins and ends, and where the value ends.
-    ends: [usize; 3],
-    deletes: bool,
+    offsets: [usize; 3],
+    is_delete: bool,
     expiry_ms: u64,
 }
 
 impl Batch {
     pub(super) fn new(db: Db) -> Batch {
-        Batch { db, bytes: Vec::new(), parts: Vec::new(), wrong: None }
+        Batch { db, bytes: Vec::new(), entries: Vec::new(), first_error: None }
     }
 
     /// Writes a value.
@@ -45,8 +45,8 @@ impl Batch {
     ///
     /// # Panics
     /// When the tree is another database's.
-    pub fn put_for(&mut self, tree: &Tree, key: &[u8], value: &[u8], time: Duration) {
-        self.add(tree, key, Some(value), expiry_ms(self.db.core(), time));
+    pub fn put_with_ttl(&mut self, tree: &Tree, key: &[u8], value: &[u8], ttl: Duration) {
+        self.add(tree, key, Some(value), expiry_ms(self.db.core(), ttl));
     }
 
     /// Deletes a key.
@@ -59,25 +59,25 @@ impl Batch {
 
     /// Number of writes.
     pub fn len(&self) -> usize {
-        self.parts.len()
+        self.entries.len()
     }
 
     /// Whether it has none.
     pub fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.entries.is_empty()
     }
 
     /// Of one write, whose sizes are right.
-    pub(super) fn of(db: &Db, op: Op<'_>) -> Batch {
+    pub(super) fn single(db: &Db, op: Op<'_>) -> Batch {
         let mut batch = Batch::new(db.clone());
         batch.push(op);
         batch
     }
 
     fn add(&mut self, tree: &Tree, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
-        assert!(tree.is_of(&self.db), "a batch is for the trees of its own database");
-        let wrong = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
-        self.wrong = self.wrong.take().or(wrong);
+        assert!(tree.belongs_to(&self.db), "a batch is for the trees of its own database");
+        let error = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
+        self.first_error = self.first_error.take().or(error);
         self.push(Op { keyspace: tree.keyspace(), key, value, expiry_ms });
     }
 
@@ -85,8 +85,13 @@ impl Batch {
         let from = self.bytes.len();
         self.bytes.extend_from_slice(op.key);
         self.bytes.extend_from_slice(op.value.unwrap_or(&[]));
-        let ends = [from, from + op.key.len(), self.bytes.len()];
-        self.parts.push(Part { keyspace: op.keyspace, ends, deletes: op.value.is_none(), expiry_ms: op.expiry_ms });
+        let offsets = [from, from + op.key.len(), self.bytes.len()];
+        self.entries.push(BatchOp {
+            keyspace: op.keyspace,
+            offsets,
+            is_delete: op.value.is_none(),
+            expiry_ms: op.expiry_ms,
+        });
     }
 
     pub(super) fn write_to(self, db: &Db, durability: Durability) -> Result<(), Error> {
@@ -94,24 +99,29 @@ impl Batch {
         if ops.is_empty() {
             return if durability == Durability::Synced { db.sync() } else { Ok(()) };
         }
-        db.core().write_as(&ops, durability, None).map(drop)
+        db.core().write_blocking(&ops, durability, None).map(drop)
     }
 
     /// Its writes, as the log takes them.
     pub(super) fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
         assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch is for its own database");
-        if let Some(wrong) = &self.wrong {
-            return Err(wrong.clone());
+        if let Some(error) = &self.first_error {
+            return Err(error.clone());
         }
-        let op = |part: &Part| {
-            let [from, middle, end] = part.ends;
-            let value = (!part.deletes).then(|| &self.bytes[middle..end]);
-            Op { keyspace: part.keyspace, key: &self.bytes[from..middle], value, expiry_ms: part.expiry_ms }
+        let op = |entry: &BatchOp| {
+            let [from, middle, end] = entry.offsets;
+            let value = (!entry.is_delete).then(|| &self.bytes[middle..end]);
+            Op { keyspace: entry.keyspace, key: &self.bytes[from..middle], value, expiry_ms: entry.expiry_ms }
         };
-        let ops: Vec<Op<'_>> = self.parts.iter().map(op).collect();
+        let ops: Vec<Op<'_>> = self.entries.iter().map(op).collect();
         let bytes = batch_bytes(&ops);
         if bytes > BATCH_BYTES_MAX {
-            return Err(Error::Size { what: "batch", bytes: bytes as usize, least: 0, most: BATCH_BYTES_MAX as usize });
+            return Err(Error::InvalidSize {
+                what: "batch",
+                bytes: bytes as usize,
+                min: 0,
+                max: BATCH_BYTES_MAX as usize,
+            });
         }
         Ok(ops)
     }

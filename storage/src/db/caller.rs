@@ -13,22 +13,22 @@ use std::task::{Context, Poll, Waker};
 /// A disk for readers on any thread. Its futures are ready when they are first asked. Whoever wants to change something is
 /// refused.
 #[derive(Clone, Debug)]
-pub(crate) struct CallerDisk(Arc<Root>);
+pub(crate) struct BlockingDisk(Arc<Root>);
 
-impl CallerDisk {
+impl BlockingDisk {
     /// Below this root.
-    pub fn new(root: Root) -> CallerDisk {
-        CallerDisk(Arc::new(root))
+    pub fn new(root: Root) -> BlockingDisk {
+        BlockingDisk(Arc::new(root))
     }
 
     /// Opens a file to be read.
-    pub fn open_now(&self, path: &str) -> Result<Arc<OpenFile>, DiskError> {
+    pub fn open_blocking(&self, path: &str) -> Result<Arc<OpenFile>, DiskError> {
         Ok(Arc::new(self.0.open_file(path, OpenMode::Read)?))
     }
 }
 
 /// The result of a future that waits for nothing but other turns.
-pub(crate) fn now<F: Future>(future: F) -> F::Output {
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     let (mut future, mut cx) = (pin!(future), Context::from_waker(Waker::noop()));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
@@ -37,15 +37,15 @@ pub(crate) fn now<F: Future>(future: F) -> F::Output {
     }
 }
 
-fn refused<T>(path: &str) -> Result<T, DiskError> {
+fn read_only_error<T>(path: &str) -> Result<T, DiskError> {
     Err(DiskError::io(path, "change", io::ErrorKind::ReadOnlyFilesystem.into()))
 }
 
-impl Disk for CallerDisk {
+impl Disk for BlockingDisk {
     type File = Arc<OpenFile>;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<OpenFile>, DiskError> {
-        if mode == OpenMode::Read { self.open_now(path) } else { refused(path) }
+        if mode == OpenMode::Read { self.open_blocking(path) } else { read_only_error(path) }
     }
     async fn size(&self, file: &Arc<OpenFile>) -> Result<u64, DiskError> {
         file.size()
@@ -59,28 +59,28 @@ impl Disk for CallerDisk {
         (file.read_at(offset, &mut buf), buf)
     }
     async fn write_at(&self, file: &Arc<OpenFile>, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        (refused(&file.path), buf)
+        (read_only_error(&file.path), buf)
     }
-    async fn commit(&self, file: &Arc<OpenFile>, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        (refused(&file.path), buf)
+    async fn write_durable(&self, file: &Arc<OpenFile>, _: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+        (read_only_error(&file.path), buf)
     }
     async fn sync(&self, file: &Arc<OpenFile>) -> Result<(), DiskError> {
-        refused(&file.path)
+        read_only_error(&file.path)
     }
     async fn allocate(&self, file: &Arc<OpenFile>, _: u64) -> Result<(), DiskError> {
-        refused(&file.path)
+        read_only_error(&file.path)
     }
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        refused(path)
+        read_only_error(path)
     }
     async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        refused(path)
+        read_only_error(path)
     }
     async fn rename(&self, from: &str, _: &str) -> Result<(), DiskError> {
-        refused(from)
+        read_only_error(from)
     }
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
-        refused(path)
+        read_only_error(path)
     }
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.0.list(path)

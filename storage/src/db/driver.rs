@@ -12,17 +12,17 @@ mod sweeper;
 mod turn;
 mod worker;
 
-pub(crate) use jobs::{Driver, Opened};
-pub(crate) use turn::Turning;
+pub(crate) use jobs::{OpenedEngine, Scheduler};
+pub(crate) use turn::LocalExecutor;
 
 use crate::disk::Disk;
 use crate::disk::files::Root;
-use crate::disk::helper::{Answer, Promise, promise};
-use crate::disk::plain::PlainDisk;
+use crate::disk::helper::{OneshotReceiver, OneshotSender, oneshot};
+use crate::disk::plain::PosixDisk;
 use crate::disk::uring::UringDisk;
-use crate::disk::uring::ring::{Ring, RingOptions};
+use crate::disk::uring::ring::{Uring, UringOptions};
 use crate::error::{DiskError, StorageError};
-use crate::memtable::shared::Memtable;
+use crate::memtable::shared::ConcurrentMemtable;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,46 +30,46 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::db::driver::turn::Leisure;
+use crate::db::driver::turn::DutyCycle;
 use crate::db::error::Error;
-use crate::db::state::{Core, ENDED};
-use crate::db::view::Gone;
-use crate::db::{Settings, log};
+use crate::db::state::{Core, THREAD_EXITED};
+use crate::db::view::DroppedKeyspaces;
+use crate::db::{DbOptions, log};
 
 /// Memory of a memtable is made ready so far ahead of the writer, bytes.
-const AHEAD_BYTES: usize = 16 << 20;
+const PREFAULT_AHEAD_BYTES: usize = 16 << 20;
 /// How often the preparing thread looks around when nobody calls it.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An answer that somebody waits for.
-pub(crate) type Reply = Promise<Result<(), StorageError>>;
+pub(crate) type Reply = OneshotSender<Result<(), StorageError>>;
 
 /// What the thread is asked to do.
 pub(crate) enum Job {
     /// Make tables of a memtable that takes no more writes; the last write in it.
-    Flush { memtable: Arc<Memtable>, upto: u64 },
+    Flush { memtable: Arc<ConcurrentMemtable>, last_seq: u64 },
     /// Answer when all flushes asked for before are done.
-    Flushed(Reply),
+    WaitForFlush(Reply),
     /// Answer when no merge is wanted, all flushes asked for before are done.
-    Settled(Reply),
+    WaitForCompaction(Reply),
     /// Merge until nothing is left to merge, when all flushes asked for before are done.
-    Compact(Reply),
+    CompactAll(Reply),
     /// Link the tables into a new directory, when all flushes asked for before are done.
     Checkpoint(PathBuf, Reply),
     /// These trees are there no more: from when tables hold all writes up to this one, flushes and merges leave out what is theirs, and
     /// tables are to be rid of it.
-    Gone { trees: Arc<Gone>, upto: u64 },
+    DropTrees { trees: Arc<DroppedKeyspaces>, last_seq: u64 },
     /// End.
     Stop,
 }
 
 /// Where jobs are put.
-pub(crate) struct Mail {
+pub(crate) struct JobSender {
     jobs: Sender<Job>,
     thread: Thread,
 }
 
-impl Mail {
+impl JobSender {
     /// Asks for a job. A thread that has ended does not answer: see [`Mail::ask`].
     pub fn send(&self, job: Job) {
         let _ = self.jobs.send(job);
@@ -77,39 +77,39 @@ impl Mail {
     }
 
     /// Asks for a job; [`heard`] says what the answer means.
-    pub fn ask(&self, job: impl FnOnce(Reply) -> Job) -> Answer<Result<(), StorageError>> {
-        let (reply, answer) = promise();
+    pub fn request(&self, job: impl FnOnce(Reply) -> Job) -> OneshotReceiver<Result<(), StorageError>> {
+        let (reply, response) = oneshot();
         self.send(job(reply));
-        answer
+        response
     }
 }
 
 /// What a job came to; there is no answer when the thread has ended.
-pub(crate) fn heard(answer: Option<Result<(), StorageError>>) -> Result<(), Error> {
-    Ok(answer.ok_or(Error::Failed { cause: ENDED })??)
+pub(crate) fn job_result(response: Option<Result<(), StorageError>>) -> Result<(), Error> {
+    Ok(response.ok_or(Error::BackgroundFailed { cause: THREAD_EXITED })??)
 }
 
 /// The thread, which has opened the engine, and where to send it what all share.
-pub(crate) struct Started {
-    pub opened: Opened,
-    pub mail: Mail,
-    pub core: SyncSender<Arc<Core>>,
+pub(crate) struct StartedThread {
+    pub opened: OpenedEngine,
+    pub job_sender: JobSender,
+    pub core_sender: SyncSender<Arc<Core>>,
     pub thread: JoinHandle<()>,
 }
 
 /// Starts the thread on the database in `root`: it opens the engine and waits for what all share.
-pub(crate) fn start(root: Root, settings: Settings) -> Result<Started, StorageError> {
+pub(crate) fn start(root: Root, options: DbOptions) -> Result<StartedThread, StorageError> {
     let (jobs, mailbox) = channel();
-    let (opened, has_opened) = sync_channel(1);
-    let (core, has_core) = sync_channel(1);
+    let (opened, opened_rx) = sync_channel(1);
+    let (core_sender, core_rx) = sync_channel(1);
     let failed = |error| DiskError::io("", "start the database's thread", error);
-    let work = move || run(root, &settings, mailbox, &opened, &has_core);
+    let work = move || run(root, &options, mailbox, &opened, &core_rx);
     let thread = thread::Builder::new().name("ringkv-db".to_owned()).spawn(work).map_err(failed)?;
-    let gone = StorageError::Interrupted { what: "opening the database" };
-    match has_opened.recv().unwrap_or(Err(gone)) {
+    let interrupted = StorageError::Interrupted { what: "opening the database" };
+    match opened_rx.recv().unwrap_or(Err(interrupted)) {
         Ok(opened) => {
-            let mail = Mail { jobs, thread: thread.thread().clone() };
-            Ok(Started { opened, mail, core, thread })
+            let job_sender = JobSender { jobs, thread: thread.thread().clone() };
+            Ok(StartedThread { opened, job_sender, core_sender, thread })
         }
         Err(error) => {
             // It has the directory's files open until then.
@@ -119,38 +119,38 @@ pub(crate) fn start(root: Root, settings: Settings) -> Result<Started, StorageEr
     }
 }
 
-impl Started {
+impl StartedThread {
     /// Ends the thread, which never hears of what all share.
-    pub fn give_up(self) {
-        drop(self.core);
+    pub fn abort(self) {
+        drop(self.core_sender);
         let _ = self.thread.join();
     }
 }
 
-type Told = SyncSender<Result<Opened, StorageError>>;
+type OpenedSender = SyncSender<Result<OpenedEngine, StorageError>>;
 
-fn run(root: Root, settings: &Settings, mailbox: Receiver<Job>, opened: &Told, core: &Receiver<Arc<Core>>) {
-    match Ring::new(RingOptions { submissions: 64, completions: 256 }) {
-        Ok(ring) => {
-            let turning = Turning::new(Some(ring.clone()), Leisure::default());
-            let disk = UringDisk::over(root.clone(), ring.clone());
-            Driver::open(disk, root, settings, turning, opened)
+fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedSender, core: &Receiver<Arc<Core>>) {
+    match Uring::new(UringOptions { submissions: 64, completions: 256 }) {
+        Ok(uring) => {
+            let executor = LocalExecutor::new(Some(uring.clone()), DutyCycle::default());
+            let disk = UringDisk::with_root(root.clone(), uring.clone());
+            Scheduler::open(disk, root, options, executor, opened)
                 .iter_mut()
-                .for_each(|driver| driver.serve(core, &mailbox));
+                .for_each(|driver| driver.run(core, &mailbox));
             // What is in flight ends before its memory goes.
-            let _ = ring.shutdown();
+            let _ = uring.shutdown();
         }
-        Err(refused) => {
-            tracing::info!(%refused, "no io_uring here: the database's thread makes ordinary system calls");
-            match PlainDisk::over(root.clone()) {
+        Err(uring_error) => {
+            tracing::info!(%uring_error, "no io_uring here: the database's thread makes ordinary system calls");
+            match PosixDisk::with_root(root.clone()) {
                 Ok(disk) => {
                     let last = disk.clone();
-                    Driver::open(disk, root, settings, Turning::new(None, Leisure::default()), opened)
+                    Scheduler::open(disk, root, options, LocalExecutor::new(None, DutyCycle::default()), opened)
                         .iter_mut()
-                        .for_each(|driver| driver.serve(core, &mailbox));
+                        .for_each(|driver| driver.run(core, &mailbox));
                     // The disk's own thread does one thing after the other: what it was asked for is done before the directory may be
                     // somebody else's.
-                    let _ = jobs::wait(&Turning::new(None, Leisure::default()), last.sync_dir(""));
+                    let _ = jobs::run_to_completion(&LocalExecutor::new(None, DutyCycle::default()), last.sync_dir(""));
                 }
                 Err(error) => drop(opened.send(Err(error.into()))),
             }
@@ -160,20 +160,20 @@ fn run(root: Root, settings: &Settings, mailbox: Receiver<Job>, opened: &Told, c
 
 /// While it lives, one thread makes memory ready ahead of the writer, and another one log segments, and gives up those that are not needed:
 /// both wait for system and disk most of the time, and must not keep flushes waiting, nor the second one the first.
-pub(super) struct Preparer {
+pub(super) struct Preallocator {
     threads: Vec<JoinHandle<()>>,
-    ended: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     /// Tables hold everything up to here.
-    flushed: Arc<AtomicU64>,
+    flushed_seq: Arc<AtomicU64>,
 }
 
-impl Preparer {
-    pub fn start(core: &Arc<Core>) -> Result<Preparer, StorageError> {
-        let mut preparer = Preparer { threads: Vec::new(), ended: Arc::default(), flushed: Arc::default() };
-        let (ended, own) = (preparer.ended.clone(), core.clone());
-        preparer.spawn("ringkv-db-ready", move || make_memory_ready(&own, &ended))?;
-        let (ended, flushed, log) = (preparer.ended.clone(), preparer.flushed.clone(), core.log.clone());
-        preparer.spawn("ringkv-db-log", move || make_segments_ready(&log, &flushed, &ended))?;
+impl Preallocator {
+    pub fn start(core: &Arc<Core>) -> Result<Preallocator, StorageError> {
+        let mut preparer = Preallocator { threads: Vec::new(), stop: Arc::default(), flushed_seq: Arc::default() };
+        let (stop, core_clone) = (preparer.stop.clone(), core.clone());
+        preparer.spawn("ringkv-db-ready", move || preallocate_memory(&core_clone, &stop))?;
+        let (stop, flushed, journal) = (preparer.stop.clone(), preparer.flushed_seq.clone(), core.journal.clone());
+        preparer.spawn("ringkv-db-log", move || preallocate_segments(&journal, &flushed, &stop))?;
         Ok(preparer)
     }
 
@@ -184,69 +184,70 @@ impl Preparer {
     }
 
     /// Tables hold everything up to `upto` now.
-    pub fn flushed(&self, upto: u64) {
-        self.flushed.store(upto, Ordering::Release);
-        self.look();
+    pub fn set_flushed_seq(&self, last_seq: u64) {
+        self.flushed_seq.store(last_seq, Ordering::Release);
+        self.wake();
     }
 
     /// The writer may have taken one.
-    pub fn look(&self) {
+    pub fn wake(&self) {
         self.threads.iter().for_each(|thread| thread.thread().unpark());
     }
 }
 
-impl Drop for Preparer {
+impl Drop for Preallocator {
     /// Waits for their end.
     fn drop(&mut self) {
-        self.ended.store(true, Ordering::Release);
-        self.look();
+        self.stop.store(true, Ordering::Release);
+        self.wake();
         // What went wrong they have said themselves.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
 
-fn make_memory_ready(core: &Core, ended: &AtomicBool) {
-    core.cache.prepared_by(thread::current());
-    core.log.prepared_by(thread::current());
-    while !ended.load(Ordering::Acquire) {
-        let view = core.view.load_full();
-        let (active, stored) = (view.active.clone(), view.tables.tables().map(|table| table.place().bytes).sum());
+fn preallocate_memory(core: &Core, stop: &AtomicBool) {
+    core.cache.set_preallocator(thread::current());
+    core.journal.add_preallocator(thread::current());
+    while !stop.load(Ordering::Acquire) {
+        let view = core.super_version.load_full();
+        let (active, table_bytes) =
+            (view.active.clone(), view.tables.tables().map(|table| table.table_ref().bytes).sum());
         drop(view);
-        follow(&core.log);
-        active.populate_ahead(AHEAD_BYTES);
-        core.memory.make_ready(active.bytes());
+        prefault_journal(&core.journal);
+        active.populate_ahead(PREFAULT_AHEAD_BYTES);
+        core.memtable_pool.preallocate(active.bytes());
         drop(active);
         // Writers first, whose memory may have run out meanwhile.
-        if !core.cache.make_ready(stored) {
-            thread::park_timeout(LOOK);
+        if !core.cache.preallocate(table_bytes) {
+            thread::park_timeout(POLL_INTERVAL);
         }
     }
 }
 
-fn make_segments_ready(log: &log::Shared, flushed: &AtomicU64, ended: &AtomicBool) {
-    log.prepared_by(thread::current());
+fn preallocate_segments(journal: &log::JournalState, flushed: &AtomicU64, stop: &AtomicBool) {
+    journal.add_preallocator(thread::current());
     let (mut fails, mut released) = (false, 0);
-    while !ended.load(Ordering::Acquire) {
-        follow(log);
-        fails = prepared(log, fails);
+    while !stop.load(Ordering::Acquire) {
+        prefault_journal(journal);
+        fails = prepare_segments(journal, fails);
         let flushed = flushed.load(Ordering::Acquire);
         if flushed > std::mem::replace(&mut released, flushed) {
-            release(log, flushed);
+            release_segments(journal, flushed);
         }
-        thread::park_timeout(LOOK);
+        thread::park_timeout(POLL_INTERVAL);
     }
 }
 
 /// Makes pages of the log ready.
-fn follow(log: &log::Shared) {
-    if let Err(error) = log.follow() {
+fn prefault_journal(journal: &log::JournalState) {
+    if let Err(error) = journal.prefault() {
         tracing::warn!(%error, "no memory for the log");
     }
 }
 
 /// Makes a log segment ready; answers whether that failed, which is said once.
-fn prepared(log: &log::Shared, failed_before: bool) -> bool {
-    match log.prepare() {
+fn prepare_segments(journal: &log::JournalState, failed_before: bool) -> bool {
+    match journal.prepare() {
         Ok(()) => false,
         Err(error) if !failed_before => {
             tracing::warn!(%error, "no log segment made ready");
@@ -257,27 +258,27 @@ fn prepared(log: &log::Shared, failed_before: bool) -> bool {
 }
 
 /// Gives up log segments whose records are in tables up to this one. Those that stay go with the next ones.
-fn release(log: &log::Shared, flushed: u64) {
-    if let Err(error) = log.release(flushed) {
+fn release_segments(journal: &log::JournalState, flushed: u64) {
+    if let Err(error) = journal.release(flushed) {
         tracing::warn!(%error, "log segments stay");
     }
 }
 
 /// Milliseconds since 1970, as the system tells.
-pub(crate) fn system_ms() -> u64 {
+pub(crate) fn unix_time_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Waits for the end of a thread, then does the rest. On that very thread, where a caller's waker may drop the last handle, both are left to
 /// another one.
-pub(crate) fn after(ended: JoinHandle<()>, rest: impl FnOnce() + Send + 'static) {
-    let is_own = ended.thread().id() == thread::current().id();
+pub(crate) fn join_then(handle: JoinHandle<()>, cleanup: impl FnOnce() + Send + 'static) {
+    let is_current = handle.thread().id() == thread::current().id();
     let finish = move || {
         // It says itself what went wrong.
-        let _ = ended.join();
-        rest();
+        let _ = handle.join();
+        cleanup();
     };
-    if is_own {
+    if is_current {
         // Where the system gives none, this one ends by itself, a moment after the directory is unlocked.
         let _ = thread::Builder::new().name("ringkv-db-end".to_owned()).spawn(finish);
     } else {
@@ -286,11 +287,11 @@ pub(crate) fn after(ended: JoinHandle<()>, rest: impl FnOnce() + Send + 'static)
 }
 
 /// Lets other threads have the processor first.
-pub(crate) fn give_way() {
+pub(crate) fn yield_now() {
     thread::yield_now();
 }
 
 /// Lets the calling thread rest.
-pub(crate) fn rest(time: Duration) {
-    thread::sleep(time);
+pub(crate) fn sleep(duration: Duration) {
+    thread::sleep(duration);
 }

@@ -13,38 +13,38 @@ pub enum Error {
         path: PathBuf,
     },
     /// A key or value is too long, or a key is empty. Nothing was written.
-    #[error("a {what} of {bytes} bytes: from {least} to {most} are allowed")]
-    Size {
+    #[error("a {what} of {bytes} bytes: from {min} to {max} are allowed")]
+    InvalidSize {
         /// Key, value, name, or batch.
         what: &'static str,
         /// Its length.
         bytes: usize,
         /// The shortest allowed.
-        least: usize,
+        min: usize,
         /// The longest allowed.
-        most: usize,
+        max: usize,
     },
     /// The tree was removed by [`Db::remove_tree`](crate::db::Db::remove_tree). Nothing was written.
     #[error("the tree was removed")]
-    Removed,
+    TreeRemoved,
     /// As many trees were made in the database's life as it has numbers for. Nothing was written.
     #[error("no number is left for another tree: copy the trees into a new database")]
     NoMoreTrees,
     /// The value to be counted up is not eight bytes long, or the sum does not fit. Nothing was written.
-    #[error("not a counter: {why}")]
+    #[error("not a counter: {reason}")]
     NotACounter {
         /// What is wrong.
-        why: &'static str,
+        reason: &'static str,
     },
     /// A setting makes no sense.
     #[error("{what}")]
-    Setting {
+    InvalidOption {
         /// What is wrong, and what would be right.
         what: String,
     },
     /// The background thread failed and takes no more work; what was written stays readable. Open the database again.
     #[error("the database takes no more writes until it is opened again: {cause}")]
-    Failed {
+    BackgroundFailed {
         /// Why.
         cause: StorageError,
     },

@@ -16,8 +16,8 @@ mod writer;
 pub(crate) use frame::{BATCH_BYTES_MAX, batch_bytes};
 pub(crate) use recover::{create, open};
 pub(crate) use segment::{Segment, SyncPages};
-pub(crate) use shared::Shared;
-pub(crate) use writer::Writer;
+pub(crate) use shared::JournalState;
+pub(crate) use writer::JournalWriter;
 
 use ringkv_wire::ids::KeyspaceId;
 
@@ -39,12 +39,12 @@ pub(crate) struct Position(pub u64);
 
 /// How a log is kept.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LogOptions {
+pub(crate) struct JournalOptions {
     /// Size of a segment file, a multiple of 4,096, at least [`SEGMENT_BYTES_MIN`]. A batch that does not fit gets a
     /// segment of its own size.
     pub segment_bytes: u64,
     /// Segments kept ready ahead of the writer; more once much was written.
-    pub ahead: usize,
+    pub prepared_segments: usize,
     /// Random bits that no other opening of this directory has used: salts are made from them.
     pub seed: u64,
 }

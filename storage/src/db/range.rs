@@ -1,15 +1,15 @@
 //! Walking keys in their order.
 
 use crate::db::Db;
-use crate::db::caller::now;
+use crate::db::caller::block_on;
 use crate::db::error::Error;
-use crate::db::view::{Merge, View};
-use crate::iter::{Span, Way};
+use crate::db::view::{DbIter, SuperVersion};
+use crate::iter::{Direction, KeyRange};
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 
 /// Memory for items that is made at once, bytes.
-const ITEMS_BYTES: usize = 4096;
+const COPY_BUFFER_BYTES: usize = 4096;
 
 /// A key and its value, where they stand.
 pub type Entry<'r> = (&'r [u8], &'r [u8]);
@@ -20,30 +20,40 @@ pub type Entry<'r> = (&'r [u8], &'r [u8]);
 /// same without copying it. It keeps what it looks at in memory and on the disk as long as it lives.
 pub struct Range {
     db: Db,
-    view: Arc<View>,
+    view: Arc<SuperVersion>,
     version: u64,
-    span: Arc<Span>,
-    way: Way,
-    merge: Option<Merge>,
+    key_range: Arc<KeyRange>,
+    direction: Direction,
+    iter: Option<DbIter>,
     now_ms: u64,
     /// Items are copied one behind the other: each by itself would be an allocation.
-    items: BytesMut,
-    ended: bool,
+    copy_buffer: BytesMut,
+    done: bool,
 }
 
 impl Range {
-    pub(super) fn new(db: Db, (view, version): (Arc<View>, u64), span: Span) -> Range {
-        let (now_ms, span) = (db.core().settings.now_ms(), Arc::new(span));
-        Range { db, view, version, span, way: Way::Up, merge: None, now_ms, items: BytesMut::new(), ended: false }
+    pub(super) fn new(db: Db, (view, version): (Arc<SuperVersion>, u64), key_range: KeyRange) -> Range {
+        let (now_ms, key_range) = (db.core().options.now_ms(), Arc::new(key_range));
+        Range {
+            db,
+            view,
+            version,
+            key_range,
+            direction: Direction::Forward,
+            iter: None,
+            now_ms,
+            copy_buffer: BytesMut::new(),
+            done: false,
+        }
     }
 
     /// The same from the last key to the first, to be said before the first step.
     ///
     /// # Panics
     /// When it has begun.
-    pub fn backwards(mut self) -> Range {
-        assert!(self.merge.is_none(), "a walk does not turn around");
-        self.way = Way::Down;
+    pub fn reverse(mut self) -> Range {
+        assert!(self.iter.is_none(), "a walk does not turn around");
+        self.direction = Direction::Reverse;
         self
     }
 
@@ -52,52 +62,54 @@ impl Range {
     ///
     /// # Errors
     /// A table that cannot be read, or is damaged; the walk has ended then.
-    pub fn step(&mut self) -> Result<Option<Entry<'_>>, Error> {
-        if !self.go_on()? {
+    pub fn next_borrowed(&mut self) -> Result<Option<Entry<'_>>, Error> {
+        if !self.advance_fused()? {
             return Ok(None);
         }
-        let head = self.merge.as_ref().and_then(|merge| merge.head());
-        Ok(head.and_then(|head| Some((head.key.1, head.record.value?))))
+        let entry = self.iter.as_ref().and_then(|iter| iter.current());
+        Ok(entry.and_then(|entry| Some((entry.key.1, entry.record.value?))))
     }
 
     /// Goes to the next key that has a value; false at the end, and behind an error.
-    fn go_on(&mut self) -> Result<bool, Error> {
-        if !self.ended {
-            self.ended = true;
-            self.ended = !self.advance()?;
+    fn advance_fused(&mut self) -> Result<bool, Error> {
+        if !self.done {
+            self.done = true;
+            self.done = !self.advance()?;
         }
-        Ok(!self.ended)
+        Ok(!self.done)
     }
 
     fn advance(&mut self) -> Result<bool, Error> {
-        let merge = match &mut self.merge {
-            Some(merge) => merge,
-            none => none.insert(self.view.walk(&self.db.core().cache, &self.span, self.way, self.version)?),
+        let iter = match &mut self.iter {
+            Some(iter) => iter,
+            none => {
+                none.insert(self.view.iter(&self.db.core().cache, &self.key_range, self.direction, self.version)?)
+            }
         };
-        while match merge.try_next() {
+        while match iter.try_next() {
             Some(any) => any,
-            None => now(merge.next())?,
+            None => block_on(iter.next())?,
         } {
-            if merge.has_value(self.now_ms) {
+            if iter.has_value(self.now_ms) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn item(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
-        let mut items = std::mem::take(&mut self.items);
-        let item = self.step()?.map(|(key, value)| {
+    fn next_owned(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
+        let mut buffer = std::mem::take(&mut self.copy_buffer);
+        let item = self.next_borrowed()?.map(|(key, value)| {
             let bytes = key.len() + value.len();
-            if items.capacity() < bytes {
-                items = BytesMut::with_capacity(ITEMS_BYTES.max(bytes));
+            if buffer.capacity() < bytes {
+                buffer = BytesMut::with_capacity(COPY_BUFFER_BYTES.max(bytes));
             }
             [key, value].map(|part| {
-                items.extend_from_slice(part);
-                items.split().freeze()
+                buffer.extend_from_slice(part);
+                buffer.split().freeze()
             })
         });
-        self.items = items;
+        self.copy_buffer = buffer;
         Ok(item.map(|[key, value]| (key, value)))
     }
 }
@@ -106,7 +118,7 @@ impl Iterator for Range {
     type Item = Result<(Bytes, Bytes), Error>;
 
     fn next(&mut self) -> Option<Result<(Bytes, Bytes), Error>> {
-        self.item().transpose()
+        self.next_owned().transpose()
     }
 }
 

@@ -4,17 +4,17 @@ use crate::db::error::Error;
 use crate::db::log::{self, Segment, SyncPages};
 use crate::db::{AsyncDb, Db};
 use crate::disk::files::Root;
-use crate::engine::{EngineOptions, blocks_bytes};
+use crate::engine::{EngineOptions, block_cache_bytes};
 use crate::sst::compress::Compression;
 use rand::RngExt;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
-use super::driver::system_ms;
-use super::state::MEMTABLES;
+use super::driver::unix_time_ms;
+use super::state::MEMTABLES_MAX;
 
-const LOCK: &str = "LOCK";
+const LOCK_FILE: &str = "LOCK";
 /// The least that memtables and the cache work with.
 const MEMORY_BYTES_MIN: usize = 1 << 20;
 /// The most: places in a memtable are counted in 32 bits.
@@ -32,11 +32,11 @@ pub struct Builder {
     cache_bytes: usize,
     block_bytes: usize,
     compression: Compression,
-    last_compression: Compression,
+    bottommost_compression: Compression,
     /// None: by [`Builder::memtable_bytes`].
     segment_bytes: Option<u64>,
-    direct: bool,
-    processors: usize,
+    direct_io: bool,
+    cpus: usize,
 }
 
 impl Default for Builder {
@@ -46,10 +46,10 @@ impl Default for Builder {
             cache_bytes: 64 << 20,
             block_bytes: 4096,
             compression: Compression::Lz4,
-            last_compression: Compression::Lz4,
+            bottommost_compression: Compression::Lz4,
             segment_bytes: None,
-            direct: true,
-            processors: std::thread::available_parallelism().map_or(1, NonZero::get),
+            direct_io: true,
+            cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
         }
     }
 }
@@ -78,27 +78,27 @@ impl Builder {
 
     /// How blocks are made smaller, in the last level too; LZ4 unless said. What is written stays as it is until it is merged.
     pub fn compression(mut self, compression: Compression) -> Builder {
-        (self.compression, self.last_compression) = (compression, compression);
+        (self.compression, self.bottommost_compression) = (compression, compression);
         self
     }
 
     /// How blocks of the last level are made smaller, where most of the data is.
-    pub fn last_compression(mut self, compression: Compression) -> Builder {
-        self.last_compression = compression;
+    pub fn bottommost_compression(mut self, compression: Compression) -> Builder {
+        self.bottommost_compression = compression;
         self
     }
 
     /// Whether tables are read and written past the page cache where the file system can; yes unless said. Then `cache_bytes` is all
     /// the memory that reads have.
-    pub fn direct(mut self, direct: bool) -> Builder {
-        self.direct = direct;
+    pub fn direct_io(mut self, direct_io: bool) -> Builder {
+        self.direct_io = direct_io;
         self
     }
 
     /// How many threads may work at once.
     #[cfg(test)]
-    pub(super) fn processors(mut self, processors: usize) -> Builder {
-        self.processors = processors;
+    pub(super) fn cpus(mut self, cpus: usize) -> Builder {
+        self.cpus = cpus;
         self
     }
 
@@ -114,7 +114,7 @@ impl Builder {
     /// # Errors
     /// [`Error::Setting`]; [`Error::InUse`]; what disk, log or tables say.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Db, Error> {
-        self.open_through(path.as_ref(), Box::new(Segment::sync_pages))
+        self.open_with_sync(path.as_ref(), Box::new(Segment::sync_pages))
     }
 
     /// [`Builder::open`] as a future.
@@ -126,74 +126,78 @@ impl Builder {
     }
 
     /// [`Builder::open`], with `sync_pages` for the syncs of the log.
-    pub(super) fn open_through(self, path: &Path, sync_pages: SyncPages) -> Result<Db, Error> {
+    pub(super) fn open_with_sync(self, path: &Path, sync_pages: SyncPages) -> Result<Db, Error> {
         let limits = [
             ("memtable_bytes", self.memtable_bytes, MEMTABLE_BYTES_MAX),
             ("cache_bytes", self.cache_bytes, CACHE_BYTES_MAX),
         ];
-        for (what, bytes, most) in limits {
-            if !(MEMORY_BYTES_MIN..=most).contains(&bytes) {
-                return Err(Error::Setting { what: format!("{what} of {bytes}: from {MEMORY_BYTES_MIN} to {most}") });
+        for (what, bytes, max) in limits {
+            if !(MEMORY_BYTES_MIN..=max).contains(&bytes) {
+                return Err(Error::InvalidOption {
+                    what: format!("{what} of {bytes}: from {MEMORY_BYTES_MIN} to {max}"),
+                });
             }
         }
         if !(512..=32_768).contains(&self.block_bytes) {
-            return Err(Error::Setting { what: format!("block_bytes of {}: from 512 to 32,768", self.block_bytes) });
+            return Err(Error::InvalidOption {
+                what: format!("block_bytes of {}: from 512 to 32,768", self.block_bytes),
+            });
         }
         let root = Root::open(path)?;
-        let lock = Lock::take(root.path())?;
-        let root = if self.direct { root } else { root.buffered() };
-        let settings = Settings { seed: rand::rng().random(), path: root.path().to_path_buf(), given: self };
-        Db::start(settings, root, lock, sync_pages)
+        let lock = DirLock::acquire(root.path())?;
+        let root = if self.direct_io { root } else { root.buffered() };
+        let options = DbOptions { seed: rand::rng().random(), path: root.path().to_path_buf(), builder: self };
+        Db::start(options, root, lock, sync_pages)
     }
 }
 
 /// Settings of an open database.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    given: Builder,
+pub(crate) struct DbOptions {
+    builder: Builder,
     pub path: PathBuf,
     /// A secret of this opening.
     pub seed: u64,
 }
 
-impl Settings {
+impl DbOptions {
     /// What one memtable takes, bytes.
     pub fn memtable_bytes(&self) -> usize {
-        self.given.memtable_bytes / MEMTABLES
+        self.builder.memtable_bytes / MEMTABLES_MAX
     }
 
     /// What blocks may take in memory when indexes and filters take so much, bytes.
-    pub fn blocks_bytes(&self, mapped_bytes: u64) -> usize {
-        blocks_bytes(self.given.cache_bytes, mapped_bytes as usize)
+    pub fn block_cache_bytes(&self, mapped_bytes: u64) -> usize {
+        block_cache_bytes(self.builder.cache_bytes, mapped_bytes as usize)
     }
 
     /// How many threads may work at once.
-    pub fn processors(&self) -> usize {
-        self.given.processors
+    pub fn cpus(&self) -> usize {
+        self.builder.cpus
     }
 
     /// The engine behind: it keeps neither blocks nor memtables in memory.
     pub fn engine_options(&self) -> EngineOptions {
         EngineOptions {
-            cache_bytes: self.given.cache_bytes,
-            keeps_blocks: false,
+            cache_bytes: self.builder.cache_bytes,
+            caches_blocks: false,
             memtable_bytes: 0,
-            block_bytes: self.given.block_bytes,
-            compression: self.given.compression,
-            last_compression: self.given.last_compression,
+            block_bytes: self.builder.block_bytes,
+            compression: self.builder.compression,
+            bottommost_compression: self.builder.bottommost_compression,
             seed: self.seed,
             ..EngineOptions::default()
         }
     }
 
-    pub fn log_options(&self) -> log::LogOptions {
-        let segment_bytes = self.given.segment_bytes.unwrap_or_else(|| segment_bytes(self.given.memtable_bytes));
-        log::LogOptions { segment_bytes, ahead: 1, seed: self.seed }
+    pub fn journal_options(&self) -> log::JournalOptions {
+        let segment_bytes = self.builder.segment_bytes.unwrap_or_else(|| segment_bytes(self.builder.memtable_bytes));
+        log::JournalOptions { segment_bytes, prepared_segments: 1, seed: self.seed }
     }
 
     /// Milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
-        system_ms()
+        unix_time_ms()
     }
 }
 
@@ -204,22 +208,23 @@ fn segment_bytes(memtable_bytes: usize) -> u64 {
 
 /// Keeps others from opening the database, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Lock(File);
+pub(crate) struct DirLock(File);
 
-impl Drop for Lock {
+impl Drop for DirLock {
     /// Not by closing the file alone: a child that another thread is starting has it open too, until it becomes its program.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
 }
 
-impl Lock {
-    fn take(dir: &Path) -> Result<Lock, Error> {
-        let failed = |what| move |error| crate::error::DiskError::io(LOCK, what, error);
+impl DirLock {
+    fn acquire(dir: &Path) -> Result<DirLock, Error> {
+        let failed = |what| move |error| crate::error::DiskError::io(LOCK_FILE, what, error);
         let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(false).open(dir.join(LOCK)).map_err(failed("open"))?;
+        let file =
+            options.write(true).create(true).truncate(false).open(dir.join(LOCK_FILE)).map_err(failed("open"))?;
         match file.try_lock() {
-            Ok(()) => Ok(Lock(file)),
+            Ok(()) => Ok(DirLock(file)),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_path_buf() }),
             Err(TryLockError::Error(error)) => Err(failed("lock")(error).into()),
         }

@@ -1,10 +1,10 @@
 //! One moment of a database.
 
 use crate::db::error::Error;
-use crate::db::tree::{laid_prefix, laid_span};
-use crate::db::view::View;
+use crate::db::tree::{bounds_key_range, prefix_key_range};
+use crate::db::view::SuperVersion;
 use crate::db::{Db, Range, Tree};
-use crate::tree::Sought;
+use crate::tree::LookupKey;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::RangeBounds;
@@ -14,23 +14,23 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Snapshot {
     db: Db,
-    view: Arc<View>,
+    view: Arc<SuperVersion>,
     version: u64,
 }
 
 impl Snapshot {
     pub(super) fn new(db: Db) -> Snapshot {
-        let (view, version) = db.core().moment();
+        let (view, version) = db.core().read_view();
         Snapshot { db, view, version }
     }
 
-    pub(super) fn parts(&self) -> (&Db, &Arc<View>, u64) {
+    pub(super) fn parts(&self) -> (&Db, &Arc<SuperVersion>, u64) {
         (&self.db, &self.view, self.version)
     }
 
     /// The tree's number here. Another database's may be anybody's.
-    pub(super) fn number_of(&self, tree: &Tree) -> KeyspaceId {
-        assert!(tree.is_of(&self.db), "a snapshot is of the trees of its own database");
+    pub(super) fn keyspace_of(&self, tree: &Tree) -> KeyspaceId {
+        assert!(tree.belongs_to(&self.db), "a snapshot is of the trees of its own database");
         tree.keyspace()
     }
 
@@ -40,8 +40,8 @@ impl Snapshot {
     /// When the tree is another database's.
     pub fn get(&self, tree: &Tree, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let core = self.db.core();
-        let found = self.view.get(&core.cache, Sought::new(self.number_of(tree), key), self.version)?;
-        Ok(core.alive(found).map(|value| value.value))
+        let found = self.view.get(&core.cache, LookupKey::new(self.keyspace_of(tree), key), self.version)?;
+        Ok(core.unexpired(found).map(|value| value.value))
     }
 
     /// Keys between two bounds, as [`Tree::range`].
@@ -49,7 +49,11 @@ impl Snapshot {
     /// # Panics
     /// When the tree is another database's.
     pub fn range<'b>(&self, tree: &Tree, bounds: impl RangeBounds<&'b [u8]>) -> Range {
-        Range::new(self.db.clone(), (self.view.clone(), self.version), laid_span(self.number_of(tree), &bounds))
+        Range::new(
+            self.db.clone(),
+            (self.view.clone(), self.version),
+            bounds_key_range(self.keyspace_of(tree), &bounds),
+        )
     }
 
     /// Keys that begin so, as [`Tree::prefix`].
@@ -57,7 +61,7 @@ impl Snapshot {
     /// # Panics
     /// When the tree is another database's.
     pub fn prefix(&self, tree: &Tree, prefix: &[u8]) -> Range {
-        Range::new(self.db.clone(), (self.view.clone(), self.version), laid_prefix(self.number_of(tree), prefix))
+        Range::new(self.db.clone(), (self.view.clone(), self.version), prefix_key_range(self.keyspace_of(tree), prefix))
     }
 }
 

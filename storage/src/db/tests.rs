@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 
 /// Says that it was woken, and keeps whoever did it until it is told to go on.
-struct Stalls(Sender<()>, Mutex<Receiver<()>>);
+struct StallingWaker(Sender<()>, Mutex<Receiver<()>>);
 
-impl Wake for Stalls {
+impl Wake for StallingWaker {
     fn wake(self: Arc<Self>) {
         let _ = self.0.send(());
         let _ = self.1.lock().expect("no panic").recv();
@@ -27,26 +27,26 @@ impl Wake for Stalls {
 
 /// From now on the database's thread does nothing, until the sender goes.
 pub(super) fn stall(db: &Db) -> Sender<()> {
-    let ((stalls, stalled), (go_on, may_go_on)) = (channel(), channel());
-    let waker = Waker::from(Arc::new(Stalls(stalls, Mutex::new(may_go_on))));
-    let mut answer = db.core().mail.ask(Job::Flushed);
+    let ((stalls, stalled), (resume, resume_rx)) = (channel(), channel());
+    let waker = Waker::from(Arc::new(StallingWaker(stalls, Mutex::new(resume_rx))));
+    let mut response = db.core().job_sender.request(Job::WaitForFlush);
     // It may have been faster: then nothing is stalled, and one asks again.
-    if Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_ready() {
+    if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_ready() {
         return stall(db);
     }
     drop(waker);
     stalled.recv().expect("it tells the answer");
-    go_on
+    resume
 }
 
 /// The thread is no more: writers that need it hear so instead of waiting, and what there is stays readable.
 #[test]
-fn writers_hear_that_the_thread_has_ended() {
+fn writes_fail_after_the_background_thread_exits() {
     let dir = tempfile::tempdir().expect("a directory");
     let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened");
     let db = open();
     let tree = db.tree("t").expect("a tree");
-    db.core().mail.send(Job::Stop);
+    db.core().job_sender.send(Job::Stop);
     let mut written = 0u32;
     let error = loop {
         match tree.put(&written.to_be_bytes(), &[7; 1000]) {
@@ -54,9 +54,9 @@ fn writers_hear_that_the_thread_has_ended() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(error, Error::Failed { .. }), "{error}");
-    for refused in [db.flush(), db.compact(), db.checkpoint(dir.path().join("copy"))] {
-        assert!(matches!(refused, Err(Error::Failed { .. })), "{refused:?}");
+    assert!(matches!(error, Error::BackgroundFailed { .. }), "{error}");
+    for result in [db.flush(), db.compact(), db.checkpoint(dir.path().join("copy"))] {
+        assert!(matches!(result, Err(Error::BackgroundFailed { .. })), "{result:?}");
     }
     assert!(written > 500, "all memory was used");
     assert_eq!(tree.range(..).count(), written as usize);

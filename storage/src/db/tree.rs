@@ -2,13 +2,13 @@
 
 use crate::db::error::Error;
 use crate::db::log::Op;
-use crate::db::state::{Core, Since};
-use crate::db::view::{Seen, View};
+use crate::db::state::{Core, Precondition};
+use crate::db::view::{CachedLookup, SuperVersion};
 use crate::db::{Db, Durability, Range};
-use crate::iter::Span;
+use crate::iter::KeyRange;
 use crate::sst::{NEVER_MS, Value};
-use crate::tree::Sought;
-use crate::tree::together::{Recent, Together};
+use crate::tree::LookupKey;
+use crate::tree::together::{CachedFetcher, RecentBlocks};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Keys of [`Tree::get_many`] whose memory is fetched side by side.
-const SIDE_BY_SIDE: usize = 16;
+const PREFETCH_BATCH: usize = 16;
 
 /// A tree of a [`Db`]. A cheap handle; clones are the same tree.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub(super) fn at(db: Db, id: KeyspaceId) -> Tree {
+    pub(super) fn new(db: Db, id: KeyspaceId) -> Tree {
         Tree { db, id }
     }
 
@@ -39,7 +39,7 @@ impl Tree {
         self.id
     }
 
-    pub(super) fn is_of(&self, db: &Db) -> bool {
+    pub(super) fn belongs_to(&self, db: &Db) -> bool {
         std::sync::Arc::ptr_eq(&self.db.0, &db.0)
     }
 
@@ -48,14 +48,14 @@ impl Tree {
     /// # Errors
     /// [`Error::Removed`]; a table that cannot be read, or is damaged where the key may be.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.find(Sought::new(self.id, key))?.map(|value| value.value))
+        Ok(self.find(LookupKey::new(self.id, key))?.map(|value| value.value))
     }
 
-    fn find(&self, key: Sought<'_>) -> Result<Option<Value>, Error> {
+    fn find(&self, key: LookupKey<'_>) -> Result<Option<Value>, Error> {
         let core = self.db.core();
         // In this order: the view is as new as the version, or newer.
-        let version = core.visible.load(Ordering::Acquire);
-        Ok(core.alive(core.view.load().get(&core.cache, key, version)?))
+        let version = core.visible_seq.load(Ordering::Acquire);
+        Ok(core.unexpired(core.super_version.load().get(&core.cache, key, version)?))
     }
 
     /// The values of many keys, in their order, of one moment. Faster than one by one: memory is fetched side by side, and a block that
@@ -64,7 +64,7 @@ impl Tree {
     /// # Errors
     /// As [`Tree::get`]; the first one.
     pub fn get_many(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Bytes>>, Error> {
-        let (view, version) = self.db.core().moment();
+        let (view, version) = self.db.core().read_view();
         let mut values = Vec::with_capacity(keys.len());
         self.find_many((&view, version), keys, &mut values, true)?;
         Ok(values)
@@ -73,38 +73,38 @@ impl Tree {
     /// Looks up the keys behind those whose values are there already. False when `reads` is, and a block must be read for the next one.
     pub(super) fn find_many(
         &self,
-        (view, version): (&View, u64),
+        (view, version): (&SuperVersion, u64),
         keys: &[impl AsRef<[u8]>],
         values: &mut Vec<Option<Bytes>>,
-        reads: bool,
+        allow_io: bool,
     ) -> Result<bool, Error> {
-        let (core, mut unread) = (self.db.core(), Vec::new());
-        for keys in keys[values.len()..].chunks(SIDE_BY_SIDE) {
-            let mut sought = [Sought::default(); SIDE_BY_SIDE];
-            for (key, sought) in keys.iter().zip(&mut sought) {
-                *sought = Sought::new(self.id, key.as_ref());
-                view.prepare(sought.hash);
+        let (core, mut misses) = (self.db.core(), Vec::new());
+        for keys in keys[values.len()..].chunks(PREFETCH_BATCH) {
+            let mut lookup_key = [LookupKey::default(); PREFETCH_BATCH];
+            for (key, lookup_key) in keys.iter().zip(&mut lookup_key) {
+                *lookup_key = LookupKey::new(self.id, key.as_ref());
+                view.prefetch_slot(lookup_key.hash);
             }
-            let sought = &sought[..keys.len()];
-            sought.iter().for_each(|key| view.hint(key.hash));
-            for key in sought {
-                let found = match view.look(&core.cache, *key, version)? {
-                    Seen::Told(found) => found,
-                    Seen::Unread(at) if reads => {
-                        unread.push((at, values.len()));
+            let lookup_key = &lookup_key[..keys.len()];
+            lookup_key.iter().for_each(|key| view.prefetch_record(key.hash));
+            for key in lookup_key {
+                let found = match view.get_cached(&core.cache, *key, version)? {
+                    CachedLookup::Resolved(found) => found,
+                    CachedLookup::NeedsIo(miss) if allow_io => {
+                        misses.push((miss, values.len()));
                         None
                     }
-                    Seen::Unread(_) => return Ok(false),
+                    CachedLookup::NeedsIo(_) => return Ok(false),
                 };
-                values.push(core.alive(found).map(|value| value.value));
+                values.push(core.unexpired(found).map(|value| value.value));
             }
         }
         // In every table the keys of a block come one behind the other then.
-        unread.sort_unstable_by(|(_, one), (_, other)| keys[*one].as_ref().cmp(keys[*other].as_ref()));
-        let together = Together { cache: &*core.cache, reads: Recent::default() };
-        for (at, place) in unread {
-            let found = view.read_on(&together, Sought::new(self.id, keys[place].as_ref()), at)?;
-            values[place] = core.alive(found).map(|value| value.value);
+        misses.sort_unstable_by(|(_, one), (_, other)| keys[*one].as_ref().cmp(keys[*other].as_ref()));
+        let fetcher = CachedFetcher { cache: &*core.cache, fetcher: RecentBlocks::default() };
+        for (miss, position) in misses {
+            let found = view.read_from_disk(&fetcher, LookupKey::new(self.id, keys[position].as_ref()), miss)?;
+            values[position] = core.unexpired(found).map(|value| value.value);
         }
         Ok(true)
     }
@@ -130,8 +130,8 @@ impl Tree {
     ///
     /// # Errors
     /// As [`Tree::put`].
-    pub fn put_for(&self, key: &[u8], value: &[u8], time: Duration) -> Result<(), Error> {
-        self.write(key, Some(value), expiry_ms(self.db.core(), time), Durability::Buffered)
+    pub fn put_with_ttl(&self, key: &[u8], value: &[u8], ttl: Duration) -> Result<(), Error> {
+        self.write(key, Some(value), expiry_ms(self.db.core(), ttl), Durability::Buffered)
     }
 
     /// Deletes a key, [`Durability::Buffered`]; one that is not there too.
@@ -143,7 +143,7 @@ impl Tree {
     }
 
     fn write(&self, key: &[u8], value: Option<&[u8]>, expiry_ms: u64, durability: Durability) -> Result<(), Error> {
-        self.db.core().write_as(&[self.op(key, value, expiry_ms)?], durability, None).map(drop)
+        self.db.core().write_blocking(&[self.op(key, value, expiry_ms)?], durability, None).map(drop)
     }
 
     /// A write of a key, as the log takes it.
@@ -159,21 +159,21 @@ impl Tree {
     /// # Errors
     /// As [`Tree::put`] and [`Tree::get`].
     pub fn compare_and_set(&self, key: &[u8], expected: Option<&[u8]>, value: Option<&[u8]>) -> Result<bool, Error> {
-        self.update(key, swap(expected, value, NEVER_MS))
+        self.update(key, cas_update(expected, value, NEVER_MS))
     }
 
     /// [`Tree::compare_and_set`] of a value that is gone after a time, as [`Tree::put_for`]: a lease, when none is expected.
     ///
     /// # Errors
     /// As [`Tree::compare_and_set`].
-    pub fn compare_and_set_for(
+    pub fn compare_and_set_with_ttl(
         &self,
         key: &[u8],
         expected: Option<&[u8]>,
         value: &[u8],
-        time: Duration,
+        ttl: Duration,
     ) -> Result<bool, Error> {
-        self.update(key, swap(expected, Some(value), expiry_ms(self.db.core(), time)))
+        self.update(key, cas_update(expected, Some(value), expiry_ms(self.db.core(), ttl)))
     }
 
     /// Adds to a counter: a value of eight bytes, a little-endian signed number; one that is not there is 0. Answers the sum.
@@ -181,11 +181,11 @@ impl Tree {
     ///
     /// # Errors
     /// [`Error::NotACounter`]; as [`Tree::put`] and [`Tree::get`].
-    pub fn add(&self, key: &[u8], number: i64) -> Result<i64, Error> {
+    pub fn increment(&self, key: &[u8], delta: i64) -> Result<i64, Error> {
         let mut sum = 0;
         self.update(key, |found| {
-            sum = sum_of(found, number)?;
-            Ok(Some(New::number(sum, found)))
+            sum = counter_sum(found, delta)?;
+            Ok(Some(NewValue::counter(sum, found)))
         })?;
         Ok(sum)
     }
@@ -195,16 +195,16 @@ impl Tree {
     pub(super) fn update(
         &self,
         key: &[u8],
-        mut change: impl FnMut(Option<&Value>) -> Result<Option<New>, Error>,
+        mut change: impl FnMut(Option<&Value>) -> Result<Option<NewValue>, Error>,
     ) -> Result<bool, Error> {
         check_key(key)?;
         let core = self.db.core();
         loop {
-            let (view, version) = core.moment();
-            let found = core.alive(view.get(&core.cache, Sought::new(self.id, key), version)?);
+            let (view, version) = core.read_view();
+            let found = core.unexpired(view.get(&core.cache, LookupKey::new(self.id, key), version)?);
             let Some(new) = change(found.as_ref())? else { return Ok(false) };
             let op = self.op(key, new.value.as_deref(), new.expiry_ms)?;
-            if core.write_as(&[op], Durability::Buffered, Some(Since::of(version, found.as_ref())))? {
+            if core.write_blocking(&[op], Durability::Buffered, Some(Precondition::new(version, found.as_ref())))? {
                 return Ok(true);
             }
         }
@@ -213,72 +213,72 @@ impl Tree {
     /// Keys between two bounds with their values, in order, as they are now. `..` are all, `&b"a"[..]..&b"m"[..]` those from `a` on that
     /// are less than `m`; [`Range::backwards`] turns it around.
     pub fn range<'b>(&self, bounds: impl RangeBounds<&'b [u8]>) -> Range {
-        Range::new(self.db.clone(), self.db.core().moment(), laid_span(self.id, &bounds))
+        Range::new(self.db.clone(), self.db.core().read_view(), bounds_key_range(self.id, &bounds))
     }
 
     /// Keys that begin so with their values, in order, as they are now.
     pub fn prefix(&self, prefix: &[u8]) -> Range {
-        Range::new(self.db.clone(), self.db.core().moment(), laid_prefix(self.id, prefix))
+        Range::new(self.db.clone(), self.db.core().read_view(), prefix_key_range(self.id, prefix))
     }
 }
 
 /// What a value is changed into; see [`Tree::update`].
-pub(super) struct New {
+pub(super) struct NewValue {
     /// None: it is deleted.
     pub value: Option<Bytes>,
     pub expiry_ms: u64,
 }
 
-impl New {
+impl NewValue {
     /// A counter, which lives as long as the one before.
-    pub fn number(sum: i64, found: Option<&Value>) -> New {
+    pub fn counter(sum: i64, found: Option<&Value>) -> NewValue {
         let expiry_ms = found.map_or(NEVER_MS, |value| value.expiry_ms);
-        New { value: Some(Bytes::copy_from_slice(&sum.to_le_bytes())), expiry_ms }
+        NewValue { value: Some(Bytes::copy_from_slice(&sum.to_le_bytes())), expiry_ms }
     }
 }
 
 /// Changes what is expected, and nothing else.
-pub(super) fn swap(
+pub(super) fn cas_update(
     expected: Option<&[u8]>,
     value: Option<&[u8]>,
     expiry_ms: u64,
-) -> impl Fn(Option<&Value>) -> Result<Option<New>, Error> {
+) -> impl Fn(Option<&Value>) -> Result<Option<NewValue>, Error> {
     move |found| {
         let is_expected = found.map(|found| &found.value[..]) == expected;
-        Ok(is_expected.then(|| New { value: value.map(Bytes::copy_from_slice), expiry_ms }))
+        Ok(is_expected.then(|| NewValue { value: value.map(Bytes::copy_from_slice), expiry_ms }))
     }
 }
 
 /// What a counter comes to with `number` more.
-pub(super) fn sum_of(found: Option<&Value>, number: i64) -> Result<i64, Error> {
+pub(super) fn counter_sum(found: Option<&Value>, delta: i64) -> Result<i64, Error> {
     let before = found.map_or(Ok([0; 8]), |found| <[u8; 8]>::try_from(&found.value[..]));
-    let before = before.map_err(|_| Error::NotACounter { why: "its value is not eight bytes long" })?;
-    let added = i64::from_le_bytes(before).checked_add(number);
-    added.ok_or(Error::NotACounter { why: "the sum does not fit into 64 bits" })
+    let before = before.map_err(|_| Error::NotACounter { reason: "its value is not eight bytes long" })?;
+    let added = i64::from_le_bytes(before).checked_add(delta);
+    added.ok_or(Error::NotACounter { reason: "the sum does not fit into 64 bits" })
 }
 
-pub(super) fn laid_span<'b>(keyspace: KeyspaceId, bounds: &impl RangeBounds<&'b [u8]>) -> Span {
-    Span::of(keyspace, bounds.start_bound().map(|key| *key), bounds.end_bound().map(|key| *key))
+pub(super) fn bounds_key_range<'b>(keyspace: KeyspaceId, bounds: &impl RangeBounds<&'b [u8]>) -> KeyRange {
+    KeyRange::of(keyspace, bounds.start_bound().map(|key| *key), bounds.end_bound().map(|key| *key))
 }
 
-pub(super) fn laid_prefix(keyspace: KeyspaceId, prefix: &[u8]) -> Span {
-    Span::prefix(keyspace, prefix)
+pub(super) fn prefix_key_range(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
+    KeyRange::prefix(keyspace, prefix)
 }
 
 /// When what lives so long is gone, ms.
-pub(super) fn expiry_ms(core: &Core, time: Duration) -> u64 {
-    let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    core.settings.now_ms().saturating_add(time_ms).min(NEVER_MS - 1)
+pub(super) fn expiry_ms(core: &Core, ttl: Duration) -> u64 {
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    core.options.now_ms().saturating_add(ttl_ms).min(NEVER_MS - 1)
 }
 
 pub(super) fn check_key(key: &[u8]) -> Result<(), Error> {
-    size("key", key.len(), 1, KEY_BYTES_MAX)
+    check_size("key", key.len(), 1, KEY_BYTES_MAX)
 }
 
 pub(super) fn check_value(value: &[u8]) -> Result<(), Error> {
-    size("value", value.len(), 0, VALUE_BYTES_MAX)
+    check_size("value", value.len(), 0, VALUE_BYTES_MAX)
 }
 
-fn size(what: &'static str, bytes: usize, least: usize, most: usize) -> Result<(), Error> {
-    if (least..=most).contains(&bytes) { Ok(()) } else { Err(Error::Size { what, bytes, least, most }) }
+fn check_size(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Error> {
+    if (min..=max).contains(&bytes) { Ok(()) } else { Err(Error::InvalidSize { what, bytes, min, max }) }
 }

@@ -5,23 +5,23 @@ use crate::error::DiskError;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
-fn filled(bytes: usize, with: u8) -> DiskBuf {
+fn filled(bytes: usize, byte: u8) -> DiskBuf {
     let mut buf = DiskBuf::zeroed(bytes);
-    buf.fill(with);
+    buf.fill(byte);
     buf
 }
 
 /// Runs all of it in an empty disk.
 pub async fn check<D: Disk>(disk: &D) {
-    bytes(disk).await;
-    names(disk).await;
-    sections(disk).await;
-    many_commits(disk).await;
-    dropped_futures(disk).await;
-    failures(disk).await;
+    check_read_write(disk).await;
+    check_namespace(disk).await;
+    check_mapping(disk).await;
+    check_concurrent_durable_writes(disk).await;
+    check_dropped_futures(disk).await;
+    check_failures(disk).await;
 }
 
-async fn bytes<D: Disk>(disk: &D) {
+async fn check_read_write<D: Disk>(disk: &D) {
     let file = disk.open("bytes", OpenMode::Create).await.unwrap();
     assert_eq!(disk.size(&file).await.unwrap(), 0);
     disk.allocate(&file, 3 << 20).await.unwrap();
@@ -31,7 +31,7 @@ async fn bytes<D: Disk>(disk: &D) {
     written.unwrap();
     assert!(buf.len() == 8192 && buf.iter().all(|b| *b == 3), "the buffer comes back");
     disk.sync(&file).await.unwrap();
-    disk.commit(&file, 2 << 20, filled(1 << 20, 4)).await.0.unwrap();
+    disk.write_durable(&file, 2 << 20, filled(1 << 20, 4)).await.0.unwrap();
     let (got, buf) = disk.read_at(&file, 0, filled(4 << 20, 9)).await;
     assert_eq!(got.unwrap(), 3 << 20, "a read ends with the file");
     assert!(buf[..4096].iter().all(|b| *b == 0), "allocated bytes are zeros");
@@ -46,7 +46,7 @@ async fn bytes<D: Disk>(disk: &D) {
     assert_eq!(disk.read_at(&file, 0, DiskBuf::zeroed(ALIGN)).await.0.unwrap(), ALIGN, "an open handle keeps reading");
 }
 
-async fn names<D: Disk>(disk: &D) {
+async fn check_namespace<D: Disk>(disk: &D) {
     disk.create_dir("names/deep").await.unwrap();
     disk.create_dir("names/deep").await.unwrap();
     for name in ["b", "a", "c"] {
@@ -71,27 +71,27 @@ async fn names<D: Disk>(disk: &D) {
     }
 }
 
-async fn sections<D: Disk>(disk: &D) {
+async fn check_mapping<D: Disk>(disk: &D) {
     let file = disk.open("section", OpenMode::Create).await.unwrap();
     let mut buf = DiskBuf::zeroed(16384);
     buf.iter_mut().enumerate().for_each(|(at, byte)| *byte = (at % 251) as u8);
     let (written, buf) = disk.write_at(&file, 0, buf).await;
     written.unwrap();
     for range in [0..1, 100..9000, 4096..8192, 16383..16384, 5..5] {
-        let wanted = &buf[range.start..range.end];
-        let mapped = disk.map(&file, range.start as u64..range.end as u64, &|got| got == wanted).await.unwrap();
-        assert_eq!(&mapped[..], wanted);
+        let expected = &buf[range.start..range.end];
+        let mapped = disk.map(&file, range.start as u64..range.end as u64, &|got| got == expected).await.unwrap();
+        assert_eq!(&mapped[..], expected);
     }
     assert!(matches!(disk.map(&file, 0..9, &|_| false).await, Err(DiskError::Section { .. })));
     assert!(disk.map(&file, 16000..16385, &|_| true).await.is_err());
 }
 
-async fn many_commits<D: Disk>(disk: &D) {
+async fn check_concurrent_durable_writes<D: Disk>(disk: &D) {
     let file = disk.open("commits", OpenMode::Create).await.unwrap();
     disk.allocate(&file, 1 << 20).await.unwrap();
     let mut waiting = Vec::new();
     for i in 0..40u8 {
-        let mut future = Box::pin(disk.commit(&file, u64::from(i) * 4096, filled(4096, i + 1)));
+        let mut future = Box::pin(disk.write_durable(&file, u64::from(i) * 4096, filled(4096, i + 1)));
         // The first poll begins it.
         let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         waiting.push(future);
@@ -104,7 +104,7 @@ async fn many_commits<D: Disk>(disk: &D) {
     assert!(buf.chunks(4096).zip(1..).all(|(block, i)| block.iter().all(|b| *b == i)));
 }
 
-async fn dropped_futures<D: Disk>(disk: &D) {
+async fn check_dropped_futures<D: Disk>(disk: &D) {
     let file = disk.open("dropped", OpenMode::Create).await.unwrap();
     disk.allocate(&file, 1 << 20).await.unwrap();
     for i in 0..16u64 {
@@ -119,10 +119,11 @@ async fn dropped_futures<D: Disk>(disk: &D) {
     assert!(buf.iter().all(|b| matches!(b, 0 | 7)));
 }
 
-async fn failures<D: Disk>(disk: &D) {
+async fn check_failures<D: Disk>(disk: &D) {
     disk.open("read-only", OpenMode::Create).await.unwrap();
     let file = disk.open("read-only", OpenMode::Read).await.unwrap();
-    for result in [disk.write_at(&file, 0, filled(4096, 5)).await, disk.commit(&file, 0, filled(4096, 5)).await] {
+    for result in [disk.write_at(&file, 0, filled(4096, 5)).await, disk.write_durable(&file, 0, filled(4096, 5)).await]
+    {
         assert!(result.0.unwrap_err().to_string().starts_with("read-only: write"));
         assert_eq!(result.1.len(), 4096, "the buffer comes back from a failure too");
     }

@@ -51,10 +51,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 /// Awaited before an operation takes effect: the simulator's virtual delay.
-pub type Pace = Rc<dyn Fn(OpKind) -> Pin<Box<dyn Future<Output = ()>>>>;
+pub type LatencyModel = Rc<dyn Fn(OpKind) -> Pin<Box<dyn Future<Output = ()>>>>;
 
 /// Hears of each write that reaches the platter by a sync: path, offset, bytes.
-pub type Platter = Rc<dyn Fn(&str, u64, &[u8])>;
+pub type SyncObserver = Rc<dyn Fn(&str, u64, &[u8])>;
 
 /// A handle to one disk in memory, of one process lifetime. Clones are cheap. The knobs work from any handle, also one from
 /// before a crash; the operations of [`super::Disk`] only from a live one.
@@ -74,18 +74,18 @@ impl FaultDisk {
     #[must_use = "handles from before the crash are dead"]
     pub fn crash_process(&self) -> FaultDisk {
         self.state.borrow_mut().crash_process();
-        self.alive()
+        self.live_handle()
     }
 
     /// Power loss: what was not synced survives sector by sector, or not. Gives the handle to go on with.
     #[must_use = "handles from before the crash are dead"]
     pub fn crash_power(&self) -> FaultDisk {
         self.state.borrow_mut().crash_power();
-        self.alive()
+        self.live_handle()
     }
 
     /// A live handle to the same disk.
-    pub fn alive(&self) -> FaultDisk {
+    pub fn live_handle(&self) -> FaultDisk {
         FaultDisk { state: self.state.clone(), boot: self.state.borrow().boot }
     }
 
@@ -112,8 +112,8 @@ impl FaultDisk {
     }
 
     /// How often each fault has struck, by rate or by injection.
-    pub fn struck(&self) -> BTreeMap<Fault, u64> {
-        self.state.borrow().struck.clone()
+    pub fn fault_counts(&self) -> BTreeMap<Fault, u64> {
+        self.state.borrow().fault_counts.clone()
     }
 
     /// Bytes that all files together may hold; `None`: no limit. More is refused with `NoSpace`.
@@ -123,12 +123,12 @@ impl FaultDisk {
 
     /// Bytes that all named files hold.
     pub fn used(&self) -> u64 {
-        self.used_below("")
+        self.used_by_prefix("")
     }
 
     /// Bytes that all files hold whose names begin like this.
-    pub fn used_below(&self, path: &str) -> u64 {
-        self.state.borrow().used_below(path)
+    pub fn used_by_prefix(&self, path: &str) -> u64 {
+        self.state.borrow().used_by_prefix(path)
     }
 
     /// Reads and writes of a file that touch `range` fail with EIO from now on; an empty range heals the file. It stays
@@ -196,20 +196,20 @@ impl FaultDisk {
 
     /// `pace` is awaited before each operation takes effect (a commit asks twice: write, then sync). It must not touch this
     /// disk while called.
-    pub fn set_scheduler(&self, pace: Pace) {
-        self.state.borrow_mut().pace = Some(pace);
+    pub fn set_latency_model(&self, latency: LatencyModel) {
+        self.state.borrow_mut().latency = Some(latency);
     }
 
     /// `tell` hears of each write that a sync takes to the platter: the file's path, the offset, the bytes. It must not touch
     /// this disk while called. What a power loss spares is not told.
-    pub fn set_platter(&self, tell: Platter) {
-        self.state.borrow_mut().told = Some(tell);
+    pub fn set_sync_observer(&self, observer: SyncObserver) {
+        self.state.borrow_mut().sync_observer = Some(observer);
     }
 
     /// Without a scheduler: each operation yields 1..=`most` times, drawn from the seed, before it takes effect, so that
     /// operations in flight together take effect in any order. 0, the default: ready at once.
-    pub fn set_yields(&self, most: u32) {
-        self.state.borrow_mut().yields = most;
+    pub fn set_yields(&self, max: u32) {
+        self.state.borrow_mut().yields = max;
     }
 }
 

@@ -1,7 +1,7 @@
 //! What the real disks share: names and files below one root, by blocking system calls. How reads and writes are
 //! submitted is each disk's own; this module knows nothing of it.
 
-use crate::disk::{ALIGN, OpenMode, WHOLE_BYTES};
+use crate::disk::{ALIGN, HUGE_BUF_BYTES, OpenMode};
 use crate::error::DiskError;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes of zeros written at once by [`OpenFile::zero_step`].
-pub const ZERO_STEP_BYTES: u64 = WHOLE_BYTES as u64;
+pub const ZERO_STEP_BYTES: u64 = HUGE_BUF_BYTES as u64;
 
 #[repr(C, align(4096))]
 struct Zeros([u8; ZERO_STEP_BYTES as usize]);
@@ -38,10 +38,10 @@ pub struct OpenFile {
 impl Root {
     /// The directory `path`, made when it is not there. Finds out by a real write whether it takes O_DIRECT.
     pub fn open(path: &Path) -> Result<Root, DiskError> {
-        let shown = path.display().to_string();
-        std::fs::create_dir_all(path).map_err(|e| DiskError::io(&shown, "create directory", e))?;
-        let path = path.canonicalize().map_err(|e| DiskError::io(&shown, "resolve", e))?;
-        let direct = takes_direct(&path);
+        let display_path = path.display().to_string();
+        std::fs::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
+        let path = path.canonicalize().map_err(|e| DiskError::io(&display_path, "resolve", e))?;
+        let direct = supports_direct_io(&path);
         Ok(Root { path, direct, read_only: false })
     }
 
@@ -82,7 +82,7 @@ impl Root {
     }
 
     /// `path` below the root, to be changed.
-    fn join_to_change(&self, path: &str, what: &'static str) -> Result<PathBuf, DiskError> {
+    fn join_writable(&self, path: &str, what: &'static str) -> Result<PathBuf, DiskError> {
         if self.read_only {
             return Err(DiskError::io(path, what, io::ErrorKind::ReadOnlyFilesystem.into()));
         }
@@ -91,12 +91,12 @@ impl Root {
 
     /// Opens a file as [`crate::disk::Disk::open`] says.
     pub fn open_file(&self, path: &str, mode: OpenMode) -> Result<OpenFile, DiskError> {
-        let place = if mode == OpenMode::Read { self.join(path)? } else { self.join_to_change(path, "open")? };
+        let full_path = if mode == OpenMode::Read { self.join(path)? } else { self.join_writable(path, "open")? };
         let mut options = OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create);
         let mut open = |direct: bool| {
             options.custom_flags(libc::O_NOFOLLOW | if direct { libc::O_DIRECT } else { 0 });
-            options.open(&place)
+            options.open(&full_path)
         };
         let opened = match open(self.direct) {
             // Nobody could find out before by a write.
@@ -115,19 +115,19 @@ impl Root {
 
     /// Makes a directory and its parents; an existing one is no error.
     pub fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::create_dir_all(self.join_to_change(path, "create directory")?)
+        std::fs::create_dir_all(self.join_writable(path, "create directory")?)
             .map_err(|e| DiskError::io(path, "create directory", e))
     }
 
     /// Renames, replacing `to`.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let (old, new) = (self.join_to_change(from, "rename")?, self.join_to_change(to, "rename")?);
+        let (old, new) = (self.join_writable(from, "rename")?, self.join_writable(to, "rename")?);
         std::fs::rename(old, new).map_err(|e| DiskError::io(from, "rename", e))
     }
 
     /// Removes a file.
     pub fn remove(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::remove_file(self.join_to_change(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))
+        std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))
     }
 
     /// Names in a directory, sorted. A name that is not UTF-8 is not ours and is left out.
@@ -143,16 +143,16 @@ impl Root {
 }
 
 /// Whether a file in `dir` can be written and read with O_DIRECT, by doing it.
-pub fn takes_direct(dir: &Path) -> bool {
+pub fn supports_direct_io(dir: &Path) -> bool {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = format!(".probe-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
     let path = dir.join(name);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true).custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
     let works = options.open(&path).and_then(|file| {
-        let mut back = crate::disk::DiskBuf::zeroed(ALIGN);
+        let mut buf = crate::disk::DiskBuf::zeroed(ALIGN);
         file.write_at(&ZEROS.0[..ALIGN], 0)?;
-        file.read_at(&mut back, 0)
+        file.read_at(&mut buf, 0)
     });
     // Some file systems take the flag and fail the write; the file may exist all the same.
     let _ = std::fs::remove_file(&path);
@@ -170,7 +170,7 @@ impl OpenFile {
     }
 
     /// An error for a write that ended early.
-    pub fn short(&self, offset: u64, wanted: usize, got: usize) -> DiskError {
+    pub fn short_write_error(&self, offset: u64, wanted: usize, got: usize) -> DiskError {
         DiskError::ShortWrite { path: self.path.clone(), offset, wanted, got }
     }
 
@@ -187,7 +187,7 @@ impl OpenFile {
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) => return Err(self.error("read", e).at(offset + done as u64)),
+                Err(e) => return Err(self.error("read", e).at_offset(offset + done as u64)),
             }
             // A direct read that ends inside a block has met the file's end; going on from there would be refused.
             if self.direct && !done.is_multiple_of(ALIGN) {
@@ -203,11 +203,11 @@ impl OpenFile {
         while done < buf.len() {
             match self.file.write_at(&buf[done..], offset + done as u64) {
                 Ok(n) if n == 0 || (self.direct && !n.is_multiple_of(ALIGN)) => {
-                    return Err(self.short(offset, buf.len(), done + n));
+                    return Err(self.short_write_error(offset, buf.len(), done + n));
                 }
                 Ok(n) => done += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) => return Err(self.error("write", e).at(offset + done as u64)),
+                Err(e) => return Err(self.error("write", e).at_offset(offset + done as u64)),
             }
         }
         Ok(())
@@ -239,13 +239,13 @@ impl OpenFile {
         if length == 0 {
             return Ok(bytes);
         }
-        self.back(from, length)?;
+        self.reserve_blocks(from, length)?;
         Ok(from)
     }
 
     /// Sees to it that blocks stand behind `length` bytes from `from`; those that do are left alone. Not every file system
     /// can: then nothing is done.
-    pub fn back(&self, from: u64, length: u64) -> Result<(), DiskError> {
+    pub fn reserve_blocks(&self, from: u64, length: u64) -> Result<(), DiskError> {
         match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::KEEP_SIZE, from, length) {
             Err(e) if e == rustix::io::Errno::NOSPC || e == rustix::io::Errno::DQUOT => {
                 Err(self.error("allocate", e.into()))
@@ -256,13 +256,13 @@ impl OpenFile {
 
     /// Has `length` bytes from `from` read as zeros: their blocks stay reserved, and what of them is only in memory is never written. False
     /// where nothing was done: other file systems than ext4 have no such call, or write all of it first.
-    pub fn void(&self, from: u64, length: u64) -> Result<bool, DiskError> {
+    pub fn zero_range(&self, from: u64, length: u64) -> Result<bool, DiskError> {
         let failed = |e: rustix::io::Errno| self.error("make zeros", e.into());
         if rustix::fs::fstatfs(&self.file).map_err(failed)?.f_type != libc::EXT4_SUPER_MAGIC {
             return Ok(false);
         }
-        let how = rustix::fs::FallocateFlags::ZERO_RANGE | rustix::fs::FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(&self.file, how, from, length) {
+        let flags = rustix::fs::FallocateFlags::ZERO_RANGE | rustix::fs::FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(&self.file, flags, from, length) {
             Ok(()) => Ok(true),
             // Ext2, ext3, and files without extents.
             Err(rustix::io::Errno::OPNOTSUPP) => Ok(false),
@@ -279,7 +279,7 @@ impl OpenFile {
     }
 
     /// Cuts the file back to `size` after an allocation failed, so that a full disk gets its blocks back.
-    pub fn give_back(&self, size: u64) {
+    pub fn undo_allocation(&self, size: u64) {
         if let Err(e) = self.file.set_len(size) {
             tracing::warn!(path = self.path, error = %e, "blocks of a failed allocation stay taken");
         }
@@ -295,7 +295,7 @@ impl OpenFile {
             self.sync()
         });
         if zeroed.is_err() {
-            self.give_back(size);
+            self.undo_allocation(size);
         }
         zeroed
     }

@@ -3,7 +3,7 @@
 //! It serves where io_uring is forbidden. Commits of one file that wait in the queue together share one `fdatasync`.
 
 use crate::disk::files::{OpenFile, Root};
-use crate::disk::helper::{Helper, Promise, promise};
+use crate::disk::helper::{BlockingThread, OneshotSender, oneshot};
 use crate::disk::section::Section;
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
@@ -13,43 +13,44 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
 /// Commits that may share one sync.
-const COMMITS_TOGETHER: usize = 16;
+const WRITES_PER_SYNC_MAX: usize = 16;
 
 /// A disk below one directory. Cheap to clone; clones share the thread.
 #[derive(Clone)]
-pub struct PlainDisk {
+pub struct PosixDisk {
     root: Arc<Root>,
-    helper: Helper<Job>,
+    thread: BlockingThread<Job>,
 }
 
 /// An open file of a [`PlainDisk`].
-pub type PlainFile = Arc<OpenFile>;
+pub type PosixFile = Arc<OpenFile>;
 
-type Written = (Result<(), DiskError>, DiskBuf);
+type WriteResult = (Result<(), DiskError>, DiskBuf);
 
 enum Job {
     Run(Box<dyn FnOnce() + Send>),
-    Commit(Commit),
+    WriteDurable(DurableWrite),
 }
 
-struct Commit {
-    file: PlainFile,
+struct DurableWrite {
+    file: PosixFile,
     offset: u64,
     buf: DiskBuf,
-    done: Promise<Written>,
+    reply_to: OneshotSender<WriteResult>,
 }
 
-impl PlainDisk {
+impl PosixDisk {
     /// The disk rooted at `dir`, made when it is not there. Starts its thread.
-    pub fn open(dir: &Path) -> Result<PlainDisk, DiskError> {
-        PlainDisk::over(Root::open(dir)?)
+    pub fn open(dir: &Path) -> Result<PosixDisk, DiskError> {
+        PosixDisk::with_root(Root::open(dir)?)
     }
 
     /// The disk over a root that was opened before.
-    pub fn over(root: Root) -> Result<PlainDisk, DiskError> {
-        let shown = root.path().display().to_string();
-        let helper = Helper::start("disk", work).map_err(|e| DiskError::io(&shown, "start the disk's thread", e))?;
-        Ok(PlainDisk { root: Arc::new(root), helper })
+    pub fn with_root(root: Root) -> Result<PosixDisk, DiskError> {
+        let display_path = root.path().display().to_string();
+        let thread = BlockingThread::start("disk", run_jobs)
+            .map_err(|e| DiskError::io(&display_path, "start the disk's thread", e))?;
+        Ok(PosixDisk { root: Arc::new(root), thread })
     }
 
     /// Whether files go past the page cache.
@@ -62,37 +63,35 @@ impl PlainDisk {
         path: &str,
         job: impl FnOnce(&Root) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
-        let (done, answer) = promise();
+        let (done, reply) = oneshot();
         let root = self.root.clone();
-        self.helper.push(Job::Run(Box::new(move || done.give(job(&root)))));
-        answer.await.unwrap_or_else(|| Err(died(path)))
+        self.thread.push(Job::Run(Box::new(move || done.send(job(&root)))));
+        reply.await.unwrap_or_else(|| Err(thread_died(path)))
     }
 }
 
-fn died(path: &str) -> DiskError {
+fn thread_died(path: &str) -> DiskError {
     DiskError::io(path, "ask the disk's thread", std::io::Error::other("it is gone"))
 }
 
 /// The thread's loop: jobs in order, runs of commits to one file together.
-fn work(queue: Receiver<Job>) {
+fn run_jobs(queue: Receiver<Job>) {
     let mut next = queue.recv().ok();
     while let Some(job) = next.take() {
         match job {
             Job::Run(run) => run(),
-            Job::Commit(first) => {
-                let mut together = vec![first];
-                while together.len() < COMMITS_TOGETHER {
+            Job::WriteDurable(first) => {
+                let mut group = vec![first];
+                while group.len() < WRITES_PER_SYNC_MAX {
                     match queue.try_recv() {
-                        Ok(Job::Commit(commit)) if Arc::ptr_eq(&commit.file, &together[0].file) => {
-                            together.push(commit)
-                        }
+                        Ok(Job::WriteDurable(write)) if Arc::ptr_eq(&write.file, &group[0].file) => group.push(write),
                         other => {
                             next = other.ok();
                             break;
                         }
                     }
                 }
-                commit(together);
+                write_and_sync(group);
             }
         }
         next = next.or_else(|| queue.recv().ok());
@@ -100,71 +99,71 @@ fn work(queue: Receiver<Job>) {
 }
 
 /// Writes each, then syncs once: every commit that was written is durable exactly when that sync is.
-fn commit(together: Vec<Commit>) {
-    let file = together[0].file.clone();
-    let written: Vec<_> = together.iter().map(|c| file.write_at(c.offset, &c.buf)).collect();
+fn write_and_sync(group: Vec<DurableWrite>) {
+    let file = group[0].file.clone();
+    let written: Vec<_> = group.iter().map(|c| file.write_at(c.offset, &c.buf)).collect();
     // After a failed write nothing of the file is to be trusted, but its neighbours asked for their own sync.
     let synced = if written.iter().any(Result::is_ok) { file.sync_data() } else { Ok(()) };
-    for (commit, written) in together.into_iter().zip(written) {
-        commit.done.give((written.and(synced.clone()), commit.buf));
+    for (write, written) in group.into_iter().zip(written) {
+        write.reply_to.send((written.and(synced.clone()), write.buf));
     }
 }
 
-impl Disk for PlainDisk {
-    type File = PlainFile;
+impl Disk for PosixDisk {
+    type File = PosixFile;
 
-    async fn open(&self, path: &str, mode: OpenMode) -> Result<PlainFile, DiskError> {
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<PosixFile, DiskError> {
         let name = path.to_owned();
         self.run(path, move |root| root.open_file(&name, mode).map(Arc::new)).await
     }
 
-    async fn size(&self, file: &PlainFile) -> Result<u64, DiskError> {
+    async fn size(&self, file: &PosixFile) -> Result<u64, DiskError> {
         file.size()
     }
 
-    async fn read_at(&self, file: &PlainFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+    async fn read_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         check_aligned(file, offset);
-        let (done, answer) = promise();
+        let (done, reply) = oneshot();
         let (from, mut buf) = (file.clone(), buf);
-        self.helper.push(Job::Run(Box::new(move || {
+        self.thread.push(Job::Run(Box::new(move || {
             let got = from.read_at(offset, &mut buf);
-            done.give((got, buf));
+            done.send((got, buf));
         })));
-        answer.await.unwrap_or_else(|| (Err(died(&file.path)), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
     }
 
-    async fn write_at(&self, file: &PlainFile, offset: u64, buf: DiskBuf) -> Written {
+    async fn write_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
         check_aligned(file, offset);
-        let (done, answer) = promise();
+        let (done, reply) = oneshot();
         let to = file.clone();
-        self.helper.push(Job::Run(Box::new(move || {
+        self.thread.push(Job::Run(Box::new(move || {
             let written = to.write_at(offset, &buf);
-            done.give((written, buf));
+            done.send((written, buf));
         })));
-        answer.await.unwrap_or_else(|| (Err(died(&file.path)), DiskBuf::zeroed(0)))
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
     }
 
-    async fn commit(&self, file: &PlainFile, offset: u64, buf: DiskBuf) -> Written {
+    async fn write_durable(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
         check_aligned(file, offset);
-        let (done, answer) = promise();
-        self.helper.push(Job::Commit(Commit { file: file.clone(), offset, buf, done }));
-        answer.await.unwrap_or_else(|| (Err(died(&file.path)), DiskBuf::zeroed(0)))
+        let (reply_to, reply) = oneshot();
+        self.thread.push(Job::WriteDurable(DurableWrite { file: file.clone(), offset, buf, reply_to }));
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
     }
 
-    async fn sync(&self, file: &PlainFile) -> Result<(), DiskError> {
+    async fn sync(&self, file: &PosixFile) -> Result<(), DiskError> {
         let (path, file) = (file.path.clone(), file.clone());
         self.run(&path, move |_| file.sync()).await
     }
 
     /// One job per step, so that commits pass between the zeros.
-    async fn allocate(&self, file: &PlainFile, bytes: u64) -> Result<(), DiskError> {
+    async fn allocate(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
         let size = file.size()?;
-        let zeroed = self.zero(file, bytes).await;
+        let zeroed = self.zero_fill(file, bytes).await;
         if zeroed.is_err() {
             let file = file.clone();
             let path = file.path.clone();
             self.run(&path, move |_| {
-                file.give_back(size);
+                file.undo_allocation(size);
                 Ok(())
             })
             .await?;
@@ -199,7 +198,7 @@ impl Disk for PlainDisk {
 
     async fn map(
         &self,
-        file: &PlainFile,
+        file: &PosixFile,
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
@@ -208,8 +207,8 @@ impl Disk for PlainDisk {
     }
 }
 
-impl PlainDisk {
-    async fn zero(&self, file: &PlainFile, bytes: u64) -> Result<(), DiskError> {
+impl PosixDisk {
+    async fn zero_fill(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
         let step = file.clone();
         let mut at = self.run(&file.path, move |_| step.reserve(bytes)).await?;
         while at < bytes {

@@ -29,23 +29,23 @@ impl AsRef<[u8]> for Pages {
 }
 
 /// What is asked to be read at once, bytes: the system reads no less than this for one request, whatever its settings are.
-const ASKED_BYTES: usize = 128 << 10;
+const PREFETCH_BYTES: usize = 128 << 10;
 
 /// A mapping of a file whose pages are not in memory yet.
-pub struct Unread {
+pub struct UnloadedMap {
     map: Mmap,
     path: String,
     offset: u64,
 }
 
-impl Unread {
+impl UnloadedMap {
     /// Maps `range` of a file that is never written again; none when it does not lie in the file, or is empty.
-    pub fn map(file: &OpenFile, range: &Range<u64>) -> Option<Unread> {
-        let map = mapped(file, range)?;
+    pub fn map(file: &OpenFile, range: &Range<u64>) -> Option<UnloadedMap> {
+        let map = map_range(file, range)?;
         // Else a touched page has the system read what surrounds it too: blocks, up to megabytes where a disk is set to read far
         // ahead. Where it cannot be said, too much is read.
         let _ = map.advise(Advice::Random);
-        Some(Unread { map, path: file.path.clone(), offset: range.start })
+        Some(UnloadedMap { map, path: file.path.clone(), offset: range.start })
     }
 
     /// The pages it stands in: where they begin, and their bytes.
@@ -55,17 +55,17 @@ impl Unread {
     }
 
     /// Its pages in parts that are each to be asked for at once.
-    pub fn parts(&self) -> impl Iterator<Item = (*const u8, usize)> + use<> {
+    pub fn prefetch_chunks(&self) -> impl Iterator<Item = (*const u8, usize)> + use<> {
         let (start, bytes) = self.pages();
-        let part = move |from: usize| (start.wrapping_add(from), ASKED_BYTES.min(bytes - from));
-        (0..bytes).step_by(ASKED_BYTES).map(part)
+        let part = move |from: usize| (start.wrapping_add(from), PREFETCH_BYTES.min(bytes - from));
+        (0..bytes).step_by(PREFETCH_BYTES).map(part)
     }
 
     /// Asks the system to read it, without waiting.
-    fn asked(self) -> Unread {
-        let parts = (0..self.map.len()).step_by(ASKED_BYTES);
+    fn prefetch(self) -> UnloadedMap {
+        let parts = (0..self.map.len()).step_by(PREFETCH_BYTES);
         // Where it cannot be asked, locking reads page by page.
-        parts.for_each(|at| drop(self.map.advise_range(Advice::WillNeed, at, ASKED_BYTES.min(self.map.len() - at))));
+        parts.for_each(|at| drop(self.map.advise_range(Advice::WillNeed, at, PREFETCH_BYTES.min(self.map.len() - at))));
         self
     }
 
@@ -86,8 +86,8 @@ impl Section {
     /// the check. Where that many bytes may not be locked, or locking fails, an anonymous mapping filled by `pread` and made
     /// read-only holds a copy.
     pub fn load(file: &OpenFile, range: Range<u64>) -> Result<Section, DiskError> {
-        Unread::map(file, &range)
-            .and_then(|unread| unread.asked().lock())
+        UnloadedMap::map(file, &range)
+            .and_then(|unloaded| unloaded.prefetch().lock())
             .map_or_else(|| Section::load_copy(file, range), Ok)
     }
 
@@ -96,14 +96,14 @@ impl Section {
         let size = file.size()?;
         if range.start > range.end || range.end > size {
             let got = size.saturating_sub(range.start);
-            return Err(outside(file, &range, got));
+            return Err(out_of_bounds(file, &range, got));
         }
         let (path, offset) = (file.path.clone(), range.start);
         if range.is_empty() {
             let bytes = Pages { map: None, skip: 0, length: 0, locked: false };
             return Ok(Section { bytes, path, offset });
         }
-        let bytes = copied(file, &range)?;
+        let bytes = copy_range(file, &range)?;
         Ok(Section { bytes, path, offset })
     }
 
@@ -121,7 +121,7 @@ impl Section {
     }
 }
 
-fn mapped(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
+fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
     let length = usize::try_from(range.end.checked_sub(range.start)?).ok()?;
     // A page behind the file's end cannot be touched.
     if length == 0 || range.end > file.size().ok()? {
@@ -134,7 +134,7 @@ fn mapped(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
     unsafe { options.map(&file.file) }.ok()
 }
 
-fn copied(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
+fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
     // Whole blocks, because the file may be direct.
     let from = range.start - range.start % ALIGN as u64;
     let skip = (range.start - from) as usize;
@@ -142,13 +142,13 @@ fn copied(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
     let mut map = MmapMut::map_anon(wanted.next_multiple_of(ALIGN)).map_err(|e| file.error("map", e))?;
     let got = file.read_at(from, &mut map)?;
     if got < wanted {
-        return Err(outside(file, range, got.saturating_sub(skip) as u64));
+        return Err(out_of_bounds(file, range, got.saturating_sub(skip) as u64));
     }
     let map = map.make_read_only().map_err(|e| file.error("map", e))?;
     Ok(Pages { map: Some(map), skip, length: wanted - skip, locked: false })
 }
 
-fn outside(file: &OpenFile, range: &Range<u64>, got: u64) -> DiskError {
-    let what = format!("the file ends inside the section {}..{}: {got} bytes are there", range.start, range.end);
-    file.error("map", std::io::Error::new(std::io::ErrorKind::UnexpectedEof, what))
+fn out_of_bounds(file: &OpenFile, range: &Range<u64>, got: u64) -> DiskError {
+    let message = format!("the file ends inside the section {}..{}: {got} bytes are there", range.start, range.end);
+    file.error("map", std::io::Error::new(std::io::ErrorKind::UnexpectedEof, message))
 }

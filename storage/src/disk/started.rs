@@ -5,26 +5,26 @@ use std::pin::Pin;
 use std::task::Poll;
 
 /// Work that has begun. Dropped, it is as any dropped future of a disk.
-pub(crate) enum Started<T> {
-    Going(Pin<Box<dyn Future<Output = T>>>),
+pub(crate) enum EagerFuture<T> {
+    Pending(Pin<Box<dyn Future<Output = T>>>),
     Done(T),
 }
 
-impl<T: 'static> Started<T> {
+impl<T: 'static> EagerFuture<T> {
     /// Begins it: the disk hears of it now.
-    pub async fn begin(work: impl Future<Output = T> + 'static) -> Started<T> {
-        let mut work: Pin<Box<dyn Future<Output = T>>> = Box::pin(work);
-        match poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
-            Poll::Ready(output) => Started::Done(output),
-            Poll::Pending => Started::Going(work),
+    pub async fn start(future: impl Future<Output = T> + 'static) -> EagerFuture<T> {
+        let mut future: Pin<Box<dyn Future<Output = T>>> = Box::pin(future);
+        match poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
+            Poll::Ready(output) => EagerFuture::Done(output),
+            Poll::Pending => EagerFuture::Pending(future),
         }
     }
 
     /// What it comes to.
-    pub async fn end(self) -> T {
+    pub async fn finish(self) -> T {
         match self {
-            Started::Going(work) => work.await,
-            Started::Done(output) => output,
+            EagerFuture::Pending(future) => future.await,
+            EagerFuture::Done(output) => output,
         }
     }
 }

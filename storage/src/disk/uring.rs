@@ -10,13 +10,13 @@ pub mod provided;
 pub mod ring;
 
 use crate::disk::files::{OpenFile, Root, ZERO_STEP_BYTES};
-use crate::disk::section::{Section, Unread};
+use crate::disk::section::{Section, UnloadedMap};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
 use io_uring::squeue::Entry;
 use io_uring::types::Fd;
 use io_uring::{opcode, types};
-use ring::{Op, Ring, to_result};
+use ring::{Op, Uring, to_result};
 use std::ffi::CString;
 use std::io;
 use std::ops::Range;
@@ -32,7 +32,7 @@ const IO_BYTES_MAX: usize = 1 << 30;
 #[derive(Clone)]
 pub struct UringDisk {
     root: Rc<Root>,
-    ring: Ring,
+    uring: Uring,
 }
 
 /// An open file of a [`UringDisk`].
@@ -42,13 +42,13 @@ type InFlight = (UringFile, DiskBuf);
 
 impl UringDisk {
     /// The disk rooted at `dir`, made when it is not there.
-    pub fn open(dir: &Path, ring: Ring) -> Result<UringDisk, DiskError> {
-        Ok(UringDisk::over(Root::open(dir)?, ring))
+    pub fn open(dir: &Path, uring: Uring) -> Result<UringDisk, DiskError> {
+        Ok(UringDisk::with_root(Root::open(dir)?, uring))
     }
 
     /// The disk over a root that was opened before.
-    pub fn over(root: Root, ring: Ring) -> UringDisk {
-        UringDisk { root: Rc::new(root), ring }
+    pub fn with_root(root: Root, uring: Uring) -> UringDisk {
+        UringDisk { root: Rc::new(root), uring }
     }
 
     /// Whether files go past the page cache.
@@ -59,19 +59,19 @@ impl UringDisk {
     fn read(&self, file: &UringFile, offset: u64, buf: DiskBuf, at: usize) -> Op<InFlight> {
         // SAFETY: `at` lies in the buffer, whose heap memory the operation owns, as it owns the descriptor.
         let op = unsafe {
-            self.ring.op((file.clone(), buf), |(file, buf)| {
+            self.uring.op((file.clone(), buf), |(file, buf)| {
                 let part = &mut buf[at..];
                 let bytes = part.len().min(IO_BYTES_MAX) as u32;
                 opcode::Read::new(fd(file), part.as_mut_ptr(), bytes).offset(offset + at as u64).build()
             })
         };
-        self.ring.submit_some();
+        self.uring.submit_if_many();
         op
     }
 
     fn write(&self, file: &UringFile, offset: u64, buf: DiskBuf, part: Range<usize>) -> Op<InFlight> {
         // SAFETY: as in `read`.
-        unsafe { self.ring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, part, 0)) }
+        unsafe { self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, part, 0)) }
     }
 
     /// Writes `part` of the buffer at `offset` + its start; what the system leaves over is tried again to learn why.
@@ -85,62 +85,62 @@ impl UringDisk {
         let mut at = part.start;
         while at < part.end {
             let done = self.write(file, offset, buf, at..part.end).await;
-            buf = done.keep.1;
+            buf = done.resources.1;
             match to_result(done.result) {
                 Ok(n) if n == 0 || !(n as usize).is_multiple_of(ALIGN) => {
                     let got = at + n as usize - part.start;
-                    return (Err(file.short(offset + part.start as u64, part.len(), got)), buf);
+                    return (Err(file.short_write_error(offset + part.start as u64, part.len(), got)), buf);
                 }
                 Ok(n) => at += n as usize,
-                Err(error) if again(&error) => {}
-                Err(error) => return (Err(file.error("write", error).at(offset + at as u64)), buf),
+                Err(error) if is_retryable(&error) => {}
+                Err(error) => return (Err(file.error("write", error).at_offset(offset + at as u64)), buf),
             }
         }
         (Ok(()), buf)
     }
 
     /// Runs an entry over an open file.
-    async fn on_file(&self, file: &UringFile, what: &'static str, entry: Entry) -> Result<(), DiskError> {
+    async fn run_file_op(&self, file: &UringFile, what: &'static str, entry: Entry) -> Result<(), DiskError> {
         // SAFETY: the callers build entries that point at nothing but the file's descriptor, which the operation owns.
-        let done = unsafe { self.ring.op(file.clone(), |_| entry) }.await;
+        let done = unsafe { self.uring.op(file.clone(), |_| entry) }.await;
         done.ok().map(drop).map_err(|error| file.error(what, error))
     }
 
     /// Runs an entry over one or two absolute names.
-    async fn on_names(
+    async fn run_path_op(
         &self,
         names: [&str; 2],
         what: &'static str,
-        make: impl FnOnce(&[CString; 2]) -> Entry,
+        build: impl FnOnce(&[CString; 2]) -> Entry,
     ) -> Result<(), DiskError> {
-        let paths = [self.name(names[0])?, self.name(names[1])?];
+        let paths = [self.c_path(names[0])?, self.c_path(names[1])?];
         // SAFETY: the names' bytes are on the heap, owned by the operation.
-        let done = unsafe { self.ring.op(paths, |paths| make(paths)) }.await;
+        let done = unsafe { self.uring.op(paths, |paths| build(paths)) }.await;
         done.ok().map(drop).map_err(|error| DiskError::io(names[0], what, error))
     }
 
-    fn name(&self, path: &str) -> Result<CString, DiskError> {
+    fn c_path(&self, path: &str) -> Result<CString, DiskError> {
         let absolute = self.root.join(path)?;
         CString::new(absolute.as_os_str().as_bytes()).map_err(|error| DiskError::io(path, "name", error.into()))
     }
 
     /// Brings a mapping's pages into memory: asks for all of them, then waits. What cannot be read is told when they are locked.
-    async fn populate(&self, mut unread: Unread) -> Unread {
-        let all = std::iter::once((unread.pages(), libc::MADV_POPULATE_READ));
-        let parts: Vec<_> = unread.parts().map(|part| (part, libc::MADV_WILLNEED)).chain(all).collect();
+    async fn populate(&self, mut unloaded: UnloadedMap) -> UnloadedMap {
+        let all = std::iter::once((unloaded.pages(), libc::MADV_POPULATE_READ));
+        let parts: Vec<_> = unloaded.prefetch_chunks().map(|part| (part, libc::MADV_WILLNEED)).chain(all).collect();
         for ((start, bytes), advice) in parts {
             let entry = opcode::Madvise::new(start.cast(), bytes as libc::off_t, advice).build();
             // SAFETY: the pages are those of a mapping that the operation owns, however it ends; it is only read.
-            unread = unsafe { self.ring.op(unread, |_| entry) }.await.keep;
+            unloaded = unsafe { self.uring.op(unloaded, |_| entry) }.await.resources;
         }
-        unread
+        unloaded
     }
 
     async fn open_raw(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
-        let name = self.name(path)?;
+        let name = self.c_path(path)?;
         // SAFETY: the name's bytes are on the heap, owned by the operation.
         let opened = unsafe {
-            self.ring.op_opening(name, |name| {
+            self.uring.op_with_fd_result(name, |name| {
                 opcode::OpenAt::new(Fd(libc::AT_FDCWD), name.as_ptr()).flags(flags).mode(0o644).build()
             })
         };
@@ -152,20 +152,20 @@ impl UringDisk {
 
     /// Has the system write what is in the page cache, without waiting: else a sync finds all of a table there at once, and those of the
     /// log wait behind it. It proves nothing; an error is the sync's to tell.
-    async fn begin_write_out(&self, file: &UringFile, offset: u64, bytes: usize) {
+    async fn start_writeback(&self, file: &UringFile, offset: u64, bytes: usize) {
         let range = opcode::SyncFileRange::new(fd(file), bytes as u32).offset(offset);
-        let begun = self.on_file(file, "begin to write out", range.flags(libc::SYNC_FILE_RANGE_WRITE).build());
-        drop(begun.await);
+        let writeback = self.run_file_op(file, "begin to write out", range.flags(libc::SYNC_FILE_RANGE_WRITE).build());
+        drop(writeback.await);
     }
 
-    async fn zero(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
+    async fn zero_fill(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
         let mut at = file.reserve(bytes)?;
         let mut zeros = DiskBuf::for_writing(ZERO_STEP_BYTES as usize);
         while at < bytes {
             let step = (bytes.next_multiple_of(ALIGN as u64) - at).min(ZERO_STEP_BYTES);
-            let (written, back) = self.write_part(file, at, zeros, 0..step as usize).await;
+            let (written, returned) = self.write_part(file, at, zeros, 0..step as usize).await;
             written?;
-            zeros = back;
+            zeros = returned;
             at += step;
         }
         self.sync(file).await
@@ -176,13 +176,13 @@ impl Disk for UringDisk {
     type File = UringFile;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<UringFile, DiskError> {
-        let how = match mode {
+        let access = match mode {
             OpenMode::Read => libc::O_RDONLY,
             OpenMode::Write => libc::O_RDWR,
             OpenMode::Create => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
         };
         let direct = if self.direct() { libc::O_DIRECT } else { 0 };
-        let flags = how | direct | libc::O_CLOEXEC | libc::O_NOFOLLOW;
+        let flags = access | direct | libc::O_CLOEXEC | libc::O_NOFOLLOW;
         // Reads that tell the file system when they were cost it some; only a file's owner may leave that out.
         match self.open_raw(path, flags | libc::O_NOATIME).await {
             Err(DiskError::Io { source, .. }) if source.raw_os_error() == Some(libc::EPERM) => {
@@ -201,12 +201,12 @@ impl Disk for UringDisk {
         let mut at = 0;
         while at < buf.len() {
             let done = self.read(file, offset, buf, at).await;
-            buf = done.keep.1;
+            buf = done.resources.1;
             match to_result(done.result) {
                 Ok(0) => break,
                 Ok(n) => at += n as usize,
-                Err(error) if again(&error) => {}
-                Err(error) => return (Err(file.error("read", error).at(offset + at as u64)), buf),
+                Err(error) if is_retryable(&error) => {}
+                Err(error) => return (Err(file.error("read", error).at_offset(offset + at as u64)), buf),
             }
             // A direct read that ends inside a block has met the file's end; going on from there would be refused.
             if file.direct && !at.is_multiple_of(ALIGN) {
@@ -221,39 +221,39 @@ impl Disk for UringDisk {
         let bytes = buf.len();
         let (written, buf) = self.write_part(file, offset, buf, 0..bytes).await;
         if written.is_ok() && !file.direct {
-            self.begin_write_out(file, offset, bytes).await;
+            self.start_writeback(file, offset, bytes).await;
         }
         (written, buf)
     }
 
-    async fn commit(&self, file: &UringFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_durable(&self, file: &UringFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         check_aligned(file, offset);
         let wanted = buf.len();
         assert!(wanted <= IO_BYTES_MAX, "{}: a commit of {wanted} bytes is not one write", file.path);
         // SAFETY: as in `read`.
-        let commit = unsafe {
-            self.ring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, 0..wanted, libc::RWF_DSYNC))
+        let op = unsafe {
+            self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, 0..wanted, libc::RWF_DSYNC))
         };
-        let done = commit.await;
-        (committed(file, offset, wanted, done.result), done.keep.1)
+        let done = op.await;
+        (check_durable_write(file, offset, wanted, done.result), done.resources.1)
     }
 
     async fn sync(&self, file: &UringFile) -> Result<(), DiskError> {
-        self.on_file(file, "sync", opcode::Fsync::new(fd(file)).build()).await
+        self.run_file_op(file, "sync", opcode::Fsync::new(fd(file)).build()).await
     }
 
     async fn allocate(&self, file: &UringFile, bytes: u64) -> Result<(), DiskError> {
         let size = file.size()?;
-        let zeroed = self.zero(file, bytes).await;
+        let zeroed = self.zero_fill(file, bytes).await;
         if zeroed.is_err() {
-            file.give_back(size);
+            file.undo_allocation(size);
         }
         zeroed
     }
 
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
         let dir = Rc::new(self.open_raw(path, libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC).await?);
-        self.on_file(&dir, "sync directory", opcode::Fsync::new(fd(&dir)).build()).await
+        self.run_file_op(&dir, "sync directory", opcode::Fsync::new(fd(&dir)).build()).await
     }
 
     async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
@@ -261,15 +261,15 @@ impl Disk for UringDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let here = Fd(libc::AT_FDCWD);
-        let renamed = self.on_names([from, to], "rename", |[from, to]| {
-            opcode::RenameAt::new(here, from.as_ptr(), here, to.as_ptr()).build()
+        let cwd = Fd(libc::AT_FDCWD);
+        let renamed = self.run_path_op([from, to], "rename", |[from, to]| {
+            opcode::RenameAt::new(cwd, from.as_ptr(), cwd, to.as_ptr()).build()
         });
         renamed.await
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
-        let removed = self.on_names([path, path], "remove", |[path, _]| {
+        let removed = self.run_path_op([path, path], "remove", |[path, _]| {
             opcode::UnlinkAt::new(Fd(libc::AT_FDCWD), path.as_ptr()).build()
         });
         removed.await
@@ -286,8 +286,8 @@ impl Disk for UringDisk {
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
         // A worker of the kernel reads the pages, not this thread when it touches them.
-        let read = match Unread::map(file, &range) {
-            Some(unread) => self.populate(unread).await.lock(),
+        let read = match UnloadedMap::map(file, &range) {
+            Some(unloaded) => self.populate(unloaded).await.lock(),
             None => None,
         };
         match read {
@@ -299,9 +299,9 @@ impl Disk for UringDisk {
 }
 
 /// What a commit's two results mean: durable only when the write took every byte and the sync succeeded.
-fn committed(file: &OpenFile, offset: u64, wanted: usize, result: i32) -> Result<(), DiskError> {
-    let got = to_result(result).map_err(|error| file.error("write", error).at(offset))? as usize;
-    if got == wanted { Ok(()) } else { Err(file.short(offset, wanted, got)) }
+fn check_durable_write(file: &OpenFile, offset: u64, wanted: usize, result: i32) -> Result<(), DiskError> {
+    let got = to_result(result).map_err(|error| file.error("write", error).at_offset(offset))? as usize;
+    if got == wanted { Ok(()) } else { Err(file.short_write_error(offset, wanted, got)) }
 }
 
 fn write_entry(file: &OpenFile, offset: u64, buf: &DiskBuf, part: Range<usize>, flags: i32) -> Entry {
@@ -315,7 +315,7 @@ fn fd(file: &OpenFile) -> types::Fd {
     Fd(file.file.as_raw_fd())
 }
 
-fn again(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN))
 }
 

@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::manifest::TableEntry;
 use crate::sst::reader::Table;
-use crate::sst::resident::Resident;
+use crate::sst::resident::Pinning;
 use crate::tree::TreeState;
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
@@ -20,47 +20,48 @@ use std::sync::Arc;
 
 /// A table, as what stays is decided.
 #[derive(Clone, Copy, Debug)]
-struct Piece {
-    is_last: bool,
+struct PinCandidate {
+    is_last_level: bool,
     /// It has keys of several keyspaces.
-    is_mixed: bool,
-    resident: Resident,
+    is_multi_keyspace: bool,
+    pinning: Pinning,
     index_bytes: usize,
     filter_bytes: usize,
 }
 
-impl Piece {
+impl PinCandidate {
     /// What so much of it takes.
-    fn bytes_of(&self, resident: Resident) -> usize {
-        match resident {
-            Resident::Nothing => 0,
-            Resident::Index => self.index_bytes,
-            Resident::All => self.index_bytes + self.filter_bytes,
+    fn bytes_of(&self, pinning: Pinning) -> usize {
+        match pinning {
+            Pinning::Nothing => 0,
+            Pinning::Index => self.index_bytes,
+            Pinning::All => self.index_bytes + self.filter_bytes,
         }
     }
 
     /// Whether so much of it is among what goes first.
-    fn may_go(&self, wanted: Resident) -> bool {
-        self.is_last && !(self.is_mixed && wanted == Resident::Index)
+    fn is_low_priority(&self, target: Pinning) -> bool {
+        self.is_last_level && !(self.is_multi_keyspace && target == Pinning::Index)
     }
 }
 
 /// What of each is to be in memory, within `room_bytes`. What is there already comes before others of its kind.
-fn plan(pieces: &[Piece], room_bytes: usize) -> Vec<Resident> {
-    let mut plan = vec![Resident::Nothing; pieces.len()];
-    let mut left = room_bytes;
-    for (is_last, wanted) in
-        [(false, Resident::Index), (false, Resident::All), (true, Resident::Index), (true, Resident::All)]
+fn plan_pinning(candidates: &[PinCandidate], budget_bytes: usize) -> Vec<Pinning> {
+    let mut plan = vec![Pinning::Nothing; candidates.len()];
+    let mut left = budget_bytes;
+    for (is_last, target) in
+        [(false, Pinning::Index), (false, Pinning::All), (true, Pinning::Index), (true, Pinning::All)]
     {
-        for is_there in [true, false] {
-            for (piece, planned) in pieces.iter().zip(&mut plan) {
-                let (bytes, below) = match wanted {
-                    Resident::All => (piece.filter_bytes, Resident::Index),
-                    _ => (piece.index_bytes, Resident::Nothing),
+        for is_pinned in [true, false] {
+            for (candidate, planned) in candidates.iter().zip(&mut plan) {
+                let (bytes, below) = match target {
+                    Pinning::All => (candidate.filter_bytes, Pinning::Index),
+                    _ => (candidate.index_bytes, Pinning::Nothing),
                 };
-                let is_asked = piece.may_go(wanted) == is_last && (piece.resident >= wanted) == is_there;
-                if is_asked && *planned == below && bytes <= left {
-                    (*planned, left) = (wanted, left - bytes);
+                let is_eligible =
+                    candidate.is_low_priority(target) == is_last && (candidate.pinning >= target) == is_pinned;
+                if is_eligible && *planned == below && bytes <= left {
+                    (*planned, left) = (target, left - bytes);
                 }
             }
         }
@@ -70,104 +71,111 @@ fn plan(pieces: &[Piece], room_bytes: usize) -> Vec<Resident> {
 
 /// Whether it is being decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Fitting {
+pub(super) enum RepinState {
     #[default]
-    Not,
-    Now,
+    Idle,
+    Running,
     /// Tables have changed since that began.
-    Again,
+    Rerun,
 }
 
 /// It is no longer, however it ends.
-struct Ends<'f>(&'f Cell<Fitting>);
+struct RepinGuard<'f>(&'f Cell<RepinState>);
 
-impl Drop for Ends<'_> {
+impl Drop for RepinGuard<'_> {
     fn drop(&mut self) {
-        self.0.set(Fitting::Not);
+        self.0.set(RepinState::Idle);
     }
 }
 
 /// A table of a tree.
-struct Part<D: Disk> {
+struct ShardTable<D: Disk> {
     shard: ShardId,
     table: Arc<Table<D>>,
-    piece: Piece,
+    candidate: PinCandidate,
 }
 
 impl<D: Disk> EngineState<D> {
     /// Lets go what does not fit, and brings into memory what does again. What cannot be read stays as it is. One at a time: whoever comes
     /// meanwhile has it done once more.
-    pub(crate) async fn fit(&self) {
-        if self.fitting.get() != Fitting::Not {
-            return self.fitting.set(Fitting::Again);
+    pub(crate) async fn repin(&self) {
+        if self.repin_state.get() != RepinState::Idle {
+            return self.repin_state.set(RepinState::Rerun);
         }
-        let _ends = Ends(&self.fitting);
+        let _guard = RepinGuard(&self.repin_state);
         loop {
-            self.fitting.set(Fitting::Now);
-            self.fit_now().await;
-            if self.fitting.get() == Fitting::Now {
+            self.repin_state.set(RepinState::Running);
+            self.repin_once().await;
+            if self.repin_state.get() == RepinState::Running {
                 break;
             }
         }
-        self.fit_blocks();
+        self.resize_block_cache();
     }
 
     /// Whether more of the tables would be in memory, or less, if it were decided now.
-    pub(super) fn fits_otherwise(&self) -> bool {
-        let parts = self.parts();
-        let wanted = self.wanted(&parts);
-        parts.iter().zip(&wanted).any(|(part, wanted)| part.piece.resident != *wanted)
+    pub(super) fn needs_repin(&self) -> bool {
+        let items = self.shard_tables();
+        let target = self.target_pinning(&items);
+        items.iter().zip(&target).any(|(item, target)| item.candidate.pinning != *target)
     }
 
     /// What of each of these is to be in memory.
-    fn wanted(&self, parts: &[Part<D>]) -> Vec<Resident> {
-        let room = &self.home.room;
-        if room.has(0) && parts.iter().all(|part| part.piece.resident == Resident::All) {
-            return vec![Resident::All; parts.len()];
+    fn target_pinning(&self, items: &[ShardTable<D>]) -> Vec<Pinning> {
+        let budget = &self.context.budget;
+        if budget.has_capacity(0) && items.iter().all(|item| item.candidate.pinning == Pinning::All) {
+            return vec![Pinning::All; items.len()];
         }
-        let pieces: Vec<Piece> = parts.iter().map(|part| part.piece).collect();
-        let own: usize = pieces.iter().map(|piece| piece.bytes_of(piece.resident)).sum();
+        let candidates: Vec<PinCandidate> = items.iter().map(|item| item.candidate).collect();
+        let own: usize = candidates.iter().map(|candidate| candidate.bytes_of(candidate.pinning)).sum();
         // What snapshots, walks and merges have besides cannot be let go.
-        let others = room.taken_bytes().saturating_sub(own);
-        plan(&pieces, room.most_bytes().saturating_sub(others))
+        let others = budget.used_bytes().saturating_sub(own);
+        plan_pinning(&candidates, budget.max_bytes().saturating_sub(others))
     }
 
-    async fn fit_now(&self) {
-        let (room, mut parts) = (&self.home.room, self.parts());
-        let wanted = self.wanted(&parts);
+    async fn repin_once(&self) {
+        let (budget, mut items) = (&self.context.budget, self.shard_tables());
+        let target = self.target_pinning(&items);
         for grows in [false, true] {
-            let mut fresh: BTreeMap<ShardId, Vec<Arc<Table<D>>>> = BTreeMap::new();
-            for (part, wanted) in parts.iter_mut().zip(&wanted) {
-                let (piece, is) = (part.piece, part.piece.resident);
-                let more = piece.bytes_of(*wanted).saturating_sub(piece.bytes_of(is));
-                if *wanted == is || (*wanted > is) != grows || !room.has(more) && grows {
+            let mut changed: BTreeMap<ShardId, Vec<Arc<Table<D>>>> = BTreeMap::new();
+            for (item, target) in items.iter_mut().zip(&target) {
+                let (candidate, current) = (item.candidate, item.candidate.pinning);
+                let more = candidate.bytes_of(*target).saturating_sub(candidate.bytes_of(current));
+                if *target == current || (*target > current) != grows || !budget.has_capacity(more) && grows {
                     continue;
                 }
-                if let Ok(table) = part.table.holding(*wanted).await {
-                    fresh.entry(part.shard).or_default().push(table.clone());
-                    part.table = table;
+                if let Ok(table) = item.table.with_pinning(*target).await {
+                    changed.entry(item.shard).or_default().push(table.clone());
+                    item.table = table;
                 }
             }
-            for (shard, tables) in fresh {
+            for (shard, tables) in changed {
                 let tree = self.trees.borrow().get(&shard).cloned();
-                tree.iter().for_each(|tree| tree.replace(&tables));
+                tree.iter().for_each(|tree| tree.replace_tables(&tables));
             }
         }
     }
 
     /// The open tables of all trees.
-    fn parts(&self) -> Vec<Part<D>> {
+    fn shard_tables(&self) -> Vec<ShardTable<D>> {
         let trees = self.trees.borrow();
         let tables = |(shard, tree): (&ShardId, &Rc<TreeState<D>>)| {
             let version = tree.version();
-            let open = version.members().filter_map(|member| Some((&*member.entry, member.table.as_ref().ok()?)));
-            let part = |(TableEntry { level, bounds, .. }, table): (&TableEntry, &Arc<Table<D>>)| {
-                let (index_bytes, filter_bytes) = table.resident_bytes();
-                let (is_last, is_mixed) = (*level == LAST_LEVEL, bounds.least().0 != bounds.greatest().0);
-                let piece = Piece { is_last, is_mixed, resident: table.resident(), index_bytes, filter_bytes };
-                Part { shard: *shard, table: table.clone(), piece }
+            let open = version.live_tables().filter_map(|live| Some((&*live.entry, live.table.as_ref().ok()?)));
+            let item = |(TableEntry { level, bounds, .. }, table): (&TableEntry, &Arc<Table<D>>)| {
+                let (index_bytes, filter_bytes) = table.pinnable_bytes();
+                let (is_last_level, is_multi_keyspace) =
+                    (*level == LAST_LEVEL, bounds.smallest().0 != bounds.largest().0);
+                let candidate = PinCandidate {
+                    is_last_level,
+                    is_multi_keyspace,
+                    pinning: table.pinning(),
+                    index_bytes,
+                    filter_bytes,
+                };
+                ShardTable { shard: *shard, table: table.clone(), candidate }
             };
-            open.map(part).collect::<Vec<_>>()
+            open.map(item).collect::<Vec<_>>()
         };
         trees.iter().flat_map(tables).collect()
     }
@@ -179,87 +187,88 @@ mod tests {
     use crate::disk::fault::{FaultDisk, block_on};
     use crate::engine::{Engine, EngineOptions};
     use crate::sst::compress::Compression;
-    use crate::tree::{Flushed, Tree};
-    use Resident::{All, Index, Nothing};
+    use crate::tree::{FlushPoint, Tree};
+    use Pinning::{All, Index, Nothing};
     use bytes::Bytes;
     use ringkv_wire::ids::KeyspaceId;
     use std::ops::Range;
 
     /// What of each table is in memory above the last levels; what of those in them is, bytes.
-    fn residents(engine: &Engine<FaultDisk>) -> (Vec<Resident>, usize) {
-        let parts = engine.0.parts();
-        let (last, above): (Vec<_>, Vec<_>) = parts.iter().map(|part| part.piece).partition(|piece| piece.is_last);
+    fn pinned_state(engine: &Engine<FaultDisk>) -> (Vec<Pinning>, usize) {
+        let items = engine.0.shard_tables();
+        let (last, above): (Vec<_>, Vec<_>) =
+            items.iter().map(|item| item.candidate).partition(|candidate| candidate.is_last_level);
         (
-            above.iter().map(|piece| piece.resident).collect(),
-            last.iter().map(|piece| piece.bytes_of(piece.resident)).sum(),
+            above.iter().map(|candidate| candidate.pinning).collect(),
+            last.iter().map(|candidate| candidate.bytes_of(candidate.pinning)).sum(),
         )
     }
 
-    fn written(tree: &Tree<FaultDisk>, keys: Range<u64>, first: u64) {
+    fn write_keys(tree: &Tree<FaultDisk>, keys: Range<u64>, first: u64) {
         for (n, index) in keys.zip(first..) {
             tree.put(index, KeyspaceId(1), format!("{n:06}").as_bytes(), Bytes::from_static(&[7; 100]));
         }
     }
 
     fn flush(tree: &Tree<FaultDisk>, index: u64) {
-        let at = Flushed { index, ..Flushed::default() };
+        let at = FlushPoint { index, ..FlushPoint::default() };
         block_on(tree.flush(at, Vec::new())).unwrap();
     }
 
     /// Some tables of a last level, with so much for reads.
     fn loaded(cache_bytes: usize) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
-        let plain = Compression::None;
+        let uncompressed = Compression::None;
         let options =
             EngineOptions { cache_bytes, block_bytes: 512, table_bytes: 16 << 10, ..EngineOptions::default() };
-        let options = EngineOptions { compression: plain, last_compression: plain, ..options };
+        let options = EngineOptions { compression: uncompressed, bottommost_compression: uncompressed, ..options };
         let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).unwrap();
         let tree = engine.tree(ShardId(1));
-        written(&tree, 0..2000, 1);
+        write_keys(&tree, 0..2000, 1);
         flush(&tree, 2000);
         // One table is only moved; two are merged and cut.
-        written(&tree, 0..2000, 2001);
+        write_keys(&tree, 0..2000, 2001);
         flush(&tree, 4000);
-        block_on(tree.settle()).unwrap();
+        block_on(tree.compact_fully()).unwrap();
         (engine, tree)
     }
 
     #[test]
-    fn new_tables_take_the_room_of_last_levels_and_give_it_back() {
+    fn new_tables_displace_last_level_metadata_until_compacted() {
         let (whole, _) = loaded(1 << 20);
         let all = whole.stats().mapped_bytes;
-        assert_eq!(residents(&whole), (Vec::new(), all as usize));
-        let room = all * 9 / 10;
-        let (engine, tree) = loaded(room as usize * 8 / 7);
-        let (above, first) = residents(&engine);
-        assert!(above.is_empty() && (room * 8 / 10..=room).contains(&(first as u64)), "{first} of {room}");
+        assert_eq!(pinned_state(&whole), (Vec::new(), all as usize));
+        let budget = all * 9 / 10;
+        let (engine, tree) = loaded(budget as usize * 8 / 7);
+        let (above, first) = pinned_state(&engine);
+        assert!(above.is_empty() && (budget * 8 / 10..=budget).contains(&(first as u64)), "{first} of {budget}");
         assert_eq!(engine.stats().mapped_bytes, first as u64);
 
-        written(&tree, 500..600, 4001);
+        write_keys(&tree, 500..600, 4001);
         flush(&tree, 4100);
-        let (above, then) = residents(&engine);
-        assert!(!above.is_empty() && above.iter().all(|resident| *resident == All), "{above:?}");
-        assert!(then < first && engine.stats().mapped_bytes <= room, "{then} after {first}");
+        let (above, then) = pinned_state(&engine);
+        assert!(!above.is_empty() && above.iter().all(|pinning| *pinning == All), "{above:?}");
+        assert!(then < first && engine.stats().mapped_bytes <= budget, "{then} after {first}");
 
-        block_on(tree.settle()).unwrap();
-        let (above, now) = residents(&engine);
-        assert!(above.is_empty() && now > then && engine.stats().mapped_bytes <= room, "{now} after {then}");
+        block_on(tree.compact_fully()).unwrap();
+        let (above, now) = pinned_state(&engine);
+        assert!(above.is_empty() && now > then && engine.stats().mapped_bytes <= budget, "{now} after {then}");
         // The whole table is gone, and with it what it took.
         (0..2000)
             .zip(4101..)
             .for_each(|(n, index): (u64, u64)| tree.delete(index, KeyspaceId(1), format!("{n:06}").as_bytes()));
         flush(&tree, 6100);
-        block_on(tree.settle()).unwrap();
+        block_on(tree.compact_fully()).unwrap();
         assert_eq!(engine.stats().mapped_bytes, 0);
     }
 
-    fn piece(is_last: bool, resident: Resident) -> Piece {
-        Piece { is_last, is_mixed: false, resident, index_bytes: 10, filter_bytes: 12 }
+    fn candidate(is_last_level: bool, pinning: Pinning) -> PinCandidate {
+        PinCandidate { is_last_level, is_multi_keyspace: false, pinning, index_bytes: 10, filter_bytes: 12 }
     }
 
     #[test]
-    fn filters_of_last_levels_go_first_and_then_their_indexes() {
-        let pieces = [piece(true, All), piece(false, All), piece(true, All)];
-        let planned = |room_bytes| plan(&pieces, room_bytes);
+    fn last_level_filters_are_unpinned_before_indexes() {
+        let candidates = [candidate(true, All), candidate(false, All), candidate(true, All)];
+        let planned = |budget_bytes| plan_pinning(&candidates, budget_bytes);
         assert_eq!(planned(66), [All, All, All]);
         assert_eq!(planned(65), [All, All, Index]);
         assert_eq!(planned(42), [Index, All, Index]);
@@ -269,21 +278,21 @@ mod tests {
     }
 
     #[test]
-    fn the_index_of_several_keyspaces_stays_where_others_go() {
-        let mixed = Piece { is_mixed: true, ..piece(true, Nothing) };
-        assert_eq!(plan(&[piece(true, All), mixed], 10), [Nothing, Index]);
-        assert_eq!(plan(&[piece(true, All), mixed], 32), [All, Index], "its filter is like others");
+    fn multi_keyspace_index_is_unpinned_last() {
+        let mixed = PinCandidate { is_multi_keyspace: true, ..candidate(true, Nothing) };
+        assert_eq!(plan_pinning(&[candidate(true, All), mixed], 10), [Nothing, Index]);
+        assert_eq!(plan_pinning(&[candidate(true, All), mixed], 32), [All, Index], "its filter is like others");
     }
 
     #[test]
-    fn what_is_there_stays_before_others_of_its_kind() {
+    fn already_pinned_metadata_has_priority() {
         assert_eq!(
-            plan(&[piece(true, Nothing), piece(true, All)], 22),
+            plan_pinning(&[candidate(true, Nothing), candidate(true, All)], 22),
             [Index, Index],
             "an index comes before a filter"
         );
-        assert_eq!(plan(&[piece(true, Index), piece(true, All)], 32), [Index, All]);
-        assert_eq!(plan(&[piece(true, Nothing), piece(true, Index)], 10), [Nothing, Index]);
-        assert_eq!(plan(&[piece(true, Nothing)], 100), [All], "and what fits comes back");
+        assert_eq!(plan_pinning(&[candidate(true, Index), candidate(true, All)], 32), [Index, All]);
+        assert_eq!(plan_pinning(&[candidate(true, Nothing), candidate(true, Index)], 10), [Nothing, Index]);
+        assert_eq!(plan_pinning(&[candidate(true, Nothing)], 100), [All], "and what fits comes back");
     }
 }

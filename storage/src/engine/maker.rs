@@ -3,11 +3,11 @@
 use crate::disk::Disk;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
-use crate::gate::{Pace, Share, Work};
+use crate::gate::{JobKind, JobShares, YieldBudget};
 use crate::manifest::join;
 use crate::sst::TableId;
 use crate::sst::builder::TableBuilder;
-use crate::sst::home::Trash;
+use crate::sst::home::ObsoleteFiles;
 use crate::sst::reader::table_name;
 use crate::sst::writer::TableWriter;
 use rand_chacha::ChaCha12Rng;
@@ -18,61 +18,62 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Numbers of table files and ids of tables, each given once. Clones give of the same ones.
 #[derive(Clone, Debug)]
-pub(crate) struct Names(Arc<Left>);
+pub(crate) struct IdAllocator(Arc<IdState>);
 
 #[derive(Debug)]
-struct Left {
-    file: AtomicU64,
-    ids: Mutex<ChaCha12Rng>,
+struct IdState {
+    next_file: AtomicU64,
+    rng: Mutex<ChaCha12Rng>,
 }
 
-impl Names {
+impl IdAllocator {
     /// Numbers from `first` on.
-    pub fn new(first: u64, ids: ChaCha12Rng) -> Names {
-        Names(Arc::new(Left { file: AtomicU64::new(first), ids: Mutex::new(ids) }))
+    pub fn new(first: u64, rng: ChaCha12Rng) -> IdAllocator {
+        IdAllocator(Arc::new(IdState { next_file: AtomicU64::new(first), rng: Mutex::new(rng) }))
     }
 
     /// The number of a table file never used before.
-    pub fn file(&self) -> u64 {
-        self.0.file.fetch_add(1, Ordering::Relaxed)
+    pub fn next_file_number(&self) -> u64 {
+        self.0.next_file.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn id(&self) -> TableId {
-        TableId(draw(&mut self.0.ids.lock().unwrap_or_else(PoisonError::into_inner)))
+    fn next_table_id(&self) -> TableId {
+        TableId(random_id(&mut self.0.rng.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
 /// What all threads that make tables of one store have in common.
 #[derive(Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct FactoryContext {
     /// The tables' folder.
     pub dir: String,
-    pub names: Names,
+    pub ids: IdAllocator,
     pub options: EngineOptions,
-    pub trash: Trash,
+    pub obsolete: ObsoleteFiles,
 }
 
 /// Makes tables on one thread.
-pub(crate) struct Maker<D> {
+pub(crate) struct TableFactory<D> {
     pub disk: D,
     /// How flushes and merges of this thread share its time.
-    pub share: Rc<Share>,
-    pub common: Common,
+    pub shares: Rc<JobShares>,
+    pub context: FactoryContext,
 }
 
-impl<D: Disk> Maker<D> {
+impl<D: Disk> TableFactory<D> {
     /// Begins a new table of a level.
-    pub async fn table(&self, level: u8, work: Work) -> Result<TableWriter<D>, StorageError> {
-        let Common { dir, names, options, trash } = &self.common;
-        let (number, id) = (names.file(), names.id());
+    pub async fn create_table(&self, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
+        let FactoryContext { dir, ids, options, obsolete } = &self.context;
+        let (number, id) = (ids.next_file_number(), ids.next_table_id());
         let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(level));
-        let (path, beside) = (join(dir, &table_name(number)), (trash.clone(), Pace::beside(&self.share, work)));
-        TableWriter::create(self.disk.clone(), path, number, id, builder, beside).await
+        let (path, extras) =
+            (join(dir, &table_name(number)), (obsolete.clone(), YieldBudget::for_job(&self.shares, kind)));
+        TableWriter::create(self.disk.clone(), path, number, id, builder, extras).await
     }
 }
 
 /// The random stream of one opening; `stream` tells manifests from tables.
-pub(crate) fn ids(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
+pub(crate) fn id_rng(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
     let mut bytes = [0; 32];
     for (to, word) in bytes.chunks_exact_mut(8).zip([seed, number, stream, 0]) {
         to.copy_from_slice(&word.to_le_bytes());
@@ -81,7 +82,7 @@ pub(crate) fn ids(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
 }
 
 /// The next id of a stream.
-pub(crate) fn draw(rng: &mut ChaCha12Rng) -> [u8; 16] {
+pub(crate) fn random_id(rng: &mut ChaCha12Rng) -> [u8; 16] {
     let mut bytes = [0; 16];
     rng.fill_bytes(&mut bytes);
     bytes

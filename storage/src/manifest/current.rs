@@ -3,10 +3,10 @@
 use crate::disk::{ALIGN, DiskBuf};
 use crate::error::StorageError;
 use crate::manifest::record::MANIFEST_VERSION;
-use crate::sst::damaged;
+use crate::sst::corruption;
 
 const MAGIC: [u8; 4] = *b"RKCU";
-const CRC_AT: usize = ALIGN - 4;
+const CRC_OFFSET: usize = ALIGN - 4;
 
 /// A manifest's number and id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +28,8 @@ impl Current {
         buf[4..6].copy_from_slice(&MANIFEST_VERSION.to_le_bytes());
         buf[8..16].copy_from_slice(&self.number.to_le_bytes());
         buf[16..32].copy_from_slice(&self.id);
-        let crc = crc32c::crc32c(&buf[..CRC_AT]);
-        buf[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&buf[..CRC_OFFSET]);
+        buf[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         buf
     }
 
@@ -37,23 +37,27 @@ impl Current {
     pub(super) fn decode(bytes: &[u8], path: &str) -> Result<Current, StorageError> {
         let part = |at: usize, n: usize| bytes.get(at..at + n).unwrap_or_default();
         if bytes.len() != ALIGN {
-            return Err(damaged(path, 0, format!("{ALIGN} bytes"), format!("{} bytes", bytes.len())));
+            return Err(corruption(path, 0, format!("{ALIGN} bytes"), format!("{} bytes", bytes.len())));
         }
-        let (expected, got) = (u32_of(part(CRC_AT, 4)), crc32c::crc32c(part(0, CRC_AT)));
+        let (expected, got) = (read_u32_le(part(CRC_OFFSET, 4)), crc32c::crc32c(part(0, CRC_OFFSET)));
         if part(0, 4) != MAGIC || expected != got {
-            return Err(damaged(path, 0, format!("magic RKCU and crc {expected:#010x}"), format!("{got:#010x}")));
+            return Err(corruption(path, 0, format!("magic RKCU and crc {expected:#010x}"), format!("{got:#010x}")));
         }
-        let version = u32_of(part(4, 2));
+        let version = read_u32_le(part(4, 2));
         if version > u32::from(MANIFEST_VERSION) {
-            return Err(StorageError::Newer { path: path.to_owned(), got: version, known: MANIFEST_VERSION.into() });
+            return Err(StorageError::UnsupportedVersion {
+                path: path.to_owned(),
+                got: version,
+                known: MANIFEST_VERSION.into(),
+            });
         }
         let mut id = [0; 16];
         id.copy_from_slice(part(16, 16));
-        let number = u64::from(u32_of(part(8, 4))) | u64::from(u32_of(part(12, 4))) << 32;
+        let number = u64::from(read_u32_le(part(8, 4))) | u64::from(read_u32_le(part(12, 4))) << 32;
         Ok(Current { number, id })
     }
 }
 
-fn u32_of(bytes: &[u8]) -> u32 {
+fn read_u32_le(bytes: &[u8]) -> u32 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }

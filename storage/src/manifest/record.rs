@@ -15,34 +15,34 @@ use ringkv_wire::ids::{KeyspaceId, ShardId};
 pub const MANIFEST_VERSION: u16 = 2;
 pub(super) const EDIT_MAGIC: u32 = u32::from_le_bytes(*b"RKME");
 /// Bytes of an edit before its records.
-pub(super) const EDIT_HEAD_BYTES: usize = 32;
+pub(super) const EDIT_HEADER_BYTES: usize = 32;
 const SECTORS_PER_PAGE: usize = ALIGN / SECTOR_BYTES;
 /// Bytes of a table before its keys; of version 1, where this was all.
-const TABLE_BYTES: usize = 56;
-const TABLE_BYTES_1: usize = 32;
+const TABLE_ENTRY_BYTES: usize = 56;
+const TABLE_ENTRY_BYTES_V1: usize = 32;
 /// A bound is kept up to this length.
 const BOUND_BYTES_MAX: usize = 1024;
-const GREATEST_CUT: u8 = 1;
+const LARGEST_TRUNCATED: u8 = 1;
 /// Runs and files are counted up from 1.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
 /// What is read, by name, and the most that is ever written.
 type Limits<const N: usize> = [(&'static str, u64, u64); N];
 
-fn limits_of(place: &TableRef) -> Limits<2> {
-    [("file number", place.number, NUMBER_MAX), ("file bytes", place.bytes, TABLE_BYTES_MAX)]
+fn limits_of(file: &TableRef) -> Limits<2> {
+    [("file number", file.number, NUMBER_MAX), ("file bytes", file.bytes, TABLE_BYTES_MAX)]
 }
 
-fn within<const N: usize>(limits: &Limits<N>) -> Result<(), WireError> {
+fn check_limits<const N: usize>(limits: &Limits<N>) -> Result<(), WireError> {
     match limits.iter().find(|(_, got, limit)| got > limit) {
-        Some(&(what, got, limit)) => Err(WireError::Limit { what, got, limit }),
+        Some(&(what, got, limit)) => Err(WireError::LimitExceeded { what, got, limit }),
         None => Ok(()),
     }
 }
 
 /// What a tree's tables reflect: the state of its shard at a log index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flushed {
+pub struct FlushPoint {
     /// Everything up to this log index is in the tables.
     pub index: u64,
     /// The term of the entry at that index.
@@ -56,58 +56,58 @@ pub struct Flushed {
 }
 
 /// What makes a key of one that was cut which is greater than those that begin like it.
-const BEHIND_BYTES: usize = 32;
+const UPPER_BOUND_PADDING_BYTES: usize = 32;
 
 /// Between which keys a table's lie. Long ones are cut, so that it may look wider than it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    least: (KeyspaceId, Bytes),
-    greatest: (KeyspaceId, Bytes),
+    smallest: (KeyspaceId, Bytes),
+    largest: (KeyspaceId, Bytes),
     /// All keys that begin like the greatest belong to it.
-    greatest_cut: bool,
+    largest_truncated: bool,
 }
 
 impl Bounds {
     /// From `least` to `greatest`, both included.
-    pub fn of(least: TreeKey<'_>, greatest: TreeKey<'_>) -> Bounds {
-        let kept = |key: TreeKey<'_>| (key.0, Bytes::copy_from_slice(key.1));
-        Bounds { least: kept(least), greatest: kept(greatest), greatest_cut: false }
+    pub fn new(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> Bounds {
+        let to_owned = |key: TreeKey<'_>| (key.0, Bytes::copy_from_slice(key.1));
+        Bounds { smallest: to_owned(smallest), largest: to_owned(largest), largest_truncated: false }
     }
 
     /// All keys.
     pub fn all() -> Bounds {
         let empty = |keyspace| (KeyspaceId(keyspace), Bytes::new());
-        Bounds { least: empty(0), greatest: empty(u32::MAX), greatest_cut: true }
+        Bounds { smallest: empty(0), largest: empty(u32::MAX), largest_truncated: true }
     }
 
     /// No key is less.
     #[inline]
-    pub fn least(&self) -> TreeKey<'_> {
-        (self.least.0, &self.least.1)
+    pub fn smallest(&self) -> TreeKey<'_> {
+        (self.smallest.0, &self.smallest.1)
     }
 
     /// No key is greater, but those that begin like it when it was cut.
     #[inline]
-    pub fn greatest(&self) -> TreeKey<'_> {
-        (self.greatest.0, &self.greatest.1)
+    pub fn largest(&self) -> TreeKey<'_> {
+        (self.largest.0, &self.largest.1)
     }
 
     /// Whether only the beginning of the greatest key is known.
-    pub fn greatest_is_cut(&self) -> bool {
-        self.greatest_cut
+    pub fn is_largest_truncated(&self) -> bool {
+        self.largest_truncated
     }
 
     /// Whether a key lies between them.
     #[inline]
-    pub fn cover(&self, key: TreeKey<'_>) -> bool {
-        let cut = || self.greatest_cut && key.0 == self.greatest.0 && key.1.starts_with(&self.greatest.1);
-        self.least() <= key && (key <= self.greatest() || cut())
+    pub fn contains(&self, key: TreeKey<'_>) -> bool {
+        let has_prefix = || self.largest_truncated && key.0 == self.largest.0 && key.1.starts_with(&self.largest.1);
+        self.smallest() <= key && (key <= self.largest() || has_prefix())
     }
 
-    fn cut(&self) -> Bounds {
-        let cut = |key: &(KeyspaceId, Bytes)| (key.0, key.1.slice(..key.1.len().min(BOUND_BYTES_MAX)));
-        let greatest_cut = self.greatest_cut || self.greatest.1.len() > BOUND_BYTES_MAX;
-        Bounds { least: cut(&self.least), greatest: cut(&self.greatest), greatest_cut }
+    fn truncated(&self) -> Bounds {
+        let truncate = |key: &(KeyspaceId, Bytes)| (key.0, key.1.slice(..key.1.len().min(BOUND_BYTES_MAX)));
+        let largest_truncated = self.largest_truncated || self.largest.1.len() > BOUND_BYTES_MAX;
+        Bounds { smallest: truncate(&self.smallest), largest: truncate(&self.largest), largest_truncated }
     }
 }
 
@@ -115,7 +115,7 @@ impl Bounds {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableEntry {
     /// Id, file, length.
-    pub place: TableRef,
+    pub file: TableRef,
     /// 0: made by a flush, or from such tables only; else the level.
     pub level: u8,
     /// Tables of one level and one run do not overlap; of two runs of a level the higher number is newer.
@@ -126,50 +126,51 @@ pub struct TableEntry {
 
 impl TableEntry {
     /// The same with the bounds that the open table tells.
-    pub(crate) fn known_by(self, properties: &Properties) -> TableEntry {
-        TableEntry { bounds: Bounds::of(properties.least(), properties.greatest()), ..self }
+    pub(crate) fn with_exact_bounds(self, properties: &Properties) -> TableEntry {
+        TableEntry { bounds: Bounds::new(properties.smallest(), properties.largest()), ..self }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let bounds = self.bounds.cut();
-        out.put(&self.place.id.0);
-        for number in [self.place.number, self.place.bytes, self.run] {
+        let bounds = self.bounds.truncated();
+        out.put(&self.file.id.0);
+        for number in [self.file.number, self.file.bytes, self.run] {
             out.put_u64(number);
         }
-        out.put(&[self.level, if bounds.greatest_cut { GREATEST_CUT } else { 0 }]);
-        out.put_u16(bounds.least.1.len() as u16);
-        out.put_u16(bounds.greatest.1.len() as u16);
+        out.put(&[self.level, if bounds.largest_truncated { LARGEST_TRUNCATED } else { 0 }]);
+        out.put_u16(bounds.smallest.1.len() as u16);
+        out.put_u16(bounds.largest.1.len() as u16);
         out.put_u16(0);
-        out.put_u32(bounds.least.0.0);
-        out.put_u32(bounds.greatest.0.0);
-        out.put(&bounds.least.1);
-        out.put(&bounds.greatest.1);
+        out.put_u32(bounds.smallest.0.0);
+        out.put_u32(bounds.largest.0.0);
+        out.put(&bounds.smallest.1);
+        out.put(&bounds.largest.1);
     }
 
     fn decode(r: &mut Reader) -> Result<TableEntry, WireError> {
-        let place = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
+        let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
         let (run, level, flags) = (r.u64()?, r.u8()?, r.u8()?);
-        within(&[("level", level.into(), LAST_LEVEL.into()), ("run", run, NUMBER_MAX)])?;
-        within(&limits_of(&place))?;
-        let (least_bytes, greatest_bytes, _) = (r.u16()?, r.u16()?, r.u16()?);
-        let (least, greatest) = (KeyspaceId(r.u32()?), KeyspaceId(r.u32()?));
-        let least = (least, Bytes::copy_from_slice(&r.take(usize::from(least_bytes))?));
-        let (mut last, greatest_cut) = (r.take(usize::from(greatest_bytes))?.to_vec(), flags & GREATEST_CUT != 0);
-        if greatest_cut && last.len() == BOUND_BYTES_MAX {
+        check_limits(&[("level", level.into(), LAST_LEVEL.into()), ("run", run, NUMBER_MAX)])?;
+        check_limits(&limits_of(&file))?;
+        let (smallest_bytes, largest_bytes, _) = (r.u16()?, r.u16()?, r.u16()?);
+        let (smallest, largest) = (KeyspaceId(r.u32()?), KeyspaceId(r.u32()?));
+        let smallest = (smallest, Bytes::copy_from_slice(&r.take(usize::from(smallest_bytes))?));
+        let (mut last, largest_truncated) =
+            (r.take(usize::from(largest_bytes))?.to_vec(), flags & LARGEST_TRUNCATED != 0);
+        if largest_truncated && last.len() == BOUND_BYTES_MAX {
             // Behind the keys that begin so, until the open table tells its last one: whoever asks what lies above a table that does
             // not open would overlook them.
-            last.extend([0xff; BEHIND_BYTES]);
+            last.extend([0xff; UPPER_BOUND_PADDING_BYTES]);
         }
-        let greatest = (greatest, Bytes::from(last));
-        let bounds = Bounds { least, greatest, greatest_cut };
-        Ok(TableEntry { place, level, run, bounds })
+        let largest = (largest, Bytes::from(last));
+        let bounds = Bounds { smallest, largest, largest_truncated };
+        Ok(TableEntry { file, level, run, bounds })
     }
 
     /// Table number `at` from the newest of `count`: version 1 knew neither levels nor bounds.
-    fn decode_1(r: &mut Reader, at: usize, count: usize) -> Result<TableEntry, WireError> {
-        let place = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
-        within(&limits_of(&place))?;
-        Ok(TableEntry { place, level: 0, run: (count - at) as u64, bounds: Bounds::all() })
+    fn decode_v1(r: &mut Reader, at: usize, count: usize) -> Result<TableEntry, WireError> {
+        let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
+        check_limits(&limits_of(&file))?;
+        Ok(TableEntry { file, level: 0, run: (count - at) as u64, bounds: Bounds::all() })
     }
 }
 
@@ -177,7 +178,7 @@ impl TableEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TreeRecord {
     /// What the tables reflect.
-    pub at: Flushed,
+    pub flush_point: FlushPoint,
     /// The tables: those of one run side by side, newest run first.
     pub tables: Vec<TableEntry>,
 }
@@ -186,12 +187,14 @@ impl TreeRecord {
     fn encode(&self, shard: ShardId, out: &mut Vec<u8>) {
         out.put_u32(shard.0);
         out.put_u32(self.tables.len() as u32);
-        for number in [self.at.index, self.at.term, self.at.log_time_ms, self.at.config_index] {
+        for number in
+            [self.flush_point.index, self.flush_point.term, self.flush_point.log_time_ms, self.flush_point.config_index]
+        {
             out.put_u64(number);
         }
-        out.put_u32(self.at.config.len() as u32);
+        out.put_u32(self.flush_point.config.len() as u32);
         out.put_u32(0);
-        out.put(&self.at.config);
+        out.put(&self.flush_point.config);
         self.tables.iter().for_each(|table| table.encode(out));
     }
 
@@ -202,16 +205,16 @@ impl TreeRecord {
         r.u32()?;
         // Its own memory: the rest of the manifest is not kept.
         let config = Bytes::copy_from_slice(&r.take(config_bytes)?);
-        let room = r.left() / if version == 1 { TABLE_BYTES_1 } else { TABLE_BYTES };
-        if count > room {
-            return Err(WireError::Limit { what: "tables", got: count as u64, limit: room as u64 });
+        let max_tables = r.remaining() / if version == 1 { TABLE_ENTRY_BYTES_V1 } else { TABLE_ENTRY_BYTES };
+        if count > max_tables {
+            return Err(WireError::LimitExceeded { what: "tables", got: count as u64, limit: max_tables as u64 });
         }
         let mut tables = Vec::with_capacity(count);
         for at in 0..count {
-            let table = if version == 1 { TableEntry::decode_1(r, at, count)? } else { TableEntry::decode(r)? };
+            let table = if version == 1 { TableEntry::decode_v1(r, at, count)? } else { TableEntry::decode(r)? };
             tables.push(table);
         }
-        Ok((shard, TreeRecord { at: Flushed { index, term, log_time_ms, config_index, config }, tables }))
+        Ok((shard, TreeRecord { flush_point: FlushPoint { index, term, log_time_ms, config_index, config }, tables }))
     }
 }
 
@@ -228,8 +231,8 @@ pub(super) fn encode_edit<'r>(
         record.encode(*shard, &mut body);
         count += 1;
     }
-    let sectors = (EDIT_HEAD_BYTES + body.len()).div_ceil(PAYLOAD_BYTES).next_multiple_of(SECTORS_PER_PAGE);
-    let mut payload = Vec::with_capacity(EDIT_HEAD_BYTES + body.len());
+    let sectors = (EDIT_HEADER_BYTES + body.len()).div_ceil(PAYLOAD_BYTES).next_multiple_of(SECTORS_PER_PAGE);
+    let mut payload = Vec::with_capacity(EDIT_HEADER_BYTES + body.len());
     payload.put_u32(EDIT_MAGIC);
     payload.put_u16(MANIFEST_VERSION);
     payload.put_u16(0);
@@ -238,7 +241,7 @@ pub(super) fn encode_edit<'r>(
     payload.put_u32(body.len() as u32);
     payload.put_u32(count);
     payload.put_u32(0);
-    assert_eq!(payload.len(), EDIT_HEAD_BYTES);
+    assert_eq!(payload.len(), EDIT_HEADER_BYTES);
     payload.put(&body);
     let mut buf = DiskBuf::zeroed(sectors * SECTOR_BYTES);
     sector::pack(seed, number, index, &payload, &mut buf);
@@ -247,7 +250,7 @@ pub(super) fn encode_edit<'r>(
 
 /// The head of an edit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EditHead {
+pub(super) struct EditHeader {
     pub(super) magic: u32,
     pub(super) version: u16,
     pub(super) number: u64,
@@ -256,11 +259,11 @@ pub(super) struct EditHead {
     pub(super) records: u32,
 }
 
-impl EditHead {
-    pub(super) fn decode(payload: &[u8]) -> Result<EditHead, WireError> {
-        let mut r = Reader::new(Bytes::copy_from_slice(payload.get(..EDIT_HEAD_BYTES).unwrap_or_default()));
+impl EditHeader {
+    pub(super) fn decode(payload: &[u8]) -> Result<EditHeader, WireError> {
+        let mut r = Reader::new(Bytes::copy_from_slice(payload.get(..EDIT_HEADER_BYTES).unwrap_or_default()));
         let (magic, version, _) = (r.u32()?, r.u16()?, r.u16()?);
-        Ok(EditHead { magic, version, number: r.u64()?, sectors: r.u32()?, bytes: r.u32()?, records: r.u32()? })
+        Ok(EditHeader { magic, version, number: r.u64()?, sectors: r.u32()?, bytes: r.u32()?, records: r.u32()? })
     }
 }
 

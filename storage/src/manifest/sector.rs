@@ -28,14 +28,14 @@ pub(super) enum Sector<'s> {
     /// Never written.
     Zero,
     /// Written, and just here.
-    Whole {
+    Valid {
         /// What it belongs to.
         number: u64,
         /// What it carries.
         payload: &'s [u8],
     },
     /// Neither: not the work of a crash.
-    Rotten {
+    Corrupt {
         /// The checksum it carries.
         expected: u32,
         /// The checksum of its bytes.
@@ -62,13 +62,13 @@ pub(super) fn pack(seed: u32, number: u64, index: u32, payload: &[u8], out: &mut
 
 /// Tells what sector `index` of a file is, from its 512 bytes.
 pub(super) fn classify(seed: u32, index: u32, bytes: &[u8]) -> Sector<'_> {
-    let Ok(layout) = Layout::ref_from_bytes(bytes) else { return Sector::Rotten { expected: 0, got: 0 } };
+    let Ok(layout) = Layout::ref_from_bytes(bytes) else { return Sector::Corrupt { expected: 0, got: 0 } };
     let got = crc32c::crc32c_append(seed, &bytes[..SECTOR_BYTES - 4]);
     let expected = layout.crc.get();
     if expected == got && layout.index.get() == index && layout.number.get() != 0 {
-        return Sector::Whole { number: layout.number.get(), payload: &layout.payload };
+        return Sector::Valid { number: layout.number.get(), payload: &layout.payload };
     }
-    if bytes.iter().all(|b| *b == 0) { Sector::Zero } else { Sector::Rotten { expected, got } }
+    if bytes.iter().all(|b| *b == 0) { Sector::Zero } else { Sector::Corrupt { expected, got } }
 }
 
 #[cfg(test)]
@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_knows_its_bytes_its_place_and_its_file() {
+    fn checksum_covers_payload_position_and_file() {
         let mut out = vec![0; 3 * SECTOR_BYTES];
         let payload: Vec<u8> = (0..1000).map(|i| i as u8).collect();
         pack(7, 9, 4, &payload, &mut out);
         let mut read = Vec::new();
         for (at, bytes) in out.chunks(SECTOR_BYTES).enumerate() {
-            let Sector::Whole { number: 9, payload } = classify(7, 4 + at as u32, bytes) else {
+            let Sector::Valid { number: 9, payload } = classify(7, 4 + at as u32, bytes) else {
                 panic!("sector {at} is not whole")
             };
             read.extend_from_slice(payload);
@@ -90,13 +90,13 @@ mod tests {
         assert_eq!(read[..1000], payload[..]);
         assert!(read[1000..].iter().all(|b| *b == 0));
         let first = &out[..SECTOR_BYTES];
-        assert!(matches!(classify(7, 5, first), Sector::Rotten { .. }), "another place");
-        assert!(matches!(classify(8, 4, first), Sector::Rotten { .. }), "another file");
+        assert!(matches!(classify(7, 5, first), Sector::Corrupt { .. }), "another place");
+        assert!(matches!(classify(8, 4, first), Sector::Corrupt { .. }), "another file");
         assert_eq!(classify(7, 0, &[0; SECTOR_BYTES]), Sector::Zero);
         for bit in 0..SECTOR_BYTES * 8 {
-            let mut rotten = first.to_vec();
-            rotten[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(classify(7, 4, &rotten), Sector::Rotten { .. }), "bit {bit}");
+            let mut corrupt = first.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(classify(7, 4, &corrupt), Sector::Corrupt { .. }), "bit {bit}");
         }
     }
 }

@@ -7,26 +7,27 @@ use ringkv_wire::ids::KeyspaceId;
 
 fn record(index: u64, tables: usize) -> TreeRecord {
     let table = |n: usize| {
-        let place = TableRef { id: TableId([n as u8; 16]), number: n as u64, bytes: 4096 * (n as u64 + 1) };
+        let file = TableRef { id: TableId([n as u8; 16]), number: n as u64, bytes: 4096 * (n as u64 + 1) };
         let key = |n: usize| (KeyspaceId(n as u32), Bytes::from(n.to_string()));
-        let ((least_in, least), (greatest_in, greatest)) = (key(n), key(2 * n + 1));
-        let bounds = Bounds::of((least_in, &least), (greatest_in, &greatest));
-        TableEntry { place, level: (n % 7) as u8, run: n as u64 * 3, bounds }
+        let ((min_keyspace, smallest), (max_keyspace, largest)) = (key(n), key(2 * n + 1));
+        let bounds = Bounds::new((min_keyspace, &smallest), (max_keyspace, &largest));
+        TableEntry { file, level: (n % 7) as u8, run: n as u64 * 3, bounds }
     };
-    let at = Flushed { index, term: 3, log_time_ms: 99, config_index: 2, config: Bytes::from_static(b"abc") };
-    TreeRecord { at, tables: (0..tables).map(table).collect() }
+    let flush_point =
+        FlushPoint { index, term: 3, log_time_ms: 99, config_index: 2, config: Bytes::from_static(b"abc") };
+    TreeRecord { flush_point, tables: (0..tables).map(table).collect() }
 }
 
 fn open(disk: &FaultDisk) -> Result<Manifest<FaultDisk>, StorageError> {
     block_on(Manifest::open(disk.clone(), "", false, |n| [n as u8; 16]))
 }
 
-fn commit(manifest: &Manifest<FaultDisk>, shard: u32, record: TreeRecord) -> Result<(), StorageError> {
-    block_on(async { manifest.edit().await.commit(ShardId(shard), record).await })
+fn apply_edit(manifest: &Manifest<FaultDisk>, shard: u32, record: TreeRecord) -> Result<(), StorageError> {
+    block_on(async { manifest.edit().await.apply(ShardId(shard), record).await })
 }
 
 fn path(manifest: &Manifest<FaultDisk>) -> String {
-    manifest.0.path(manifest.number())
+    manifest.0.manifest_path(manifest.number())
 }
 
 /// A manifest of 4 edits, the last of two pages, and what it says.
@@ -34,20 +35,20 @@ fn four_edits() -> (FaultDisk, String, BTreeMap<ShardId, TreeRecord>) {
     let disk = FaultDisk::new(1);
     let manifest = open(&disk).expect("opens");
     for (shard, tables) in [(1, 2), (2, 0), (1, 200)] {
-        commit(&manifest, shard, record(u64::from(shard) * 10 + tables as u64, tables)).expect("commits");
+        apply_edit(&manifest, shard, record(u64::from(shard) * 10 + tables as u64, tables)).expect("commits");
     }
     (disk, path(&manifest), manifest.trees())
 }
 
-const FIRST: usize = 4096;
-const LAST: std::ops::Range<usize> = 3 * FIRST..5 * FIRST;
+const PAGE_BYTES: usize = 4096;
+const LAST_EDIT: std::ops::Range<usize> = 3 * PAGE_BYTES..5 * PAGE_BYTES;
 
 fn recovered(bytes: &[u8]) -> Result<recover::Recovered, StorageError> {
     recover::recover(bytes, crc32c::crc32c(&[1; 16]), "m")
 }
 
 #[test]
-fn what_is_committed_is_read_back() {
+fn applied_edits_are_read_back() {
     let (disk, _, trees) = four_edits();
     assert_eq!(trees.len(), 2);
     assert_eq!(trees[&ShardId(1)], record(210, 200));
@@ -58,39 +59,43 @@ fn what_is_committed_is_read_back() {
 }
 
 #[test]
-fn a_torn_last_edit_is_cut_whatever_sectors_are_missing() {
+fn torn_last_edit_is_discarded_whichever_sectors_are_missing() {
     let (disk, path, trees) = four_edits();
     let bytes = disk.peek(&path).unwrap();
     assert_eq!(recovered(&bytes).unwrap().trees, trees);
     for missing in (1..1u32 << 16).step_by(13).chain((0..16).map(|sector| 1 << sector)) {
         let mut torn = bytes.clone();
         for sector in (0..16).filter(|sector| missing & (1 << sector) != 0) {
-            torn[LAST][sector * 512..][..512].fill(0);
+            torn[LAST_EDIT][sector * 512..][..512].fill(0);
         }
-        let got = recovered(&torn[..LAST.end + 512]).unwrap();
-        assert_eq!((got.last, got.trees[&ShardId(1)].at.index), (3, 12), "sectors {missing:#06x} are missing");
+        let got = recovered(&torn[..LAST_EDIT.end + 512]).unwrap();
+        assert_eq!(
+            (got.last_edit, got.trees[&ShardId(1)].flush_point.index),
+            (3, 12),
+            "sectors {missing:#06x} are missing"
+        );
         // The same with rot in what is left of it: not the work of a crash.
         if let Some(left) = (0..16).find(|sector| missing & (1 << sector) == 0) {
-            torn[LAST][left * 512 + 77] ^= 1;
-            assert!(matches!(recovered(&torn), Err(StorageError::Damaged { .. })));
+            torn[LAST_EDIT][left * 512 + 77] ^= 1;
+            assert!(matches!(recovered(&torn), Err(StorageError::Corruption { .. })));
         }
     }
 }
 
 #[test]
-fn a_missing_edit_before_a_whole_one_is_damage() {
+fn missing_edit_before_a_valid_one_is_corruption() {
     let (disk, path, _) = four_edits();
     let bytes = disk.peek(&path).unwrap();
     for page in 0..3 {
         for sectors in [0..8, 0..1, 3..4, 7..8] {
             let mut lost = bytes.clone();
-            lost[page * FIRST..][sectors.start * 512..sectors.end * 512].fill(0);
+            lost[page * PAGE_BYTES..][sectors.start * 512..sectors.end * 512].fill(0);
             let got = recovered(&lost);
-            assert!(matches!(got, Err(StorageError::Damaged { .. })), "sectors {sectors:?} of page {page}: {got:?}");
+            assert!(matches!(got, Err(StorageError::Corruption { .. })), "sectors {sectors:?} of page {page}: {got:?}");
         }
         let mut swapped = bytes.clone();
-        let (first, second) = swapped.split_at_mut((page + 1) * FIRST);
-        first[page * FIRST..].swap_with_slice(&mut second[..FIRST]);
+        let (first, second) = swapped.split_at_mut((page + 1) * PAGE_BYTES);
+        first[page * PAGE_BYTES..].swap_with_slice(&mut second[..PAGE_BYTES]);
         assert!(recovered(&swapped).is_err(), "pages in the wrong place");
     }
     assert!(recovered(&[]).is_err() && recovered(&[0; 8192]).is_err(), "edit 1 must be there");
@@ -98,18 +103,18 @@ fn a_missing_edit_before_a_whole_one_is_damage() {
 }
 
 #[test]
-fn a_newer_edit_is_refused_by_name() {
+fn newer_edit_version_is_rejected_as_unsupported() {
     let mut payload = Vec::new();
     payload.extend_from_slice(b"RKME");
     payload.extend_from_slice(&[3, 0, 0, 0]);
     payload.resize(100, 7);
-    let mut bytes = vec![0; FIRST];
+    let mut bytes = vec![0; PAGE_BYTES];
     crate::manifest::sector::pack(crc32c::crc32c(&[1; 16]), 1, 0, &payload, &mut bytes);
-    assert!(matches!(recovered(&bytes), Err(StorageError::Newer { got: 3, known: 2, .. })));
+    assert!(matches!(recovered(&bytes), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
 }
 
 #[test]
-fn strangers_with_right_checksums_are_damage_not_a_panic() {
+fn malformed_edit_with_valid_checksums_does_not_panic() {
     for word in [0u32, 1, 7, 8, 16, 0x7fff_ffff, u32::MAX] {
         for at in (8..80).step_by(4) {
             let mut payload = vec![0; 400];
@@ -117,55 +122,58 @@ fn strangers_with_right_checksums_are_damage_not_a_panic() {
             payload[4] = 2;
             (payload[8], payload[16], payload[20], payload[24]) = (1, 8, 80, 1);
             payload[at..at + 4].copy_from_slice(&word.to_le_bytes());
-            let mut bytes = vec![0; FIRST];
+            let mut bytes = vec![0; PAGE_BYTES];
             crate::manifest::sector::pack(crc32c::crc32c(&[1; 16]), 1, 0, &payload, &mut bytes);
             if let Err(error) = recovered(&bytes) {
-                assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
+                assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
             }
         }
     }
 }
 
 #[test]
-fn a_failed_edit_changes_nothing_and_the_next_goes_to_a_fresh_file() {
+fn failed_edit_changes_nothing_and_the_next_uses_a_new_file() {
     for fault in [Fault::FailedSync, Fault::TornWrite, Fault::ShortWrite, Fault::Eio] {
         let (disk, _, trees) = four_edits();
         let manifest = open(&disk).unwrap();
-        commit(&manifest, 3, record(1, 0)).unwrap();
+        apply_edit(&manifest, 3, record(1, 0)).unwrap();
         let before = path(&manifest);
         disk.inject(Injection { path: "MANIFEST".into(), skip: 0, fault });
-        commit(&manifest, 3, record(2, 0)).unwrap_err();
-        assert_eq!(manifest.trees()[&ShardId(3)].at.index, 1);
-        assert!(!manifest.is_settled(), "{fault:?}: nobody may remove files now");
-        commit(&manifest, 4, record(5, 1)).unwrap();
-        assert!(manifest.is_settled() && path(&manifest) != before);
+        apply_edit(&manifest, 3, record(2, 0)).unwrap_err();
+        assert_eq!(manifest.trees()[&ShardId(3)].flush_point.index, 1);
+        assert!(!manifest.is_consistent(), "{fault:?}: nobody may remove files now");
+        apply_edit(&manifest, 4, record(5, 1)).unwrap();
+        assert!(manifest.is_consistent() && path(&manifest) != before);
         assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)]);
         let after = open(&disk.crash_power()).unwrap().trees();
-        assert_eq!((after[&ShardId(3)].at.index, after[&ShardId(4)].at.index, after.len()), (1, 5, trees.len() + 2));
+        assert_eq!(
+            (after[&ShardId(3)].flush_point.index, after[&ShardId(4)].flush_point.index, after.len()),
+            (1, 5, trees.len() + 2)
+        );
     }
 }
 
 #[test]
-fn no_room_for_the_next_page_is_no_reason_to_move() {
+fn full_disk_does_not_force_a_new_manifest_file() {
     let disk = FaultDisk::new(1);
     let manifest = open(&disk).unwrap();
     let file = path(&manifest);
     disk.set_capacity(Some(disk.used()));
-    let committed = (1..100).take_while(|n| commit(&manifest, 1, record(*n, 0)).is_ok()).count() as u64;
-    assert!((8..99).contains(&committed), "the room made beforehand is used: {committed} edits");
-    assert!(manifest.is_settled());
+    let applied = (1..100).take_while(|n| apply_edit(&manifest, 1, record(*n, 0)).is_ok()).count() as u64;
+    assert!((8..99).contains(&applied), "the room made beforehand is used: {applied} edits");
+    assert!(manifest.is_consistent());
     disk.set_capacity(None);
-    commit(&manifest, 1, record(500, 0)).unwrap();
+    apply_edit(&manifest, 1, record(500, 0)).unwrap();
     assert_eq!(path(&manifest), file);
-    assert_eq!(open(&disk).unwrap().trees()[&ShardId(1)].at.index, 500);
+    assert_eq!(open(&disk).unwrap().trees()[&ShardId(1)].flush_point.index, 500);
 }
 
 #[test]
-fn it_is_rewritten_and_stays_small() {
+fn manifest_is_rewritten_and_stays_small() {
     let disk = FaultDisk::new(1);
     let manifest = open(&disk).unwrap();
     for index in 1..=600 {
-        commit(&manifest, (index % 7) as u32, record(index, 3)).unwrap();
+        apply_edit(&manifest, (index % 7) as u32, record(index, 3)).unwrap();
         assert!(manifest.bytes() <= (1 << 20) + (128 << 10));
     }
     assert_eq!(manifest.number(), 3, "two moves in 600 edits");
@@ -173,28 +181,29 @@ fn it_is_rewritten_and_stays_small() {
 }
 
 #[test]
-fn a_switch_given_up_half_way_stops_all_edits() {
+fn cancelled_switch_blocks_further_edits() {
     use std::task::{Context, Waker};
-    let (mut stopped, mut went_on) = (0, 0);
+    let (mut stopped, mut continued) = (0, 0);
     for polls in 1..60 {
         let (disk, _, _) = four_edits();
         disk.set_yields(1);
         let manifest = open(&disk).unwrap();
         disk.inject(Injection { path: "MANIFEST".into(), skip: 0, fault: Fault::Eio });
-        commit(&manifest, 3, record(1, 0)).unwrap_err();
-        let mut edit = Box::pin(async { manifest.edit().await.commit(ShardId(3), record(2, 0)).await });
+        apply_edit(&manifest, 3, record(1, 0)).unwrap_err();
+        let mut edit = Box::pin(async { manifest.edit().await.apply(ShardId(3), record(2, 0)).await });
         for _ in 0..polls {
             if edit.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-                return assert!(stopped >= 2 && went_on >= 2, "{stopped} stopped, {went_on} went on");
+                return assert!(stopped >= 2 && continued >= 2, "{stopped} stopped, {continued} went on");
             }
         }
         drop(edit);
-        match commit(&manifest, 3, record(4, 0)) {
-            Ok(()) => went_on += 1,
+        match apply_edit(&manifest, 3, record(4, 0)) {
+            Ok(()) => continued += 1,
             Err(StorageError::Interrupted { .. }) => stopped += 1,
             Err(error) => panic!("{error}"),
         }
-        let index = open(&disk.crash_power()).unwrap().trees().get(&ShardId(3)).map_or(0, |record| record.at.index);
+        let index =
+            open(&disk.crash_power()).unwrap().trees().get(&ShardId(3)).map_or(0, |record| record.flush_point.index);
         assert!([0, 2, 4].contains(&index));
     }
     panic!("the edit never ends");
@@ -202,33 +211,33 @@ fn a_switch_given_up_half_way_stops_all_edits() {
 
 /// Found by the tree's model test: such a file stayed until the engine was opened again.
 #[test]
-fn what_one_move_could_not_remove_goes_with_the_next() {
-    let mut stayed = 0;
+fn leftover_files_are_removed_by_the_next_rewrite() {
+    let mut leftovers = 0;
     for changes in 0..16 {
         let (disk, _, _) = four_edits();
         let manifest = open(&disk).unwrap();
         // The edit behind one that failed moves, on a disk that soon does nothing any more; so does the next one.
         let fail = || {
             disk.inject(Injection { path: "MANIFEST".into(), skip: 0, fault: Fault::FailedSync });
-            commit(&manifest, 3, record(1, 0)).unwrap_err();
+            apply_edit(&manifest, 3, record(1, 0)).unwrap_err();
         };
         fail();
         disk.fail_after(changes);
-        let _ = commit(&manifest, 3, record(2, 0));
+        let _ = apply_edit(&manifest, 3, record(2, 0));
         disk.heal();
-        stayed += usize::from(disk.paths().len() > 2);
-        if manifest.is_settled() {
+        leftovers += usize::from(disk.paths().len() > 2);
+        if manifest.is_consistent() {
             fail();
         }
-        commit(&manifest, 3, record(3, 0)).unwrap();
+        apply_edit(&manifest, 3, record(3, 0)).unwrap();
         assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)], "{changes} changes before");
     }
-    assert!(stayed > 5, "{stayed} left something");
+    assert!(leftovers > 5, "{leftovers} left something");
 }
 
 /// File numbers found by the fuzz target `manifest`: the next one overflowed.
 #[test]
-fn levels_runs_and_files_that_cannot_be_are_damage() {
+fn out_of_range_levels_runs_and_files_are_corruption() {
     let read = |change: &dyn Fn(&mut TableEntry)| {
         let mut record = record(10, 3);
         change(&mut record.tables[1]);
@@ -236,8 +245,8 @@ fn levels_runs_and_files_that_cannot_be_are_damage() {
         recovered(&buf).map(|recovered| recovered.trees.len())
     };
     assert_eq!(read(&|_| ()).expect("a good one"), 1);
-    assert!(matches!(read(&|table| table.level = 7), Err(StorageError::Damaged { .. })));
-    assert!(matches!(read(&|table| table.run = u64::MAX), Err(StorageError::Damaged { .. })));
-    assert!(matches!(read(&|table| table.place.number = u64::MAX), Err(StorageError::Damaged { .. })));
-    assert!(matches!(read(&|table| table.place.bytes = 1 << 60), Err(StorageError::Damaged { .. })));
+    assert!(matches!(read(&|table| table.level = 7), Err(StorageError::Corruption { .. })));
+    assert!(matches!(read(&|table| table.run = u64::MAX), Err(StorageError::Corruption { .. })));
+    assert!(matches!(read(&|table| table.file.number = u64::MAX), Err(StorageError::Corruption { .. })));
+    assert!(matches!(read(&|table| table.file.bytes = 1 << 60), Err(StorageError::Corruption { .. })));
 }

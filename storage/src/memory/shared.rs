@@ -6,7 +6,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
 /// Words that may be shared between threads. They stay where they are.
-pub(crate) struct SharedWords {
+pub(crate) struct AtomicWords {
     /// Owns them; touched by nobody else while this lives.
     pages: Pages,
     start: NonNull<AtomicU64>,
@@ -14,16 +14,16 @@ pub(crate) struct SharedWords {
 }
 
 // SAFETY: all access goes through atomics, or through `bytes` and `bytes_mut`, whose callers vouch that nobody else is in the way.
-unsafe impl Send for SharedWords {}
+unsafe impl Send for AtomicWords {}
 // SAFETY: as above.
-unsafe impl Sync for SharedWords {}
+unsafe impl Sync for AtomicWords {}
 
-impl SharedWords {
+impl AtomicWords {
     /// Shares these pages, as they are.
-    pub fn new(mut pages: Pages) -> SharedWords {
+    pub fn new(mut pages: Pages) -> AtomicWords {
         let words = pages.words_mut();
         let (start, count) = (NonNull::from(&mut *words).cast(), words.len());
-        SharedWords { pages, start, count }
+        AtomicWords { pages, start, count }
     }
 
     /// The words.

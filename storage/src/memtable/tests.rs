@@ -1,5 +1,5 @@
 use super::{Record as Held, *};
-use crate::iter::{Span, Way};
+use crate::iter::{Direction, KeyRange};
 use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
@@ -34,30 +34,30 @@ impl Record {
     }
 }
 
-fn walked_within(memtable: &Memtable, span: Span, way: Way) -> Vec<Record> {
-    let mut walk = Walk::new(Rc::new(memtable.clone()), span, way);
+fn scan_range(memtable: &Memtable, key_range: KeyRange, direction: Direction) -> Vec<Record> {
+    let mut iter = MemtableIter::new(Rc::new(memtable.clone()), key_range, direction);
     std::iter::from_fn(|| {
-        block_on(walk.next()).then(|| {
-            let head = walk.head().expect("it stands at a record");
-            let (keyspace, key) = (head.key.0, head.key.1.to_vec());
-            let Held { version, value, expiry_ms } = head.record;
+        block_on(iter.next()).then(|| {
+            let entry = iter.current().expect("it stands at a record");
+            let (keyspace, key) = (entry.key.0, entry.key.1.to_vec());
+            let Held { version, value, expiry_ms } = entry.record;
             Record { keyspace, key, version, value: value.map(<[u8]>::to_vec), expiry_ms }
         })
     })
     .collect()
 }
 
-fn walked(memtable: &Memtable) -> Vec<Record> {
-    walked_within(memtable, Span::all(), Way::Up)
+fn scan_all(memtable: &Memtable) -> Vec<Record> {
+    scan_range(memtable, KeyRange::all(), Direction::Forward)
 }
 
 fn get<'m>(memtable: &'m Memtable, key: TreeKey<'_>) -> Option<Held<'m>> {
     let hash = key_hash(key.0, key.1);
-    memtable.prepare(hash);
-    let hint = memtable.hint(hash);
-    let hinted = memtable.get_hinted(key, hint);
-    assert_eq!(hinted, memtable.get(key, hash), "both ways lead to the same record");
-    hinted
+    memtable.prefetch_slot(hash);
+    let probe = memtable.probe(hash);
+    let probed = memtable.get_probed(key, probe);
+    assert_eq!(probed, memtable.get(key, hash), "both ways lead to the same record");
+    probed
 }
 
 #[test]
@@ -73,23 +73,23 @@ fn newest_write_wins_and_bytes_are_counted() {
     assert_eq!((memtable.entries(), memtable.version_max()), (1, 8));
     assert_eq!(get(&memtable, key), Some(Held::new(8, Some(b"123456"))));
     assert_eq!(get(&memtable, (KeyspaceId(2), b"k")), None);
-    assert_eq!(walked(&memtable).len(), 1, "the replaced record is not walked");
+    assert_eq!(scan_all(&memtable).len(), 1, "the replaced record is not walked");
 }
 
 #[test]
-fn walks_through_keyspaces_in_order() {
+fn iterates_keyspaces_in_order() {
     let mut memtable = Memtable::default();
     for (keyspace, key) in [(2, "a"), (1, "b"), (1, ""), (0, "z"), (1, "bb"), (1, "b\0")] {
         memtable.write(1, (KeyspaceId(keyspace), key.as_bytes()), Some(Bytes::new()));
     }
     let seen: Vec<_> =
-        walked(&memtable).into_iter().map(|r| (r.keyspace.0, String::from_utf8(r.key.to_vec()).unwrap())).collect();
+        scan_all(&memtable).into_iter().map(|r| (r.keyspace.0, String::from_utf8(r.key.to_vec()).unwrap())).collect();
     let expected = [(0, "z"), (1, ""), (1, "b"), (1, "b\0"), (1, "bb"), (2, "a")];
     assert_eq!(seen, expected.map(|(keyspace, key)| (keyspace, key.to_owned())));
 }
 
 #[test]
-fn small_values_do_not_hold_their_message_and_large_ones_are_let_go() {
+fn small_values_are_copied_and_large_ones_released_on_overwrite() {
     let mut memtable = Memtable::default();
     let message = Bytes::from(vec![7; 1 << 20]);
     memtable.write(1, (KeyspaceId(1), b"a"), Some(message.slice(..10)));
@@ -98,7 +98,7 @@ fn small_values_do_not_hold_their_message_and_large_ones_are_let_go() {
     let grown = memtable.write(1, large, Some(message.slice(..100_000)));
     assert!(!message.is_unique());
     assert_eq!(get(&memtable, large).unwrap().value.unwrap().len(), 100_000);
-    assert_eq!(walked(&memtable)[1].value.as_ref().unwrap().len(), 100_000);
+    assert_eq!(scan_all(&memtable)[1].value.as_ref().unwrap().len(), 100_000);
     assert_eq!(memtable.write(2, large, None), -100_000);
     assert!(message.is_unique(), "grown by {grown}");
     assert_eq!(get(&memtable, large), Some(Held::new(2, None)));
@@ -114,12 +114,12 @@ fn many_chunks_and_long_records() {
         memtable.write(u64::from(i), (KeyspaceId(1), &key(i)), Some(value(i)));
     }
     let longest = vec![b'x'; ringkv_wire::limits::KEY_BYTES_MAX];
-    memtable.write(9999, (KeyspaceId(1), &longest), Some(Bytes::from(vec![1; LARGE_BYTES - 1])));
+    memtable.write(9999, (KeyspaceId(1), &longest), Some(Bytes::from(vec![1; LARGE_VALUE_BYTES - 1])));
     for i in 0..count {
         let slot = get(&memtable, (KeyspaceId(1), &key(i))).expect("written");
         assert_eq!((slot.version, slot.value), (u64::from(i), Some(&value(i)[..])));
     }
-    let records = walked(&memtable);
+    let records = scan_all(&memtable);
     assert_eq!(records.len(), count as usize + 1);
     assert!(records.is_sorted_by(|a, b| a.tree_key() < b.tree_key()));
 }
@@ -133,7 +133,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: if cfg!(miri) { 4 } else { 64 }, ..ProptestConfig::default() })]
 
     #[test]
-    fn is_what_an_ordered_map_is(
+    fn behaves_like_an_ordered_map(
         writes in prop::collection::vec((0u32..3, key(), prop::option::of(0usize..200)), 0..300), probe in key(),
     ) {
         let (mut memtable, mut model, mut bytes) = (Memtable::new(7, 11, &Rc::default()), BTreeMap::new(), 0);
@@ -141,7 +141,7 @@ proptest! {
             let value = value.map(|len| Bytes::from(vec![version as u8; len]));
             // Every third value expires.
             let expiry_ms = if value.is_some() && version.is_multiple_of(3) { version * 1000 } else { NEVER_MS };
-            bytes += memtable.write_until(version, (KeyspaceId(keyspace), &key), value.clone(), expiry_ms);
+            bytes += memtable.write_with_expiry(version, (KeyspaceId(keyspace), &key), value.clone(), expiry_ms);
             model.insert((KeyspaceId(keyspace), key), (version, value, expiry_ms));
         }
         prop_assert_eq!((memtable.entries(), memtable.bytes() as isize), (model.len(), bytes));
@@ -150,13 +150,13 @@ proptest! {
             prop_assert_eq!(slot, Held { version: *version, value: value.as_deref(), expiry_ms: *expiry_ms });
         }
         let kept = |r: Record| ((r.keyspace, r.key), (r.version, r.value.map(Bytes::from), r.expiry_ms));
-        let walk = |span, way| walked_within(&memtable, span, way).into_iter().map(kept).collect::<Vec<_>>();
-        prop_assert_eq!(walk(Span::all(), Way::Up), model.clone().into_iter().collect::<Vec<_>>());
-        prop_assert_eq!(walk(Span::all(), Way::Down), model.clone().into_iter().rev().collect::<Vec<_>>());
+        let iter = |key_range, direction| scan_range(&memtable, key_range, direction).into_iter().map(kept).collect::<Vec<_>>();
+        prop_assert_eq!(iter(KeyRange::all(), Direction::Forward), model.clone().into_iter().collect::<Vec<_>>());
+        prop_assert_eq!(iter(KeyRange::all(), Direction::Reverse), model.clone().into_iter().rev().collect::<Vec<_>>());
         // Where a walk begins is the span's; where it ends is for others to see.
         let from = (KeyspaceId(1), probe);
-        let span = Span::of(from.0, Bound::Included(&from.1), Bound::Excluded(&from.1));
-        prop_assert_eq!(walk(span.clone(), Way::Up), model.range(from.clone()..).map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>());
-        prop_assert_eq!(walk(span, Way::Down), model.range(..from).rev().map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>());
+        let key_range = KeyRange::of(from.0, Bound::Included(&from.1), Bound::Excluded(&from.1));
+        prop_assert_eq!(iter(key_range.clone(), Direction::Forward), model.range(from.clone()..).map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>());
+        prop_assert_eq!(iter(key_range, Direction::Reverse), model.range(..from).rev().map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>());
     }
 }

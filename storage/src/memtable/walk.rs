@@ -1,40 +1,40 @@
 //! A memtable in the order of its keys. The order is made when somebody walks, in slices, and kept.
 
 use super::Memtable;
-use super::arena::Kind;
-use super::fronts::Fronts;
-use crate::gate::Pace;
-use crate::iter::{Head, Span, Way};
+use super::arena::RecordKind;
+use super::fronts::SortPrefixes;
+use crate::gate::YieldBudget;
+use crate::iter::{CurrentEntry, Direction, KeyRange};
 use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering;
 use std::rc::Rc;
 
 /// Records whose memory is asked for before they are walked.
-const AHEAD: usize = 8;
+const PREFETCH_DISTANCE: usize = 8;
 /// Records sorted at once; the runs are merged after that.
-const RUN: usize = 2048;
+const SORT_RUN_RECORDS: usize = 2048;
 
 /// Walks a memtable that takes no more writes.
-pub(crate) struct Walk {
+pub(crate) struct MemtableIter {
     memtable: Rc<Memtable>,
-    span: Span,
-    way: Way,
+    key_range: KeyRange,
+    direction: Direction,
     /// All places by key, and where among them the walk stands; none before the first step.
     order: Option<(Rc<[u32]>, Option<usize>)>,
 }
 
 /// A record's keyspace, what tells its key apart there, and its place.
 #[derive(Clone, Copy)]
-struct Mark {
+struct SortKey {
     prefix: u64,
     keyspace: KeyspaceId,
-    place: u32,
+    offset: u32,
 }
 
-impl Walk {
+impl MemtableIter {
     /// Before the first record of a span, seen in this direction; the walk does not end with the span.
-    pub fn new(memtable: Rc<Memtable>, span: Span, way: Way) -> Walk {
-        Walk { memtable, span, way, order: None }
+    pub fn new(memtable: Rc<Memtable>, key_range: KeyRange, direction: Direction) -> MemtableIter {
+        MemtableIter { memtable, key_range, direction, order: None }
     }
 
     /// Goes one record on; false at the end.
@@ -45,54 +45,56 @@ impl Walk {
                 (order, at)
             }
             None => {
-                let order = self.memtable.order().await;
+                let order = self.memtable.sorted_offsets().await;
                 let at = self.first(&order);
                 (order, at)
             }
         };
         // The order of keys is not that of memory: what comes soon is asked for now.
-        if let Some(place) = at.and_then(|at| order.get(self.ahead(at))) {
-            self.memtable.arena.prefetch(*place);
+        if let Some(offset) = at.and_then(|at| order.get(self.prefetch_index(at))) {
+            self.memtable.arena.prefetch(*offset);
         }
         self.order = Some((order, at));
         at.is_some()
     }
 
-    fn ahead(&self, at: usize) -> usize {
-        match self.way {
-            Way::Up => at + AHEAD,
-            Way::Down => at.saturating_sub(AHEAD),
+    fn prefetch_index(&self, at: usize) -> usize {
+        match self.direction {
+            Direction::Forward => at + PREFETCH_DISTANCE,
+            Direction::Reverse => at.saturating_sub(PREFETCH_DISTANCE),
         }
     }
 
     fn step(&self, at: usize, count: usize) -> Option<usize> {
-        match self.way {
-            Way::Up => (at + 1 < count).then_some(at + 1),
-            Way::Down => at.checked_sub(1),
+        match self.direction {
+            Direction::Forward => (at + 1 < count).then_some(at + 1),
+            Direction::Reverse => at.checked_sub(1),
         }
     }
 
     fn first(&self, order: &[u32]) -> Option<usize> {
-        let key = |place: &u32| self.memtable.arena.at(*place).key();
-        match self.way {
-            Way::Up => Some(order.partition_point(|place| self.span.starts_behind(key(place)))),
-            Way::Down => order.partition_point(|place| self.span.is_below_end(key(place))).checked_sub(1),
+        let key = |offset: &u32| self.memtable.arena.at(*offset).key();
+        match self.direction {
+            Direction::Forward => Some(order.partition_point(|offset| self.key_range.starts_after(key(offset)))),
+            Direction::Reverse => {
+                order.partition_point(|offset| self.key_range.is_below_end(key(offset))).checked_sub(1)
+            }
         }
         .filter(|at| *at < order.len())
     }
 
     /// The record it stands at; none before the first step and at the end.
     #[inline]
-    pub fn head(&self) -> Option<Head<'_>> {
+    pub fn current(&self) -> Option<CurrentEntry<'_>> {
         let (order, at) = self.order.as_ref()?;
-        let place = order[(*at)?];
-        Some(Head { key: self.memtable.arena.at(place).key(), record: self.memtable.slot(place) })
+        let offset = order[(*at)?];
+        Some(CurrentEntry { key: self.memtable.arena.at(offset).key(), record: self.memtable.record_at(offset) })
     }
 }
 
 impl Memtable {
     /// The places of all records, by key. Made once: the memtable takes no more writes.
-    async fn order(&self) -> Rc<[u32]> {
+    async fn sorted_offsets(&self) -> Rc<[u32]> {
         if let Some(order) = self.sorted.get() {
             return order.clone();
         }
@@ -101,9 +103,9 @@ impl Memtable {
     }
 
     #[inline]
-    fn compare(&self, a: Mark, b: Mark) -> Ordering {
+    fn compare(&self, a: SortKey, b: SortKey) -> Ordering {
         let order = (a.keyspace, a.prefix).cmp(&(b.keyspace, b.prefix));
-        order.then_with(|| self.compare_keys(a.place, b.place))
+        order.then_with(|| self.compare_keys(a.offset, b.offset))
     }
 
     #[inline(never)]
@@ -114,40 +116,46 @@ impl Memtable {
 
 /// Places of all records, by key.
 async fn order(memtable: &Memtable) -> Vec<u32> {
-    let mut pace = Pace::default();
-    let (mut fronts, mut at) = (Fronts::default(), None);
-    while let Some(place) = memtable.arena.next(at) {
-        fronts.add(memtable.arena.at(place).key());
-        pace.step(0).await;
-        at = Some(place);
+    let mut budget = YieldBudget::default();
+    let (mut prefixes, mut at) = (SortPrefixes::default(), None);
+    while let Some(offset) = memtable.arena.next_offset(at) {
+        prefixes.add(memtable.arena.at(offset).key());
+        budget.consume(0).await;
+        at = Some(offset);
     }
-    let mut marks = Vec::with_capacity(memtable.entries());
+    let mut sort_keys = Vec::with_capacity(memtable.entries());
     at = None;
-    while let Some(place) = memtable.arena.next(at) {
-        let stored = memtable.arena.at(place);
-        if stored.head.kind() != Kind::Void {
+    while let Some(offset) = memtable.arena.next_offset(at) {
+        let stored = memtable.arena.at(offset);
+        if stored.header.kind() != RecordKind::Superseded {
             let key = stored.key();
-            marks.push(Mark { keyspace: key.0, prefix: fronts.prefix(key), place });
+            sort_keys.push(SortKey { keyspace: key.0, prefix: prefixes.sort_prefix(key), offset });
         }
-        pace.step(0).await;
-        at = Some(place);
+        budget.consume(0).await;
+        at = Some(offset);
     }
-    for run in marks.chunks_mut(RUN) {
+    for run in sort_keys.chunks_mut(SORT_RUN_RECORDS) {
         run.sort_unstable_by(|a, b| memtable.compare(*a, *b));
-        pace.rest().await;
+        budget.yield_now().await;
     }
     // Two lists by turns: fresh memory for each pass would cost a page fault for each 256 records.
-    let (mut from, mut merged, mut run) = (marks, Vec::new(), RUN);
+    let (mut from, mut merged, mut run) = (sort_keys, Vec::new(), SORT_RUN_RECORDS);
     while run < from.len() {
-        merge_pairs(memtable, &from, run, &mut merged, &mut pace).await;
+        merge_pairs(memtable, &from, run, &mut merged, &mut budget).await;
         std::mem::swap(&mut from, &mut merged);
         run *= 2;
     }
-    from.into_iter().map(|mark| mark.place).collect()
+    from.into_iter().map(|sort_key| sort_key.offset).collect()
 }
 
 /// Merges each two neighbouring sorted runs of this length.
-async fn merge_pairs(memtable: &Memtable, from: &[Mark], run: usize, merged: &mut Vec<Mark>, pace: &mut Pace) {
+async fn merge_pairs(
+    memtable: &Memtable,
+    from: &[SortKey],
+    run: usize,
+    merged: &mut Vec<SortKey>,
+    budget: &mut YieldBudget,
+) {
     merged.clear();
     merged.reserve(from.len());
     for pair in from.chunks(2 * run) {
@@ -160,7 +168,7 @@ async fn merge_pairs(memtable: &Memtable, from: &[Mark], run: usize, merged: &mu
                 merged.push(*a);
                 left = after_a;
             }
-            pace.step(0).await;
+            budget.consume(0).await;
         }
         merged.extend_from_slice(left);
         merged.extend_from_slice(right);

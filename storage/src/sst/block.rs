@@ -2,11 +2,12 @@
 
 use crate::error::StorageError;
 use crate::sst::compress::{Compression, Compressor};
-use crate::sst::front::FRONT_BYTES;
+use crate::sst::front::KEY_PREFIX_BYTES;
 use crate::sst::view::{
-    ENTRY_TAIL_BYTES, Entry, KEYSPACE_BYTES, KIND_BITS, KIND_EXPIRING, KIND_TOMBSTONE, KIND_VALUE, View, key_of, tag,
+    BlockView, ENTRY_OVERHEAD_BYTES, Entry, KEYSPACE_BYTES, KIND_BITS, KIND_EXPIRING, KIND_TOMBSTONE, KIND_VALUE,
+    decode_key, tag,
 };
-use crate::sst::{NEVER_MS, Record, TableId, TreeKey, damaged, short, varint};
+use crate::sst::{NEVER_MS, Record, TableId, TreeKey, corruption, short, varint};
 use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use std::ops::Range;
@@ -25,7 +26,7 @@ const RAW_BYTES_MAX: usize = KEY_BYTES_MAX + VALUE_BYTES_MAX + 64;
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Trailer {
-    base: U64,
+    base_version: U64,
     raw_bytes: U32,
     count: U16,
     prefix_bytes: U16,
@@ -38,21 +39,21 @@ const _: () = assert!(size_of::<Trailer>() == 24);
 const _: () = assert!(std::mem::offset_of!(Trailer, compression) == 16);
 
 /// Bytes of a value's length and of its expiry.
-fn length_bytes(record: &Record<'_>) -> usize {
-    let expiry = if record.expires() { varint::bytes_of(record.expiry_ms) } else { 0 };
-    record.value.map_or(0, |value| varint::bytes_of(value.len() as u64)) + expiry
+fn value_header_bytes(record: &Record<'_>) -> usize {
+    let expiry = if record.expires() { varint::encoded_len(record.expiry_ms) } else { 0 };
+    record.value.map_or(0, |value| varint::encoded_len(value.len() as u64)) + expiry
 }
 
 /// Nor is one longer as it is stored.
 pub(super) const STORED_BYTES_MAX: usize = RAW_BYTES_MAX + TRAILER_BYTES;
 
 /// How long the block is with which these bytes begin, which stand at `offset` of table `id`; none: no sound block ends in them.
-pub(super) fn length(bytes: &[u8], id: &TableId, offset: u64) -> Option<usize> {
+pub(super) fn find_block_len(bytes: &[u8], id: &TableId, offset: u64) -> Option<usize> {
     let (mut crc, mut summed) = (id.seed(offset), 0);
     let ends = |end: &usize| {
         let Ok((_, trailer)) = Trailer::read_from_suffix(&bytes[..*end]) else { return false };
         // Hardly any other place looks like one; a run of zeros is without entries.
-        if trailer.count.get() == 0 || trailer.zero != [0; 3] || Compression::of_kind(trailer.compression).is_none() {
+        if trailer.count.get() == 0 || trailer.zero != [0; 3] || Compression::from_kind(trailer.compression).is_none() {
             return false;
         }
         let upto = end - size_of::<U32>();
@@ -66,12 +67,12 @@ pub(super) fn length(bytes: &[u8], id: &TableId, offset: u64) -> Option<usize> {
 /// How a block was made smaller, by the trailer that ends its bytes; nothing is verified.
 pub(crate) fn compression_of(bytes: &[u8]) -> Option<Compression> {
     let (_, trailer) = Trailer::read_from_suffix(bytes).ok()?;
-    Compression::of_kind(trailer.compression)
+    Compression::from_kind(trailer.compression)
 }
 
 /// An entry that waits for its block to be closed.
 #[derive(Debug)]
-struct Waiting {
+struct PendingEntry {
     /// Bytes of the laid key; they and the value stand in the builder's bytes.
     key_bytes: usize,
     value_bytes: Option<usize>,
@@ -80,7 +81,7 @@ struct Waiting {
     tag: u8,
 }
 
-impl Waiting {
+impl PendingEntry {
     fn kind(&self) -> u64 {
         match self.value_bytes {
             None => KIND_TOMBSTONE,
@@ -92,27 +93,27 @@ impl Waiting {
 
 /// What a block comes to with one more entry.
 #[derive(Clone, Copy, Debug)]
-pub struct Fit {
+pub struct SizeEstimate {
     /// At most its length when it is finished and nothing is compressed.
     pub bytes: usize,
-    shared: usize,
-    lengths: usize,
+    shared_prefix_bytes: usize,
+    header_bytes: usize,
 }
 
 /// Collects the entries of one block.
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
-    entries: Vec<Waiting>,
+    entries: Vec<PendingEntry>,
     /// Laid keys, each with its value behind it, in the first `used` bytes.
     bytes: Vec<u8>,
     used: usize,
     /// Where the last of them begins.
-    last: usize,
+    last_offset: usize,
     /// Bytes that all keys share so far.
-    shared: usize,
+    shared_prefix_bytes: usize,
     /// Bytes of the lengths of all values, and of their expiries.
-    lengths: usize,
-    versions: Option<(u64, u64)>,
+    header_bytes: usize,
+    version_range: Option<(u64, u64)>,
 }
 
 impl BlockBuilder {
@@ -123,91 +124,93 @@ impl BlockBuilder {
 
     #[inline]
     fn first_key(&self) -> Option<TreeKey<'_>> {
-        key_of(&self.bytes[..self.entries.first()?.key_bytes])
+        decode_key(&self.bytes[..self.entries.first()?.key_bytes])
     }
 
     /// The key of its last entry.
     #[inline]
     pub(super) fn last_key(&self) -> Option<TreeKey<'_>> {
         let key_bytes = self.entries.last()?.key_bytes;
-        key_of(&self.bytes[self.last..self.last + key_bytes])
+        decode_key(&self.bytes[self.last_offset..self.last_offset + key_bytes])
     }
 
     /// Bytes that all keys share, this one added.
     #[inline]
-    fn shared_with(&self, key: TreeKey<'_>) -> usize {
+    fn shared_prefix_with(&self, key: TreeKey<'_>) -> usize {
         let Some((keyspace, first)) = self.first_key() else { return KEYSPACE_BYTES + key.1.len() };
         if keyspace != key.0 {
             let (a, b) = (keyspace.0.to_be_bytes(), key.0.0.to_be_bytes());
-            return a.iter().zip(&b).take(self.shared).take_while(|(a, b)| a == b).count();
+            return a.iter().zip(&b).take(self.shared_prefix_bytes).take_while(|(a, b)| a == b).count();
         }
-        let shared = &first[..self.shared.saturating_sub(KEYSPACE_BYTES)];
-        if key.1.get(..shared.len()).is_some_and(|front| short::same(front, shared)) {
-            return self.shared;
+        let shared = &first[..self.shared_prefix_bytes.saturating_sub(KEYSPACE_BYTES)];
+        if key.1.get(..shared.len()).is_some_and(|prefix| short::equal(prefix, shared)) {
+            return self.shared_prefix_bytes;
         }
         KEYSPACE_BYTES + shared.iter().zip(key.1).take_while(|(a, b)| a == b).count()
     }
 
     /// What it comes to with this entry.
     #[inline]
-    pub fn fit(&self, key: TreeKey<'_>, record: &Record<'_>) -> Fit {
+    pub fn estimate_with(&self, key: TreeKey<'_>, record: &Record<'_>) -> SizeEstimate {
         let Record { version, value, .. } = *record;
-        let (least, most) = self.versions.unwrap_or((version, version));
-        let shared = self.shared_with(key);
-        let head = varint::bytes_of((key.1.len() as u64) << KIND_BITS | KIND_VALUE);
-        let each = head + varint::bytes_of(most.max(version) - least.min(version)) + ENTRY_TAIL_BYTES;
+        let (min, max) = self.version_range.unwrap_or((version, version));
+        let shared_prefix_bytes = self.shared_prefix_with(key);
+        let head = varint::encoded_len((key.1.len() as u64) << KIND_BITS | KIND_VALUE);
+        let per_entry = head + varint::encoded_len(max.max(version) - min.min(version)) + ENTRY_OVERHEAD_BYTES;
         let before = self.entries.len();
-        let lengths = self.lengths + length_bytes(record);
+        let header_bytes = self.header_bytes + value_header_bytes(record);
         let entries = self.used + KEYSPACE_BYTES + key.1.len() + value.map_or(0, <[u8]>::len);
-        let bytes = entries + lengths + (before + 1) * each - before * shared.min(PREFIX_BYTES_MAX) + TRAILER_BYTES;
-        Fit { bytes, shared, lengths }
+        let bytes = entries + header_bytes + (before + 1) * per_entry
+            - before * shared_prefix_bytes.min(PREFIX_BYTES_MAX)
+            + TRAILER_BYTES;
+        SizeEstimate { bytes, shared_prefix_bytes, header_bytes }
     }
 
     /// Appends an entry; keys must come in the tree's order. `hash` is the key's.
     pub fn add(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>) {
-        self.add_fitting(key, hash, record, self.fit(key, record));
+        self.add_estimated(key, hash, record, self.estimate_with(key, record));
     }
 
     /// The same, when what it comes to with this entry is known.
     #[inline]
-    pub(super) fn add_fitting(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>, fit: Fit) {
+    pub(super) fn add_estimated(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>, estimate: SizeEstimate) {
         let Record { version, value, expiry_ms } = *record;
         assert!(value.is_some() || !record.expires(), "a deletion stays");
         assert!(key.1.len() <= KEY_BYTES_MAX, "keys are limited");
         assert!(value.is_none_or(|value| value.len() <= VALUE_BYTES_MAX), "values are limited");
-        (self.shared, self.lengths) = (fit.shared, fit.lengths);
-        let (least, most) = self.versions.unwrap_or((version, version));
-        self.versions = Some((least.min(version), most.max(version)));
+        (self.shared_prefix_bytes, self.header_bytes) = (estimate.shared_prefix_bytes, estimate.header_bytes);
+        let (min, max) = self.version_range.unwrap_or((version, version));
+        self.version_range = Some((min.min(version), max.max(version)));
         let (key_bytes, value_bytes) = (KEYSPACE_BYTES + key.1.len(), value.map(<[u8]>::len));
-        self.last = self.used;
+        self.last_offset = self.used;
         self.used += key_bytes + value_bytes.unwrap_or(0);
         if self.bytes.len() < self.used {
             self.bytes.resize(self.used.next_power_of_two(), 0);
         }
-        let (laid, rest) = self.bytes[self.last..self.used].split_at_mut(key_bytes);
-        let (keyspace, laid) = laid.split_at_mut(KEYSPACE_BYTES);
+        let (encoded, rest) = self.bytes[self.last_offset..self.used].split_at_mut(key_bytes);
+        let (keyspace, encoded) = encoded.split_at_mut(KEYSPACE_BYTES);
         keyspace.copy_from_slice(&key.0.0.to_be_bytes());
-        short::copy(key.1, laid);
+        short::copy(key.1, encoded);
         rest.copy_from_slice(value.unwrap_or_default());
-        self.entries.push(Waiting { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
+        self.entries.push(PendingEntry { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
     }
 
     /// Appends the finished block, which will stand at `offset` of table `id`, to `out` and starts anew. Answers its length.
     pub fn finish(&mut self, id: &TableId, offset: u64, compressor: &mut Compressor, out: &mut Vec<u8>) -> usize {
         assert!(!self.is_empty(), "a block has at least one entry");
-        let prefix_bytes = self.shared.min(PREFIX_BYTES_MAX);
-        let base = self.versions.map_or(0, |(least, _)| least);
+        let prefix_bytes = self.shared_prefix_bytes.min(PREFIX_BYTES_MAX);
+        let base = self.version_range.map_or(0, |(min, _)| min);
         let start = out.len();
-        self.lay(prefix_bytes, base, out);
+        self.encode(prefix_bytes, base, out);
         let raw_bytes = out.len() - start;
         let mut compression = Compression::None;
-        if let Some((way, made)) = compressor.make(&out[start..]) {
+        if let Some((codec, compressed)) = compressor.compress(&out[start..]) {
             out.truncate(start);
-            out.extend_from_slice(made);
-            compression = way;
+            out.extend_from_slice(compressed);
+            compression = codec;
         }
         let mut trailer = Trailer {
-            base: U64::new(base),
+            base_version: U64::new(base),
             raw_bytes: U32::new(u32::try_from(raw_bytes).expect("a block is below 17 MiB")),
             count: U16::new(u16::try_from(self.entries.len()).expect("entries of 5 bytes in at most 32,768")),
             prefix_bytes: U16::new(prefix_bytes as u16),
@@ -219,13 +222,13 @@ impl BlockBuilder {
         trailer.crc = U32::new(id.checksum(offset, &out[start..]));
         out.extend_from_slice(trailer.crc.as_bytes());
         self.entries.clear();
-        (self.used, self.last) = (0, 0);
-        (self.versions, self.lengths) = (None, 0);
+        (self.used, self.last_offset) = (0, 0);
+        (self.version_range, self.header_bytes) = (None, 0);
         out.len() - start
     }
 
     /// Appends the raw block: prefix, offsets, tags, entries. What a search reads first stands together.
-    fn lay(&self, prefix_bytes: usize, base: u64, out: &mut Vec<u8>) {
+    fn encode(&self, prefix_bytes: usize, base: u64, out: &mut Vec<u8>) {
         let offsets = out.len() + prefix_bytes;
         out.extend_from_slice(&self.bytes[..prefix_bytes]);
         out.resize(offsets + self.entries.len() * size_of::<u16>(), 0);
@@ -236,13 +239,13 @@ impl BlockBuilder {
             let at = offsets + number * size_of::<u16>();
             out[at..at + size_of::<u16>()].copy_from_slice(&offset.to_le_bytes());
             let suffix_bytes = entry.key_bytes - prefix_bytes;
-            varint::put((suffix_bytes as u64) << KIND_BITS | entry.kind(), out);
+            varint::encode((suffix_bytes as u64) << KIND_BITS | entry.kind(), out);
             if let Some(bytes) = entry.value_bytes {
-                varint::put(bytes as u64, out);
+                varint::encode(bytes as u64, out);
             }
-            varint::put(entry.version - base, out);
+            varint::encode(entry.version - base, out);
             if entry.kind() == KIND_EXPIRING {
-                varint::put(entry.expiry_ms, out);
+                varint::encode(entry.expiry_ms, out);
             }
             // Suffix and value stand side by side.
             let end = from + entry.key_bytes + entry.value_bytes.unwrap_or(0);
@@ -256,7 +259,7 @@ impl BlockBuilder {
 #[derive(Clone, Debug)]
 pub struct Block {
     raw: Bytes,
-    base: u64,
+    base_version: u64,
     prefix_bytes: usize,
     count: usize,
 }
@@ -264,55 +267,55 @@ pub struct Block {
 impl Block {
     /// Verifies the bytes of the block at `offset` of table `id`, stored in `path`, and undoes their compression.
     pub fn verify(bytes: Bytes, id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
-        let problem = |expected: &str, got: String| damaged(path, offset, expected, got);
+        let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
         let Some(stored_bytes) = bytes.len().checked_sub(TRAILER_BYTES) else {
-            return Err(problem("a block", format!("{} bytes", bytes.len())));
+            return Err(corrupt("a block", format!("{} bytes", bytes.len())));
         };
         let trailer =
-            Trailer::read_from_bytes(&bytes[stored_bytes..]).map_err(|_| problem("a trailer", "none".into()))?;
+            Trailer::read_from_bytes(&bytes[stored_bytes..]).map_err(|_| corrupt("a trailer", "none".into()))?;
         let crc = id.checksum(offset, &bytes[..bytes.len() - size_of::<U32>()]);
         if crc != trailer.crc.get() {
-            return Err(problem(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
+            return Err(corrupt(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
         }
-        let Some(compression) = Compression::of_kind(trailer.compression) else {
-            return Err(problem("compression 0, 1 or 2", trailer.compression.to_string()));
+        let Some(compression) = Compression::from_kind(trailer.compression) else {
+            return Err(corrupt("compression 0, 1 or 2", trailer.compression.to_string()));
         };
         let raw_bytes = trailer.raw_bytes.get() as usize;
-        let most = RAW_BYTES_MAX.min(compression.most_bytes(stored_bytes));
-        if raw_bytes > most {
-            return Err(problem(&format!("a block of at most {most} bytes"), raw_bytes.to_string()));
+        let max_bytes = RAW_BYTES_MAX.min(compression.max_raw_bytes(stored_bytes));
+        if raw_bytes > max_bytes {
+            return Err(corrupt(&format!("a block of at most {max_bytes} bytes"), raw_bytes.to_string()));
         }
         let raw = match compression {
             Compression::None => (stored_bytes == raw_bytes).then(|| bytes.slice(..stored_bytes)),
-            way => way.undo(&bytes[..stored_bytes], raw_bytes).map(Bytes::from),
+            codec => codec.decompress(&bytes[..stored_bytes], raw_bytes).map(Bytes::from),
         };
         let Some(raw) = raw else {
-            return Err(problem(&format!("{raw_bytes} bytes stored by {compression:?}"), "others".into()));
+            return Err(corrupt(&format!("{raw_bytes} bytes stored by {compression:?}"), "others".into()));
         };
         let (count, prefix_bytes) = (usize::from(trailer.count.get()), usize::from(trailer.prefix_bytes.get()));
-        let block = Block { raw, base: trailer.base.get(), prefix_bytes, count };
+        let block = Block { raw, base_version: trailer.base_version.get(), prefix_bytes, count };
         match block.view().map(|view| view.first_gap()) {
             Some(None) => Ok(block),
-            Some(Some(entry)) => Err(problem("entries without gaps", format!("entry {entry} out of place"))),
-            None => Err(problem("entries", format!("{count} in {raw_bytes} bytes"))),
+            Some(Some(entry)) => Err(corrupt("entries without gaps", format!("entry {entry} out of place"))),
+            None => Err(corrupt("entries", format!("{count} in {raw_bytes} bytes"))),
         }
     }
 
     /// Bytes that are kept as a block is, and have no entries.
-    pub(crate) fn bare(raw: Bytes) -> Block {
-        Block { raw, base: 0, prefix_bytes: 0, count: 0 }
+    pub(crate) fn from_raw(raw: Bytes) -> Block {
+        Block { raw, base_version: 0, prefix_bytes: 0, count: 0 }
     }
 
     /// To look into it.
     #[inline]
-    pub fn view(&self) -> Option<View<'_>> {
-        View::new(&self.raw, self.base, self.prefix_bytes, self.count)
+    pub fn view(&self) -> Option<BlockView<'_>> {
+        BlockView::new(&self.raw, self.base_version, self.prefix_bytes, self.count)
     }
 
     /// The block that a view looks at, copied.
-    pub(crate) fn of(view: View<'_>) -> Block {
-        let (raw, base, prefix_bytes, count) = view.parts();
-        Block { raw, base, prefix_bytes, count }
+    pub(crate) fn from_view(view: BlockView<'_>) -> Block {
+        let (raw, base_version, prefix_bytes, count) = view.to_parts();
+        Block { raw, base_version, prefix_bytes, count }
     }
 
     /// Number of entries, at least 1.
@@ -331,8 +334,8 @@ impl Block {
     }
 
     /// What [`View::new`] takes besides.
-    pub(crate) fn shape(&self) -> (u64, usize, usize) {
-        (self.base, self.prefix_bytes, self.count)
+    pub(crate) fn layout(&self) -> (u64, usize, usize) {
+        (self.base_version, self.prefix_bytes, self.count)
     }
 
     /// Entry number `at`; none behind the last.
@@ -343,14 +346,14 @@ impl Block {
 
     /// Where in [`Block::raw`] bytes of it stand.
     #[inline]
-    pub(crate) fn place_of(&self, part: &[u8]) -> Range<usize> {
+    pub(crate) fn range_of(&self, part: &[u8]) -> Range<usize> {
         let from = part.as_ptr().addr().saturating_sub(self.raw.as_ptr().addr());
         from..from + part.len()
     }
 
     /// Bytes of [`Block::raw`] from a place on, as many as a front has; none when it ends before.
     #[inline]
-    pub(crate) fn from(&self, at: usize) -> Option<&[u8; FRONT_BYTES]> {
+    pub(crate) fn prefix_chunk_at(&self, at: usize) -> Option<&[u8; KEY_PREFIX_BYTES]> {
         self.raw.get(at..)?.first_chunk()
     }
 

@@ -28,12 +28,12 @@ impl Compression {
     }
 
     /// The way with this number.
-    pub fn of_kind(kind: u8) -> Option<Compression> {
-        [Compression::None, Compression::Lz4, Compression::Zstd].into_iter().find(|way| way.kind() == kind)
+    pub fn from_kind(kind: u8) -> Option<Compression> {
+        [Compression::None, Compression::Lz4, Compression::Zstd].into_iter().find(|codec| codec.kind() == kind)
     }
 
     /// No more can come out of so many stored bytes; Zstandard has no such limit.
-    pub fn most_bytes(self, stored_bytes: usize) -> usize {
+    pub fn max_raw_bytes(self, stored_bytes: usize) -> usize {
         match self {
             Compression::None => stored_bytes,
             // A length takes a byte for each 255.
@@ -43,7 +43,7 @@ impl Compression {
     }
 
     /// The `raw_bytes` bytes that were made into `stored`; none when they do not come out.
-    pub fn undo(self, stored: &[u8], raw_bytes: usize) -> Option<Vec<u8>> {
+    pub fn decompress(self, stored: &[u8], raw_bytes: usize) -> Option<Vec<u8>> {
         let mut raw = vec![0; raw_bytes];
         let got = match self {
             Compression::None => return (stored.len() == raw_bytes).then(|| stored.to_vec()),
@@ -57,53 +57,53 @@ impl Compression {
 /// Makes the blocks of one table smaller, one after the other.
 #[derive(Default)]
 pub struct Compressor {
-    way: Compression,
+    codec: Compression,
     zstd: Option<zstd::bulk::Compressor<'static>>,
-    made: Vec<u8>,
+    buf: Vec<u8>,
     /// Blocks to take as they come, and how many it were last time.
-    skip: u32,
-    skipped: u32,
+    blocks_to_skip: u32,
+    backoff_blocks: u32,
 }
 
 impl Compressor {
     /// For this way.
-    pub fn new(way: Compression) -> Compressor {
-        Compressor { way, ..Compressor::default() }
+    pub fn new(codec: Compression) -> Compressor {
+        Compressor { codec, ..Compressor::default() }
     }
 
     /// What to store for `raw`, and the way it was made; none: `raw` itself. Content that does not get smaller by an eighth is
     /// stored as it is, and of the blocks behind it only some are tried.
-    pub fn make(&mut self, raw: &[u8]) -> Option<(Compression, &[u8])> {
-        if self.way == Compression::None || self.skip > 0 {
-            self.skip = self.skip.saturating_sub(1);
+    pub fn compress(&mut self, raw: &[u8]) -> Option<(Compression, &[u8])> {
+        if self.codec == Compression::None || self.blocks_to_skip > 0 {
+            self.blocks_to_skip = self.blocks_to_skip.saturating_sub(1);
             return None;
         }
-        let made = self.try_make(raw).unwrap_or(usize::MAX);
-        if made > raw.len() - raw.len() / 8 {
-            self.skipped = (2 * self.skipped + 1).min(SKIP_MAX);
-            self.skip = self.skipped;
+        let compressed = self.try_compress(raw).unwrap_or(usize::MAX);
+        if compressed > raw.len() - raw.len() / 8 {
+            self.backoff_blocks = (2 * self.backoff_blocks + 1).min(SKIP_MAX);
+            self.blocks_to_skip = self.backoff_blocks;
             return None;
         }
-        self.skipped = 0;
-        Some((self.way, &self.made[..made]))
+        self.backoff_blocks = 0;
+        Some((self.codec, &self.buf[..compressed]))
     }
 
-    fn try_make(&mut self, raw: &[u8]) -> Option<usize> {
-        let most = match self.way {
+    fn try_compress(&mut self, raw: &[u8]) -> Option<usize> {
+        let max_bytes = match self.codec {
             Compression::Zstd => zstd::zstd_safe::compress_bound(raw.len()),
             Compression::None | Compression::Lz4 => lz4_flex::block::get_maximum_output_size(raw.len()),
         };
-        if self.made.len() < most {
-            self.made.resize(most, 0);
+        if self.buf.len() < max_bytes {
+            self.buf.resize(max_bytes, 0);
         }
-        match self.way {
+        match self.codec {
             Compression::None => None,
-            Compression::Lz4 => lz4_flex::block::compress_into(raw, &mut self.made).ok(),
+            Compression::Lz4 => lz4_flex::block::compress_into(raw, &mut self.buf).ok(),
             Compression::Zstd => {
                 if self.zstd.is_none() {
                     self.zstd = zstd::bulk::Compressor::new(ZSTD_LEVEL).ok();
                 }
-                self.zstd.as_mut()?.compress_to_buffer(raw, &mut self.made[..]).ok()
+                self.zstd.as_mut()?.compress_to_buffer(raw, &mut self.buf[..]).ok()
             }
         }
     }
@@ -114,25 +114,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_made_comes_back_and_nothing_else_does() {
+    fn compression_round_trips_and_rejects_wrong_lengths() {
         let raw: Vec<u8> = (0..4000u32).map(|n| (n / 40) as u8).collect();
-        for way in [Compression::Lz4, Compression::Zstd] {
-            let mut compressor = Compressor::new(way);
-            let (told, made) = compressor.make(&raw).expect("it gets smaller");
-            assert_eq!((told, Compression::of_kind(told.kind())), (way, Some(way)));
-            assert!(made.len() < raw.len() / 2, "{way:?}: {} bytes", made.len());
-            assert_eq!(way.undo(made, raw.len()), Some(raw.clone()));
-            assert_eq!(way.undo(made, raw.len() - 1), None, "{way:?}: longer than said");
-            assert_eq!(way.undo(made, raw.len() + 1), None, "{way:?}: shorter than said");
-            for cut in 0..made.len() {
-                assert_ne!(way.undo(&made[..cut], raw.len()), Some(raw.clone()), "{way:?} cut to {cut}");
+        for codec in [Compression::Lz4, Compression::Zstd] {
+            let mut compressor = Compressor::new(codec);
+            let (used, compressed) = compressor.compress(&raw).expect("it gets smaller");
+            assert_eq!((used, Compression::from_kind(used.kind())), (codec, Some(codec)));
+            assert!(compressed.len() < raw.len() / 2, "{codec:?}: {} bytes", compressed.len());
+            assert_eq!(codec.decompress(compressed, raw.len()), Some(raw.clone()));
+            assert_eq!(codec.decompress(compressed, raw.len() - 1), None, "{codec:?}: longer than said");
+            assert_eq!(codec.decompress(compressed, raw.len() + 1), None, "{codec:?}: shorter than said");
+            for cut in 0..compressed.len() {
+                assert_ne!(
+                    codec.decompress(&compressed[..cut], raw.len()),
+                    Some(raw.clone()),
+                    "{codec:?} cut to {cut}"
+                );
             }
         }
-        assert_eq!(Compression::of_kind(3), None);
+        assert_eq!(Compression::from_kind(3), None);
     }
 
     #[test]
-    fn what_does_not_get_smaller_stays_and_is_tried_less_and_less() {
+    fn incompressible_blocks_are_stored_raw_with_backoff() {
         let mut state = 1u64;
         let raw: Vec<u8> = (0..4000)
             .map(|_| {
@@ -142,10 +146,10 @@ mod tests {
             .collect();
         let mut compressor = Compressor::new(Compression::Lz4);
         for _ in 0..40 {
-            assert_eq!(compressor.make(&raw), None);
+            assert_eq!(compressor.compress(&raw), None);
         }
         let easy = vec![7; 4000];
-        let tried = (0..16).position(|_| compressor.make(&easy).is_some()).expect("one of sixteen is tried");
-        assert!((0..20).all(|_| compressor.make(&easy).is_some()), "after {tried}, all are");
+        let tried = (0..16).position(|_| compressor.compress(&easy).is_some()).expect("one of sixteen is tried");
+        assert!((0..20).all(|_| compressor.compress(&easy).is_some()), "after {tried}, all are");
     }
 }

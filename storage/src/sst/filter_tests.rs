@@ -7,8 +7,8 @@ fn build(hashes: impl Iterator<Item = u64>) -> (Vec<u8>, u32) {
     let (mut builder, mut section) = (FilterBuilder::default(), Vec::new());
     hashes.for_each(|hash| builder.add(hash));
     while builder.step() {}
-    let pieces = builder.finish(&mut section);
-    (section, pieces)
+    let partitions = builder.finish(&mut section);
+    (section, partitions)
 }
 
 fn hash(n: u64) -> u64 {
@@ -16,12 +16,12 @@ fn hash(n: u64) -> u64 {
 }
 
 #[test]
-fn denies_no_key_and_most_others() {
+fn no_false_negatives_and_few_false_positives() {
     for keys in [1, 2, 3, 10, 1000, 20_000, 150_000] {
         // Duplicates are dropped, not a failure.
-        let (section, pieces) = build((0..keys).chain(0..keys / 20).map(hash));
-        assert_eq!(u64::from(pieces), (keys + keys / 20).div_ceil(PIECE_KEYS));
-        let filter = Filter::new(&section, pieces).unwrap();
+        let (section, partitions) = build((0..keys).chain(0..keys / 20).map(hash));
+        assert_eq!(u64::from(partitions), (keys + keys / 20).div_ceil(PARTITION_KEYS));
+        let filter = Filter::new(&section, partitions).unwrap();
         assert!(filter.verify());
         assert!((0..keys).all(|n| filter.may_contain(hash(n))), "{keys} keys");
         let wrong = (keys..keys + 20_000).filter(|n| filter.may_contain(hash(*n))).count();
@@ -32,24 +32,24 @@ fn denies_no_key_and_most_others() {
 }
 
 #[test]
-fn the_keys_of_one_shard_spread_over_all_pieces() {
+fn keys_of_one_shard_spread_over_all_partitions() {
     // A shard is an arc: the top bits of its hashes are all the same.
-    let hashes = (0..3 * PIECE_KEYS).map(|n| (hash(n) >> 12) | 0xabc << 52);
-    let (section, pieces) = build(hashes);
-    let filter = Filter::new(&section, pieces).unwrap();
-    let sizes: Vec<_> = filter.pieces.iter().map(|piece| piece.bytes.get()).collect();
+    let hashes = (0..3 * PARTITION_KEYS).map(|n| (hash(n) >> 12) | 0xabc << 52);
+    let (section, partitions) = build(hashes);
+    let filter = Filter::new(&section, partitions).unwrap();
+    let sizes: Vec<_> = filter.partitions.iter().map(|partition| partition.bytes.get()).collect();
     assert!(sizes.len() == 3 && sizes.iter().all(|bytes| (35_000..45_000).contains(bytes)), "{sizes:?}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn no_key_is_denied_however_alike_the_hashes_are(
+    fn similar_hashes_cause_no_false_negatives(
         hashes in prop::collection::vec(prop_oneof![any::<u64>(), 0u64..50, (0u64..50).prop_map(|n| n << 32), (0u64..50).prop_map(|n| u64::MAX - n)], 1..400),
     ) {
-        let (section, pieces) = build(hashes.iter().copied());
-        prop_assert_eq!(pieces, 1, "it could be made");
-        let filter = Filter::new(&section, pieces).unwrap();
+        let (section, partitions) = build(hashes.iter().copied());
+        prop_assert_eq!(partitions, 1, "it could be made");
+        let filter = Filter::new(&section, partitions).unwrap();
         prop_assert!(filter.verify());
         for hash in hashes {
             prop_assert!(filter.may_contain(hash), "{:#x}", hash);
@@ -57,12 +57,12 @@ proptest! {
     }
 
     #[test]
-    fn descriptors_that_pass_the_check_never_lead_outside(
-        piece in (any::<u64>(), 0u32..6, any::<bool>(), 0u32..40, 0u32..80), probes in prop::collection::vec(any::<u64>(), 20),
+    fn verified_descriptors_never_index_out_of_bounds(
+        partition in (any::<u64>(), 0u32..6, any::<bool>(), 0u32..40, 0u32..80), probes in prop::collection::vec(any::<u64>(), 20),
     ) {
-        let (seed, log, mask_right, segments, bytes) = piece;
+        let (seed, log, mask_right, segments, bytes) = partition;
         let segment = 1u32 << log;
-        let piece = Piece {
+        let partition = Partition {
             seed: U64::new(seed),
             segment_bytes: U32::new(segment),
             segment_mask: U32::new(if mask_right { segment - 1 } else { u32::MAX }),
@@ -70,7 +70,7 @@ proptest! {
             bytes: U32::new(bytes),
             start: U64::new(32),
         };
-        let mut section = piece.as_bytes().to_vec();
+        let mut section = partition.as_bytes().to_vec();
         section.resize(32 + bytes as usize, 0xa5);
         let filter = Filter::new(&section, 1).unwrap();
         if filter.verify() {

@@ -2,7 +2,7 @@
 
 use crate::disk::ALIGN;
 use crate::error::StorageError;
-use crate::sst::{TableId, damaged};
+use crate::sst::{TableId, corruption};
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -12,7 +12,7 @@ pub const FOOTER_BYTES: usize = size_of::<Layout>();
 /// Newest version of a table that this build reads: one with entries that expire.
 pub const TABLE_VERSION: u16 = 3;
 /// The version of a table without.
-pub const TABLE_VERSION_LASTING: u16 = 2;
+pub const TABLE_VERSION_NO_TTL: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKST";
 
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -30,12 +30,12 @@ struct Layout {
     index_crc: U32,
     filter_offset: U64,
     filter_bytes: U64,
-    filter_pieces: U32,
+    filter_partitions: U32,
     filter_crc: U32,
     properties_offset: U64,
     properties_bytes: U32,
     properties_crc: U32,
-    skip: U16,
+    shared_prefix_bytes: U16,
     zero: [u8; 18],
     crc: U32,
 }
@@ -44,7 +44,7 @@ const _: () = assert!(size_of::<Layout>() == 128);
 const _: () = assert!(std::mem::offset_of!(Layout, index_offset) == 40);
 const _: () = assert!(std::mem::offset_of!(Layout, filter_offset) == 64);
 const _: () = assert!(std::mem::offset_of!(Layout, properties_offset) == 88);
-const _: () = assert!(std::mem::offset_of!(Layout, skip) == 104);
+const _: () = assert!(std::mem::offset_of!(Layout, shared_prefix_bytes) == 104);
 const _: () = assert!(std::mem::offset_of!(Layout, crc) == 124);
 
 /// A section behind the blocks.
@@ -79,11 +79,11 @@ pub struct Footer {
     /// The filter; empty when there is none.
     pub filter: Section,
     /// Pieces of the filter.
-    pub pieces: u32,
+    pub filter_partitions: u32,
     /// The properties.
     pub properties: Section,
     /// Bytes that all keys share and the index leaves out.
-    pub skip: u16,
+    pub shared_prefix_bytes: u16,
     /// The format of blocks and index.
     pub version: u16,
 }
@@ -105,12 +105,12 @@ impl Footer {
             index_crc: U32::new(self.index.crc),
             filter_offset: U64::new(self.filter.range.start),
             filter_bytes: U64::new(bytes_of(&self.filter.range)),
-            filter_pieces: U32::new(self.pieces),
+            filter_partitions: U32::new(self.filter_partitions),
             filter_crc: U32::new(self.filter.crc),
             properties_offset: U64::new(self.properties.range.start),
             properties_bytes: U32::new(bytes_of(&self.properties.range) as u32),
             properties_crc: U32::new(self.properties.crc),
-            skip: U16::new(self.skip),
+            shared_prefix_bytes: U16::new(self.shared_prefix_bytes),
             zero: [0; 18],
             crc: U32::new(0),
         };
@@ -122,21 +122,21 @@ impl Footer {
     /// Reads the footer of a file of `file_bytes`, named `path`, from its last bytes.
     pub fn decode(bytes: &[u8], file_bytes: u64, path: &str) -> Result<Footer, StorageError> {
         let offset = file_bytes.saturating_sub(FOOTER_BYTES as u64);
-        let problem = |expected: &str, got: String| damaged(path, offset, expected, got);
+        let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
         let layout =
-            Layout::read_from_bytes(bytes).map_err(|_| problem("a footer", format!("{} bytes", bytes.len())))?;
+            Layout::read_from_bytes(bytes).map_err(|_| corrupt("a footer", format!("{} bytes", bytes.len())))?;
         if layout.magic != MAGIC {
-            return Err(problem("magic RKST", format!("{:02x?}", layout.magic)));
+            return Err(corrupt("magic RKST", format!("{:02x?}", layout.magic)));
         }
         let id = TableId(layout.id);
         let crc = id.checksum(offset, &bytes[..FOOTER_BYTES - size_of::<U32>()]);
         if crc != layout.crc.get() {
-            return Err(problem(&format!("crc {:#010x}", layout.crc.get()), format!("{crc:#010x}")));
+            return Err(corrupt(&format!("crc {:#010x}", layout.crc.get()), format!("{crc:#010x}")));
         }
         let version = layout.version.get();
         if version > TABLE_VERSION {
             let path = path.to_owned();
-            return Err(StorageError::Newer { path, got: version.into(), known: TABLE_VERSION.into() });
+            return Err(StorageError::UnsupportedVersion { path, got: version.into(), known: TABLE_VERSION.into() });
         }
         let section = |start: U64, bytes: u64, crc: U32| {
             let end = start.get().saturating_add(bytes);
@@ -149,19 +149,19 @@ impl Footer {
             index: section(layout.index_offset, layout.index_bytes.get(), layout.index_crc),
             blocks: layout.index_entries.get(),
             filter: section(layout.filter_offset, layout.filter_bytes.get(), layout.filter_crc),
-            pieces: layout.filter_pieces.get(),
+            filter_partitions: layout.filter_partitions.get(),
             properties: section(layout.properties_offset, layout.properties_bytes.get().into(), layout.properties_crc),
-            skip: layout.skip.get(),
+            shared_prefix_bytes: layout.shared_prefix_bytes.get(),
             version,
         };
-        if version == 0 || !footer.in_order(file_bytes) {
-            return Err(problem("sections in order", format!("{footer:?}")));
+        if version == 0 || !footer.sections_in_order(file_bytes) {
+            return Err(corrupt("sections in order", format!("{footer:?}")));
         }
         Ok(footer)
     }
 
     /// Whether the sections stand in order, one behind the other, in a file of this length.
-    fn in_order(&self, file_bytes: u64) -> bool {
+    fn sections_in_order(&self, file_bytes: u64) -> bool {
         let sections_end = file_bytes.saturating_sub(FOOTER_BYTES as u64);
         self.file_bytes == file_bytes
             && file_bytes.is_multiple_of(ALIGN as u64)
@@ -169,6 +169,6 @@ impl Footer {
             && self.index.range.end == self.filter.range.start
             && self.filter.range.end == self.properties.range.start
             && self.properties.range.end <= sections_end
-            && (self.pieces == 0) == self.filter.range.is_empty()
+            && (self.filter_partitions == 0) == self.filter.range.is_empty()
     }
 }

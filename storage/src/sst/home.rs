@@ -6,18 +6,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// What every table of a store is opened with. Clones are the same one.
 #[derive(Clone, Debug, Default)]
-pub struct Home {
+pub struct TableContext {
     /// Takes the names of tables that are doomed and dropped.
-    pub trash: Trash,
+    pub obsolete: ObsoleteFiles,
     /// Where indexes and filters have to fit.
-    pub room: Room,
+    pub budget: MemoryBudget,
 }
 
 /// Files to be removed once nobody reads them.
 #[derive(Clone, Debug, Default)]
-pub struct Trash(Arc<Mutex<Vec<String>>>);
+pub struct ObsoleteFiles(Arc<Mutex<Vec<String>>>);
 
-impl Trash {
+impl ObsoleteFiles {
     /// One more.
     pub fn push(&self, path: String) {
         self.locked().push(path);
@@ -50,88 +50,88 @@ impl Trash {
 
 /// A table's file, until the last who reads it has gone: then its name is trash, if the table was doomed.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct FileRef {
     path: String,
-    trash: Trash,
-    doomed: AtomicBool,
+    obsolete: ObsoleteFiles,
+    is_obsolete: AtomicBool,
 }
 
-impl Life {
-    pub fn new(path: String, trash: Trash) -> Arc<Life> {
-        Arc::new(Life { path, trash, doomed: AtomicBool::new(false) })
+impl FileRef {
+    pub fn new(path: String, obsolete: ObsoleteFiles) -> Arc<FileRef> {
+        Arc::new(FileRef { path, obsolete, is_obsolete: AtomicBool::new(false) })
     }
 
-    pub fn doom(&self) {
-        self.doomed.store(true, Ordering::Relaxed);
+    pub fn mark_obsolete(&self) {
+        self.is_obsolete.store(true, Ordering::Relaxed);
     }
 }
 
-impl Drop for Life {
+impl Drop for FileRef {
     fn drop(&mut self) {
-        if self.doomed.load(Ordering::Relaxed) {
-            self.trash.push(std::mem::take(&mut self.path));
+        if self.is_obsolete.load(Ordering::Relaxed) {
+            self.obsolete.push(std::mem::take(&mut self.path));
         }
     }
 }
 
 /// Memory for indexes and filters: how much there is, and how much is taken. Clones are the same one.
 #[derive(Clone)]
-pub struct Room(Arc<Amount>);
+pub struct MemoryBudget(Arc<BudgetState>);
 
-struct Amount {
-    most_bytes: usize,
-    taken_bytes: AtomicUsize,
+struct BudgetState {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
 }
 
-impl Default for Room {
+impl Default for MemoryBudget {
     /// Without an end.
-    fn default() -> Room {
-        Room::new(usize::MAX)
+    fn default() -> MemoryBudget {
+        MemoryBudget::new(usize::MAX)
     }
 }
 
-impl fmt::Debug for Room {
+impl fmt::Debug for MemoryBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Room({} of {} bytes taken)", self.taken_bytes(), self.0.most_bytes)
+        write!(f, "Room({} of {} bytes taken)", self.used_bytes(), self.0.max_bytes)
     }
 }
 
-impl Room {
+impl MemoryBudget {
     /// So many bytes.
-    pub fn new(most_bytes: usize) -> Room {
-        Room(Arc::new(Amount { most_bytes, taken_bytes: AtomicUsize::new(0) }))
+    pub fn new(max_bytes: usize) -> MemoryBudget {
+        MemoryBudget(Arc::new(BudgetState { max_bytes, used_bytes: AtomicUsize::new(0) }))
     }
 
     /// How many there are.
-    pub fn most_bytes(&self) -> usize {
-        self.0.most_bytes
+    pub fn max_bytes(&self) -> usize {
+        self.0.max_bytes
     }
 
     /// How many are taken: by tables that are open, also those that only a snapshot or a walk still has.
-    pub fn taken_bytes(&self) -> usize {
-        self.0.taken_bytes.load(Ordering::Relaxed)
+    pub fn used_bytes(&self) -> usize {
+        self.0.used_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether so many are left.
-    pub fn has(&self, bytes: usize) -> bool {
-        self.taken_bytes().saturating_add(bytes) <= self.0.most_bytes
+    pub fn has_capacity(&self, bytes: usize) -> bool {
+        self.used_bytes().saturating_add(bytes) <= self.0.max_bytes
     }
 
     /// Takes so many, whether they are left or not, until all clones of the answer are dropped.
-    pub(crate) fn take(&self, bytes: usize) -> Arc<Taken> {
-        self.0.taken_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Arc::new(Taken { room: self.clone(), bytes })
+    pub(crate) fn reserve(&self, bytes: usize) -> Arc<Reservation> {
+        self.0.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Arc::new(Reservation { budget: self.clone(), bytes })
     }
 }
 
 /// A part of a [`Room`].
-pub(crate) struct Taken {
-    room: Room,
+pub(crate) struct Reservation {
+    budget: MemoryBudget,
     bytes: usize,
 }
 
-impl Drop for Taken {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.room.0.taken_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.0.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

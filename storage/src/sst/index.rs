@@ -1,8 +1,8 @@
 //! The sparse index: one fixed-size entry per block, searched where it is mapped (FORMAT.md §2.2).
 
 use crate::sst::TreeKey;
-use crate::sst::chapter::Guides;
-use crate::sst::guide::Guide;
+use crate::sst::chapter::SearchAids;
+use crate::sst::guide::InterpolationTable;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// So many prefixes are not searched but counted through: nobody can guess where a search turns.
-const COUNTED: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// Bytes of a block's prefix in the index.
 pub(super) const PREFIX_BYTES: usize = size_of::<U64>();
@@ -32,8 +32,8 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
-    fn place(&self, number: usize) -> BlockPlace {
-        BlockPlace { number, offset: self.block_offset.get(), bytes: self.block_bytes.get() }
+    fn handle(&self, number: usize) -> BlockHandle {
+        BlockHandle { number, offset: self.block_offset.get(), bytes: self.block_bytes.get() }
     }
 }
 
@@ -42,7 +42,7 @@ const _: () = assert!(std::mem::offset_of!(IndexEntry, key_start) == 16);
 
 /// Where a block stands in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockPlace {
+pub struct BlockHandle {
     /// Its number in the table, from 0.
     pub number: usize,
     /// Where it starts.
@@ -51,7 +51,7 @@ pub struct BlockPlace {
     pub bytes: u32,
 }
 
-impl BlockPlace {
+impl BlockHandle {
     /// Where it ends.
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.bytes)
@@ -73,11 +73,11 @@ pub(crate) fn prefix(key: &[u8], skip: usize) -> u64 {
 }
 
 /// How many leading bytes all keys from `least` to `greatest` share: none when there are several keyspaces.
-pub fn shared_bytes(least: TreeKey<'_>, greatest: TreeKey<'_>) -> u16 {
-    if least.0 != greatest.0 {
+pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
+    if smallest.0 != largest.0 {
         return 0;
     }
-    let shared = least.1.iter().zip(greatest.1).take_while(|(a, b)| a == b).count();
+    let shared = smallest.1.iter().zip(largest.1).take_while(|(a, b)| a == b).count();
     u16::try_from(shared).expect("keys are limited to 65,535 bytes")
 }
 
@@ -147,8 +147,8 @@ pub struct Index<'m> {
     prefixes: &'m [U64],
     entries: &'m [IndexEntry],
     keys: &'m [u8],
-    skip: usize,
-    guides: Option<&'m Guides>,
+    shared_prefix_bytes: usize,
+    aids: Option<&'m SearchAids>,
 }
 
 impl<'m> Index<'m> {
@@ -161,15 +161,15 @@ impl<'m> Index<'m> {
             prefixes: <[U64]>::ref_from_bytes(prefixes).ok()?,
             entries: <[IndexEntry]>::ref_from_bytes(entries).ok()?,
             keys,
-            skip: usize::from(skip),
-            guides: None,
+            shared_prefix_bytes: usize::from(skip),
+            aids: None,
         })
     }
 
     /// The same, searched with its guides.
     #[inline]
-    pub(crate) fn guided(self, guides: &'m Guides) -> Index<'m> {
-        Index { guides: Some(guides), ..self }
+    pub(crate) fn with_aids(self, aids: &'m SearchAids) -> Index<'m> {
+        Index { aids: Some(aids), ..self }
     }
 
     /// The first bytes of all separators, as numbers: in order where these are of one keyspace.
@@ -204,14 +204,16 @@ impl<'m> Index<'m> {
     pub fn verify(&self, blocks_end: u64) -> bool {
         let (mut end, mut before) = (0, None);
         for (number, (entry, first)) in self.entries.iter().zip(self.prefixes).enumerate() {
-            let (Some(place), Some(key)) = (self.place(number), self.key_of(entry)) else { return false };
+            let (Some(handle), Some(key)) = (self.handle(number), self.key_of(entry)) else { return false };
             let in_order = before.is_none_or(|before| before < key);
-            let in_place = place.offset >= end && place.bytes > 0 && prefix(key.1, 0) == first.get();
-            if !in_order || !in_place || place.offset.checked_add(u64::from(place.bytes)).is_none_or(|e| e > blocks_end)
+            let is_valid = handle.offset >= end && handle.bytes > 0 && prefix(key.1, 0) == first.get();
+            if !in_order
+                || !is_valid
+                || handle.offset.checked_add(u64::from(handle.bytes)).is_none_or(|e| e > blocks_end)
             {
                 return false;
             }
-            (end, before) = (place.end(), Some(key));
+            (end, before) = (handle.end(), Some(key));
         }
         !self.entries.is_empty()
     }
@@ -222,17 +224,17 @@ impl<'m> Index<'m> {
     }
 
     /// Where block `number` stands.
-    pub fn place(&self, number: usize) -> Option<BlockPlace> {
-        self.entries.get(number).map(|entry| entry.place(number))
+    pub fn handle(&self, number: usize) -> Option<BlockHandle> {
+        self.entries.get(number).map(|entry| entry.handle(number))
     }
 
     /// Asks for the memory that tells it.
-    pub(crate) fn prefetch_place(&self, number: usize) {
+    pub(crate) fn prefetch_handle(&self, number: usize) {
         prefetch(self.entries.get(number));
     }
 
     /// The number of the first block that ends behind `offset`.
-    pub fn first_behind(&self, offset: u64) -> usize {
+    pub fn first_block_after(&self, offset: u64) -> usize {
         self.entries.partition_point(|entry| {
             entry.block_offset.get().saturating_add(u64::from(entry.block_bytes.get())) <= offset
         })
@@ -254,12 +256,12 @@ impl<'m> Index<'m> {
     pub(crate) fn seek(&self, key: TreeKey<'_>) -> Option<Seek<'m>> {
         let [first, .., last] = self.entries else { return None };
         if first.keyspace != last.keyspace {
-            return self.guides?.seek(key);
+            return self.aids?.seek(key);
         }
         // The last block may go on into another keyspace than it begins with.
         (first.keyspace.get() == key.0.0).then(|| {
-            let wanted = prefix(key.1, self.skip);
-            Seek::new(self.prefixes, self.guides.map(|guides| &guides.guide), wanted, 0)
+            let target = prefix(key.1, self.shared_prefix_bytes);
+            Seek::new(self.prefixes, self.aids.map(|aids| &aids.interpolation), target, 0)
         })
     }
 
@@ -267,22 +269,22 @@ impl<'m> Index<'m> {
     /// table's least and greatest.
     #[inline]
     pub fn find(&self, key: TreeKey<'_>) -> Option<usize> {
-        let rest = key.1.get(self.skip..).unwrap_or_default();
+        let rest = key.1.get(self.shared_prefix_bytes..).unwrap_or_default();
         let Some(mut seek) = self.seek(key) else {
             let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
             // The first separator is less than every key of the table.
-            let behind = self.entries.get(1..).map_or(0, |entries| entries.partition_point(before));
-            return (!self.entries.is_empty()).then_some(behind);
+            let after = self.entries.get(1..).map_or(0, |entries| entries.partition_point(before));
+            return (!self.entries.is_empty()).then_some(after);
         };
-        seek.enter();
-        let at = seek.last_up_to();
-        if seek.prefixes[at].get() != seek.wanted {
-            return Some(seek.first + at);
+        seek.narrow();
+        let at = seek.last_at_most();
+        if seek.prefixes[at].get() != seek.target {
+            return Some(seek.first_block + at);
         }
         // Separators that begin like the key: the rest decides.
-        let same = seek.first + seek.prefixes[..=at].partition_point(|prefix| prefix.get() < seek.wanted);
+        let same = seek.first_block + seek.prefixes[..=at].partition_point(|prefix| prefix.get() < seek.target);
         let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
-        (same + self.entries[same..=seek.first + at].partition_point(before)).checked_sub(1)
+        (same + self.entries[same..=seek.first_block + at].partition_point(before)).checked_sub(1)
     }
 }
 
@@ -291,85 +293,96 @@ impl<'m> Index<'m> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seek<'m> {
     prefixes: &'m [U64],
-    guide: Option<&'m Guide>,
+    interpolation: Option<&'m InterpolationTable>,
     /// Number of the block that the first prefix belongs to.
-    first: usize,
-    wanted: u64,
+    first_block: usize,
+    target: u64,
     /// The guide's step; then where the search begins.
     at: usize,
     /// Among how many.
-    left: usize,
+    len: usize,
 }
 
 impl<'m> Seek<'m> {
     /// Among these prefixes, the first of which belongs to block `first`.
     #[inline]
-    pub(super) fn new(prefixes: &'m [U64], guide: Option<&'m Guide>, wanted: u64, first: usize) -> Seek<'m> {
-        let step = guide.map_or(0, |guide| guide.begin(wanted));
-        Seek { prefixes, guide, first, wanted, at: step, left: 0 }
+    pub(super) fn new(
+        prefixes: &'m [U64],
+        interpolation: Option<&'m InterpolationTable>,
+        target: u64,
+        first_block: usize,
+    ) -> Seek<'m> {
+        let bucket = interpolation.map_or(0, |interpolation| interpolation.prefetch_bucket(target));
+        Seek { prefixes, interpolation, first_block, target, at: bucket, len: 0 }
     }
 
     /// Learns where to look, and asks for the memory there.
     #[inline]
-    pub(crate) fn enter(&mut self) {
+    pub(crate) fn narrow(&mut self) {
         let count = self.prefixes.len();
-        let (from, to) = self.guide.map_or((0, count), |guide| guide.ends(self.at, count));
-        (self.at, self.left) = (from, to.min(count).saturating_sub(from));
+        let (from, to) =
+            self.interpolation.map_or((0, count), |interpolation| interpolation.search_range(self.at, count));
+        (self.at, self.len) = (from, to.min(count).saturating_sub(from));
         prefetch(self.prefixes.get(from));
-        prefetch(self.prefixes.get(from + COUNTED - 1));
+        prefetch(self.prefixes.get(from + LINEAR_SEARCH_MAX - 1));
     }
 
     /// The last prefix that is not above what is wanted; the first when all are.
     #[inline]
-    fn last_up_to(&self) -> usize {
+    fn last_at_most(&self) -> usize {
         let here = &self.prefixes[self.at..];
-        let below = match here.first_chunk::<COUNTED>() {
+        let below = match here.first_chunk::<LINEAR_SEARCH_MAX>() {
             // Those behind the ones in question are all above.
-            Some(few) if self.left <= COUNTED => up_to(few, self.wanted).saturating_sub(1),
-            _ => last_up_to(&here[..self.left], self.wanted),
+            Some(few) if self.len <= LINEAR_SEARCH_MAX => count_at_most(few, self.target).saturating_sub(1),
+            _ => last_at_most(&here[..self.len], self.target),
         };
         self.at + below
     }
 
     /// The block it comes to; none when whole keys must decide.
     #[inline]
-    pub(crate) fn number(&self) -> Option<usize> {
-        let at = self.last_up_to();
-        self.prefixes.get(at).filter(|prefix| prefix.get() != self.wanted).map(|_| self.first + at)
+    pub(crate) fn block_number(&self) -> Option<usize> {
+        let at = self.last_at_most();
+        self.prefixes.get(at).filter(|prefix| prefix.get() != self.target).map(|_| self.first_block + at)
     }
 }
 
 /// Of prefixes as they stand in the section: which is the last one that is not above `wanted` (the first when all are), and whether it
 /// is that number; none when they are no prefixes.
-pub(super) fn up_to_in(prefixes: &[u8], wanted: u64) -> Option<(usize, bool)> {
+pub(super) fn search_prefix_page(prefixes: &[u8], target: u64) -> Option<(usize, bool)> {
     let prefixes = <[U64]>::ref_from_bytes(prefixes).ok()?;
-    let at = last_up_to(prefixes, wanted);
-    prefixes.get(at).map(|prefix| (at, prefix.get() == wanted))
+    let at = last_at_most(prefixes, target);
+    prefixes.get(at).map(|prefix| (at, prefix.get() == target))
 }
 
 /// What entry `at` says of block `number`, of entries as they stand in the section; none when it is not there. `alike`: its prefix is
 /// that of a key which has so many bytes behind what all share; then none, too, unless the separator is surely not above that key.
-pub(super) fn place_in(entries: &[u8], at: usize, number: usize, alike: Option<usize>) -> Option<BlockPlace> {
+pub(super) fn handle_in_page(
+    entries: &[u8],
+    at: usize,
+    number: usize,
+    tie_key_bytes: Option<usize>,
+) -> Option<BlockHandle> {
     let entry = <[IndexEntry]>::ref_from_bytes(entries).ok()?.get(at)?;
     // All of it stands in the prefix then, so the key begins with it.
     let is_up_to = |bytes: usize| usize::from(entry.key_bytes.get()) <= bytes.min(PREFIX_BYTES);
-    alike.is_none_or(is_up_to).then(|| entry.place(number))
+    tie_key_bytes.is_none_or(is_up_to).then(|| entry.handle(number))
 }
 
 /// How many of these numbers are not above `wanted`.
 #[inline]
-fn up_to(prefixes: &[U64; COUNTED], wanted: u64) -> usize {
-    prefixes.iter().map(|prefix| usize::from(prefix.get() <= wanted)).sum()
+fn count_at_most(prefixes: &[U64; LINEAR_SEARCH_MAX], target: u64) -> usize {
+    prefixes.iter().map(|prefix| usize::from(prefix.get() <= target)).sum()
 }
 
 /// The last of these numbers, in order, that is not above `wanted`; the first when all are.
 #[inline]
-fn last_up_to(prefixes: &[U64], wanted: u64) -> usize {
+fn last_at_most(prefixes: &[U64], target: u64) -> usize {
     let (mut at, mut left) = (0, prefixes.len());
     // Without a branch on what is compared: nobody can guess it, and searches of several keys overlap.
     while left > 1 {
         let half = left / 2;
-        at = if prefixes[at + half].get() <= wanted { at + half } else { at };
+        at = if prefixes[at + half].get() <= target { at + half } else { at };
         left -= half;
     }
     at

@@ -12,14 +12,14 @@ fn tree_key(key: &(u32, Vec<u8>)) -> TreeKey<'_> {
 }
 
 /// The section of a table with `cut` of these keys in each block of 100 bytes; how many blocks, and what all keys share.
-fn section(keys: &[(u32, Vec<u8>)], cut: usize) -> (Vec<u8>, usize, u16) {
+fn section(keys: &[(u32, Vec<u8>)], per_block: usize) -> (Vec<u8>, usize, u16) {
     let (mut builder, mut before) = (IndexBuilder::default(), None);
-    for (number, block) in keys.chunks(cut).enumerate() {
+    for (number, block) in keys.chunks(per_block).enumerate() {
         builder.add(before.map(tree_key), tree_key(&block[0]), number as u64 * 100, 100);
         before = block.last();
     }
     let (blocks, mut section) = (builder.blocks(), Vec::new());
-    let skip = shared_bytes(tree_key(&keys[0]), tree_key(&keys[keys.len() - 1]));
+    let skip = shared_prefix_len(tree_key(&keys[0]), tree_key(&keys[keys.len() - 1]));
     builder.finish(skip, &mut section);
     (section, blocks, skip)
 }
@@ -27,27 +27,27 @@ fn section(keys: &[(u32, Vec<u8>)], cut: usize) -> (Vec<u8>, usize, u16) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn leads_to_the_block_that_holds_the_key(keys in prop::collection::btree_set(key(), 1..80), cut in 1usize..7, probe in key(), guided in any::<bool>()) {
+    fn find_returns_the_block_that_holds_the_key(keys in prop::collection::btree_set(key(), 1..80), per_block in 1usize..7, probe in key(), aided in any::<bool>()) {
         let keys: Vec<_> = keys.into_iter().collect();
-        let (section, blocks, skip) = section(&keys, cut);
+        let (section, blocks, skip) = section(&keys, per_block);
         let index = Index::new(&section, blocks, skip).unwrap();
-        let guides = Guides::new(&index);
-        let index = if guided { index.guided(&guides) } else { index };
+        let aids = SearchAids::new(&index);
+        let index = if aided { index.with_aids(&aids) } else { index };
         prop_assert!(index.verify(blocks as u64 * 100));
         prop_assert!(!index.verify(blocks as u64 * 100 - 1), "the last block ends behind the blocks");
         for (at, key) in keys.iter().enumerate() {
-            prop_assert_eq!(index.find(tree_key(key)), Some(at / cut));
+            prop_assert_eq!(index.find(tree_key(key)), Some(at / per_block));
         }
         // Any other key between the first and the last: the answer is the block behind whose first key it would stand, or the one before.
         if keys[0] <= probe && probe <= keys[keys.len() - 1] {
             let found = index.find(tree_key(&probe)).expect("a block");
             let last_before = keys.partition_point(|key| *key <= probe) - 1;
-            prop_assert!(found == last_before / cut || (found == last_before / cut + 1 && found * cut == last_before + 1), "{found}");
+            prop_assert!(found == last_before / per_block || (found == last_before / per_block + 1 && found * per_block == last_before + 1), "{found}");
         }
     }
 
     #[test]
-    fn a_prefix_is_eight_bytes_or_those_there_are_and_zeroes(key in prop::collection::vec(any::<u8>(), 0..20), skip in 0usize..22) {
+    fn prefix_is_eight_bytes_zero_padded(key in prop::collection::vec(any::<u8>(), 0..20), skip in 0usize..22) {
         let rest = key.get(skip..).unwrap_or_default();
         let mut bytes = [0; 8];
         bytes.iter_mut().zip(rest).for_each(|(byte, there)| *byte = *there);
@@ -56,57 +56,57 @@ proptest! {
 
     /// A few records of another keyspace come first, as in each table of a cluster, and others last.
     #[test]
-    fn keyspaces_are_searched_each_by_its_own_bytes(
+    fn each_keyspace_is_searched_by_its_own_prefixes(
         keys in prop::collection::btree_set(prop::collection::vec(prop::sample::select(vec![b'0', b'9']), 4..12), 300..500),
         others in 0usize..5,
-        cut in 1usize..4,
+        per_block in 1usize..4,
     ) {
-        let front = b"what-all-share-";
+        let shared = b"what-all-share-";
         let own = (0..others).map(|n| (0, vec![n as u8]));
         let last = (0..others).map(|n| (7, vec![n as u8]));
-        let keys = keys.into_iter().map(|key| (1, [&front[..], &key].concat()));
+        let keys = keys.into_iter().map(|key| (1, [&shared[..], &key].concat()));
         let keys: Vec<_> = own.chain(keys).chain(last).collect();
-        let (section, blocks, skip) = section(&keys, cut);
-        let plain = Index::new(&section, blocks, skip).unwrap();
-        let guides = Guides::new(&plain);
-        let (bytes, most) = (guides.bytes(), Guides::bytes_max(blocks, others > 0));
-        prop_assert!(bytes <= most && (others == 0 || bytes + 64 >= 8 * blocks), "{bytes} of {most}");
+        let (section, blocks, skip) = section(&keys, per_block);
+        let unaided = Index::new(&section, blocks, skip).unwrap();
+        let aids = SearchAids::new(&unaided);
+        let (bytes, max_bytes) = (aids.bytes(), SearchAids::bytes_max(blocks, others > 0));
+        prop_assert!(bytes <= max_bytes && (others == 0 || bytes + 64 >= 8 * blocks), "{bytes} of {max_bytes}");
         let mut decided = 0;
         for (at, key) in keys.iter().enumerate() {
-            prop_assert_eq!(plain.guided(&guides).find(tree_key(key)), Some(at / cut));
-            let seek = plain.guided(&guides).seek(tree_key(key));
-            let number = seek.and_then(|mut seek| { seek.enter(); seek.number() });
-            prop_assert!(number.is_none_or(|number| number == at / cut));
+            prop_assert_eq!(unaided.with_aids(&aids).find(tree_key(key)), Some(at / per_block));
+            let seek = unaided.with_aids(&aids).seek(tree_key(key));
+            let number = seek.and_then(|mut seek| { seek.narrow(); seek.block_number() });
+            prop_assert!(number.is_none_or(|number| number == at / per_block));
             decided += usize::from(number.is_some());
         }
-        prop_assert!(cut == 1 || decided > keys.len() / 4, "{decided} of {}", keys.len());
+        prop_assert!(per_block == 1 || decided > keys.len() / 4, "{decided} of {}", keys.len());
     }
 
     /// With a guide or without, alone or in step with others, a search comes to the same block.
     #[test]
-    fn all_ways_lead_to_the_same_block(
+    fn all_search_methods_find_the_same_block(
         keys in prop::collection::btree_set(prop::collection::vec(prop::sample::select(vec![b'0', b'5', b'9', 255]), 5..12), 500..900),
         probes in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..12), 8),
     ) {
         let keys: Vec<_> = keys.into_iter().map(|key| (1, key)).collect();
         let (section, blocks, skip) = section(&keys, 1);
-        let plain = Index::new(&section, blocks, skip).unwrap();
-        let guides = Guides::new(&plain);
-        let guided = plain.guided(&guides);
+        let unaided = Index::new(&section, blocks, skip).unwrap();
+        let aids = SearchAids::new(&unaided);
+        let aided = unaided.with_aids(&aids);
         let probes: Vec<_> = probes.into_iter().map(|probe| (1, probe)).collect();
         for some in keys.chunks_exact(8).chain([&probes[..]]) {
-            let mut seeks: Vec<Seek<'_>> = some.iter().map(|key| guided.seek(tree_key(key)).unwrap()).collect();
-            seeks.iter_mut().for_each(Seek::enter);
+            let mut seeks: Vec<Seek<'_>> = some.iter().map(|key| aided.seek(tree_key(key)).unwrap()).collect();
+            seeks.iter_mut().for_each(Seek::narrow);
             for (key, seek) in some.iter().zip(&seeks) {
-                let expected = plain.find(tree_key(key));
-                prop_assert_eq!(guided.find(tree_key(key)), expected);
-                prop_assert!(seek.number().is_none_or(|number| Some(number) == expected));
+                let expected = unaided.find(tree_key(key));
+                prop_assert_eq!(aided.find(tree_key(key)), expected);
+                prop_assert!(seek.block_number().is_none_or(|number| Some(number) == expected));
             }
         }
     }
 
     #[test]
-    fn damaged_sections_never_panic(mut section in prop::collection::vec(any::<u8>(), 0..200), blocks in 0usize..6, probe in key()) {
+    fn corrupt_sections_never_panic(mut section in prop::collection::vec(any::<u8>(), 0..200), blocks in 0usize..6, probe in key()) {
         section.extend_from_slice(&[0; 8]);
         if let Some(index) = Index::new(&section, blocks, blocks as u16) {
             index.verify(1 << 40);
@@ -125,7 +125,7 @@ fn separators_are_short() {
 }
 
 #[test]
-fn separators_out_of_order_are_refused() {
+fn out_of_order_separators_are_rejected() {
     let (mut builder, mut section) = (IndexBuilder::default(), Vec::new());
     builder.add(None, (KeyspaceId(1), b"b"), 0, 10);
     builder.add(Some((KeyspaceId(1), b"c")), (KeyspaceId(1), b"a"), 10, 10);
@@ -140,7 +140,7 @@ fn separators_out_of_order_are_refused() {
 
 /// Found by the tree's model test.
 #[test]
-fn a_block_that_goes_on_into_the_next_keyspace_is_found_for_it() {
+fn block_spanning_two_keyspaces_is_found_for_the_second() {
     let (mut builder, mut section) = (IndexBuilder::default(), Vec::new());
     builder.add(None, (KeyspaceId(1), b"b"), 0, 10);
     builder.add(Some((KeyspaceId(1), b"c")), (KeyspaceId(1), b"x"), 10, 10);

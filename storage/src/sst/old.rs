@@ -4,7 +4,7 @@
 use crate::error::StorageError;
 use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder};
 use crate::sst::compress::Compressor;
-use crate::sst::{Record, TableId, damaged};
+use crate::sst::{Record, TableId, corruption};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
@@ -26,7 +26,7 @@ struct Trailer {
 
 #[derive(Clone, Copy, FromBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct EntryHead {
+struct EntryHeader {
     keyspace: U32,
     value_bytes: U32,
     version: U64,
@@ -36,38 +36,38 @@ struct EntryHead {
 }
 
 const _: () = assert!(size_of::<Trailer>() == 8);
-const _: () = assert!(size_of::<EntryHead>() == 20);
+const _: () = assert!(size_of::<EntryHeader>() == 20);
 
 /// An entry of the index.
 #[derive(Clone, Copy, FromBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct IndexEntry {
-    before: [u8; 16],
+    leading: [u8; 16],
     prefix: big_endian::U64,
-    behind: [u8; 8],
+    trailing: [u8; 8],
 }
 
 const _: () = assert!(size_of::<IndexEntry>() == 32);
 
 /// The index of so many blocks as it is laid today; none when the section cannot hold them.
-pub(super) fn index(section: &[u8], blocks: usize) -> Option<Vec<u8>> {
+pub(super) fn convert_index(section: &[u8], blocks: usize) -> Option<Vec<u8>> {
     let (entries, keys) = section.split_at_checked(blocks.checked_mul(size_of::<IndexEntry>())?)?;
     let entries = <[IndexEntry]>::ref_from_bytes(entries).ok()?;
-    let mut made = Vec::with_capacity(section.len());
-    entries.iter().for_each(|entry| made.extend_from_slice(&entry.prefix.get().to_le_bytes()));
-    entries.iter().for_each(|entry| made.extend_from_slice(&[&entry.before[..], &entry.behind].concat()));
-    made.extend_from_slice(keys);
-    Some(made)
+    let mut converted = Vec::with_capacity(section.len());
+    entries.iter().for_each(|entry| converted.extend_from_slice(&entry.prefix.get().to_le_bytes()));
+    entries.iter().for_each(|entry| converted.extend_from_slice(&[&entry.leading[..], &entry.trailing].concat()));
+    converted.extend_from_slice(keys);
+    Some(converted)
 }
 
 /// Verifies the block at `offset` of table `id`, stored in `path`.
-pub(super) fn verify(bytes: &[u8], id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
-    let problem = |expected: &str, got: String| damaged(path, offset, expected, got);
+pub(super) fn convert_block(bytes: &[u8], id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
+    let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
     let body_end = bytes.len().saturating_sub(size_of::<Trailer>());
-    let trailer = Trailer::read_from_bytes(&bytes[body_end..]).map_err(|_| problem("a trailer", "none".into()))?;
+    let trailer = Trailer::read_from_bytes(&bytes[body_end..]).map_err(|_| corrupt("a trailer", "none".into()))?;
     let crc = id.checksum(offset, &bytes[..bytes.len() - size_of::<U32>()]);
     if crc != trailer.crc.get() {
-        return Err(problem(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
+        return Err(corrupt(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
     }
     let count = usize::from(trailer.count.get());
     // Only an entry of its own made a block longer than the largest target.
@@ -75,29 +75,30 @@ pub(super) fn verify(bytes: &[u8], id: &TableId, offset: u64, path: &str) -> Res
     let entries_end = body_end.checked_sub(count * size_of::<U16>()).filter(|_| plausible);
     let entries = entries_end.map(|end| bytes.split_at(end));
     let Some((mut entries, offsets)) = entries else {
-        return Err(problem("entries", format!("{count} in {} bytes", bytes.len())));
+        return Err(corrupt("entries", format!("{count} in {} bytes", bytes.len())));
     };
     let (mut block, mut at) = (BlockBuilder::default(), 0);
     for number in 0..count {
         let expected = offsets.get(2 * number..).and_then(|offset| U16::read_from_prefix(offset).ok());
-        let taken =
-            expected.filter(|(offset, _)| usize::from(offset.get()) == at).and_then(|_| add(entries, &mut block));
+        let taken = expected
+            .filter(|(offset, _)| usize::from(offset.get()) == at)
+            .and_then(|_| convert_entry(entries, &mut block));
         let Some(taken) = taken else {
-            return Err(problem("entries without gaps", format!("entry {number} out of place")));
+            return Err(corrupt("entries without gaps", format!("entry {number} out of place")));
         };
         (entries, at) = (&entries[taken..], at + taken);
     }
     if !entries.is_empty() {
-        return Err(problem("entries without gaps", format!("{} bytes behind them", entries.len())));
+        return Err(corrupt("entries without gaps", format!("{} bytes behind them", entries.len())));
     }
-    let mut made = Vec::new();
-    block.finish(id, offset, &mut Compressor::default(), &mut made);
-    Block::verify(Bytes::from(made), id, offset, path)
+    let mut converted = Vec::new();
+    block.finish(id, offset, &mut Compressor::default(), &mut converted);
+    Block::verify(Bytes::from(converted), id, offset, path)
 }
 
 /// Adds the first entry; answers its bytes.
-fn add(entries: &[u8], block: &mut BlockBuilder) -> Option<usize> {
-    let (head, rest) = EntryHead::read_from_prefix(entries).ok()?;
+fn convert_entry(entries: &[u8], block: &mut BlockBuilder) -> Option<usize> {
+    let (head, rest) = EntryHeader::read_from_prefix(entries).ok()?;
     let (key, rest) = rest.split_at_checked(usize::from(head.key_bytes.get()))?;
     let value = rest.get(..head.value_bytes.get() as usize).filter(|value| value.len() <= VALUE_BYTES_MAX)?;
     let kept = match head.kind {
@@ -107,5 +108,5 @@ fn add(entries: &[u8], block: &mut BlockBuilder) -> Option<usize> {
     };
     let keyspace = KeyspaceId(head.keyspace.get());
     block.add((keyspace, key), key_hash(keyspace, key), &Record::new(head.version.get(), kept));
-    Some(size_of::<EntryHead>() + key.len() + value.len())
+    Some(size_of::<EntryHeader>() + key.len() + value.len())
 }

@@ -14,10 +14,10 @@ struct Layout {
     version_max: U64,
     key_bytes: U64,
     value_bytes: U64,
-    least_keyspace: U32,
-    greatest_keyspace: U32,
-    least_bytes: U16,
-    greatest_bytes: U16,
+    smallest_keyspace: U32,
+    largest_keyspace: U32,
+    smallest_bytes: U16,
+    largest_bytes: U16,
     zero: U32,
 }
 
@@ -36,7 +36,7 @@ const _: () = assert!(size_of::<ExpiryLayout>() == 24);
 
 /// Of a table's entries those that expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expiring {
+pub struct ExpiryStats {
     /// How many.
     pub entries: u64,
     /// When the first does, log time, ms.
@@ -61,14 +61,14 @@ pub struct Properties {
     /// Bytes of all values.
     pub value_bytes: u64,
     /// Entries that expire, if any does.
-    pub expiring: Option<Expiring>,
-    least: (KeyspaceId, Vec<u8>),
-    greatest: (KeyspaceId, Vec<u8>),
+    pub expiring: Option<ExpiryStats>,
+    smallest: (KeyspaceId, Vec<u8>),
+    largest: (KeyspaceId, Vec<u8>),
 }
 
 impl ExpiryLayout {
-    fn read(self) -> Expiring {
-        Expiring { entries: self.entries.get(), first_ms: self.first_ms.get(), last_ms: self.last_ms.get() }
+    fn read(self) -> ExpiryStats {
+        ExpiryStats { entries: self.entries.get(), first_ms: self.first_ms.get(), last_ms: self.last_ms.get() }
     }
 }
 
@@ -79,17 +79,17 @@ impl Properties {
     }
 
     /// Counts an entry; keys come in order.
-    pub fn count(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
-        self.count_behind(key, record);
-        self.end_with(key);
+    pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
+        self.add_deferring_largest(key, record);
+        self.set_largest(key);
     }
 
     /// The same, but [`Properties::end_with`] is to be told of the last key before anybody asks for the greatest.
     #[inline]
-    pub(super) fn count_behind(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
+    pub(super) fn add_deferring_largest(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         let Record { version, value, expiry_ms } = *record;
         if self.entries == 0 {
-            self.least = (key.0, key.1.to_vec());
+            self.smallest = (key.0, key.1.to_vec());
             self.version_min = version;
         }
         self.entries += 1;
@@ -99,7 +99,7 @@ impl Properties {
         self.key_bytes += key.1.len() as u64;
         self.value_bytes += value.map_or(0, <[u8]>::len) as u64;
         if record.expires() {
-            let all = self.expiring.get_or_insert(Expiring { entries: 0, first_ms: expiry_ms, last_ms: expiry_ms });
+            let all = self.expiring.get_or_insert(ExpiryStats { entries: 0, first_ms: expiry_ms, last_ms: expiry_ms });
             all.entries += 1;
             all.first_ms = all.first_ms.min(expiry_ms);
             all.last_ms = all.last_ms.max(expiry_ms);
@@ -107,24 +107,24 @@ impl Properties {
     }
 
     /// The greatest key so far.
-    pub(super) fn end_with(&mut self, key: TreeKey<'_>) {
-        self.greatest.0 = key.0;
-        self.greatest.1.clear();
-        self.greatest.1.extend_from_slice(key.1);
+    pub(super) fn set_largest(&mut self, key: TreeKey<'_>) {
+        self.largest.0 = key.0;
+        self.largest.1.clear();
+        self.largest.1.extend_from_slice(key.1);
     }
 
     /// The least key.
-    pub fn least(&self) -> TreeKey<'_> {
-        (self.least.0, &self.least.1)
+    pub fn smallest(&self) -> TreeKey<'_> {
+        (self.smallest.0, &self.smallest.1)
     }
 
     /// The greatest key.
-    pub fn greatest(&self) -> TreeKey<'_> {
-        (self.greatest.0, &self.greatest.1)
+    pub fn largest(&self) -> TreeKey<'_> {
+        (self.largest.0, &self.largest.1)
     }
 
     /// When about half of the entries have expired, log time, ms, if they are spread evenly; [`NEVER_MS`]: never.
-    pub fn stale_ms(&self) -> u64 {
+    pub fn half_expired_ms(&self) -> u64 {
         let half = self.entries.div_ceil(2);
         let Some(all) = self.expiring.filter(|all| all.entries >= half) else { return NEVER_MS };
         let span_ms = u128::from(all.last_ms - all.first_ms);
@@ -133,7 +133,7 @@ impl Properties {
 
     /// Whether `key` lies between the least and the greatest.
     pub fn covers(&self, key: TreeKey<'_>) -> bool {
-        self.least() <= key && key <= self.greatest()
+        self.smallest() <= key && key <= self.largest()
     }
 
     /// Appends the section.
@@ -145,16 +145,16 @@ impl Properties {
             version_max: U64::new(self.version_max),
             key_bytes: U64::new(self.key_bytes),
             value_bytes: U64::new(self.value_bytes),
-            least_keyspace: U32::new(self.least.0.0),
-            greatest_keyspace: U32::new(self.greatest.0.0),
-            least_bytes: U16::new(self.least.1.len() as u16),
-            greatest_bytes: U16::new(self.greatest.1.len() as u16),
+            smallest_keyspace: U32::new(self.smallest.0.0),
+            largest_keyspace: U32::new(self.largest.0.0),
+            smallest_bytes: U16::new(self.smallest.1.len() as u16),
+            largest_bytes: U16::new(self.largest.1.len() as u16),
             zero: U32::new(0),
         };
         out.extend_from_slice(layout.as_bytes());
-        out.extend_from_slice(&self.least.1);
-        out.extend_from_slice(&self.greatest.1);
-        if let Some(Expiring { entries, first_ms, last_ms }) = self.expiring {
+        out.extend_from_slice(&self.smallest.1);
+        out.extend_from_slice(&self.largest.1);
+        if let Some(ExpiryStats { entries, first_ms, last_ms }) = self.expiring {
             let [entries, first_ms, last_ms] = [entries, first_ms, last_ms].map(U64::new);
             out.extend_from_slice(ExpiryLayout { entries, first_ms, last_ms }.as_bytes());
         }
@@ -163,8 +163,8 @@ impl Properties {
     /// Reads the section; none when it makes no sense.
     pub fn decode(section: &[u8]) -> Option<Properties> {
         let (layout, keys) = Layout::read_from_prefix(section).ok()?;
-        let (least, rest) = keys.split_at_checked(usize::from(layout.least_bytes.get()))?;
-        let (greatest, rest) = rest.split_at_checked(usize::from(layout.greatest_bytes.get()))?;
+        let (smallest, rest) = keys.split_at_checked(usize::from(layout.smallest_bytes.get()))?;
+        let (largest, rest) = rest.split_at_checked(usize::from(layout.largest_bytes.get()))?;
         let expiring = if rest.is_empty() { None } else { Some(ExpiryLayout::read_from_bytes(rest).ok()?.read()) };
         let properties = Properties {
             entries: layout.entries.get(),
@@ -174,11 +174,12 @@ impl Properties {
             key_bytes: layout.key_bytes.get(),
             value_bytes: layout.value_bytes.get(),
             expiring,
-            least: (KeyspaceId(layout.least_keyspace.get()), least.to_vec()),
-            greatest: (KeyspaceId(layout.greatest_keyspace.get()), greatest.to_vec()),
+            smallest: (KeyspaceId(layout.smallest_keyspace.get()), smallest.to_vec()),
+            largest: (KeyspaceId(layout.largest_keyspace.get()), largest.to_vec()),
         };
-        let sensible = |all: Expiring| (1..=properties.entries).contains(&all.entries) && all.first_ms <= all.last_ms;
-        let in_order = properties.entries > 0 && properties.least() <= properties.greatest();
-        (in_order && expiring.is_none_or(sensible)).then_some(properties)
+        let is_valid =
+            |all: ExpiryStats| (1..=properties.entries).contains(&all.entries) && all.first_ms <= all.last_ms;
+        let in_order = properties.entries > 0 && properties.smallest() <= properties.largest();
+        (in_order && expiring.is_none_or(is_valid)).then_some(properties)
     }
 }

@@ -1,19 +1,19 @@
 //! An open table: point lookups over its mapped index and filter, blocks read when needed.
 
-use crate::cache::{Blocks, Places};
+use crate::cache::{BlockSlots, BlockSource};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::{DiskError, StorageError};
 use crate::sst::block::{Block, compression_of};
 use crate::sst::compress::Compression;
-use crate::sst::far::Steps;
+use crate::sst::far::PageDirectory;
 use crate::sst::filter::Filter;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section};
-use crate::sst::home::{Home, Life, Room};
-use crate::sst::index::{BlockPlace, Index, prefix, shared_bytes};
+use crate::sst::home::{FileRef, MemoryBudget, TableContext};
+use crate::sst::index::{BlockHandle, Index, prefix, shared_prefix_len};
 use crate::sst::properties::Properties;
-use crate::sst::resident::{FilterHeld, IndexHeld, Resident, Source, filter_bytes, index_bytes};
-use crate::sst::view::{View, lay_key};
-use crate::sst::{TableId, TreeKey, Value, damaged, old, rebuild};
+use crate::sst::resident::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
+use crate::sst::view::{BlockView, encode_key};
+use crate::sst::{TableId, TreeKey, Value, corruption, old, rebuild};
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -44,87 +44,87 @@ pub fn table_number(name: &str) -> Option<u64> {
 pub struct Table<D: Disk> {
     disk: D,
     file: D::File,
-    known: Arc<Known>,
-    life: Arc<Life>,
+    state: Arc<TableState>,
+    file_ref: Arc<FileRef>,
 }
 
 /// What is known of an open table without its disk: the same for readers on other threads, each with a file of their own.
-pub struct Known {
+pub struct TableState {
     path: String,
-    place: TableRef,
+    table_ref: TableRef,
     /// Tells it from every other table of this process in the block cache.
-    handle: u64,
+    cache_id: u64,
     /// Where its blocks are there; of no blocks when its index is not in memory.
-    places: Arc<Places>,
+    slots: Arc<BlockSlots>,
     footer: Footer,
     properties: Properties,
-    room: Room,
-    index: Option<IndexHeld>,
-    filter: Option<FilterHeld>,
+    budget: MemoryBudget,
+    index: Option<PinnedIndex>,
+    filter: Option<PinnedFilter>,
     /// What the table has in common with itself as it was opened before.
-    learnt: Arc<Learnt>,
+    shared: Arc<SharedState>,
 }
 
 #[derive(Default)]
-struct Learnt {
+struct SharedState {
     /// What lookups go by when its index is not in memory, once it was read.
-    steps: OnceLock<Steps>,
+    page_directory: OnceLock<PageDirectory>,
     /// The table with its index in memory, while somebody needs all of that: they share it.
-    lent: Mutex<Weak<Known>>,
+    temp_pinned: Mutex<Weak<TableState>>,
     /// The first thing found wrong with its bytes.
-    damage: OnceLock<StorageError>,
+    corruption: OnceLock<StorageError>,
     /// The first thing found wrong with its filter: it has none any more, and lookups of keys that are not there read a block.
-    filter_damage: OnceLock<StorageError>,
+    filter_corruption: OnceLock<StorageError>,
     /// The first thing found wrong with its index, and what it was, from memory or made again from its blocks: that stays, beside the room.
-    index_again: OnceLock<(StorageError, Mapped)>,
+    recovered_index: OnceLock<(StorageError, Mapped)>,
 }
 
 /// An open table on its way to another disk, where it has a file of its own.
 #[derive(Clone)]
-pub(crate) struct Away {
-    known: Arc<Known>,
-    life: Arc<Life>,
+pub(crate) struct DetachedTable {
+    state: Arc<TableState>,
+    file_ref: Arc<FileRef>,
 }
 
-impl Away {
+impl DetachedTable {
     /// The table through a file that this disk opened at its path. All files have to go before the name does: whoever closes one last
     /// that has no name any more frees its blocks, and waits for that.
-    pub(crate) fn through<D: Disk>(self, disk: D, file: D::File) -> Arc<Table<D>> {
-        Arc::new(Table { disk, file, known: self.known, life: self.life })
+    pub(crate) fn attach<D: Disk>(self, disk: D, file: D::File) -> Arc<Table<D>> {
+        Arc::new(Table { disk, file, state: self.state, file_ref: self.file_ref })
     }
 }
 
-impl Deref for Away {
-    type Target = Known;
-    fn deref(&self) -> &Known {
-        &self.known
+impl Deref for DetachedTable {
+    type Target = TableState;
+    fn deref(&self) -> &TableState {
+        &self.state
     }
 }
 
 impl<D: Disk> Deref for Table<D> {
-    type Target = Known;
-    fn deref(&self) -> &Known {
-        &self.known
+    type Target = TableState;
+    fn deref(&self) -> &TableState {
+        &self.state
     }
 }
 
 /// What a block says of a key.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum GetResult {
     /// This version.
     Value(Value),
     /// Deleted here.
     Deleted,
     /// Not in it.
-    Nothing,
+    NotFound,
 }
 
-impl Found {
+impl GetResult {
     /// The value, if there is one.
     pub fn value(self) -> Option<Value> {
         match self {
-            Found::Value(value) => Some(value),
-            Found::Deleted | Found::Nothing => None,
+            GetResult::Value(value) => Some(value),
+            GetResult::Deleted | GetResult::NotFound => None,
         }
     }
 }
@@ -135,237 +135,244 @@ impl<D: Disk> Table<D> {
     pub async fn open(
         disk: D,
         path: String,
-        place: TableRef,
-        handle: u64,
-        home: &Home,
+        table_ref: TableRef,
+        cache_id: u64,
+        context: &TableContext,
     ) -> Result<Arc<Table<D>>, StorageError> {
-        Table::open_worn(disk, path, place, handle, home).await?.sound()
+        Table::open_lenient(disk, path, table_ref, cache_id, context).await?.reject_degraded()
     }
 
     /// This one, unless it is worn.
-    pub(crate) fn sound(self: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
-        self.wear().map_or(Ok(self), Err)
+    pub(crate) fn reject_degraded(self: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
+        self.degradation().map_or(Ok(self), Err)
     }
 
     /// The same where it may be worn: it has all its keys then, and no filter, or an index that is not the file's.
-    pub async fn open_worn(
+    pub async fn open_lenient(
         disk: D,
         path: String,
-        place: TableRef,
-        handle: u64,
-        home: &Home,
+        table_ref: TableRef,
+        cache_id: u64,
+        context: &TableContext,
     ) -> Result<Arc<Table<D>>, StorageError> {
         let file = match disk.open(&path, OpenMode::Read).await {
-            Err(DiskError::NotFound { .. }) => return Err(damaged(&path, 0, format!("table {}", place.id), "no file")),
+            Err(DiskError::NotFound { .. }) => {
+                return Err(corruption(&path, 0, format!("table {}", table_ref.id), "no file"));
+            }
             file => file?,
         };
         let bytes = disk.size(&file).await?;
-        if bytes != place.bytes || bytes < ALIGN as u64 || !bytes.is_multiple_of(ALIGN as u64) {
-            return Err(damaged(&path, bytes, format!("{} bytes", place.bytes), format!("{bytes} bytes")));
+        if bytes != table_ref.bytes || bytes < ALIGN as u64 || !bytes.is_multiple_of(ALIGN as u64) {
+            return Err(corruption(&path, bytes, format!("{} bytes", table_ref.bytes), format!("{bytes} bytes")));
         }
         let last = read_span(&disk, &file, &path, bytes - FOOTER_BYTES as u64, FOOTER_BYTES).await?;
         let footer = Footer::decode(&last, bytes, &path)?;
-        if footer.id != place.id {
-            return Err(damaged(
+        if footer.id != table_ref.id {
+            return Err(corruption(
                 &path,
                 bytes - FOOTER_BYTES as u64,
-                format!("table {}", place.id),
+                format!("table {}", table_ref.id),
                 format!("table {}", footer.id),
             ));
         }
         let properties = read_properties(&disk, &file, &path, &footer).await?;
-        let known = Known {
+        let state = TableState {
             path: path.clone(),
-            place,
-            handle,
-            places: Arc::default(),
+            table_ref,
+            cache_id,
+            slots: Arc::default(),
             footer,
             properties,
-            room: home.room.clone(),
+            budget: context.budget.clone(),
             index: None,
             filter: None,
-            learnt: Arc::default(),
+            shared: Arc::default(),
         };
-        let life = Life::new(path, home.trash.clone());
-        let table = Table { disk, file, known: Arc::new(known), life };
-        table.holding(table.known.that_fits()).await
+        let file_ref = FileRef::new(path, context.obsolete.clone());
+        let table = Table { disk, file, state: Arc::new(state), file_ref };
+        table.with_pinning(table.state.pinning_within_budget()).await
     }
 
     /// The same table with so much of it in memory, whether there is room or not. What fails its check twice is remembered as damage.
-    pub(crate) async fn holding(&self, resident: Resident) -> Result<Arc<Table<D>>, StorageError> {
-        let known = &self.known;
-        let index = match &known.index {
-            _ if resident < Resident::Index => None,
+    pub(crate) async fn with_pinning(&self, pinning: Pinning) -> Result<Arc<Table<D>>, StorageError> {
+        let state = &self.state;
+        let index = match &state.index {
+            _ if pinning < Pinning::Index => None,
             Some(index) => Some(index.clone()),
-            None => Some(self.load_index(&known.room).await?),
+            None => Some(self.load_index(&state.budget).await?),
         };
-        let filter = match &known.filter {
-            _ if resident < Resident::All => None,
+        let filter = match &state.filter {
+            _ if pinning < Pinning::All => None,
             Some(filter) => Some(filter.clone()),
             None => self.load_filter().await?,
         };
-        let places = match (&known.index, &index) {
-            (Some(_), Some(_)) => known.places.clone(),
-            (None, Some(_)) => Arc::new(Places::new(known.footer.blocks as usize)),
+        let slots = match (&state.index, &index) {
+            (Some(_), Some(_)) => state.slots.clone(),
+            (None, Some(_)) => Arc::new(BlockSlots::new(state.footer.blocks as usize)),
             (_, None) => Arc::default(),
         };
         if index.is_none() {
-            known.learn_steps();
+            state.build_page_directory();
         }
-        Ok(Arc::new(self.knowing(index, filter, places)))
+        Ok(Arc::new(self.with_sections(index, filter, slots)))
     }
 
     /// The same table with its index in memory while this is kept, blocks being cached as they are by now. It takes nothing of the room:
     /// what comes and goes would have others let go what they need.
-    pub(crate) async fn indexed(&self) -> Result<Table<D>, StorageError> {
-        if self.known.index.is_some() {
-            return Ok(self.with(self.known.clone()));
+    pub(crate) async fn with_index(&self) -> Result<Table<D>, StorageError> {
+        if self.state.index.is_some() {
+            return Ok(self.with_state(self.state.clone()));
         }
         // Nothing is left half changed by a panic under this lock.
-        let lent = || self.known.learnt.lent.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = lent().upgrade();
-        if let Some(known) = known {
-            return Ok(self.with(known));
+        let temp_pinned = || self.state.shared.temp_pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = temp_pinned().upgrade();
+        if let Some(state) = state {
+            return Ok(self.with_state(state));
         }
-        let index = self.load_index(&Room::default()).await?;
-        let table = self.knowing(Some(index), self.known.filter.clone(), self.known.places.clone());
-        table.known.learn_steps();
-        *lent() = Arc::downgrade(&table.known);
+        let index = self.load_index(&MemoryBudget::default()).await?;
+        let table = self.with_sections(Some(index), self.state.filter.clone(), self.state.slots.clone());
+        table.state.build_page_directory();
+        *temp_pinned() = Arc::downgrade(&table.state);
         Ok(table)
     }
 
     /// This file, with so much known of it.
-    fn with(&self, known: Arc<Known>) -> Table<D> {
-        Table { disk: self.disk.clone(), file: self.file.clone(), known, life: self.life.clone() }
+    fn with_state(&self, state: Arc<TableState>) -> Table<D> {
+        Table { disk: self.disk.clone(), file: self.file.clone(), state, file_ref: self.file_ref.clone() }
     }
 
-    fn knowing(&self, index: Option<IndexHeld>, filter: Option<FilterHeld>, places: Arc<Places>) -> Table<D> {
-        let Known { path, place, handle, footer, properties, room, learnt, .. } = &*self.known;
-        let known = Known {
+    fn with_sections(
+        &self,
+        index: Option<PinnedIndex>,
+        filter: Option<PinnedFilter>,
+        slots: Arc<BlockSlots>,
+    ) -> Table<D> {
+        let TableState { path, table_ref, cache_id, footer, properties, budget, shared, .. } = &*self.state;
+        let state = TableState {
             path: path.clone(),
-            place: *place,
-            handle: *handle,
-            places,
+            table_ref: *table_ref,
+            cache_id: *cache_id,
+            slots,
             footer: footer.clone(),
             properties: properties.clone(),
-            room: room.clone(),
+            budget: budget.clone(),
             index,
             filter,
-            learnt: learnt.clone(),
+            shared: shared.clone(),
         };
-        self.with(Arc::new(known))
+        self.with_state(Arc::new(state))
     }
 
-    fn source(&self) -> Source<'_, D> {
-        let is_mixed = self.known.is_mixed();
-        Source { disk: &self.disk, file: &self.file, path: &self.path, footer: &self.footer, is_mixed }
+    fn loader(&self) -> SectionLoader<'_, D> {
+        let is_multi_keyspace = self.state.is_multi_keyspace();
+        SectionLoader { disk: &self.disk, file: &self.file, path: &self.path, footer: &self.footer, is_multi_keyspace }
     }
 
-    pub(super) async fn load_index(&self, room: &Room) -> Result<IndexHeld, StorageError> {
-        if let Some((_, bytes)) = self.learnt.index_again.get() {
-            return Ok(self.source().held(bytes.clone(), room));
+    pub(super) async fn load_index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
+        if let Some((_, bytes)) = self.shared.recovered_index.get() {
+            return Ok(self.loader().pin_index(bytes.clone(), budget));
         }
-        let mut read = self.source().index(room).await;
+        let mut read = self.loader().index(budget).await;
         if read.is_err() {
-            read = self.source().index(room).await;
+            read = self.loader().index(budget).await;
         }
         let Err(error) = read else { return read };
-        match self.make_index_again(&error).await {
-            Some(bytes) => Ok(self.source().held(bytes, room)),
+        match self.rebuild_index(&error).await {
+            Some(bytes) => Ok(self.loader().pin_index(bytes, budget)),
             None => {
-                self.found_damaged(&error);
+                self.record_corruption(&error);
                 Err(error)
             }
         }
     }
 
     /// The index from the blocks, where it is damaged and they are not.
-    async fn make_index_again(&self, error: &StorageError) -> Option<Mapped> {
+    async fn rebuild_index(&self, error: &StorageError) -> Option<Mapped> {
         // Looked for once: where a block is damaged too, all of them would be read again for each who asks.
-        if !error.is_damage() || self.is_damaged() || self.footer.version == 1 {
+        if !error.is_corruption() || self.is_corrupt() || self.footer.version == 1 {
             return None;
         }
         let section = rebuild::index(self).await.ok().flatten()?;
-        Some(self.go_on_with(Mapped::new(section), error))
+        Some(self.keep_recovered_index(Mapped::new(section), error))
     }
 
     /// None when it has none, or none any more.
-    async fn load_filter(&self) -> Result<Option<FilterHeld>, StorageError> {
+    async fn load_filter(&self) -> Result<Option<PinnedFilter>, StorageError> {
         if !self.has_filter() {
             return Ok(None);
         }
-        let filter = match self.source().filter(&self.room).await {
+        let filter = match self.loader().filter(&self.budget).await {
             Ok(filter) => Ok(filter),
-            Err(_) => self.source().filter(&self.room).await,
+            Err(_) => self.loader().filter(&self.budget).await,
         };
         filter.or_else(|error| {
-            self.found_damaged_in(Some(&self.footer.filter), &error);
+            self.record_corruption_in(Some(&self.footer.filter), &error);
             if self.has_filter() { Err(error) } else { Ok(None) }
         })
     }
 
     /// The same table without its disk, for another thread.
-    pub(crate) fn away(&self) -> Away {
-        Away { known: self.known.clone(), life: self.life.clone() }
+    pub(crate) fn detach(&self) -> DetachedTable {
+        DetachedTable { state: self.state.clone(), file_ref: self.file_ref.clone() }
     }
 
     /// Whether another open table is this one with the same of it in memory.
-    pub(crate) fn is_as<E: Disk>(&self, other: &Table<E>) -> bool {
-        Arc::ptr_eq(&self.known, &other.known)
+    pub(crate) fn shares_state_with<E: Disk>(&self, other: &Table<E>) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
     }
 
     /// This file, with as much in memory as another open table of the same has.
-    pub(crate) fn like<E: Disk>(&self, other: &Table<E>) -> Arc<Table<D>> {
-        Arc::new(self.with(other.known.clone()))
+    pub(crate) fn with_state_of<E: Disk>(&self, other: &Table<E>) -> Arc<Table<D>> {
+        Arc::new(self.with_state(other.state.clone()))
     }
 
     /// The manifest no longer names it: its file goes when its last reader has gone.
-    pub fn doom(&self) {
-        self.life.doom();
+    pub fn mark_obsolete(&self) {
+        self.file_ref.mark_obsolete();
     }
 
     /// Index, filter or properties as they stand in the file: from memory, else read and verified. What fails twice is remembered as
     /// damage.
     pub(super) async fn section_bytes(&self, section: &Section) -> Result<Mapped, StorageError> {
-        if let Some(bytes) = self.held(section) {
+        if let Some(bytes) = self.pinned_section(section) {
             return Ok(bytes.clone());
         }
-        let source = self.source();
+        let source = self.loader();
         match source.section(section, "a section", &|_| true).await {
             Ok(bytes) => Ok(bytes),
             Err(_) if *section == self.footer.index && self.footer.version > 1 => {
-                Ok(self.load_index(&Room::default()).await?.bytes)
+                Ok(self.load_index(&MemoryBudget::default()).await?.bytes)
             }
             Err(_) => {
-                let again = source.section(section, "a section", &|_| true).await;
-                again.inspect_err(|error| self.found_damaged_in(Some(section), error))
+                let retry = source.section(section, "a section", &|_| true).await;
+                retry.inspect_err(|error| self.record_corruption_in(Some(section), error))
             }
         }
     }
 
     /// Reads a block, verifies it, and keeps it in `cache`. One that fails is read once more: the disk may have given the
     /// wrong bytes of a sound file. What fails twice is remembered as damage.
-    pub async fn read_block(&self, place: BlockPlace, cache: &impl Blocks) -> Result<Block, StorageError> {
+    pub async fn read_block(&self, handle: BlockHandle, cache: &impl BlockSource) -> Result<Block, StorageError> {
         let read = async {
-            let block = match self.read_once(place).await {
+            let block = match self.read_once(handle).await {
                 Ok(block) => block,
-                Err(_) => self.read_once(place).await.inspect_err(|error| self.found_damaged(error))?,
+                Err(_) => self.read_once(handle).await.inspect_err(|error| self.record_corruption(error))?,
             };
-            cache.insert((self.handle, &self.places), place.number, &block);
+            cache.insert((self.cache_id, &self.slots), handle.number, &block);
             Ok(block)
         };
-        cache.bring((self.handle, place.number), read).await
+        cache.fetch((self.cache_id, handle.number), read).await
     }
 
-    async fn read_once(&self, place: BlockPlace) -> Result<Block, StorageError> {
-        let bytes = self.read_raw(place.offset, place.bytes as usize).await?;
-        self.verify_block(bytes, place)
+    async fn read_once(&self, handle: BlockHandle) -> Result<Block, StorageError> {
+        let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
+        self.verify_block(bytes, handle)
     }
 
     /// How a block was made smaller. It is read and verified past the block cache, once: a failure is told and forgotten.
-    pub async fn compression_of(&self, place: BlockPlace) -> Result<Compression, StorageError> {
-        let bytes = self.read_raw(place.offset, place.bytes as usize).await?;
-        self.verify_block(bytes.clone(), place)?;
+    pub async fn compression_of(&self, handle: BlockHandle) -> Result<Compression, StorageError> {
+        let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
+        self.verify_block(bytes.clone(), handle)?;
         // Version 1 stored blocks as they were.
         let stored = (self.footer.version > 1).then(|| compression_of(&bytes));
         Ok(stored.flatten().unwrap_or_default())
@@ -377,10 +384,10 @@ impl<D: Disk> Table<D> {
     }
 }
 
-impl Known {
+impl TableState {
     /// Id, file number, length.
-    pub fn place(&self) -> TableRef {
-        self.place
+    pub fn table_ref(&self) -> TableRef {
+        self.table_ref
     }
     /// The file's path.
     pub fn path(&self) -> &str {
@@ -391,28 +398,31 @@ impl Known {
         &self.properties
     }
     /// What of it is in memory.
-    pub(crate) fn resident(&self) -> Resident {
+    pub(crate) fn pinning(&self) -> Pinning {
         match (&self.index, &self.filter) {
-            (None, _) => Resident::Nothing,
-            (Some(_), None) if self.has_filter() => Resident::Index,
-            (Some(_), _) => Resident::All,
+            (None, _) => Pinning::Nothing,
+            (Some(_), None) if self.has_filter() => Pinning::Index,
+            (Some(_), _) => Pinning::All,
         }
     }
     /// What index and filter take in memory when they are there, bytes.
-    pub(crate) fn resident_bytes(&self) -> (usize, usize) {
-        (index_bytes(&self.footer, self.is_mixed()), if self.has_filter() { filter_bytes(&self.footer) } else { 0 })
+    pub(crate) fn pinnable_bytes(&self) -> (usize, usize) {
+        (
+            index_bytes(&self.footer, self.is_multi_keyspace()),
+            if self.has_filter() { filter_bytes(&self.footer) } else { 0 },
+        )
     }
     /// Whether it has keys of several keyspaces.
-    fn is_mixed(&self) -> bool {
-        self.properties.least().0 != self.properties.greatest().0
+    fn is_multi_keyspace(&self) -> bool {
+        self.properties.smallest().0 != self.properties.largest().0
     }
     /// As much of it as there is room for.
-    fn that_fits(&self) -> Resident {
-        let (index, filter) = self.resident_bytes();
+    fn pinning_within_budget(&self) -> Pinning {
+        let (index, filter) = self.pinnable_bytes();
         match () {
-            () if self.room.has(index + filter) => Resident::All,
-            () if self.room.has(index) => Resident::Index,
-            () => Resident::Nothing,
+            () if self.budget.has_capacity(index + filter) => Pinning::All,
+            () if self.budget.has_capacity(index) => Pinning::Index,
+            () => Pinning::Nothing,
         }
     }
     /// Index, filter or properties, where a byte of the file belongs to one.
@@ -421,7 +431,7 @@ impl Known {
         [index, filter, properties].into_iter().find(|section| section.range.contains(&offset))
     }
     /// A section as it stands in the file, if it is in memory.
-    pub(super) fn held(&self, section: &Section) -> Option<&Mapped> {
+    pub(super) fn pinned_section(&self, section: &Section) -> Option<&Mapped> {
         match (&self.index, &self.filter) {
             (Some(index), _) if *section == self.footer.index && self.footer.version > 1 => Some(&index.bytes),
             (_, Some(filter)) if *section == self.footer.filter => Some(&filter.bytes),
@@ -430,66 +440,69 @@ impl Known {
     }
     /// Whether it was made with a filter, and that is sound as far as is known.
     pub fn has_filter(&self) -> bool {
-        self.footer.pieces > 0 && self.learnt.filter_damage.get().is_none()
+        self.footer.filter_partitions > 0 && self.shared.filter_corruption.get().is_none()
     }
     /// Whether its filter could not be made, or is damaged: one of a single block needs none.
     pub(crate) fn lacks_filter(&self) -> bool {
         !self.has_filter() && self.footer.blocks > 1
     }
     /// What was found wrong with its filter or its index, if anything was: it goes on without them, and is to be written again.
-    pub fn wear(&self) -> Option<StorageError> {
-        let of_index = || self.learnt.index_again.get().map(|(error, _)| error);
-        self.learnt.filter_damage.get().or_else(of_index).cloned()
+    pub fn degradation(&self) -> Option<StorageError> {
+        let of_index = || self.shared.recovered_index.get().map(|(error, _)| error);
+        self.shared.filter_corruption.get().or_else(of_index).cloned()
     }
     /// Whether its filter or its index was found damaged.
-    pub(crate) fn is_worn(&self) -> bool {
-        self.learnt.filter_damage.get().is_some() || self.learnt.index_again.get().is_some()
+    pub(crate) fn is_degraded(&self) -> bool {
+        self.shared.filter_corruption.get().is_some() || self.shared.recovered_index.get().is_some()
     }
     /// The index as it was written, where the file's is damaged.
-    pub(super) fn index_again(&self) -> Option<&Mapped> {
-        self.learnt.index_again.get().map(|(_, bytes)| bytes)
+    pub(super) fn recovered_index(&self) -> Option<&Mapped> {
+        self.shared.recovered_index.get().map(|(_, bytes)| bytes)
     }
     /// Where the blocks end and the index starts.
     pub(crate) fn footer(&self) -> &Footer {
         &self.footer
     }
     /// What was found wrong with its bytes, if anything was: merges leave it alone.
-    pub fn damage(&self) -> Option<StorageError> {
-        self.learnt.damage.get().cloned()
+    pub fn corruption(&self) -> Option<StorageError> {
+        self.shared.corruption.get().cloned()
     }
     /// Whether something was found wrong with its bytes.
-    pub fn is_damaged(&self) -> bool {
-        self.learnt.damage.get().is_some()
+    pub fn is_corrupt(&self) -> bool {
+        self.shared.corruption.get().is_some()
     }
     /// Remembers an error that a second try gave again, if it is damage and the first one.
-    pub(crate) fn found_damaged(&self, error: &StorageError) {
-        if error.is_damage() {
-            self.learnt.damage.get_or_init(|| error.clone());
+    pub(crate) fn record_corruption(&self, error: &StorageError) {
+        if error.is_corruption() {
+            self.shared.corruption.get_or_init(|| error.clone());
         }
     }
 
     /// The same of what was found in a section. Without its filter a table has all its keys, and an index that is in memory, and sound
     /// there, does without the file's: a merge makes new ones.
-    pub(super) fn found_damaged_in(&self, section: Option<&Section>, error: &StorageError) {
+    pub(super) fn record_corruption_in(&self, section: Option<&Section>, error: &StorageError) {
         let index = &self.footer.index;
-        let is_sound = |bytes: &&Mapped| self.footer.id.checksum(index.range.start, bytes) == index.crc;
-        let held = section.filter(|section| *section == index).and_then(|section| self.held(section)).filter(is_sound);
-        match held {
-            _ if !error.is_damage() => {}
-            Some(bytes) => drop(self.go_on_with(bytes.clone(), error)),
+        let is_valid = |bytes: &&Mapped| self.footer.id.checksum(index.range.start, bytes) == index.crc;
+        let pinned = section
+            .filter(|section| *section == index)
+            .and_then(|section| self.pinned_section(section))
+            .filter(is_valid);
+        match pinned {
+            _ if !error.is_corruption() => {}
+            Some(bytes) => drop(self.keep_recovered_index(bytes.clone(), error)),
             None if section == Some(&self.footer.filter) => {
-                self.learnt.filter_damage.get_or_init(|| {
+                self.shared.filter_corruption.get_or_init(|| {
                     tracing::warn!(path = self.path, %error, "a table goes on without its filter");
                     error.clone()
                 });
             }
-            None => self.found_damaged(error),
+            None => self.record_corruption(error),
         }
     }
 
     /// Keeps the index, whose bytes these are, because the file's is damaged.
-    fn go_on_with(&self, bytes: Mapped, error: &StorageError) -> Mapped {
-        let (_, bytes) = self.learnt.index_again.get_or_init(|| {
+    fn keep_recovered_index(&self, bytes: Mapped, error: &StorageError) -> Mapped {
+        let (_, bytes) = self.shared.recovered_index.get_or_init(|| {
             tracing::warn!(path = self.path, %error, "a table goes on without the index in its file");
             (error.clone(), bytes)
         });
@@ -499,50 +512,53 @@ impl Known {
     /// The index; none when it is not in memory.
     #[inline]
     pub fn index(&self) -> Option<Index<'_>> {
-        let held = self.index.as_ref()?;
-        Some(Index::new(&held.bytes, self.footer.blocks as usize, self.footer.skip)?.guided(&held.guides))
+        let pinned = self.index.as_ref()?;
+        Some(
+            Index::new(&pinned.bytes, self.footer.blocks as usize, self.footer.shared_prefix_bytes)?
+                .with_aids(&pinned.aids),
+        )
     }
     /// Up to so many keys as they are laid, about as many bytes between each two; none when its index is not in memory.
-    pub(crate) fn separators(&self, most: usize) -> Option<Vec<Vec<u8>>> {
-        let (index, least) = (self.index()?, self.properties.least().1);
-        let shared = least.get(..usize::from(self.footer.skip))?;
-        let (blocks, pieces) = (index.blocks(), index.blocks().min(most + 1));
+    pub(crate) fn separators(&self, max: usize) -> Option<Vec<Vec<u8>>> {
+        let (index, smallest) = (self.index()?, self.properties.smallest().1);
+        let shared = smallest.get(..usize::from(self.footer.shared_prefix_bytes))?;
+        let (blocks, parts) = (index.blocks(), index.blocks().min(max + 1));
         let whole = |(keyspace, rest): TreeKey<'_>| {
-            let mut laid = Vec::new();
-            lay_key((keyspace, &[shared, rest].concat()), &mut laid);
-            laid
+            let mut encoded = Vec::new();
+            encode_key((keyspace, &[shared, rest].concat()), &mut encoded);
+            encoded
         };
-        (1..pieces).map(|piece| index.separator(piece * blocks / pieces).map(whole)).collect()
+        (1..parts).map(|part| index.separator(part * blocks / parts).map(whole)).collect()
     }
 
     /// The filter; none when it has none, or it is not in memory.
     pub fn filter(&self) -> Option<Filter<'_>> {
-        Filter::new(&self.filter.as_ref()?.bytes, self.footer.pieces)
+        Filter::new(&self.filter.as_ref()?.bytes, self.footer.filter_partitions)
     }
 
     /// What lookups go by when the index is not in memory; none when it was not read yet, or has to be read wholly each time.
-    pub(super) fn steps(&self) -> Option<&Steps> {
-        self.learnt.steps.get()
+    pub(super) fn page_directory(&self) -> Option<&PageDirectory> {
+        self.shared.page_directory.get()
     }
-    fn learn_steps(&self) {
-        if let (Some(held), Some(index), 2..) = (&self.index, self.index(), self.footer.version) {
-            self.learnt.steps.get_or_init(|| Steps::of(&index, &held.bytes));
+    fn build_page_directory(&self) {
+        if let (Some(pinned), Some(index), 2..) = (&self.index, self.index(), self.footer.version) {
+            self.shared.page_directory.get_or_init(|| PageDirectory::new(&index, &pinned.bytes));
         }
     }
     /// A key as the index compares it at first.
     pub(super) fn prefix_of(&self, key: TreeKey<'_>) -> u64 {
-        prefix(key.1, usize::from(self.footer.skip))
+        prefix(key.1, usize::from(self.footer.shared_prefix_bytes))
     }
 
     /// Asks for the memory that tells where a block stands.
-    pub(crate) fn prefetch_place(&self, number: usize) {
-        self.index().into_iter().for_each(|index| index.prefetch_place(number));
+    pub(crate) fn prefetch_handle(&self, number: usize) {
+        self.index().into_iter().for_each(|index| index.prefetch_handle(number));
     }
 
     /// Where a block stands.
-    pub(crate) fn place_of(&self, number: usize) -> Result<BlockPlace, StorageError> {
-        let place = self.index().and_then(|index| index.place(number));
-        place.ok_or_else(|| damaged(&self.path, self.footer.index.range.start, format!("block {number}"), "none"))
+    pub(crate) fn block_handle(&self, number: usize) -> Result<BlockHandle, StorageError> {
+        let handle = self.index().and_then(|index| index.handle(number));
+        handle.ok_or_else(|| corruption(&self.path, self.footer.index.range.start, format!("block {number}"), "none"))
     }
 
     /// The number of the block that may hold `key`, whose hash is `hash`, when index and filter are in memory; none when the table
@@ -553,35 +569,35 @@ impl Known {
     }
 
     /// How whoever keeps its blocks knows it.
-    pub(crate) fn kept_as(&self) -> (u64, &Arc<Places>) {
-        (self.handle, &self.places)
+    pub(crate) fn cache_ref_shared(&self) -> (u64, &Arc<BlockSlots>) {
+        (self.cache_id, &self.slots)
     }
 
     /// How the block cache knows it.
     #[inline]
-    pub(crate) fn in_cache(&self) -> (u64, &Places) {
-        (self.handle, &self.places)
+    pub(crate) fn cache_ref(&self) -> (u64, &BlockSlots) {
+        (self.cache_id, &self.slots)
     }
 
     /// Whether it may hold a key of this hash.
     #[inline]
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
-        self.filter().is_none_or(|filter| filter.may_contain(self.place.id.filter_hash(hash)))
+        self.filter().is_none_or(|filter| filter.may_contain(self.table_ref.id.filter_hash(hash)))
     }
 
     /// The block whose bytes these are.
-    pub(crate) fn verify_block(&self, bytes: Bytes, place: BlockPlace) -> Result<Block, StorageError> {
+    pub(crate) fn verify_block(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, StorageError> {
         match self.footer.version {
-            1 => old::verify(&bytes, &self.place.id, place.offset, &self.path),
-            _ => Block::verify(bytes, &self.place.id, place.offset, &self.path),
+            1 => old::convert_block(&bytes, &self.table_ref.id, handle.offset, &self.path),
+            _ => Block::verify(bytes, &self.table_ref.id, handle.offset, &self.path),
         }
     }
 }
 
 /// Looks `key` up in the block that holds it if any does.
-pub fn find_in(block: View<'_>, key: TreeKey<'_>, hash: u64) -> Found {
-    let Some(entry) = block.find(key, hash) else { return Found::Nothing };
-    entry.record.to_value().map_or(Found::Deleted, Found::Value)
+pub fn find_in(block: BlockView<'_>, key: TreeKey<'_>, hash: u64) -> GetResult {
+    let Some(entry) = block.find(key, hash) else { return GetResult::NotFound };
+    entry.record.to_value().map_or(GetResult::Deleted, GetResult::Value)
 }
 
 async fn read_properties<D: Disk>(
@@ -594,16 +610,18 @@ async fn read_properties<D: Disk>(
     let bytes = read_span(disk, file, path, range.start, (range.end - range.start) as usize).await?;
     let got = footer.id.checksum(range.start, &bytes);
     if got != *crc {
-        return Err(damaged(path, range.start, format!("crc {crc:#010x}"), format!("{got:#010x}")));
+        return Err(corruption(path, range.start, format!("crc {crc:#010x}"), format!("{got:#010x}")));
     }
-    let skips = |properties: &Properties| footer.skip <= shared_bytes(properties.least(), properties.greatest());
+    let skips = |properties: &Properties| {
+        footer.shared_prefix_bytes <= shared_prefix_len(properties.smallest(), properties.largest())
+    };
     let properties = Properties::decode(&bytes).filter(skips);
-    properties.ok_or_else(|| damaged(path, range.start, "properties", "none"))
+    properties.ok_or_else(|| corruption(path, range.start, "properties", "none"))
 }
 
-struct Owned(DiskBuf);
+struct BufOwner(DiskBuf);
 
-impl AsRef<[u8]> for Owned {
+impl AsRef<[u8]> for BufOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -622,7 +640,7 @@ pub(crate) async fn read_span<D: Disk>(
     let (read, buf) = disk.read_at(file, start, DiskBuf::for_reading(skip + bytes)).await;
     let got = read?;
     if got < skip + bytes {
-        return Err(damaged(path, offset, format!("{bytes} bytes"), format!("{} bytes", got.saturating_sub(skip))));
+        return Err(corruption(path, offset, format!("{bytes} bytes"), format!("{} bytes", got.saturating_sub(skip))));
     }
-    Ok(Bytes::from_owner(Owned(buf)).slice(skip..skip + bytes))
+    Ok(Bytes::from_owner(BufOwner(buf)).slice(skip..skip + bytes))
 }

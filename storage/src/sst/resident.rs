@@ -1,20 +1,20 @@
 //! A table's index and filter in memory: mapped, verified, counted.
 
-use crate::cache::Places;
+use crate::cache::BlockSlots;
 use crate::disk::{Disk, Mapped};
 use crate::error::{DiskError, StorageError};
-use crate::sst::chapter::Guides;
+use crate::sst::chapter::SearchAids;
 use crate::sst::filter::Filter;
 use crate::sst::footer::{Footer, Section};
-use crate::sst::home::{Room, Taken};
+use crate::sst::home::{MemoryBudget, Reservation};
 use crate::sst::index::Index;
-use crate::sst::{damaged, old};
+use crate::sst::{corruption, old};
 use std::cell::RefCell;
 use std::sync::Arc;
 
 /// What of a table is in memory, besides what is known of every table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Resident {
+pub(crate) enum Pinning {
     /// Neither index nor filter: lookups read pages of the index.
     #[default]
     Nothing,
@@ -26,24 +26,24 @@ pub(crate) enum Resident {
 
 /// An index in memory.
 #[derive(Clone)]
-pub(super) struct IndexHeld {
+pub(super) struct PinnedIndex {
     /// As it stands in the file; of a version 1 table as it would be laid today.
     pub bytes: Mapped,
-    pub guides: Arc<Guides>,
-    _taken: Arc<Taken>,
+    pub aids: Arc<SearchAids>,
+    _reservation: Arc<Reservation>,
 }
 
 /// A filter in memory.
 #[derive(Clone)]
-pub(super) struct FilterHeld {
+pub(super) struct PinnedFilter {
     pub bytes: Mapped,
-    _taken: Arc<Taken>,
+    _reservation: Arc<Reservation>,
 }
 
 /// What the index of a table takes in memory, with what makes searches in it shorter and what tells where blocks are cached, bytes.
 pub(super) fn index_bytes(footer: &Footer, is_mixed: bool) -> usize {
     let blocks = footer.blocks as usize;
-    bytes_of(&footer.index) + Guides::bytes_max(blocks, is_mixed) + Places::bytes(blocks)
+    bytes_of(&footer.index) + SearchAids::bytes_max(blocks, is_mixed) + BlockSlots::bytes(blocks)
 }
 
 /// What its filter takes, bytes.
@@ -56,65 +56,66 @@ fn bytes_of(section: &Section) -> usize {
 }
 
 /// A table's file, to bring parts of it into memory.
-pub(super) struct Source<'t, D: Disk> {
+pub(super) struct SectionLoader<'t, D: Disk> {
     pub disk: &'t D,
     pub file: &'t D::File,
     pub path: &'t str,
     pub footer: &'t Footer,
     /// It has keys of several keyspaces.
-    pub is_mixed: bool,
+    pub is_multi_keyspace: bool,
 }
 
-impl<D: Disk> Source<'_, D> {
+impl<D: Disk> SectionLoader<'_, D> {
     /// The index, verified, in a room.
-    pub async fn index(&self, room: &Room) -> Result<IndexHeld, StorageError> {
+    pub async fn index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         let footer = self.footer;
-        let in_order = |bytes: &[u8]| index_in(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
-        let made = |bytes: &[u8]| old::index(bytes, footer.blocks as usize);
-        let is_sound = |bytes: &[u8]| match footer.version {
-            1 => made(bytes).is_some_and(|made| in_order(&made)),
+        let in_order = |bytes: &[u8]| parse_index(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
+        let converted = |bytes: &[u8]| old::convert_index(bytes, footer.blocks as usize);
+        let is_valid = |bytes: &[u8]| match footer.version {
+            1 => converted(bytes).is_some_and(|converted| in_order(&converted)),
             _ => in_order(bytes),
         };
-        let bytes = self.section(&footer.index, "an index in order", &is_sound).await?;
+        let bytes = self.section(&footer.index, "an index in order", &is_valid).await?;
         let bytes = match footer.version {
-            1 => Mapped::new(made(&bytes).unwrap_or_default()),
+            1 => Mapped::new(converted(&bytes).unwrap_or_default()),
             _ => bytes,
         };
-        Ok(self.held(bytes, room))
+        Ok(self.pin_index(bytes, budget))
     }
 
     /// The index whose bytes these are, verified before, in a room.
-    pub fn held(&self, bytes: Mapped, room: &Room) -> IndexHeld {
-        let taken = room.take(index_bytes(self.footer, self.is_mixed));
-        let guides = index_in(&bytes, self.footer).map(|index| Guides::new(&index)).unwrap_or_default();
-        IndexHeld { bytes, guides: Arc::new(guides), _taken: taken }
+    pub fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
+        let reservation = budget.reserve(index_bytes(self.footer, self.is_multi_keyspace));
+        let aids = parse_index(&bytes, self.footer).map(|index| SearchAids::new(&index)).unwrap_or_default();
+        PinnedIndex { bytes, aids: Arc::new(aids), _reservation: reservation }
     }
 
     /// The filter, verified, in a room; none when it has none.
-    pub async fn filter(&self, room: &Room) -> Result<Option<FilterHeld>, StorageError> {
+    pub async fn filter(&self, budget: &MemoryBudget) -> Result<Option<PinnedFilter>, StorageError> {
         let footer = self.footer;
-        if footer.pieces == 0 {
+        if footer.filter_partitions == 0 {
             return Ok(None);
         }
-        let taken = room.take(filter_bytes(footer));
-        let is_sound = |bytes: &[u8]| Filter::new(bytes, footer.pieces).is_some_and(|filter| filter.verify());
-        let bytes = self.section(&footer.filter, "filter descriptors in range", &is_sound).await?;
-        Ok(Some(FilterHeld { bytes, _taken: taken }))
+        let reservation = budget.reserve(filter_bytes(footer));
+        let is_valid =
+            |bytes: &[u8]| Filter::new(bytes, footer.filter_partitions).is_some_and(|filter| filter.verify());
+        let bytes = self.section(&footer.filter, "filter descriptors in range", &is_valid).await?;
+        Ok(Some(PinnedFilter { bytes, _reservation: reservation }))
     }
 
     /// A section, verified by its checksum and by what it must be.
     pub async fn section(
         &self,
         section: &Section,
-        what: &str,
-        is_sound: &dyn Fn(&[u8]) -> bool,
+        description: &str,
+        is_valid: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, StorageError> {
         let problem = RefCell::new(None);
         let verify = |bytes: &[u8]| {
             let crc = self.footer.id.checksum(section.range.start, bytes);
             let found = match () {
                 () if crc != section.crc => Some((format!("crc {:#010x}", section.crc), format!("{crc:#010x}"))),
-                () if !is_sound(bytes) => Some((what.to_owned(), "others".to_owned())),
+                () if !is_valid(bytes) => Some((description.to_owned(), "others".to_owned())),
                 () => None,
             };
             let is_fine = found.is_none();
@@ -124,13 +125,13 @@ impl<D: Disk> Source<'_, D> {
         let mapped = self.disk.map(self.file, section.range.clone(), &verify).await;
         match (mapped, problem.into_inner()) {
             (Err(DiskError::Section { .. }), Some((expected, got))) => {
-                Err(damaged(self.path, section.range.start, expected, got))
+                Err(corruption(self.path, section.range.start, expected, got))
             }
             (mapped, _) => Ok(mapped?),
         }
     }
 }
 
-fn index_in<'m>(bytes: &'m [u8], footer: &Footer) -> Option<Index<'m>> {
-    Index::new(bytes, footer.blocks as usize, footer.skip)
+fn parse_index<'m>(bytes: &'m [u8], footer: &Footer) -> Option<Index<'m>> {
+    Index::new(bytes, footer.blocks as usize, footer.shared_prefix_bytes)
 }

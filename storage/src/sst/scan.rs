@@ -1,134 +1,138 @@
 //! Reading a table in the order of its keys, either way: many blocks at a time past the block cache, or, for the first blocks of a walk
 //! that is probably short, a few at a time through it.
 
-use crate::cache::{Near, is_for_slot};
+use crate::cache::{IterCache, fits_in_slot};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::iter::{Head, Span, Way};
-use crate::sst::ahead::Ahead;
+use crate::iter::{CurrentEntry, Direction, KeyRange};
+use crate::sst::ahead::Readahead;
 use crate::sst::block::Block;
-use crate::sst::front::{FRONT_BYTES, Front};
-use crate::sst::index::BlockPlace;
+use crate::sst::front::{KEY_PREFIX_BYTES, KeyPrefix};
+use crate::sst::index::BlockHandle;
 use crate::sst::reader::Table;
-use crate::sst::view::{KEYSPACE_BYTES, key_of};
-use crate::sst::{Record, TreeKey, damaged, short};
+use crate::sst::view::{KEYSPACE_BYTES, decode_key};
+use crate::sst::{Record, TreeKey, corruption, short};
 use bytes::Bytes;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Bytes read at once.
-const AHEAD_BYTES: u64 = 128 << 10;
+const READAHEAD_BYTES: u64 = 128 << 10;
 /// The same while a walk is probably short: takes a disk hardly longer than one block.
-const NEAR_BYTES: u64 = 16 << 10;
+const SHORT_READAHEAD_BYTES: u64 = 16 << 10;
 /// So many blocks of a walk are looked for in the cache, and kept there.
-const NEAR_BLOCKS: usize = 8;
+const CACHED_BLOCKS_MAX: usize = 8;
 
 /// A scan over the records of a table, in order.
-pub struct TableScan<D: Disk, A = Infallible> {
+pub struct TableIter<D: Disk, A = Infallible> {
     table: Arc<Table<D>>,
-    way: Way,
+    direction: Direction,
     /// The number of the block that comes next.
     next_block: Option<usize>,
     /// The last block that the walk can need.
     last_block: usize,
     /// Where the first blocks are looked for and kept, and how many more of them.
-    near: Option<(Arc<dyn Near>, usize)>,
+    cache: Option<(Arc<dyn IterCache>, usize)>,
     /// Bytes read ahead and where they start.
-    ahead: (u64, Bytes),
+    buffer: (u64, Bytes),
     /// The piece behind it: where it starts, its last block, and its read.
-    coming: Option<(u64, usize, A)>,
+    readahead: Option<(u64, usize, A)>,
     block: Option<Block>,
     /// The entry in that block, what it says, and its key as it is laid.
-    at: usize,
-    said: Said,
-    key: Laid,
+    position: usize,
+    entry: DecodedEntry,
+    key: KeyBuf,
     /// Where in the block stands what that key has behind the block's prefix; the prefix's front.
     suffix: Range<usize>,
-    block_front: Front,
+    block_key_prefix: KeyPrefix,
 }
 
 /// What the entry says that a scan stands at.
 #[derive(Default)]
-struct Said {
+struct DecodedEntry {
     version: u64,
     /// Where in the block the value stands.
     value: Option<Range<usize>>,
     expiry_ms: u64,
 }
 
-impl<D: Disk> TableScan<D> {
+impl<D: Disk> TableIter<D> {
     /// A scan over all records, before the first one.
-    pub fn new(table: Arc<Table<D>>) -> TableScan<D> {
-        TableScan::starting_at(table, 0)
+    pub fn new(table: Arc<Table<D>>) -> TableIter<D> {
+        TableIter::starting_at(table, 0)
     }
 
     /// A scan at the first record of a span, seen in this direction; it ends with a block, behind the
     /// span's end.
-    pub async fn within(table: Arc<Table<D>>, span: &Span, way: Way) -> Result<TableScan<D>, StorageError> {
-        TableScan::near(table, span, way, None).await
+    pub async fn seek(
+        table: Arc<Table<D>>,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> Result<TableIter<D>, StorageError> {
+        TableIter::seek_with_cache(table, range, direction, None).await
     }
 
     /// A scan from a block on.
-    pub fn starting_at(table: Arc<Table<D>>, next_block: usize) -> TableScan<D> {
-        TableScan::from_block(table, next_block)
+    pub fn starting_at(table: Arc<Table<D>>, next_block: usize) -> TableIter<D> {
+        TableIter::from_block(table, next_block)
     }
 }
 
-impl<D: Disk, A: Ahead> TableScan<D, A> {
+impl<D: Disk, A: Readahead> TableIter<D, A> {
     /// As [`TableScan::starting_at`].
-    pub(crate) fn from_block(table: Arc<Table<D>>, next_block: usize) -> TableScan<D, A> {
-        let last_block = last_of(&table);
-        TableScan {
+    pub(crate) fn from_block(table: Arc<Table<D>>, next_block: usize) -> TableIter<D, A> {
+        let last_block = last_block_of(&table);
+        TableIter {
             table,
-            way: Way::Up,
+            direction: Direction::Forward,
             next_block: Some(next_block),
             last_block,
-            near: None,
-            ahead: (0, Bytes::new()),
-            coming: None,
+            cache: None,
+            buffer: (0, Bytes::new()),
+            readahead: None,
             block: None,
-            at: 0,
-            said: Said::default(),
-            key: Laid::default(),
+            position: 0,
+            entry: DecodedEntry::default(),
+            key: KeyBuf::default(),
             suffix: 0..0,
-            block_front: Front::default(),
+            block_key_prefix: KeyPrefix::default(),
         }
     }
 
     /// As [`TableScan::within`], looking for the first blocks in `near`.
-    pub(crate) async fn near(
+    pub(crate) async fn seek_with_cache(
         table: Arc<Table<D>>,
-        span: &Span,
-        way: Way,
-        near: Option<Arc<dyn Near>>,
-    ) -> Result<TableScan<D, A>, StorageError> {
+        range: &KeyRange,
+        direction: Direction,
+        cache: Option<Arc<dyn IterCache>>,
+    ) -> Result<TableIter<D, A>, StorageError> {
         let table = with_index(table).await?;
-        let near = near.map(|near| (near, NEAR_BLOCKS));
-        let mut scan = TableScan { way, near, ..TableScan::from_block(table, 0) };
-        let (start, end) = (Some(span.start.as_slice()), span.end.as_deref());
-        let ((edge, opposite), back) = match way {
-            Way::Up => ((start, end), Way::Down),
-            Way::Down => ((end, start), Way::Up),
+        let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));
+        let mut iter = TableIter { direction, cache, ..TableIter::from_block(table, 0) };
+        let (start, end) = (Some(range.start.as_slice()), range.end.as_deref());
+        let ((bound, opposite), back) = match direction {
+            Direction::Forward => ((start, end), Direction::Reverse),
+            Direction::Reverse => ((end, start), Direction::Forward),
         };
-        scan.next_block = Some(block_at(&scan.table, edge, way));
-        scan.last_block = block_at(&scan.table, opposite, back);
-        scan.load().await?;
-        if let (Some(block), Some(edge)) = (scan.block.as_ref().and_then(Block::view), edge) {
-            let first_from = block.first_from(edge);
-            match way {
-                Way::Up if first_from == block.count() => return scan.loaded_next().await,
-                Way::Up => scan.at = first_from,
-                Way::Down if first_from == 0 => return scan.loaded_next().await,
-                Way::Down => scan.at = first_from - 1,
+        iter.next_block = Some(block_at(&iter.table, bound, direction));
+        iter.last_block = block_at(&iter.table, opposite, back);
+        iter.load_block().await?;
+        if let (Some(block), Some(bound)) = (iter.block.as_ref().and_then(Block::view), bound) {
+            let first_from = block.lower_bound(bound);
+            match direction {
+                Direction::Forward if first_from == block.count() => return iter.into_next_block().await,
+                Direction::Forward => iter.position = first_from,
+                Direction::Reverse if first_from == 0 => return iter.into_next_block().await,
+                Direction::Reverse => iter.position = first_from - 1,
             }
-            scan.lay();
+            iter.decode_entry();
         }
-        Ok(scan)
+        Ok(iter)
     }
 
-    async fn loaded_next(mut self) -> Result<TableScan<D, A>, StorageError> {
-        self.load().await?;
+    async fn into_next_block(mut self) -> Result<TableIter<D, A>, StorageError> {
+        self.load_block().await?;
         Ok(self)
     }
 
@@ -140,37 +144,37 @@ impl<D: Disk, A: Ahead> TableScan<D, A> {
     /// The key it stands at; none before the first step and at the end.
     #[inline]
     pub(crate) fn key(&self) -> Option<TreeKey<'_>> {
-        self.block.as_ref().and_then(|_| key_of(self.key.bytes()))
+        self.block.as_ref().and_then(|_| decode_key(self.key.bytes()))
     }
 
     /// Its front, from the block: what was laid is waited for when it is read again.
     #[inline]
-    pub(crate) fn front(&self) -> Option<Front> {
+    pub(crate) fn key_prefix(&self) -> Option<KeyPrefix> {
         let block = self.block.as_ref()?;
-        match (block.prefix().len().checked_sub(KEYSPACE_BYTES), block.from(self.suffix.start)) {
-            (Some(shared), Some(from)) => Some(self.block_front.with(shared, from, self.suffix.len())),
-            _ => key_of(self.key.bytes()).map(Front::of),
+        match (block.prefix().len().checked_sub(KEYSPACE_BYTES), block.prefix_chunk_at(self.suffix.start)) {
+            (Some(shared), Some(from)) => Some(self.block_key_prefix.with_suffix(shared, from, self.suffix.len())),
+            _ => decode_key(self.key.bytes()).map(KeyPrefix::of),
         }
     }
 
     /// The record it stands at; none before the first step and at the end.
     #[inline]
-    pub fn head(&self) -> Option<Head<'_>> {
+    pub fn current(&self) -> Option<CurrentEntry<'_>> {
         let block = self.block.as_ref()?;
-        let Said { version, ref value, expiry_ms } = self.said;
+        let DecodedEntry { version, ref value, expiry_ms } = self.entry;
         let value = value.as_ref().map(|value| &block.raw()[value.clone()]);
-        Some(Head { key: key_of(self.key.bytes())?, record: Record { version, value, expiry_ms } })
+        Some(CurrentEntry { key: decode_key(self.key.bytes())?, record: Record { version, value, expiry_ms } })
     }
 
     /// Whether what it stands at is a value, at a log time.
     #[inline]
     pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
-        self.block.is_some() && self.said.value.is_some() && self.said.expiry_ms > log_time_ms
+        self.block.is_some() && self.entry.value.is_some() && self.entry.expiry_ms > log_time_ms
     }
 
     /// The value it stands at, sharing the memory of what was read ahead.
     pub fn value(&self) -> Option<Bytes> {
-        Some(self.block.as_ref()?.slice(self.said.value.clone()?))
+        Some(self.block.as_ref()?.slice(self.entry.value.clone()?))
     }
 
     /// Goes one record on; false at the end.
@@ -178,151 +182,153 @@ impl<D: Disk, A: Ahead> TableScan<D, A> {
         if self.next_in_block() {
             return Ok(true);
         }
-        self.load().await
+        self.load_block().await
     }
 
     /// Goes on inside the block; false at its end.
     #[inline]
     pub fn next_in_block(&mut self) -> bool {
         let Some(block) = &self.block else { return false };
-        match self.way {
-            Way::Up if self.at + 1 < block.count() => self.at += 1,
-            Way::Down if self.at > 0 => self.at -= 1,
+        match self.direction {
+            Direction::Forward if self.position + 1 < block.count() => self.position += 1,
+            Direction::Reverse if self.position > 0 => self.position -= 1,
             _ => return false,
         }
-        self.lay();
+        self.decode_entry();
         true
     }
 
     /// Looks at the entry it came to.
     #[inline]
-    fn lay(&mut self) {
+    fn decode_entry(&mut self) {
         if let Some(block) = &self.block
             && let Some(view) = block.view()
-            && let Some(entry) = view.entry_here(self.at)
+            && let Some(entry) = view.entry_inline(self.position)
         {
-            self.suffix = block.place_of(entry.suffix());
-            self.key.lay(block.prefix().len(), entry.suffix(), block.from(self.suffix.start));
+            self.suffix = block.range_of(entry.suffix());
+            self.key.set_suffix(block.prefix().len(), entry.suffix(), block.prefix_chunk_at(self.suffix.start));
             let Record { version, expiry_ms, value } = entry.record;
-            self.said = Said { version, value: value.map(|value| block.place_of(value)), expiry_ms };
+            self.entry = DecodedEntry { version, value: value.map(|value| block.range_of(value)), expiry_ms };
         }
     }
 
     /// Goes to the next block's first record.
-    async fn load(&mut self) -> Result<bool, StorageError> {
+    async fn load_block(&mut self) -> Result<bool, StorageError> {
         self.block = self.next_block().await?.map(|(_, block)| block);
-        self.at = match (&self.block, self.way) {
-            (Some(block), Way::Down) => block.count() - 1,
+        self.position = match (&self.block, self.direction) {
+            (Some(block), Direction::Reverse) => block.count() - 1,
             _ => 0,
         };
         let prefix = self.block.as_ref().map_or(&[][..], Block::prefix);
-        self.key.lay(0, prefix, None);
-        self.block_front = key_of(prefix).map_or(Front::default(), Front::of);
-        self.lay();
+        self.key.set_suffix(0, prefix, None);
+        self.block_key_prefix = decode_key(prefix).map_or(KeyPrefix::default(), KeyPrefix::of);
+        self.decode_entry();
         Ok(self.block.is_some())
     }
 
     /// The next block, verified; none at the end. As [`Table::read_block`] it believes in damage only after a second try.
-    pub async fn next_block(&mut self) -> Result<Option<(BlockPlace, Block)>, StorageError> {
+    pub async fn next_block(&mut self) -> Result<Option<(BlockHandle, Block)>, StorageError> {
         let Some(number) = self.next_block else { return Ok(None) };
         if self.table.index().is_none() {
             self.table = with_index(self.table.clone()).await?;
         }
-        let Some(place) = self.place(number) else { return Ok(None) };
-        let block = match self.near_block(place) {
+        let Some(handle) = self.handle(number) else { return Ok(None) };
+        let block = match self.cached_block(handle) {
             Some(block) => block,
-            None => self.far_block(place).await?,
+            None => self.fetch_block(handle).await?,
         };
-        self.next_block = self.behind(place.number);
-        Ok(Some((place, block)))
+        self.next_block = self.block_after(handle.number);
+        Ok(Some((handle, block)))
     }
 
     /// A block that somebody keeps.
-    fn near_block(&self, place: BlockPlace) -> Option<Block> {
-        let (near, _) = self.near.as_ref()?;
-        near.copy(self.table.in_cache(), place.number)
+    fn cached_block(&self, handle: BlockHandle) -> Option<Block> {
+        let (cache, _) = self.cache.as_ref()?;
+        cache.get_block(self.table.cache_ref(), handle.number)
     }
 
-    async fn far_block(&mut self, place: BlockPlace) -> Result<Block, StorageError> {
-        let most = if self.near.is_some() { NEAR_BYTES } else { AHEAD_BYTES };
-        let block = match self.read(place, most).await {
+    async fn fetch_block(&mut self, handle: BlockHandle) -> Result<Block, StorageError> {
+        let max_bytes = if self.cache.is_some() { SHORT_READAHEAD_BYTES } else { READAHEAD_BYTES };
+        let block = match self.read(handle, max_bytes).await {
             Ok(block) => block,
             Err(_) => {
                 // By itself: it may be a neighbour that cannot be read.
-                (self.ahead, self.coming) = ((0, Bytes::new()), None);
-                let again = self.read(place, 0).await;
-                again.inspect_err(|error| self.table.found_damaged(error))?
+                (self.buffer, self.readahead) = ((0, Bytes::new()), None);
+                let retry = self.read(handle, 0).await;
+                retry.inspect_err(|error| self.table.record_corruption(error))?
             }
         };
-        if let Some((near, _)) = &self.near {
-            near.keep(self.table.kept_as(), place.number, &self.by_itself(place, block.clone()));
+        if let Some((cache, _)) = &self.cache {
+            cache.put_block(self.table.cache_ref_shared(), handle.number, &self.detach_block(handle, block.clone()));
         }
-        self.near.iter_mut().for_each(|(_, left)| *left -= 1);
-        self.near.take_if(|(_, left)| *left == 0);
+        self.cache.iter_mut().for_each(|(_, left)| *left -= 1);
+        self.cache.take_if(|(_, left)| *left == 0);
         Ok(block)
     }
 
     /// The block that was just read, as it may be kept: what is kept must not hold the memory of its neighbours.
-    pub(crate) fn by_itself(&self, place: BlockPlace, block: Block) -> Block {
-        let shares = self.ahead.1.len() > place.bytes as usize && !is_for_slot(&block);
-        let alone = if shares { block.view().map(Block::of) } else { None };
+    pub(crate) fn detach_block(&self, handle: BlockHandle, block: Block) -> Block {
+        let shares = self.buffer.1.len() > handle.bytes as usize && !fits_in_slot(&block);
+        let alone = if shares { block.view().map(Block::from_view) } else { None };
         alone.unwrap_or(block)
     }
 
     /// A block, read with neighbours that come next, up to so many bytes in all, unless it was so read before.
-    async fn read(&mut self, place: BlockPlace, most: u64) -> Result<Block, StorageError> {
-        let (start, bytes) = &self.ahead;
-        if place.offset < *start || place.end() > start + bytes.len() as u64 {
-            self.read_ahead(place, most).await?;
+    async fn read(&mut self, handle: BlockHandle, max_bytes: u64) -> Result<Block, StorageError> {
+        let (start, bytes) = &self.buffer;
+        if handle.offset < *start || handle.end() > start + bytes.len() as u64 {
+            self.fill_buffer(handle, max_bytes).await?;
         }
-        let from = (place.offset - self.ahead.0) as usize;
-        let range = from..from + place.bytes as usize;
-        if self.ahead.1.len() < range.end {
-            return Err(damaged(self.table.path(), place.offset, "a block", "the end"));
+        let from = (handle.offset - self.buffer.0) as usize;
+        let range = from..from + handle.bytes as usize;
+        if self.buffer.1.len() < range.end {
+            return Err(corruption(self.table.path(), handle.offset, "a block", "the end"));
         }
-        self.table.verify_block(self.ahead.1.slice(range), place)
+        self.table.verify_block(self.buffer.1.slice(range), handle)
     }
 
-    fn place(&self, number: usize) -> Option<BlockPlace> {
-        self.table.index()?.place(number)
+    fn handle(&self, number: usize) -> Option<BlockHandle> {
+        self.table.index()?.handle(number)
     }
 
     /// Reads a piece that begins with a block, unless that is on its way; once pieces follow each other, begins to read the next.
-    async fn read_ahead(&mut self, first: BlockPlace, most: u64) -> Result<(), StorageError> {
-        let follows = !self.ahead.1.is_empty() && most == AHEAD_BYTES;
-        let (range, last) = self.piece(first, most);
-        self.ahead = (range.start, Bytes::new());
-        self.ahead.1 = match self.coming.take() {
-            Some((start, coming_last, coming)) if start == range.start && coming_last == last => coming.end().await?,
+    async fn fill_buffer(&mut self, first: BlockHandle, max_bytes: u64) -> Result<(), StorageError> {
+        let is_sequential = !self.buffer.1.is_empty() && max_bytes == READAHEAD_BYTES;
+        let (range, last) = self.chunk_from(first, max_bytes);
+        self.buffer = (range.start, Bytes::new());
+        self.buffer.1 = match self.readahead.take() {
+            Some((start, pending_last, pending)) if start == range.start && pending_last == last => {
+                pending.wait().await?
+            }
             _ => self.table.read_raw(range.start, (range.end - range.start) as usize).await?,
         };
-        if follows && let Some(next) = self.behind(last).and_then(|next| self.place(next)) {
-            let (range, last) = self.piece(next, most);
-            self.coming = A::begin(&self.table, range.clone()).await.map(|coming| (range.start, last, coming));
+        if is_sequential && let Some(next) = self.block_after(last).and_then(|next| self.handle(next)) {
+            let (range, last) = self.chunk_from(next, max_bytes);
+            self.readahead = A::start(&self.table, range.clone()).await.map(|pending| (range.start, last, pending));
         }
         Ok(())
     }
 
     /// The block that comes after this one, if the walk needs it.
-    fn behind(&self, number: usize) -> Option<usize> {
-        match self.way {
+    fn block_after(&self, number: usize) -> Option<usize> {
+        match self.direction {
             _ if number == self.last_block => None,
-            Way::Up => number.checked_add(1),
-            Way::Down => number.checked_sub(1),
+            Direction::Forward => number.checked_add(1),
+            Direction::Reverse => number.checked_sub(1),
         }
     }
 
     /// Bytes of the file from a block on, in the walk's way, that are read at once; the last block that they reach.
-    fn piece(&self, first: BlockPlace, most: u64) -> (Range<u64>, usize) {
+    fn chunk_from(&self, first: BlockHandle, max_bytes: u64) -> (Range<u64>, usize) {
         let (mut range, mut number, mut last) = (first.offset..first.end(), first.number, first.number);
-        while let Some(place) = self.behind(number).and_then(|next| self.place(next)) {
-            number = place.number;
-            let both = range.start.min(place.offset)..range.end.max(place.end());
-            if both.end - both.start > most {
+        while let Some(handle) = self.block_after(number).and_then(|next| self.handle(next)) {
+            number = handle.number;
+            let both = range.start.min(handle.offset)..range.end.max(handle.end());
+            if both.end - both.start > max_bytes {
                 break;
             }
             // What the cache has is read only where it stands between others.
-            if self.near.is_none() || !self.table.in_cache().1.have(number) {
+            if self.cache.is_none() || !self.table.cache_ref().1.is_cached(number) {
                 (range, last) = (both, number);
             }
         }
@@ -331,56 +337,56 @@ impl<D: Disk, A: Ahead> TableScan<D, A> {
 }
 
 /// Memory for a key that is made at first: room for most, without a second allocation.
-const KEY_BYTES_FIRST: usize = 64;
+const KEY_BUF_INITIAL_BYTES: usize = 64;
 
 /// A key as it is laid.
 #[derive(Default)]
-struct Laid {
+struct KeyBuf {
     buf: Vec<u8>,
     /// So many of them are the key.
-    bytes: usize,
+    len: usize,
 }
 
-impl Laid {
+impl KeyBuf {
     #[inline]
     fn bytes(&self) -> &[u8] {
-        &self.buf[..self.bytes]
+        &self.buf[..self.len]
     }
 
     /// Keeps the first `kept` bytes, and lays a part behind them; `from` begins with it, and goes on.
     #[inline]
-    fn lay(&mut self, kept: usize, part: &[u8], from: Option<&[u8; FRONT_BYTES]>) {
-        self.bytes = kept + part.len();
-        if self.buf.len() < self.bytes {
-            self.buf.resize(self.bytes.max(KEY_BYTES_FIRST), 0);
+    fn set_suffix(&mut self, kept: usize, part: &[u8], from: Option<&[u8; KEY_PREFIX_BYTES]>) {
+        self.len = kept + part.len();
+        if self.buf.len() < self.len {
+            self.buf.resize(self.len.max(KEY_BUF_INITIAL_BYTES), 0);
         }
         let to = &mut self.buf[kept..];
         match (from, to.first_chunk_mut()) {
             // Whatever its length: nobody looks at what lies behind it.
-            (Some(from), Some(to)) if part.len() <= FRONT_BYTES => *to = *from,
+            (Some(from), Some(to)) if part.len() <= KEY_PREFIX_BYTES => *to = *from,
             _ => short::copy(part, to),
         }
     }
 }
 
-fn last_of(table: &Table<impl Disk>) -> usize {
+fn last_block_of(table: &Table<impl Disk>) -> usize {
     (table.footer().blocks as usize).saturating_sub(1)
 }
 
 /// A table as a walk over it needs it.
 async fn with_index<D: Disk>(table: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
-    if table.index().is_some() { Ok(table) } else { Ok(Arc::new(table.indexed().await?)) }
+    if table.index().is_some() { Ok(table) } else { Ok(Arc::new(table.with_index().await?)) }
 }
 
 /// The block where a walk this way begins that has this edge; where one the other way ends.
-fn block_at(table: &Table<impl Disk>, edge: Option<&[u8]>, way: Way) -> usize {
-    match (edge.and_then(key_of), way) {
-        (Some(key), _) if key < table.properties().least() => 0,
+fn block_at(table: &Table<impl Disk>, bound: Option<&[u8]>, direction: Direction) -> usize {
+    match (bound.and_then(decode_key), direction) {
+        (Some(key), _) if key < table.properties().smallest() => 0,
         (Some(key), _) if table.properties().covers(key) => {
             table.index().and_then(|index| index.find(key)).unwrap_or(0)
         }
-        (None, Way::Up) => 0,
-        _ => last_of(table),
+        (None, Direction::Forward) => 0,
+        _ => last_block_of(table),
     }
 }
 

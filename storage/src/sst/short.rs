@@ -3,12 +3,12 @@
 use std::cmp::Ordering;
 
 /// Bytes that are compared in words. Strings that are alike for longer are compared faster by a call.
-const WORDS_BYTES: usize = 32;
+const WORDWISE_BYTES_MAX: usize = 32;
 
 /// The order of two strings.
 #[inline]
-pub(crate) fn order(mut a: &[u8], mut b: &[u8]) -> Ordering {
-    for _ in 0..WORDS_BYTES / size_of::<u64>() {
+pub(crate) fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
+    for _ in 0..WORDWISE_BYTES_MAX / size_of::<u64>() {
         let (Some((x, rest_a)), Some((y, rest_b))) = (a.split_first_chunk(), b.split_first_chunk()) else { break };
         if x != y {
             return u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y));
@@ -20,7 +20,7 @@ pub(crate) fn order(mut a: &[u8], mut b: &[u8]) -> Ordering {
 
 /// Whether two strings of the same length are the same.
 #[inline]
-pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn equal(a: &[u8], b: &[u8]) -> bool {
     assert_eq!(a.len(), b.len(), "two strings of one length");
     match a.len() {
         0 => true,
@@ -59,23 +59,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_lengths_are_copied_and_compared_as_slices_are() {
+    fn copy_and_compare_match_slices_at_all_lengths() {
         for len in 0..70_usize {
             let from: Vec<u8> = (0..len).map(|at| (at * 89 + 1) as u8).collect();
             let mut to = vec![0; len + 3];
             copy(&from, &mut to);
             assert_eq!((&to[..len], &to[len..]), (from.as_slice(), [0; 3].as_slice()));
-            assert!(same(&from, &to[..len]));
+            assert!(equal(&from, &to[..len]));
             for at in 0..len {
                 let mut other = from.clone();
                 other[at] ^= 0x80;
-                assert!(!same(&from, &other), "byte {at} of {len}");
+                assert!(!equal(&from, &other), "byte {at} of {len}");
                 for cut in [at, at + 1, len] {
-                    assert_eq!(order(&from, &other[..cut]), from.as_slice().cmp(&other[..cut]), "byte {at} of {len}");
-                    assert_eq!(order(&other[..cut], &from), other[..cut].cmp(&from), "byte {at} of {len}");
+                    assert_eq!(compare(&from, &other[..cut]), from.as_slice().cmp(&other[..cut]), "byte {at} of {len}");
+                    assert_eq!(compare(&other[..cut], &from), other[..cut].cmp(&from), "byte {at} of {len}");
                 }
             }
-            assert_eq!(order(&from, &from), Ordering::Equal);
+            assert_eq!(compare(&from, &from), Ordering::Equal);
         }
     }
 }

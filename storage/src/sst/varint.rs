@@ -4,7 +4,7 @@
 pub(super) const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends a number.
-pub(super) fn put(mut number: u64, out: &mut Vec<u8>) {
+pub(super) fn encode(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -13,7 +13,7 @@ pub(super) fn put(mut number: u64, out: &mut Vec<u8>) {
 }
 
 /// Bytes that a number takes.
-pub(super) fn bytes_of(number: u64) -> usize {
+pub(super) fn encoded_len(number: u64) -> usize {
     let bits = u64::BITS - (number | 1).leading_zeros();
     // A seventh of them, rounded up: so for all of 1 to 64, without a division.
     (bits * 9 + 64) as usize / 64
@@ -21,7 +21,7 @@ pub(super) fn bytes_of(number: u64) -> usize {
 
 /// Takes a number from the front; none when it does not end, or passes 64 bits.
 #[inline]
-pub(super) fn take(bytes: &mut &[u8]) -> Option<u64> {
+pub(super) fn decode(bytes: &mut &[u8]) -> Option<u64> {
     let (&first, rest) = bytes.split_first()?;
     if first < 0x80 {
         *bytes = rest;
@@ -40,10 +40,10 @@ pub(super) fn take(bytes: &mut &[u8]) -> Option<u64> {
             return Some((fours & 0x0fff_ffff) | (fours & 0x0fff_ffff_0000_0000) >> 4);
         }
     }
-    take_long(bytes)
+    decode_slow(bytes)
 }
 
-fn take_long(bytes: &mut &[u8]) -> Option<u64> {
+fn decode_slow(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for (at, &byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {
         let part = u64::from(byte & 0x7f);
@@ -62,28 +62,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_and_ends_are_noticed() {
+    fn varints_round_trip_and_truncation_is_detected() {
         let edges = (0..64).flat_map(|bit| [(1u64 << bit) - 1, 1 << bit, (1 << bit) + 1]).chain([u64::MAX]);
         for number in edges {
             let mut out = Vec::new();
-            put(number, &mut out);
-            assert_eq!(out.len(), bytes_of(number), "{number}");
+            encode(number, &mut out);
+            assert_eq!(out.len(), encoded_len(number), "{number}");
             let mut left = out.as_slice();
-            assert_eq!((take(&mut left), left.len()), (Some(number), 0));
-            for behind in [0, 0x7f, 0xff] {
-                let more = [&out[..], &[behind; 9]].concat();
+            assert_eq!((decode(&mut left), left.len()), (Some(number), 0));
+            for trailing in [0, 0x7f, 0xff] {
+                let more = [&out[..], &[trailing; 9]].concat();
                 let mut left = more.as_slice();
                 assert_eq!(
-                    (take(&mut left), left),
-                    (Some(number), &[behind; 9][..]),
-                    "{number} in front of {behind:#x}"
+                    (decode(&mut left), left),
+                    (Some(number), &[trailing; 9][..]),
+                    "{number} in front of {trailing:#x}"
                 );
             }
             for cut in 0..out.len() {
-                assert_eq!(take(&mut &out[..cut]), None, "{number} cut to {cut}");
+                assert_eq!(decode(&mut &out[..cut]), None, "{number} cut to {cut}");
             }
         }
-        assert_eq!(take(&mut [0x80; 11].as_slice()), None, "too long");
-        assert_eq!(take(&mut [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2].as_slice()), None, "65 bits");
+        assert_eq!(decode(&mut [0x80; 11].as_slice()), None, "too long");
+        assert_eq!(decode(&mut [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2].as_slice()), None, "65 bits");
     }
 }

@@ -2,42 +2,43 @@
 
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::Pace;
-use crate::sst::damaged;
+use crate::gate::YieldBudget;
+use crate::sst::corruption;
 use crate::sst::properties::Properties;
 use crate::sst::reader::Table;
-use crate::sst::resident::Resident;
-use crate::sst::scan::TableScan;
-use crate::sst::view::key_of;
+use crate::sst::resident::Pinning;
+use crate::sst::scan::TableIter;
+use crate::sst::view::decode_key;
 use ringkv_wire::ring::hash::key_hash;
 use std::sync::Arc;
 
 /// Checks every block of an open table, the order of all keys, their place by index and filter, and the properties.
 pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageError> {
-    let table = &table.holding(Resident::All).await?.sound()?;
-    let (mut scan, mut counted, mut pace) = (TableScan::new(table.clone()), Properties::default(), Pace::default());
-    let mut laid = Vec::new();
-    while let Some((place, block)) = scan.next_block().await? {
-        let problem = |expected: &str| damaged(table.path(), place.offset, expected, "something else");
-        let block = block.view().ok_or_else(|| problem("entries"))?;
+    let table = &table.with_pinning(Pinning::All).await?.reject_degraded()?;
+    let (mut iter, mut counted, mut yielder) =
+        (TableIter::new(table.clone()), Properties::default(), YieldBudget::default());
+    let mut encoded = Vec::new();
+    while let Some((handle, block)) = iter.next_block().await? {
+        let corrupt = |expected: &str| corruption(table.path(), handle.offset, expected, "something else");
+        let block = block.view().ok_or_else(|| corrupt("entries"))?;
         for at in 0..block.count() {
-            let entry = block.entry(at).ok_or_else(|| problem("an entry"))?;
-            block.lay_key_of(&entry, &mut laid);
-            let key = key_of(&laid).ok_or_else(|| problem("a key with its keyspace"))?;
-            if counted.entries > 0 && counted.greatest() >= key {
-                return Err(problem("keys in order"));
+            let entry = block.entry(at).ok_or_else(|| corrupt("an entry"))?;
+            block.encode_key_of(&entry, &mut encoded);
+            let key = decode_key(&encoded).ok_or_else(|| corrupt("a key with its keyspace"))?;
+            if counted.entries > 0 && counted.largest() >= key {
+                return Err(corrupt("keys in order"));
             }
             let hash = key_hash(key.0, key.1);
-            if table.locate(key, hash) != Some(place.number) || block.position(key, hash) != Some(at) {
-                return Err(problem("keys that index, filter and tags lead to"));
+            if table.locate(key, hash) != Some(handle.number) || block.position(key, hash) != Some(at) {
+                return Err(corrupt("keys that index, filter and tags lead to"));
             }
-            counted.count(key, &entry.record);
+            counted.add(key, &entry.record);
         }
-        pace.step(place.bytes as usize).await;
+        yielder.consume(handle.bytes as usize).await;
     }
     if counted != *table.properties() {
         let expected = format!("{:?}", table.properties());
-        return Err(damaged(table.path(), table.footer().properties.range.start, expected, format!("{counted:?}")));
+        return Err(corruption(table.path(), table.footer().properties.range.start, expected, format!("{counted:?}")));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use ringkv_wire::prefetch::prefetch;
 use std::cmp::Ordering;
 
 /// What an entry costs besides its bytes: offset and tag.
-pub(super) const ENTRY_TAIL_BYTES: usize = size_of::<u16>() + 1;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = size_of::<u16>() + 1;
 /// Bytes of a keyspace in front of its keys.
 pub(crate) const KEYSPACE_BYTES: usize = 4;
 pub(super) const KIND_BITS: u32 = 2;
@@ -33,21 +33,21 @@ fn position(tag: u8, tags: &[u8]) -> Option<usize> {
 }
 
 /// A key with its keyspace in front, as bytes whose order is the tree's.
-pub(crate) fn lay_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
+pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(&key.0.0.to_be_bytes());
     out.extend_from_slice(key.1);
 }
 
 /// The key that [`lay_key`] laid; none when it is too short.
-pub(crate) fn key_of(laid: &[u8]) -> Option<TreeKey<'_>> {
-    let (keyspace, key) = laid.split_first_chunk::<KEYSPACE_BYTES>()?;
+pub(crate) fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
+    let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))
 }
 
 /// The order of two keys.
 #[inline]
-pub(crate) fn order(a: TreeKey<'_>, b: TreeKey<'_>) -> Ordering {
-    if a.0 == b.0 { short::order(a.1, b.1) } else { a.0.cmp(&b.0) }
+pub(crate) fn compare_keys(a: TreeKey<'_>, b: TreeKey<'_>) -> Ordering {
+    if a.0 == b.0 { short::compare(a.1, b.1) } else { a.0.cmp(&b.0) }
 }
 
 /// An entry of a block.
@@ -71,33 +71,34 @@ impl Entry<'_> {
 
 /// A verified block: prefix, offsets, tags, entries.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'b> {
+pub struct BlockView<'b> {
     prefix: &'b [u8],
     offsets: &'b [[u8; 2]],
     tags: &'b [u8],
     entries: &'b [u8],
-    base: u64,
+    base_version: u64,
 }
 
-impl<'b> View<'b> {
+impl<'b> BlockView<'b> {
     /// A block's parts; none when it has no entries or no room for what is said.
     #[inline]
-    pub(crate) fn new(raw: &'b [u8], base: u64, prefix_bytes: usize, count: usize) -> Option<View<'b>> {
+    pub(crate) fn new(raw: &'b [u8], base_version: u64, prefix_bytes: usize, count: usize) -> Option<BlockView<'b>> {
         let (prefix, rest) = raw.split_at_checked(prefix_bytes)?;
         let (offsets, rest) = rest.split_at_checked(count * size_of::<u16>())?;
         let (tags, entries) = rest.split_at_checked(count)?;
         let (offsets, _) = offsets.as_chunks::<2>();
-        (count > 0).then_some(View { prefix, offsets, tags, entries, base })
+        (count > 0).then_some(BlockView { prefix, offsets, tags, entries, base_version })
     }
 
     /// What [`View::new`] takes, the bytes copied.
-    pub(super) fn parts(&self) -> (Bytes, u64, usize, usize) {
-        let mut raw = Vec::with_capacity(self.prefix.len() + self.tags.len() * ENTRY_TAIL_BYTES + self.entries.len());
+    pub(super) fn to_parts(&self) -> (Bytes, u64, usize, usize) {
+        let mut raw =
+            Vec::with_capacity(self.prefix.len() + self.tags.len() * ENTRY_OVERHEAD_BYTES + self.entries.len());
         raw.extend_from_slice(self.prefix);
         raw.extend_from_slice(self.offsets.as_flattened());
         raw.extend_from_slice(self.tags);
         raw.extend_from_slice(self.entries);
-        (raw.into(), self.base, self.prefix.len(), self.tags.len())
+        (raw.into(), self.base_version, self.prefix.len(), self.tags.len())
     }
 
     /// The first entry that does not end where the next one starts, or has too short a key.
@@ -127,24 +128,24 @@ impl<'b> View<'b> {
     /// Entry number `at`; none behind the last.
     #[inline]
     pub fn entry(&self, at: usize) -> Option<Entry<'b>> {
-        self.entry_here(at)
+        self.entry_inline(at)
     }
 
     /// The same as part of whoever calls it: for walks, to whom a call is a good part of what an entry costs.
     #[expect(clippy::inline_always, reason = "measured: left alone, the compiler makes a call of it")]
     #[inline(always)]
-    pub(super) fn entry_here(&self, at: usize) -> Option<Entry<'b>> {
+    pub(super) fn entry_inline(&self, at: usize) -> Option<Entry<'b>> {
         let mut rest = self.entries.get(self.offset(at)?..)?;
-        let head = varint::take(&mut rest)?;
+        let head = varint::decode(&mut rest)?;
         let kind = head & ((1 << KIND_BITS) - 1);
         let value_bytes = match kind {
-            KIND_VALUE | KIND_EXPIRING => Some(usize::try_from(varint::take(&mut rest)?).ok()?),
+            KIND_VALUE | KIND_EXPIRING => Some(usize::try_from(varint::decode(&mut rest)?).ok()?),
             KIND_TOMBSTONE => None,
             _ => return None,
         };
-        let version = self.base.checked_add(varint::take(&mut rest)?)?;
+        let version = self.base_version.checked_add(varint::decode(&mut rest)?)?;
         let expiry_ms = match kind {
-            KIND_EXPIRING => varint::take(&mut rest).filter(|expiry_ms| *expiry_ms != NEVER_MS)?,
+            KIND_EXPIRING => varint::decode(&mut rest).filter(|expiry_ms| *expiry_ms != NEVER_MS)?,
             _ => NEVER_MS,
         };
         let (suffix, rest) = rest.split_at_checked(usize::try_from(head >> KIND_BITS).ok()?)?;
@@ -155,22 +156,22 @@ impl<'b> View<'b> {
 
     /// The key of an entry of this block.
     pub fn key(&self, entry: &Entry<'_>) -> Option<(KeyspaceId, Bytes)> {
-        let mut laid = Vec::new();
-        self.lay_key_of(entry, &mut laid);
-        key_of(&laid).map(|(keyspace, key)| (keyspace, Bytes::copy_from_slice(key)))
+        let mut encoded = Vec::new();
+        self.encode_key_of(entry, &mut encoded);
+        decode_key(&encoded).map(|(keyspace, key)| (keyspace, Bytes::copy_from_slice(key)))
     }
 
     /// Lays the key of an entry of this block into `out`, as [`lay_key`] does.
-    pub(crate) fn lay_key_of(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
+    pub(crate) fn encode_key_of(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
         out.clear();
         out.extend_from_slice(self.prefix);
         out.extend_from_slice(entry.suffix);
     }
 
     /// The order of an entry's key and another, laid one.
-    fn compare(&self, entry: &Entry<'_>, laid: &[u8]) -> Ordering {
-        let (front, rest) = laid.split_at(self.prefix.len().min(laid.len()));
-        self.prefix.cmp(front).then_with(|| entry.suffix.cmp(rest))
+    fn compare(&self, entry: &Entry<'_>, encoded: &[u8]) -> Ordering {
+        let (head, rest) = encoded.split_at(self.prefix.len().min(encoded.len()));
+        self.prefix.cmp(head).then_with(|| entry.suffix.cmp(rest))
     }
 
     /// What a key has behind this block's prefix; none when it does not begin with it.
@@ -180,8 +181,8 @@ impl<'b> View<'b> {
         if u32::from_be_bytes(*keyspace) != key.0.0 {
             return None;
         }
-        let (front, suffix) = key.1.split_at_checked(rest.len())?;
-        short::same(front, rest).then_some(suffix)
+        let (head, suffix) = key.1.split_at_checked(rest.len())?;
+        short::equal(head, rest).then_some(suffix)
     }
 
     /// The number of the entry of `key`, whose hash is `hash`: only entries with its tag are looked at.
@@ -199,41 +200,46 @@ impl<'b> View<'b> {
     #[inline(always)]
     pub(crate) fn find_from(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<(usize, Entry<'b>)> {
         if self.prefix.len() < KEYSPACE_BYTES {
-            return self.position_by_laid(from, key, hash).and_then(|at| Some((at, self.entry_here(at)?)));
+            return self.position_by_encoded_key(from, key, hash).and_then(|at| Some((at, self.entry_inline(at)?)));
         }
         let suffix = self.suffix_of(key)?;
-        self.first_tagged(from, hash, |entry| entry.suffix.len() == suffix.len() && short::same(entry.suffix, suffix))
+        self.find_by_tag(from, hash, |entry| entry.suffix.len() == suffix.len() && short::equal(entry.suffix, suffix))
     }
 
     /// The number alone, in a block with several keyspaces.
     #[cold]
-    fn position_by_laid(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<usize> {
-        let mut laid = Vec::with_capacity(KEYSPACE_BYTES + key.1.len());
-        lay_key(key, &mut laid);
-        self.first_tagged(from, hash, |entry| self.compare(entry, &laid) == Ordering::Equal).map(|(at, _)| at)
+    fn position_by_encoded_key(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<usize> {
+        let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + key.1.len());
+        encode_key(key, &mut encoded);
+        self.find_by_tag(from, hash, |entry| self.compare(entry, &encoded) == Ordering::Equal).map(|(at, _)| at)
     }
 
     #[expect(clippy::inline_always, reason = "as above")]
     #[inline(always)]
-    fn first_tagged(&self, mut from: usize, hash: u64, is: impl Fn(&Entry<'_>) -> bool) -> Option<(usize, Entry<'b>)> {
+    fn find_by_tag(
+        &self,
+        mut from: usize,
+        hash: u64,
+        is_match: impl Fn(&Entry<'_>) -> bool,
+    ) -> Option<(usize, Entry<'b>)> {
         loop {
             // Where a hint leads there is no more to search for.
             if *self.tags.get(from)? != tag(hash) {
                 from += position(tag(hash), &self.tags[from..])?;
             }
-            match self.entry_here(from) {
-                Some(entry) if is(&entry) => return Some((from, entry)),
+            match self.entry_inline(from) {
+                Some(entry) if is_match(&entry) => return Some((from, entry)),
                 _ => from += 1,
             }
         }
     }
 
     /// The number of the first entry whose key is not less than a laid key; [`View::count`] when all are less.
-    pub(crate) fn first_from(&self, laid: &[u8]) -> usize {
+    pub(crate) fn lower_bound(&self, encoded: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.count());
         while low < high {
             let middle = low + (high - low) / 2;
-            let less = self.entry(middle).is_some_and(|entry| self.compare(&entry, laid) == Ordering::Less);
+            let less = self.entry(middle).is_some_and(|entry| self.compare(&entry, encoded) == Ordering::Less);
             (low, high) = if less { (middle + 1, high) } else { (low, middle) };
         }
         low
@@ -241,7 +247,7 @@ impl<'b> View<'b> {
 
     /// The number of the first entry that may be of a key with this hash, its memory asked for.
     #[inline]
-    pub(crate) fn hint(&self, hash: u64) -> Option<usize> {
+    pub(crate) fn probe(&self, hash: u64) -> Option<usize> {
         let at = position(tag(hash), self.tags)?;
         let start = self.offset(at)?;
         prefetch(self.entries.get(start));

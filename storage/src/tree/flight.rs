@@ -2,7 +2,7 @@
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
-use crate::tree::together::Bring;
+use crate::tree::together::FetchBlock;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -11,72 +11,72 @@ use std::task::{Poll, Waker};
 
 /// Blocks that are being read, by table and number.
 #[derive(Default)]
-pub(crate) struct Flights(RefCell<BTreeMap<(u64, usize), Rc<Flight>>>);
+pub(crate) struct InflightReads(RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>);
 
 #[derive(Default)]
-struct Flight {
+struct InflightRead {
     /// Somebody reads it.
-    is_read: Cell<bool>,
+    has_owner: Cell<bool>,
     /// What came of it. An error too is told to all who waited: each would wait for the disk as long to hear the same.
-    read: RefCell<Option<Result<Block, StorageError>>>,
-    waiting: RefCell<Vec<Waker>>,
+    result: RefCell<Option<Result<Block, StorageError>>>,
+    wakers: RefCell<Vec<Waker>>,
 }
 
 /// Reads for all, until this is dropped: perhaps before the end, then another one does.
-struct Pilot<'f>(&'f Flight);
+struct ReadOwner<'f>(&'f InflightRead);
 
-impl Drop for Pilot<'_> {
+impl Drop for ReadOwner<'_> {
     fn drop(&mut self) {
-        self.0.is_read.set(false);
-        self.0.waiting.take().into_iter().for_each(Waker::wake);
+        self.0.has_owner.set(false);
+        self.0.wakers.take().into_iter().for_each(Waker::wake);
     }
 }
 
 /// One of those who need a block.
-struct Passenger<'f> {
-    flights: &'f Flights,
-    place: (u64, usize),
-    flight: Rc<Flight>,
+struct ReadWaiter<'f> {
+    reads: &'f InflightReads,
+    block_key: (u64, usize),
+    in_flight: Rc<InflightRead>,
 }
 
-impl Flights {
-    fn board(&self, place: (u64, usize)) -> Passenger<'_> {
-        let flight = self.0.borrow_mut().entry(place).or_default().clone();
-        Passenger { flights: self, place, flight }
+impl InflightReads {
+    fn join(&self, block_key: (u64, usize)) -> ReadWaiter<'_> {
+        let in_flight = self.0.borrow_mut().entry(block_key).or_default().clone();
+        ReadWaiter { reads: self, block_key, in_flight }
     }
 }
 
-impl Drop for Passenger<'_> {
+impl Drop for ReadWaiter<'_> {
     fn drop(&mut self) {
         // Itself and the map: nobody else needs it.
-        if Rc::strong_count(&self.flight) == 2 {
-            self.flights.0.borrow_mut().remove(&self.place);
+        if Rc::strong_count(&self.in_flight) == 2 {
+            self.reads.0.borrow_mut().remove(&self.block_key);
         }
     }
 }
 
-impl Bring for &Flights {
-    async fn bring(
+impl FetchBlock for &InflightReads {
+    async fn fetch(
         &self,
-        place: (u64, usize),
+        block_key: (u64, usize),
         read: impl Future<Output = Result<Block, StorageError>>,
     ) -> Result<Block, StorageError> {
-        let passenger = self.board(place);
-        let flight = passenger.flight.as_ref();
-        let known = poll_fn(|cx| {
-            let known = flight.read.borrow().clone();
-            if known.is_some() || !flight.is_read.replace(true) {
-                return Poll::Ready(known);
+        let waiter = self.join(block_key);
+        let in_flight = waiter.in_flight.as_ref();
+        let result = poll_fn(|cx| {
+            let result = in_flight.result.borrow().clone();
+            if result.is_some() || !in_flight.has_owner.replace(true) {
+                return Poll::Ready(result);
             }
-            flight.waiting.borrow_mut().push(cx.waker().clone());
+            in_flight.wakers.borrow_mut().push(cx.waker().clone());
             Poll::Pending
         });
-        if let Some(known) = known.await {
-            return known;
+        if let Some(result) = result.await {
+            return result;
         }
-        let _pilot = Pilot(flight);
+        let _owner = ReadOwner(in_flight);
         let read = read.await;
-        flight.read.replace(Some(read.clone()));
+        in_flight.result.replace(Some(read.clone()));
         read
     }
 }
@@ -85,22 +85,22 @@ impl Bring for &Flights {
 mod tests {
     use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
     use crate::engine::{Engine, EngineOptions};
-    use crate::tree::{Flushed, Tree};
+    use crate::tree::{FlushPoint, Tree};
     use bytes::Bytes;
     use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
     use futures_util::poll;
     use ringkv_wire::ids::{KeyspaceId, ShardId};
 
-    const OWN: KeyspaceId = KeyspaceId(1);
+    const KEYSPACE: KeyspaceId = KeyspaceId(1);
     const KEYS: u64 = 400;
 
     /// No block stays in its cache; eight entries or so are in one.
     fn engine(disk: &FaultDisk) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
-        let options = EngineOptions { keeps_blocks: false, block_bytes: 512, ..EngineOptions::default() };
+        let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
         let tree = engine.tree(ShardId(1));
-        (0..KEYS).for_each(|key| tree.put(1, OWN, &key.to_be_bytes(), Bytes::from(vec![key as u8; 50])));
-        block_on(tree.flush(Flushed { index: 1, ..Flushed::default() }, Vec::new())).expect("flushes");
+        (0..KEYS).for_each(|key| tree.put(1, KEYSPACE, &key.to_be_bytes(), Bytes::from(vec![key as u8; 50])));
+        block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
         disk.set_yields(9);
         (engine, tree)
     }
@@ -108,14 +108,14 @@ mod tests {
     /// A read of each key, begun.
     fn gets<'k>(tree: &'k Tree<FaultDisk>, keys: &'k [[u8; 8]]) -> Vec<LocalBoxFuture<'k, Option<u8>>> {
         let get = |key: &'k [u8; 8]| {
-            let get = tree.get(OWN, key);
+            let get = tree.get(KEYSPACE, key);
             async move { get.await.ok().flatten().map(|found| found.value[0]) }.boxed_local()
         };
         keys.iter().map(get).collect()
     }
 
     #[test]
-    fn keys_that_are_read_at_once_share_the_reads_of_their_blocks() {
+    fn concurrent_gets_share_block_reads() {
         let disk = FaultDisk::new(9);
         let (engine, tree) = engine(&disk);
         disk.inject(Injection { path: ".sst".into(), skip: KEYS / 5, fault: Fault::Eio });
@@ -123,11 +123,11 @@ mod tests {
         let found = block_on(join_all(gets(&tree, &keys)));
         assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
         assert_eq!(disk.pending_injections(), 1, "as many reads as there are blocks");
-        assert!(engine.0.flights.0.borrow().is_empty(), "nothing of them stays");
+        assert!(engine.0.reads_in_flight.0.borrow().is_empty(), "nothing of them stays");
     }
 
     #[test]
-    fn keys_that_are_read_at_once_share_an_index_that_is_not_in_memory() {
+    fn concurrent_gets_share_unpinned_index_reads() {
         let disk = FaultDisk::new(9);
         drop(engine(&disk));
         let options = EngineOptions { cache_bytes: 0, ..EngineOptions::default() };
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_hears_of_a_failure_and_reads_when_the_other_gives_up() {
+    fn waiter_sees_owner_error_and_takes_over_on_cancel() {
         let disk = FaultDisk::new(9);
         let (engine, tree) = engine(&disk);
         // The read and its second try.
@@ -158,6 +158,6 @@ mod tests {
             drop(first);
             assert_eq!(second.await, Some(1));
         });
-        assert!(engine.0.flights.0.borrow().is_empty());
+        assert!(engine.0.reads_in_flight.0.borrow().is_empty());
     }
 }

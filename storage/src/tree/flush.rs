@@ -1,23 +1,23 @@
 //! From memtable to table.
 
-use crate::compaction::choose::{Facts, LAST_LEVEL, base_level};
-use crate::compaction::job::{Made, Shape, Written, write_tables};
+use crate::compaction::choose::{LAST_LEVEL, TableMeta, base_level};
+use crate::compaction::job::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::{Pass, Work};
-use crate::iter::{MergeIter, Span, Way};
-use crate::manifest::Flushed;
+use crate::gate::{AsyncMutexGuard, JobKind};
+use crate::iter::{Direction, KeyRange, MergeIter};
+use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
-use crate::sst::view::lay_key;
-use crate::tree::{Frozen, Tree};
+use crate::sst::view::encode_key;
+use crate::tree::{FrozenMemtable, Tree};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::rc::Rc;
 
 /// A flushed table is not cut before it has this part of the smallest table that merges aim at.
-const PIECE_PART: u64 = 32;
+const MIN_TABLE_DIVISOR: u64 = 32;
 /// Below so many places where a flush may be cut, those of the next level are taken too.
-const GUARDS_MIN: usize = 8;
+const BOUNDARIES_MIN: usize = 8;
 
 impl<D: Disk> Tree<D> {
     /// Freezes the memtable now and writes it, and whatever earlier flushes failed to write, as a run of tables that reflects
@@ -27,97 +27,97 @@ impl<D: Disk> Tree<D> {
     /// below what is already flushed does nothing.
     pub fn flush(
         &self,
-        at: Flushed,
-        sealed: Vec<(KeyspaceId, Bytes, Bytes)>,
+        at: FlushPoint,
+        extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let newest = self.state.freeze();
-        let (tree, turn) = (self.clone(), self.state.flushing.enter());
+        let (tree, lock) = (self.clone(), self.state.flush_lock.lock());
         async move {
-            let pass = turn.await;
-            let running = tree.engine.share.begin(Work::Flush);
-            let flushed = tree.flush_to(newest, at, sealed, &pass).await;
+            let guard = lock.await;
+            let running = tree.engine.shares.begin(JobKind::Flush);
+            let flushed = tree.flush_up_to(newest, at, extra_records, &guard).await;
             drop(running);
             let counter = if flushed.is_ok() { &tree.engine.flushes } else { &tree.engine.failures };
             counter.set(counter.get() + 1);
-            tree.engine.settle_files().await;
+            tree.engine.purge_and_repin().await;
             flushed
         }
     }
 
-    async fn flush_to(
+    async fn flush_up_to(
         &self,
         newest: u64,
-        at: Flushed,
-        sealed: Vec<(KeyspaceId, Bytes, Bytes)>,
-        _: &Pass,
+        at: FlushPoint,
+        extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
+        _: &AsyncMutexGuard,
     ) -> Result<(), StorageError> {
-        let mut memtables = self.state.frozen_to(newest);
+        let mut memtables = self.state.frozen_up_to(newest);
         let flushed = self.flushed().map_or(0, |flushed| flushed.index);
         if at.index < flushed || (at.index == flushed && memtables.is_empty() && flushed > 0) {
             return Ok(());
         }
         let highest = memtables.iter().map(|memtable| memtable.version_max()).max().unwrap_or(0);
         assert!(highest <= at.index, "a flush reflects all that was written before it");
-        let mut seal = Memtable::default();
-        for (keyspace, key, value) in sealed {
-            seal.write(at.index, (keyspace, &key), Some(value));
+        let mut extra = Memtable::default();
+        for (keyspace, key, value) in extra_records {
+            extra.write(at.index, (keyspace, &key), Some(value));
         }
-        memtables.insert(0, Rc::new(seal));
-        let records = MergeIter::new(&memtables, &[], Span::all(), Way::Up);
-        let maker = self.engine.maker();
-        let write = async move |shape| write_tables(&maker, records, &shape).await;
-        self.take_flushed(at, write).await?;
+        memtables.insert(0, Rc::new(extra));
+        let records = MergeIter::new(&memtables, &[], KeyRange::all(), Direction::Forward);
+        let factory = self.engine.table_factory();
+        let write = async move |output| write_tables(&factory, records, &output).await;
+        self.write_and_install(at, write).await?;
         drop(memtables);
-        self.forget_frozen(newest).await;
+        self.drop_frozen(newest).await;
         Ok(())
     }
 
     /// Takes the tables that somebody else writes, in the shape that they are to have, of all that was written since the last flush, up to
     /// `at`. Calls are in the order of what they hold, one after the other.
-    pub(crate) async fn flush_by(
+    pub(crate) async fn flush_with(
         &self,
-        at: Flushed,
-        write: impl AsyncFnOnce(Shape) -> Result<Written, StorageError>,
+        at: FlushPoint,
+        write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,
     ) -> Result<(), StorageError> {
-        let _pass = self.state.flushing.enter().await;
-        let flushed = self.take_flushed(at, write).await;
+        let _guard = self.state.flush_lock.lock().await;
+        let flushed = self.write_and_install(at, write).await;
         let counter = if flushed.is_ok() { &self.engine.flushes } else { &self.engine.failures };
         counter.set(counter.get() + 1);
         // Files are removed when somebody has the time: writers wait for this.
-        self.engine.fit().await;
+        self.engine.repin().await;
         flushed
     }
 
-    async fn take_flushed(
+    async fn write_and_install(
         &self,
-        at: Flushed,
-        write: impl AsyncFnOnce(Shape) -> Result<Written, StorageError>,
+        at: FlushPoint,
+        write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,
     ) -> Result<(), StorageError> {
         let run = self.state.version().next_run();
-        let written = write(self.flush_shape(run, at.log_time_ms)).await?;
-        let made = Made::open(&self.engine, written).await?;
+        let written = write(self.flush_output_options(run, at.log_time_ms)).await?;
+        let opened = OpenedTables::open(&self.engine, written).await?;
         // Reads that are fewer than the blocks leave most of them where they are.
-        if self.state.looked_for.take() >= made.blocks() {
-            self.bring_near(&made, Work::Flush).await;
+        if self.state.lookups_since_flush.take() >= opened.blocks() {
+            self.warm_cache(&opened, JobKind::Flush).await;
         }
         let edit = self.engine.manifest.edit().await;
-        let version = self.state.version().with(Some(at), &[], made.members());
-        edit.commit(self.state.shard, version.record()).await?;
-        self.engine.flushed_bytes.set(self.engine.flushed_bytes.get() + made.bytes());
-        made.keep();
-        self.show(version);
+        let version = self.state.version().with_edit(Some(at), &[], opened.live_tables());
+        edit.apply(self.state.shard, version.to_record()).await?;
+        self.engine.flushed_bytes.set(self.engine.flushed_bytes.get() + opened.bytes());
+        opened.keep();
+        self.install_version(version);
         Ok(())
     }
 
     /// Drops frozen memtables up to a number: they are in tables, or void. Nobody sees them from the call on; their memory
     /// goes slice by slice.
-    pub(super) async fn forget_frozen(&self, newest: u64) {
-        let (gone, kept): (Vec<Frozen>, _) =
+    pub(super) async fn drop_frozen(&self, newest: u64) {
+        let (dropped, kept): (Vec<FrozenMemtable>, _) =
             self.state.frozen.take().into_iter().partition(|frozen| frozen.number <= newest);
         self.state.frozen.replace(kept);
-        let bytes: usize = gone.iter().map(|frozen| frozen.memtable.bytes()).sum();
+        let bytes: usize = dropped.iter().map(|frozen| frozen.memtable.bytes()).sum();
         self.engine.count_memtable(-(bytes as isize));
-        for frozen in gone {
+        for frozen in dropped {
             if let Ok(memtable) = Rc::try_unwrap(frozen.memtable) {
                 memtable.free(self.engine.memtable_bytes.get()).await;
             }
@@ -125,35 +125,35 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Cut where the tables begin that this flush will be merged with.
-    fn flush_shape(&self, run: u64, log_time_ms: u64) -> Shape {
+    fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
         let version = self.state.version();
-        let facts = version.facts();
-        let base = base_level(&facts, &self.engine.policy());
-        let laid = |fact: &Facts<'_>| {
-            let mut laid = Vec::new();
-            lay_key(fact.least, &mut laid);
-            laid
+        let metas = version.table_metas();
+        let base = base_level(&metas, &self.engine.compaction_options());
+        let encoded = |meta: &TableMeta<'_>| {
+            let mut encoded = Vec::new();
+            encode_key(meta.smallest, &mut encoded);
+            encoded
         };
         // A level that has just come into use has hardly any tables yet: uncut, this flush would lie above all of the next one.
-        let mut guards = Vec::new();
+        let mut boundaries = Vec::new();
         for level in base..=LAST_LEVEL {
-            if guards.len() < GUARDS_MIN {
-                guards.extend(facts.iter().filter(|fact| fact.level == level).map(laid));
+            if boundaries.len() < BOUNDARIES_MIN {
+                boundaries.extend(metas.iter().filter(|meta| meta.level == level).map(encoded));
             }
         }
-        guards.sort();
-        guards.dedup();
-        let piece_bytes = self.engine.options.table_bytes / PIECE_PART;
-        Shape {
+        boundaries.sort();
+        boundaries.dedup();
+        let min_table_bytes = self.engine.options.table_bytes / MIN_TABLE_DIVISOR;
+        OutputOptions {
             is_flush: true,
             level: 0,
             run,
-            to_the_oldest: false,
-            inside: self.state.inside(),
+            bottommost: false,
+            key_filter: self.state.key_filter(),
             log_time_ms,
             table_bytes: u64::MAX,
-            guards,
-            piece_bytes,
+            boundaries,
+            min_table_bytes,
         }
     }
 }

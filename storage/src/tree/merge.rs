@@ -1,168 +1,179 @@
 //! Running the merge that compaction chose.
 
-use crate::compaction::choose::{Choice, LAST_LEVEL, Policy};
-use crate::compaction::job::{Made, Shape, Written, write_tables};
-use crate::compaction::pace::Weight;
+use crate::compaction::choose::{Compaction, CompactionOptions, LAST_LEVEL};
+use crate::compaction::job::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
+use crate::compaction::pace::LevelSizes;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::Work;
-use crate::iter::{MergeIter, Span, Way};
+use crate::gate::JobKind;
+use crate::iter::{Direction, KeyRange, MergeIter};
 use crate::manifest::TableEntry;
 use crate::tree::Tree;
-use crate::tree::near::are_near;
-use crate::tree::run::{Member, Run};
+use crate::tree::near::are_mostly_cached;
+use crate::tree::run::{LiveTable, Run};
 use crate::tree::version::Version;
 use std::rc::Rc;
 use std::sync::Arc;
 
 /// What may lie above the last levels of a tree that is left alone, as a part of what lies in them.
-const SETTLED_PART: f64 = 1.0 / 16.0;
+const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
 
 /// Who writes the tables of merges: of these runs, newest first, in this shape.
-pub(crate) trait Merges<D: Disk>:
-    AsyncFn(Vec<Arc<Run<D>>>, Shape) -> Result<Written, StorageError> + 'static
+pub(crate) trait CompactionWriter<D: Disk>:
+    AsyncFn(Vec<Arc<Run<D>>>, OutputOptions) -> Result<UninstalledTables, StorageError> + 'static
 {
 }
 
-impl<D: Disk, W> Merges<D> for W where W: AsyncFn(Vec<Arc<Run<D>>>, Shape) -> Result<Written, StorageError> + 'static {}
+impl<D: Disk, W> CompactionWriter<D> for W where
+    W: AsyncFn(Vec<Arc<Run<D>>>, OutputOptions) -> Result<UninstalledTables, StorageError> + 'static
+{
+}
 
 impl<D: Disk> Tree<D> {
     /// Does the most urgent merge, if one is wanted. Flushes and reads go on meanwhile. The old files go when the manifest has
     /// dropped them and their last reader is gone. A table that cannot be read is an error, changes nothing, and is left alone
     /// by later merges; any other failure changes nothing either.
-    pub fn merge(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        self.merge_by(false, self.alone())
+    pub fn compact(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
+        self.compact_with(false, self.local_writer())
     }
 
     /// Merges until nothing is left to merge: each key is in one table then, and no tombstone is, as far as tables can be read.
     /// While others write that has no end: they call [`Tree::settle_once`], and look around.
-    pub fn settle(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
+    pub fn compact_fully(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let tree = self.clone();
         async move {
-            while tree.settle_once().await? {}
+            while tree.compact_fully_step().await? {}
             Ok(())
         }
     }
 
     /// Does one of the merges that [`Tree::settle`] does; answers whether there was one.
-    pub fn settle_once(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        self.merge_as(self.engine.policy().settling(), Rc::new(self.alone()))
+    pub fn compact_fully_step(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
+        self.pick_and_compact(self.engine.compaction_options().for_full_compaction(), Rc::new(self.local_writer()))
     }
 
     /// [`Tree::merge`], of which somebody else writes the tables; `settles`: one of those that [`Tree::settle`] does.
-    pub(crate) fn merge_by(
+    pub(crate) fn compact_with(
         &self,
-        settles: bool,
-        write: impl Merges<D>,
+        is_full: bool,
+        write: impl CompactionWriter<D>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let policy = self.engine.policy();
-        let merging = self.merge_as(if settles { policy.settling() } else { policy }, Rc::new(write));
-        async move { merging.await.map(drop) }
+        let options = self.engine.compaction_options();
+        let compacting =
+            self.pick_and_compact(if is_full { options.for_full_compaction() } else { options }, Rc::new(write));
+        async move { compacting.await.map(drop) }
     }
 
     /// Writes tables on this thread, one after the other.
-    pub(super) fn alone(&self) -> impl Merges<D> {
+    pub(super) fn local_writer(&self) -> impl CompactionWriter<D> {
         let engine = self.engine.clone();
-        async move |runs: Vec<Arc<Run<D>>>, shape: Shape| {
-            write_tables(&engine.maker(), MergeIter::new(&[], &runs, Span::all(), Way::Up), &shape).await
+        async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
+            write_tables(
+                &engine.table_factory(),
+                MergeIter::new(&[], &runs, KeyRange::all(), Direction::Forward),
+                &output,
+            )
+            .await
         }
     }
 
     /// Whether there is much above the last levels, or much that it frees in them, that [`Tree::settle`] would merge: for little it would write the last levels again.
-    pub fn wants_settling(&self) -> bool {
-        let Weight { all, upper, frees, .. } = self.state.weight.get();
-        (upper + frees) as f64 > (all - upper) as f64 * SETTLED_PART && self.can_settle()
+    pub fn needs_full_compaction(&self) -> bool {
+        let LevelSizes { total, upper, reclaimable, .. } = self.state.level_sizes.get();
+        (upper + reclaimable) as f64 > (total - upper) as f64 * FULL_COMPACTION_RATIO && self.can_compact_fully()
     }
 
     /// Whether [`Tree::settle`] would merge anything.
-    pub(crate) fn can_settle(&self) -> bool {
-        self.state.version().choice(&self.engine.policy().settling()).is_some()
+    pub(crate) fn can_compact_fully(&self) -> bool {
+        self.state.version().pick_compaction(&self.engine.compaction_options().for_full_compaction()).is_some()
     }
 
     /// Tables above the last level.
-    pub(crate) fn upper_tables(&self) -> usize {
-        self.state.version().members().filter(|member| member.entry.level < LAST_LEVEL).count()
+    pub(crate) fn upper_table_count(&self) -> usize {
+        self.state.version().live_tables().filter(|live| live.entry.level < LAST_LEVEL).count()
     }
 
     /// Answers whether anything was merged.
-    fn merge_as(
+    fn pick_and_compact(
         &self,
-        policy: Policy,
-        write: Rc<impl Merges<D>>,
+        options: CompactionOptions,
+        write: Rc<impl CompactionWriter<D>>,
     ) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        let (tree, turn) = (self.clone(), self.state.merging.enter());
+        let (tree, lock) = (self.clone(), self.state.compaction_lock.lock());
         async move {
-            let _pass = turn.await;
+            let _guard = lock.await;
             let version = tree.state.version();
-            let Some(choice) = version.choice(&policy) else { return Ok(false) };
-            let running = tree.engine.share.begin(Work::Merge);
-            let merged = tree.merge_now(&version, choice, &*write).await;
+            let Some(compaction) = version.pick_compaction(&options) else { return Ok(false) };
+            let running = tree.engine.shares.begin(JobKind::Compaction);
+            let result = tree.run_compaction(&version, compaction, &*write).await;
             drop(running);
             drop(version);
-            let counter = if merged.is_ok() { &tree.engine.merges } else { &tree.engine.failures };
+            let counter = if result.is_ok() { &tree.engine.compactions } else { &tree.engine.failures };
             counter.set(counter.get() + 1);
-            tree.engine.settle_files().await;
-            merged.map(|()| true)
+            tree.engine.purge_and_repin().await;
+            result.map(|()| true)
         }
     }
 
-    pub(super) async fn merge_now(
+    pub(super) async fn run_compaction(
         &self,
         before: &Version<D>,
-        choice: Choice,
-        write: &impl Merges<D>,
+        compaction: Compaction,
+        write: &impl CompactionWriter<D>,
     ) -> Result<(), StorageError> {
-        let chosen: Vec<Arc<Run<D>>> =
-            before.runs.iter().filter_map(|run| run.only(&choice.inputs).map(Arc::new)).collect();
-        let gone: Vec<u64> = choice.inputs.iter().copied().collect();
+        let inputs: Vec<Arc<Run<D>>> =
+            before.runs.iter().filter_map(|run| run.subset(&compaction.inputs).map(Arc::new)).collect();
+        let removed: Vec<u64> = compaction.inputs.iter().copied().collect();
         let options = &self.engine.options;
-        let is_stored_so = |member: &Member<D>| {
-            !member.is_worn() && options.compression_of(member.entry.level) == options.compression_of(choice.level)
+        let can_move = |live: &LiveTable<D>| {
+            !live.is_degraded() && options.compression_of(live.entry.level) == options.compression_of(compaction.level)
         };
-        let made = if choice.as_it_is && chosen.iter().flat_map(|run| run.members()).all(is_stored_so) {
+        let opened = if compaction.trivial_move && inputs.iter().flat_map(|run| run.live_tables()).all(can_move) {
             None
         } else {
-            let shape = Shape {
+            let output = OutputOptions {
                 is_flush: false,
-                level: choice.level,
-                run: choice.run,
-                to_the_oldest: choice.to_the_oldest,
-                table_bytes: choice.table_bytes,
-                inside: self.state.inside(),
+                level: compaction.level,
+                run: compaction.run,
+                bottommost: compaction.bottommost,
+                table_bytes: compaction.table_bytes,
+                key_filter: self.state.key_filter(),
                 log_time_ms: before.log_time_ms(),
-                guards: Vec::new(),
-                piece_bytes: 0,
+                boundaries: Vec::new(),
+                min_table_bytes: 0,
             };
-            let made = Made::open(&self.engine, write(chosen.clone(), shape).await?).await?;
-            if are_near(&chosen) {
-                self.bring_near(&made, Work::Merge).await;
+            let opened = OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?;
+            if are_mostly_cached(&inputs) {
+                self.warm_cache(&opened, JobKind::Compaction).await;
             }
-            Some(made)
+            Some(opened)
         };
         let edit = self.engine.manifest.edit().await;
-        let now = self.state.version();
+        let current = self.state.version();
         // An install may have replaced the tables meanwhile; flushes only put new ones in front.
-        if !gone.iter().all(|number| now.members().any(|member| member.entry.place.number == *number)) {
+        if !removed.iter().all(|number| current.live_tables().any(|live| live.entry.file.number == *number)) {
             return Ok(());
         }
-        let fresh = match &made {
-            Some(made) => made.members(),
-            None => chosen.iter().flat_map(|run| run.members()).map(|member| moved(member, &choice)).collect(),
+        let added = match &opened {
+            Some(opened) => opened.live_tables(),
+            None => {
+                inputs.iter().flat_map(|run| run.live_tables()).map(|live| trivially_moved(live, &compaction)).collect()
+            }
         };
-        let version = now.with(now.at.clone(), &gone, fresh);
-        edit.commit(self.state.shard, version.record()).await?;
-        self.show(version);
-        if let Some(made) = made {
-            self.engine.merged_bytes.set(self.engine.merged_bytes.get() + made.bytes());
-            made.keep();
-            before.doom(&self.engine, |number| gone.contains(&number));
+        let version = current.with_edit(current.flush_point.clone(), &removed, added);
+        edit.apply(self.state.shard, version.to_record()).await?;
+        self.install_version(version);
+        if let Some(opened) = opened {
+            self.engine.compacted_bytes.set(self.engine.compacted_bytes.get() + opened.bytes());
+            opened.keep();
+            before.mark_obsolete(&self.engine, |number| removed.contains(&number));
         }
         Ok(())
     }
 }
 
 /// The same table in another place of the tree.
-fn moved<D: Disk>(member: &Member<D>, choice: &Choice) -> Member<D> {
-    let entry = TableEntry { level: choice.level, run: choice.run, ..member.entry.as_ref().clone() };
-    Member { entry: Arc::new(entry), table: member.table.clone() }
+fn trivially_moved<D: Disk>(live: &LiveTable<D>, compaction: &Compaction) -> LiveTable<D> {
+    let entry = TableEntry { level: compaction.level, run: compaction.run, ..live.entry.as_ref().clone() };
+    LiveTable { entry: Arc::new(entry), table: live.table.clone() }
 }

@@ -1,12 +1,12 @@
 //! Ridding tables of whole keyspaces.
 
-use crate::compaction::choose::Choice;
+use crate::compaction::choose::Compaction;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::Work;
-use crate::iter::{Span, Way};
+use crate::gate::JobKind;
+use crate::iter::{Direction, KeyRange};
 use crate::tree::Tree;
-use crate::tree::run::{Member, Run, RunScan};
+use crate::tree::run::{LiveTable, Run, RunIter};
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,80 +14,84 @@ use std::sync::Arc;
 impl<D: Disk> Tree<D> {
     /// Drops the tables of these keyspaces alone, damaged ones too, and writes those again that hold some of them beside others. They must
     /// be the tree's no more ([`Tree::narrow`]), durably: what is dropped does not come back. A damaged table that may hold others stays.
-    pub(crate) async fn shed(&self, gone: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
-        let _pass = self.state.merging.enter().await;
-        let running = self.engine.share.begin(Work::Merge);
-        let shed = self.shed_now(gone).await;
+    pub(crate) async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+        let _guard = self.state.compaction_lock.lock().await;
+        let running = self.engine.shares.begin(JobKind::Compaction);
+        let result = self.drop_keyspaces_locked(dropped).await;
         drop(running);
-        self.engine.settle_files().await;
-        shed
+        self.engine.purge_and_repin().await;
+        result
     }
 
-    async fn shed_now(&self, gone: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
-        self.drop_whole(gone).await?;
-        let mixed: Vec<Member<D>> = {
+    async fn drop_keyspaces_locked(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+        self.drop_covered_tables(dropped).await?;
+        let mixed: Vec<LiveTable<D>> = {
             let version = self.state.version();
-            version.members().filter(|member| member.is_sound() && meets(member, gone)).cloned().collect()
+            version
+                .live_tables()
+                .filter(|live| live.is_readable() && may_hold_dropped(live, dropped))
+                .cloned()
+                .collect()
         };
-        for member in mixed {
-            if holds(&member, gone).await? {
-                self.write_without(&member).await?;
+        for live in mixed {
+            if holds_dropped(&live, dropped).await? {
+                self.rewrite_table(&live).await?;
             }
         }
         Ok(())
     }
 
-    async fn drop_whole(&self, gone: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+    async fn drop_covered_tables(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
         let edit = self.engine.manifest.edit().await;
-        let now = self.state.version();
-        let whole = now.members().filter(|member| is_whole(member, gone));
-        let whole: Vec<u64> = whole.map(|member| member.entry.place.number).collect();
-        if whole.is_empty() {
+        let current = self.state.version();
+        let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
+        let covered: Vec<u64> = covered.map(|live| live.entry.file.number).collect();
+        if covered.is_empty() {
             return Ok(());
         }
-        let version = now.with(now.at.clone(), &whole, Vec::new());
-        edit.commit(self.state.shard, version.record()).await?;
-        self.show(version);
-        now.doom(&self.engine, |number| whole.contains(&number));
+        let version = current.with_edit(current.flush_point.clone(), &covered, Vec::new());
+        edit.apply(self.state.shard, version.to_record()).await?;
+        self.install_version(version);
+        current.mark_obsolete(&self.engine, |number| covered.contains(&number));
         Ok(())
     }
 
     /// The same table in the same place, without what is the tree's no more.
-    async fn write_without(&self, member: &Member<D>) -> Result<(), StorageError> {
-        let entry = &member.entry;
-        let choice = Choice {
-            inputs: BTreeSet::from([entry.place.number]),
+    async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
+        let entry = &live.entry;
+        let compaction = Compaction {
+            inputs: BTreeSet::from([entry.file.number]),
             level: entry.level,
             run: entry.run,
-            to_the_oldest: false,
-            as_it_is: false,
+            bottommost: false,
+            trivial_move: false,
             table_bytes: u64::MAX,
-            bytes: entry.place.bytes,
+            input_bytes: entry.file.bytes,
         };
         let version = self.state.version();
-        self.merge_now(&version, choice, &self.alone()).await
+        self.run_compaction(&version, compaction, &self.local_writer()).await
     }
 }
 
 /// Whether a table has no other keys.
-fn is_whole<D: Disk>(member: &Member<D>, gone: &BTreeSet<KeyspaceId>) -> bool {
-    let (least, greatest) = (member.entry.bounds.least().0, member.entry.bounds.greatest().0);
-    (least.0..=greatest.0).all(|keyspace| gone.contains(&KeyspaceId(keyspace)))
+fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
+    let (least, greatest) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    (least.0..=greatest.0).all(|keyspace| dropped.contains(&KeyspaceId(keyspace)))
 }
 
 /// Whether a table may have such keys.
-fn meets<D: Disk>(member: &Member<D>, gone: &BTreeSet<KeyspaceId>) -> bool {
-    gone.range(member.entry.bounds.least().0..=member.entry.bounds.greatest().0).next().is_some()
+fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
+    dropped.range(live.entry.bounds.smallest().0..=live.entry.bounds.largest().0).next().is_some()
 }
 
 /// Whether it does. The table itself tells which keyspace comes next: most of those that are gone it never had.
-async fn holds<D: Disk>(member: &Member<D>, gone: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
-    let run = Arc::new(Run::new(vec![member.clone()]));
-    let (mut from, last) = (member.entry.bounds.least().0, member.entry.bounds.greatest().0);
-    while let Some(&next) = gone.range(from..=last).next() {
-        let span = Span { end: None, ..Span::prefix(next, b"") };
-        let mut scan: RunScan<D> = RunScan::new(run.clone(), Arc::new(span), Way::Up);
-        let found = if scan.next().await? { scan.head().map(|head| head.key.0) } else { None };
+async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+    let run = Arc::new(Run::new(vec![live.clone()]));
+    let (mut from, last) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    while let Some(&next) = dropped.range(from..=last).next() {
+        let span = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
+        let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(span), Direction::Forward);
+        let found = if iter.next().await? { iter.current().map(|head| head.key.0) } else { None };
         match found {
             Some(found) if found == next => return Ok(true),
             Some(found) => from = found,

@@ -3,13 +3,13 @@
 use crate::compaction::choose::LAST_LEVEL;
 use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
-use crate::manifest::{Bounds, Flushed, TableEntry};
+use crate::manifest::{Bounds, FlushPoint, TableEntry};
 use crate::sst::TableId;
 use crate::sst::reader::{Table, TableRef};
 use crate::sst::verify::verify_table;
-use crate::sst::writer::Unborn;
+use crate::sst::writer::TempFile;
 use crate::tree::Tree;
-use crate::tree::run::Member;
+use crate::tree::run::LiveTable;
 use crate::tree::version::Version;
 use bytes::Bytes;
 use ringkv_wire::msg::snapshot::OfferedTable;
@@ -34,67 +34,68 @@ impl<D: Disk> Clone for TableSet<D> {
 
 impl<D: Disk> TableSet<D> {
     /// What the tables reflect; all zero for a tree never flushed.
-    pub fn at(&self) -> Flushed {
-        self.version.at.clone().unwrap_or_default()
+    pub fn flush_point(&self) -> FlushPoint {
+        self.version.flush_point.clone().unwrap_or_default()
     }
 
     /// The tables: those of one sorted run side by side, by key, newest run first.
     pub fn list(&self) -> Vec<OfferedTable> {
-        let offered = |table: &Arc<Table<D>>| OfferedTable { id: table.place().id.0, bytes: table.place().bytes };
+        let offered =
+            |table: &Arc<Table<D>>| OfferedTable { id: table.table_ref().id.0, bytes: table.table_ref().bytes };
         self.version.tables().map(offered).collect()
     }
 
     /// What is known to be wrong with the tables: then they are not for others.
-    pub fn damage(&self) -> Option<StorageError> {
-        self.version.damage()
+    pub fn corruption(&self) -> Option<StorageError> {
+        self.version.corruption()
     }
 
     /// Up to `bytes` bytes of a table's file from `offset`, verified; fewer only at its end. Who receives them verifies them
     /// again.
     pub async fn read(&self, table: [u8; 16], offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
-        let found = self.version.tables().find(|held| held.place().id.0 == table);
-        let Some(found) = found else { return Err(transfer(table, "a table of this snapshot", "none")) };
-        let left = found.place().bytes.saturating_sub(offset);
-        found.read_proved(offset, left.min(bytes as u64) as usize).await
+        let found = self.version.tables().find(|held| held.table_ref().id.0 == table);
+        let Some(found) = found else { return Err(transfer_error(table, "a table of this snapshot", "none")) };
+        let left = found.table_ref().bytes.saturating_sub(offset);
+        found.read_verified(offset, left.min(bytes as u64) as usize).await
     }
 }
 
-fn transfer(table: [u8; 16], expected: impl ToString, got: impl ToString) -> StorageError {
+fn transfer_error(table: [u8; 16], expected: impl ToString, got: impl ToString) -> StorageError {
     StorageError::Transfer { table: TableId(table).to_string(), expected: expected.to_string(), got: got.to_string() }
 }
 
 /// Tables in the order of [`TableSet::list`] as members of a tree: tables that follow each other by key make a run, whatever the
 /// sender had them in. What is oldest goes to the last level, the rest counts as flushed. The order itself is believed: between
 /// levels versions do not tell it.
-fn arranged<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<Member<D>> {
-    let follows = |a: &Arc<Table<D>>, b: &Arc<Table<D>>| a.properties().greatest() < b.properties().least();
+fn assign_levels<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<LiveTable<D>> {
+    let follows = |a: &Arc<Table<D>>, b: &Arc<Table<D>>| a.properties().largest() < b.properties().smallest();
     let runs: Vec<_> = tables.chunk_by(follows).collect();
-    let mut members = Vec::with_capacity(tables.len());
+    let mut live_tables = Vec::with_capacity(tables.len());
     for (older, run) in (0..runs.len() as u64).rev().zip(&runs) {
         let level = if older == 0 { LAST_LEVEL } else { 0 };
-        members.extend(run.iter().map(|table| {
-            let bounds = Bounds::of(table.properties().least(), table.properties().greatest());
-            let entry = Arc::new(TableEntry { place: table.place(), level, run: older, bounds });
-            Member { entry, table: Ok(table.clone()) }
+        live_tables.extend(run.iter().map(|table| {
+            let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
+            let entry = Arc::new(TableEntry { file: table.table_ref(), level, run: older, bounds });
+            LiveTable { entry, table: Ok(table.clone()) }
         }));
     }
-    members
+    live_tables
 }
 
 /// A table on its way here.
-struct Incoming<D: Disk> {
+struct IncomingTable<D: Disk> {
     file: D::File,
-    place: TableRef,
+    table_ref: TableRef,
     received: u64,
     /// Bytes behind the last whole page.
-    rest: Vec<u8>,
-    unborn: Unborn,
+    tail: Vec<u8>,
+    temp_file: TempFile,
 }
 
 /// Takes a snapshot of a tree, table by table. Dropped before it is installed, it leaves nothing.
-pub struct Receiver<D: Disk> {
+pub struct SnapshotReceiver<D: Disk> {
     tree: Tree<D>,
-    incoming: RefCell<BTreeMap<[u8; 16], Incoming<D>>>,
+    incoming: RefCell<BTreeMap<[u8; 16], IncomingTable<D>>>,
 }
 
 impl<D: Disk> Tree<D> {
@@ -104,12 +105,12 @@ impl<D: Disk> Tree<D> {
     }
 
     /// For an incoming snapshot of this tree.
-    pub fn receive(&self) -> Receiver<D> {
-        Receiver { tree: self.clone(), incoming: RefCell::default() }
+    pub fn receive(&self) -> SnapshotReceiver<D> {
+        SnapshotReceiver { tree: self.clone(), incoming: RefCell::default() }
     }
 }
 
-impl<D: Disk> Receiver<D> {
+impl<D: Disk> SnapshotReceiver<D> {
     /// Takes bytes of a table of `total` bytes. The pieces of one table come in order; what was already received is
     /// ignored, a gap is an error. After an error of the disk the table starts again from 0. One write of a table at a
     /// time.
@@ -135,61 +136,61 @@ impl<D: Disk> Receiver<D> {
     /// Whether the tree has this table already, from a snapshot before: it need not come again. (Each opening of an engine draws ids of
     /// its own, by its seed.) Of a tree with damage none counts.
     pub fn has(&self, table: [u8; 16]) -> bool {
-        self.own(table).is_some()
+        self.local_table(table).is_some()
     }
 
-    fn own(&self, table: [u8; 16]) -> Option<Arc<Table<D>>> {
+    fn local_table(&self, table: [u8; 16]) -> Option<Arc<Table<D>>> {
         let version = self.tree.state.version();
-        let found = version.tables().find(|own| own.place().id.0 == table).cloned();
-        found.filter(|_| version.damage().is_none())
+        let found = version.tables().find(|local| local.table_ref().id.0 == table).cloned();
+        found.filter(|_| version.corruption().is_none())
     }
 
-    async fn begin(&self, table: [u8; 16], total: u64) -> Result<Incoming<D>, StorageError> {
+    async fn begin(&self, table: [u8; 16], total: u64) -> Result<IncomingTable<D>, StorageError> {
         if total < ALIGN as u64 || total > TABLE_BYTES_MAX || !total.is_multiple_of(ALIGN as u64) {
-            return Err(transfer(table, "whole pages, at least one", format!("{total} bytes")));
+            return Err(transfer_error(table, "whole pages, at least one", format!("{total} bytes")));
         }
         let engine = &self.tree.engine;
         // What a snapshot that was given up has left takes room that this one needs.
-        engine.sweep().await;
-        let number = engine.names.file();
+        engine.purge_obsolete_files().await;
+        let number = engine.ids.next_file_number();
         let path = engine.table_path(number);
-        let unborn = Unborn::new(path.clone(), engine.home.trash.clone());
+        let temp_file = TempFile::new(path.clone(), engine.context.obsolete.clone());
         let file = engine.disk.open(&path, OpenMode::Create).await?;
-        let place = TableRef { id: TableId(table), number, bytes: total };
-        Ok(Incoming { file, place, received: 0, rest: Vec::new(), unborn })
+        let table_ref = TableRef { id: TableId(table), number, bytes: total };
+        Ok(IncomingTable { file, table_ref, received: 0, tail: Vec::new(), temp_file })
     }
 
     async fn append(
         &self,
-        incoming: &mut Incoming<D>,
+        incoming: &mut IncomingTable<D>,
         total: u64,
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        let (id, have) = (incoming.place.id.0, incoming.received);
+        let (id, have) = (incoming.table_ref.id.0, incoming.received);
         let end = offset.checked_add(bytes.len() as u64).filter(|end| *end <= total);
-        let Some(end) = end.filter(|_| total == incoming.place.bytes) else {
-            return Err(transfer(
+        let Some(end) = end.filter(|_| total == incoming.table_ref.bytes) else {
+            return Err(transfer_error(
                 id,
-                format!("{} bytes", incoming.place.bytes),
+                format!("{} bytes", incoming.table_ref.bytes),
                 format!("{offset} + {} of {total}", bytes.len()),
             ));
         };
         if offset > have {
-            return Err(transfer(id, format!("the bytes from {have}"), format!("those from {offset}")));
+            return Err(transfer_error(id, format!("the bytes from {have}"), format!("those from {offset}")));
         }
         let fresh = bytes.get((have - offset) as usize..).unwrap_or_default();
         if fresh.is_empty() {
             return Ok(());
         }
-        incoming.rest.extend_from_slice(fresh);
+        incoming.tail.extend_from_slice(fresh);
         incoming.received = end;
-        let pages = incoming.rest.len() / ALIGN * ALIGN;
+        let pages = incoming.tail.len() / ALIGN * ALIGN;
         if pages > 0 {
-            let at = end - incoming.rest.len() as u64;
+            let at = end - incoming.tail.len() as u64;
             let mut buf = DiskBuf::for_writing(pages);
-            buf.copy_from_slice(&incoming.rest[..pages]);
-            incoming.rest.drain(..pages);
+            buf.copy_from_slice(&incoming.tail[..pages]);
+            incoming.tail.drain(..pages);
             self.tree.engine.disk.write_at(&incoming.file, at, buf).await.0?;
         }
         Ok(())
@@ -197,30 +198,34 @@ impl<D: Disk> Receiver<D> {
 
     /// Verifies the received tables wholly and makes them, with those that it [has](Receiver::has), in the order of [`TableSet::list`], all
     /// that the tree is: the memtables go too. A table not wholly received, or damaged, is an error and changes nothing; so does a failure of the disk.
-    pub async fn install(self, at: Flushed, tables: &[[u8; 16]]) -> Result<(), StorageError> {
+    pub async fn install(self, at: FlushPoint, tables: &[[u8; 16]]) -> Result<(), StorageError> {
         let (tree, engine) = (&self.tree, &self.tree.engine);
-        let _pass = tree.state.flushing.enter().await;
-        let installed = self.install_now(at, tables).await;
+        let _guard = tree.state.flush_lock.lock().await;
+        let installed = self.install_locked(at, tables).await;
         drop(self.incoming.take());
-        engine.settle_files().await;
+        engine.purge_and_repin().await;
         installed
     }
 
-    async fn install_now(&self, at: Flushed, ids: &[[u8; 16]]) -> Result<(), StorageError> {
+    async fn install_locked(&self, at: FlushPoint, ids: &[[u8; 16]]) -> Result<(), StorageError> {
         let (tree, engine) = (&self.tree, &self.tree.engine);
         let (mut tables, mut kept) = (Vec::new(), BTreeSet::new());
         for id in ids {
-            let came = self.incoming.borrow().contains_key(id);
-            if let Some(own) = self.own(*id).filter(|_| !came) {
-                kept.insert(own.place().number);
-                tables.push(own);
+            let was_received = self.incoming.borrow().contains_key(id);
+            if let Some(local) = self.local_table(*id).filter(|_| !was_received) {
+                kept.insert(local.table_ref().number);
+                tables.push(local);
                 continue;
             }
-            let place = self.synced(*id).await?;
-            let table = engine.open_table(place).await?;
+            let table_ref = self.sync_table(*id).await?;
+            let table = engine.open_table(table_ref).await?;
             verify_table(&table).await?;
             if table.properties().version_max > at.index {
-                return Err(transfer(*id, format!("versions up to {}", at.index), table.properties().version_max));
+                return Err(transfer_error(
+                    *id,
+                    format!("versions up to {}", at.index),
+                    table.properties().version_max,
+                ));
             }
             tables.push(table);
         }
@@ -228,30 +233,33 @@ impl<D: Disk> Receiver<D> {
 
         let edit = engine.manifest.edit().await;
         let before = tree.state.version();
-        let version = Version::of(Some(at), arranged(tables));
-        edit.commit(tree.state.shard, version.record()).await?;
+        let version = Version::of(Some(at), assign_levels(tables));
+        edit.apply(tree.state.shard, version.to_record()).await?;
         for (_, incoming) in self.incoming.take() {
-            if ids.contains(&incoming.place.id.0) {
-                incoming.unborn.keep();
+            if ids.contains(&incoming.table_ref.id.0) {
+                incoming.temp_file.keep();
             }
         }
-        tree.show(version);
-        before.doom(engine, |number| !kept.contains(&number));
+        tree.install_version(version);
+        before.mark_obsolete(engine, |number| !kept.contains(&number));
         let newest = tree.state.freeze();
         drop(edit);
-        tree.forget_frozen(newest).await;
+        tree.drop_frozen(newest).await;
         Ok(())
     }
 
     /// The place of a table that was wholly received, its file synced.
-    async fn synced(&self, id: [u8; 16]) -> Result<TableRef, StorageError> {
-        let found =
-            self.incoming.borrow().get(&id).map(|incoming| (incoming.file.clone(), incoming.place, incoming.received));
-        let Some((file, place, received)) = found else { return Err(transfer(id, "the table", "nothing")) };
-        if received != place.bytes {
-            return Err(transfer(id, format!("{} bytes", place.bytes), format!("{received} bytes")));
+    async fn sync_table(&self, id: [u8; 16]) -> Result<TableRef, StorageError> {
+        let found = self
+            .incoming
+            .borrow()
+            .get(&id)
+            .map(|incoming| (incoming.file.clone(), incoming.table_ref, incoming.received));
+        let Some((file, table_ref, received)) = found else { return Err(transfer_error(id, "the table", "nothing")) };
+        if received != table_ref.bytes {
+            return Err(transfer_error(id, format!("{} bytes", table_ref.bytes), format!("{received} bytes")));
         }
         self.tree.engine.disk.sync(&file).await?;
-        Ok(place)
+        Ok(table_ref)
     }
 }

@@ -1,66 +1,66 @@
 //! The durable side of a tree, swapped whole.
 
-use crate::cache::{Blocks, Reader, Spot};
-use crate::compaction::choose::{Choice, Facts, LAST_LEVEL, Policy, choose, debt_bytes};
-use crate::compaction::pace::Weight;
+use crate::cache::{BlockSource, CacheReader, SlotRef};
+use crate::compaction::choose::{Compaction, CompactionOptions, LAST_LEVEL, TableMeta, debt_bytes, pick_compaction};
+use crate::compaction::pace::LevelSizes;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::iter::Span;
-use crate::manifest::{Flushed, TableEntry, TreeRecord};
+use crate::iter::KeyRange;
+use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
 use crate::sst::index::Seek;
-use crate::sst::reader::{Found, Table, find_in};
+use crate::sst::reader::{GetResult, Table, find_in};
 use crate::sst::{NEVER_MS, Record};
-use crate::tree::run::{Member, Run};
-use crate::tree::{Lookup, Sought};
+use crate::tree::run::{LiveTable, Run};
+use crate::tree::{Lookup, LookupKey};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Keys looked up side by side, most.
-pub(crate) const SIDE_BY_SIDE: usize = 32;
+pub(crate) const LOOKUP_BATCH_KEYS: usize = 32;
 
 /// What the manifest says of a tree, opened.
 pub(crate) struct Version<D: Disk> {
-    pub(crate) at: Option<Flushed>,
+    pub(crate) flush_point: Option<FlushPoint>,
     /// Newest first: those of flushes, then the levels downwards.
     pub(crate) runs: Vec<Arc<Run<D>>>,
     /// What became of the last lookups: [`UNASKED`], [`FOUND`] or [`VAIN`]. Of the last run a block in the cache says as much as the filter,
     /// and has the record too: the filter is asked first only of keys that seem to be nowhere.
-    last: AtomicU8,
+    last_lookup: AtomicU8,
 }
 
 /// Nobody has looked for anything here, something was found, or nothing.
-const UNASKED: u8 = 0;
-const FOUND: u8 = 1;
-const VAIN: u8 = 2;
+const LOOKUP_NONE: u8 = 0;
+const LOOKUP_HIT: u8 = 1;
+const LOOKUP_MISS: u8 = 2;
 
 /// How far the search for a key has come.
 #[derive(Clone, Copy, Default)]
-pub(crate) enum Search<'c> {
+pub(crate) enum SearchState<'c> {
     /// In none of the runs so far.
     #[default]
-    Open,
+    Pending,
     /// This record of a block.
     Found(Record<'c>),
     /// A block must be read, or an error told.
-    Disk,
+    NeedsIo,
     /// Found before runs were looked at.
-    Elsewhere,
+    InMemtable,
 }
 
 /// What a look at memory comes to.
-pub(crate) enum Look {
+pub(crate) enum LookupStep {
     /// All is told.
-    Found(Found),
+    Done(GetResult),
     /// A block must be read.
-    Unread(Unread),
+    NeedsIo(ResumePoint),
 }
 
 /// Where a look ended: a block that is not in the cache, or that nobody knows before more of an index is read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unread {
+pub(crate) struct ResumePoint {
     run: usize,
     block: Option<usize>,
 }
@@ -68,222 +68,225 @@ pub(crate) struct Unread {
 impl<D: Disk> Version<D> {
     /// Nothing was ever flushed.
     pub(crate) fn empty() -> Version<D> {
-        Version { at: None, runs: Vec::new(), last: AtomicU8::new(UNASKED) }
+        Version { flush_point: None, runs: Vec::new(), last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
     /// Opens the tables of a record. One that is damaged stays closed: keys in its range that nothing newer answers are errors.
     pub(crate) async fn open(engine: &EngineState<D>, record: TreeRecord) -> Result<Version<D>, StorageError> {
-        let mut members = Vec::with_capacity(record.tables.len());
+        let mut live_tables = Vec::with_capacity(record.tables.len());
         for entry in record.tables {
-            let opened = match engine.open_worn(entry.place).await {
+            let opened = match engine.open_table_lenient(entry.file).await {
                 // As a block, it is believed to be damaged when it is so twice.
-                Err(error) if error.is_damage() => engine.open_worn(entry.place).await,
+                Err(error) if error.is_corruption() => engine.open_table_lenient(entry.file).await,
                 opened => opened,
             };
             let (entry, table) = match opened {
-                Ok(table) => (entry.known_by(table.properties()), Ok(table)),
-                Err(error) if error.is_damage() => (entry, Err(Arc::new(error))),
+                Ok(table) => (entry.with_exact_bounds(table.properties()), Ok(table)),
+                Err(error) if error.is_corruption() => (entry, Err(Arc::new(error))),
                 Err(error) => return Err(error),
             };
-            members.push(Member { entry: Arc::new(entry), table });
+            live_tables.push(LiveTable { entry: Arc::new(entry), table });
         }
-        Ok(Version::of(Some(record.at), members))
+        Ok(Version::of(Some(record.flush_point), live_tables))
     }
 
     /// These tables, those of one run side by side, newest run first.
-    pub(crate) fn of(at: Option<Flushed>, members: Vec<Member<D>>) -> Version<D> {
-        let same = |a: &Member<D>, b: &Member<D>| (a.entry.level, a.entry.run) == (b.entry.level, b.entry.run);
+    pub(crate) fn of(flush_point: Option<FlushPoint>, live_tables: Vec<LiveTable<D>>) -> Version<D> {
+        let same = |a: &LiveTable<D>, b: &LiveTable<D>| (a.entry.level, a.entry.run) == (b.entry.level, b.entry.run);
         let mut runs = Vec::new();
-        for run in members.chunk_by(same) {
-            let (open, closed): (Vec<_>, Vec<_>) = run.iter().cloned().partition(|member| member.table.is_ok());
+        for run in live_tables.chunk_by(same) {
+            let (open, closed): (Vec<_>, Vec<_>) = run.iter().cloned().partition(|live| live.table.is_ok());
             // What is known of a closed one's keys may be cut: it must not stand in the way of its neighbours.
-            runs.extend(closed.into_iter().map(|member| Arc::new(Run::new(vec![member]))));
+            runs.extend(closed.into_iter().map(|live| Arc::new(Run::new(vec![live]))));
             if !open.is_empty() {
                 runs.push(Arc::new(Run::new(open)));
             }
         }
-        Version { at, runs, last: AtomicU8::new(UNASKED) }
+        Version { flush_point, runs, last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
     /// All tables, newest run first.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Member<D>> {
-        self.runs.iter().flat_map(|run| run.members())
+    pub(crate) fn live_tables(&self) -> impl Iterator<Item = &LiveTable<D>> {
+        self.runs.iter().flat_map(|run| run.live_tables())
     }
 
     /// The tables that are open.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table<D>>> {
-        self.members().filter_map(|member| member.table.as_ref().ok())
+        self.live_tables().filter_map(|live| live.table.as_ref().ok())
     }
 
     /// The same without some tables, with others.
-    pub(crate) fn with(&self, at: Option<Flushed>, gone: &[u64], fresh: Vec<Member<D>>) -> Version<D> {
-        let kept = self.members().filter(|member| !gone.contains(&member.entry.place.number)).cloned();
-        let mut members: Vec<_> = fresh.into_iter().chain(kept).collect();
-        members.sort_by_key(|member| (member.entry.level, std::cmp::Reverse(member.entry.run)));
-        Version::of(at, members)
+    pub(crate) fn with_edit(&self, at: Option<FlushPoint>, removed: &[u64], added: Vec<LiveTable<D>>) -> Version<D> {
+        let kept = self.live_tables().filter(|live| !removed.contains(&live.entry.file.number)).cloned();
+        let mut live_tables: Vec<_> = added.into_iter().chain(kept).collect();
+        live_tables.sort_by_key(|live| (live.entry.level, std::cmp::Reverse(live.entry.run)));
+        Version::of(at, live_tables)
     }
 
     /// The same with these tables as they are open here: those of them that are its own.
     pub(crate) fn with_tables(&self, tables: &[Arc<Table<D>>]) -> Version<D> {
-        let open: BTreeMap<u64, &Arc<Table<D>>> = tables.iter().map(|table| (table.place().number, table)).collect();
-        let opened = |member: &Member<D>| match open.get(&member.entry.place.number) {
-            Some(&table) => Member { entry: member.entry.clone(), table: Ok(table.clone()) },
-            None => member.clone(),
+        let open: BTreeMap<u64, &Arc<Table<D>>> =
+            tables.iter().map(|table| (table.table_ref().number, table)).collect();
+        let opened = |live: &LiveTable<D>| match open.get(&live.entry.file.number) {
+            Some(&table) => LiveTable { entry: live.entry.clone(), table: Ok(table.clone()) },
+            None => live.clone(),
         };
-        Version::of(self.at.clone(), self.members().map(opened).collect())
+        Version::of(self.flush_point.clone(), self.live_tables().map(opened).collect())
     }
 
     /// A run number above all.
     pub(crate) fn next_run(&self) -> u64 {
-        self.members().map(|member| member.entry.run).max().unwrap_or(0) + 1
+        self.live_tables().map(|live| live.entry.run).max().unwrap_or(0) + 1
     }
 
     /// What compaction needs to know.
-    pub(crate) fn facts(&self) -> Vec<Facts<'_>> {
-        let entry_bytes = self.entry_bytes();
-        self.members()
-            .map(|member| {
-                let (entry, properties) = (&member.entry, member.table.as_ref().map(|table| table.properties()));
-                Facts {
-                    number: entry.place.number,
+    pub(crate) fn table_metas(&self) -> Vec<TableMeta<'_>> {
+        let entry_bytes = self.avg_entry_bytes();
+        self.live_tables()
+            .map(|live| {
+                let (entry, properties) = (&live.entry, live.table.as_ref().map(|table| table.properties()));
+                TableMeta {
+                    number: entry.file.number,
                     level: entry.level,
                     run: entry.run,
-                    bytes: entry.place.bytes,
+                    bytes: entry.file.bytes,
                     tombstones: properties.map_or(0, |properties| properties.tombstones),
-                    frees: properties.map_or(0, |properties| properties.surplus_tombstones() * entry_bytes),
-                    stale_ms: properties.map_or(NEVER_MS, |properties| properties.stale_ms()),
-                    sound: member.is_sound(),
-                    worn: member.is_worn(),
-                    least: entry.bounds.least(),
-                    greatest: entry.bounds.greatest(),
+                    reclaimable_bytes: properties.map_or(0, |properties| properties.surplus_tombstones() * entry_bytes),
+                    half_expired_ms: properties.map_or(NEVER_MS, |properties| properties.half_expired_ms()),
+                    readable: live.is_readable(),
+                    degraded: live.is_degraded(),
+                    smallest: entry.bounds.smallest(),
+                    largest: entry.bounds.largest(),
                 }
             })
             .collect()
     }
 
     /// Bytes that an entry with a value takes in tables, about.
-    fn entry_bytes(&self) -> u64 {
-        let of =
-            |table: &Arc<Table<D>>| (table.place().bytes, table.properties().entries - table.properties().tombstones);
+    fn avg_entry_bytes(&self) -> u64 {
+        let of = |table: &Arc<Table<D>>| {
+            (table.table_ref().bytes, table.properties().entries - table.properties().tombstones)
+        };
         let (bytes, entries) = self.tables().map(of).fold((0, 0), |all, of| (all.0 + of.0, all.1 + of.1));
         bytes.checked_div(entries).unwrap_or(0)
     }
 
     /// What the tables weigh.
-    pub(crate) fn weight(&self, policy: &Policy) -> Weight {
+    pub(crate) fn level_sizes(&self, options: &CompactionOptions) -> LevelSizes {
         let bytes = |last: bool| {
-            let these = self.members().filter(|member| !last || member.entry.level == LAST_LEVEL);
-            these.map(|member| member.entry.place.bytes).sum::<u64>()
+            let these = self.live_tables().filter(|live| !last || live.entry.level == LAST_LEVEL);
+            these.map(|live| live.entry.file.bytes).sum::<u64>()
         };
-        let (all, last, facts) = (bytes(false), bytes(true), self.facts());
-        let frees = facts.iter().filter(|fact| fact.level != LAST_LEVEL).map(|fact| fact.frees).sum();
-        Weight { all, upper: all - last, frees, debt: debt_bytes(&facts, policy) }
+        let (total, last, metas) = (bytes(false), bytes(true), self.table_metas());
+        let reclaimable = metas.iter().filter(|meta| meta.level != LAST_LEVEL).map(|meta| meta.reclaimable_bytes).sum();
+        LevelSizes { total, upper: total - last, reclaimable, debt: debt_bytes(&metas, options) }
     }
 
     /// The log time that the tables reflect, ms: what has expired by then has no place in them.
     pub(crate) fn log_time_ms(&self) -> u64 {
-        self.at.as_ref().map_or(0, |at| at.log_time_ms)
+        self.flush_point.as_ref().map_or(0, |at| at.log_time_ms)
     }
 
     /// The most urgent merge, if any is wanted.
-    pub(crate) fn choice(&self, policy: &Policy) -> Option<Choice> {
-        choose(&self.facts(), &Policy { log_time_ms: self.log_time_ms(), ..*policy })
+    pub(crate) fn pick_compaction(&self, options: &CompactionOptions) -> Option<Compaction> {
+        pick_compaction(&self.table_metas(), &CompactionOptions { log_time_ms: self.log_time_ms(), ..*options })
     }
 
     /// How many tables can be read, and how many of them have their filter: fewer, the more is found wrong with them.
-    pub(crate) fn sound(&self) -> usize {
-        self.members().map(|member| usize::from(member.is_sound()) + usize::from(!member.is_worn())).sum()
+    pub(crate) fn health_score(&self) -> usize {
+        self.live_tables().map(|live| usize::from(live.is_readable()) + usize::from(!live.is_degraded())).sum()
     }
 
     /// Looks keys up in filters and the block cache, side by side; those that are not `Open` are left alone. Each step is made for
     /// all keys before the next one: their memory comes together.
-    pub(crate) fn search<'c, const N: usize>(
+    pub(crate) fn multi_get_cached<'c, const N: usize>(
         &'c self,
-        cache: &'c Reader<'_>,
-        keys: &[Sought<'_>],
-        found: &mut [Search<'c>; N],
+        cache: &'c CacheReader<'_>,
+        keys: &[LookupKey<'_>],
+        found: &mut [SearchState<'c>; N],
     ) {
         for (number, run) in self.runs.iter().enumerate() {
-            let filtered = self.asks_filter_first(number);
+            let filtered = self.checks_filter_first(number);
             let mut tables = [None; N];
             for ((key, found), table) in keys.iter().zip(found.iter_mut()).zip(&mut tables) {
-                if matches!(found, Search::Open) {
+                if matches!(found, SearchState::Pending) {
                     match table_for(run, *key) {
-                        Ok(near) => *table = near,
-                        Err(_) => *found = Search::Disk,
+                        Ok(hit) => *table = hit,
+                        Err(_) => *found = SearchState::NeedsIo,
                     }
                 }
             }
             if filtered {
                 for (key, table) in keys.iter().zip(&mut tables) {
-                    *table = table.filter(|near| near.may_contain(key.hash));
+                    *table = table.filter(|hit| hit.may_contain(key.hash));
                 }
             }
-            let seeks = in_indexes(keys, &tables);
-            let mut spots = [None; N];
-            let places = tables.into_iter().zip(&seeks);
-            for (((key, found), (table, seek)), spot) in keys.iter().zip(found.iter_mut()).zip(places).zip(&mut spots) {
+            let seeks = start_index_seeks(keys, &tables);
+            let mut slots = [None; N];
+            let lookups = tables.into_iter().zip(&seeks);
+            for (((key, found), (table, seek)), slot) in keys.iter().zip(found.iter_mut()).zip(lookups).zip(&mut slots)
+            {
                 let Some(table) = table else { continue };
-                let whole = || table.index().and_then(|index| index.find(key.tree_key()));
+                let full_search = || table.index().and_then(|index| index.find(key.tree_key()));
                 // No block: its index is not in memory.
-                let block = seek.as_ref().and_then(Seek::number).or_else(whole);
-                match block.and_then(|block| cache.get(table.in_cache(), block)) {
-                    Some(near) => *spot = Some(near.prefetched()),
+                let block = seek.as_ref().and_then(Seek::block_number).or_else(full_search);
+                match block.and_then(|block| cache.get(table.cache_ref(), block)) {
+                    Some(hit) => *slot = Some(hit.prefetched()),
                     None if !filtered && !table.may_contain(key.hash) => {}
-                    None => *found = Search::Disk,
+                    None => *found = SearchState::NeedsIo,
                 }
             }
             let mut entries = [None; N];
-            for (((key, found), spot), entry) in keys.iter().zip(found.iter_mut()).zip(spots).zip(&mut entries) {
-                match spot.map(Spot::view) {
-                    Some(Some(view)) => *entry = view.hint(key.hash).map(|at| (view, at)),
-                    Some(None) => *found = Search::Disk,
+            for (((key, found), slot), entry) in keys.iter().zip(found.iter_mut()).zip(slots).zip(&mut entries) {
+                match slot.map(SlotRef::view) {
+                    Some(Some(view)) => *entry = view.probe(key.hash).map(|at| (view, at)),
+                    Some(None) => *found = SearchState::NeedsIo,
                     None => {}
                 }
             }
             for ((key, found), entry) in keys.iter().zip(found.iter_mut()).zip(&entries) {
                 let Some((view, at)) = entry else { continue };
                 if let Some((_, entry)) = view.find_from(*at, key.tree_key(), key.hash) {
-                    *found = Search::Found(entry.record);
+                    *found = SearchState::Found(entry.record);
                 }
             }
         }
-        let nowhere = found.iter().take(keys.len()).filter(|found| matches!(found, Search::Open)).count();
-        self.learn(2 * nowhere > keys.len());
+        let misses = found.iter().take(keys.len()).filter(|found| matches!(found, SearchState::Pending)).count();
+        self.record_lookup(2 * misses > keys.len());
     }
 
     #[inline]
-    fn asks_filter_first(&self, run: usize) -> bool {
-        run + 1 < self.runs.len() || self.last.load(Relaxed) == VAIN
+    fn checks_filter_first(&self, run: usize) -> bool {
+        run + 1 < self.runs.len() || self.last_lookup.load(Relaxed) == LOOKUP_MISS
     }
 
     /// Writes only what is new: other threads may be looking.
     #[inline]
-    fn learn(&self, vain: bool) {
-        let last = if vain { VAIN } else { FOUND };
-        if self.last.load(Relaxed) != last {
-            self.last.store(last, Relaxed);
+    fn record_lookup(&self, missed: bool) {
+        let last = if missed { LOOKUP_MISS } else { LOOKUP_HIT };
+        if self.last_lookup.load(Relaxed) != last {
+            self.last_lookup.store(last, Relaxed);
         }
     }
 
-    fn is_asked(&self) -> bool {
-        self.last.load(Relaxed) != UNASKED
+    fn was_read(&self) -> bool {
+        self.last_lookup.load(Relaxed) != LOOKUP_NONE
     }
 
     /// Whether anybody has looked for anything here since this was last asked.
-    pub(crate) fn take_asked(&self) -> bool {
-        self.is_asked() && self.last.swap(UNASKED, Relaxed) != UNASKED
+    pub(crate) fn take_was_read(&self) -> bool {
+        self.was_read() && self.last_lookup.swap(LOOKUP_NONE, Relaxed) != LOOKUP_NONE
     }
 
     /// Hears that somebody reads here, beside lookups that memory answers.
-    pub(crate) fn note_asked(&self) {
-        if !self.is_asked() {
-            self.learn(false);
+    pub(crate) fn mark_read(&self) {
+        if !self.was_read() {
+            self.record_lookup(false);
         }
     }
 
     /// Whether there may be a record of a key, as far as filters in memory know.
-    pub(crate) fn may_hold(&self, key: Sought<'_>) -> bool {
+    pub(crate) fn may_contain(&self, key: LookupKey<'_>) -> bool {
         let may = |run: &Arc<Run<D>>| match table_for(run, key) {
             Ok(table) => table.is_some_and(|table| table.may_contain(key.hash)),
             Err(_) => true,
@@ -292,89 +295,96 @@ impl<D: Disk> Version<D> {
     }
 
     /// Looks a key up, reading blocks where needed.
-    pub(crate) async fn get(&self, cache: &impl Blocks, key: Sought<'_>) -> Result<Found, StorageError> {
-        match self.look(0, cache, key)? {
-            Look::Found(found) => Ok(found),
-            Look::Unread(unread) => self.read_on(unread, cache, key).await,
+    pub(crate) async fn get(&self, cache: &impl BlockSource, key: LookupKey<'_>) -> Result<GetResult, StorageError> {
+        match self.get_cached(0, cache, key)? {
+            LookupStep::Done(found) => Ok(found),
+            LookupStep::NeedsIo(resume) => self.resume_get(resume, cache, key).await,
         }
     }
 
     /// Looks a key up in memory, from a run on, as far as no block must be read.
-    pub(crate) fn look(&self, from: usize, cache: &impl Blocks, key: Sought<'_>) -> Result<Look, StorageError> {
+    pub(crate) fn get_cached(
+        &self,
+        from: usize,
+        cache: &impl BlockSource,
+        key: LookupKey<'_>,
+    ) -> Result<LookupStep, StorageError> {
         for (run, tables) in self.runs.iter().enumerate().skip(from) {
             let Some(table) = table_for(tables, key).map_err(Clone::clone)? else { continue };
-            let filtered = self.asks_filter_first(run);
+            let filtered = self.checks_filter_first(run);
             if filtered && !table.may_contain(key.hash) {
                 continue;
             }
             let block = match table.index() {
                 Some(index) => index.find(key.tree_key()),
-                None => table.find_cached(cache, key.tree_key()).map(|place| place.number),
+                None => table.find_cached(cache, key.tree_key()).map(|handle| handle.number),
             };
-            match block.and_then(|block| look_into(table, cache, block, key)) {
-                Some(Found::Nothing) => {}
+            match block.and_then(|block| get_from_cached_block(table, cache, block, key)) {
+                Some(GetResult::NotFound) => {}
                 Some(found) => {
-                    self.learn(false);
-                    return Ok(Look::Found(found));
+                    self.record_lookup(false);
+                    return Ok(LookupStep::Done(found));
                 }
                 None => {
                     // Needed as soon as the filter has answered.
-                    block.into_iter().for_each(|block| table.prefetch_place(block));
+                    block.into_iter().for_each(|block| table.prefetch_handle(block));
                     if filtered || table.may_contain(key.hash) {
-                        return Ok(Look::Unread(Unread { run, block }));
+                        return Ok(LookupStep::NeedsIo(ResumePoint { run, block }));
                     }
                 }
             }
         }
-        self.learn(true);
-        Ok(Look::Found(Found::Nothing))
+        self.record_lookup(true);
+        Ok(LookupStep::Done(GetResult::NotFound))
     }
 
     /// Goes on where a look at this key ended, reading blocks.
-    pub(crate) async fn read_on(
+    pub(crate) async fn resume_get(
         &self,
-        mut unread: Unread,
-        cache: &impl Blocks,
-        key: Sought<'_>,
-    ) -> Result<Found, StorageError> {
+        mut resume: ResumePoint,
+        cache: &impl BlockSource,
+        key: LookupKey<'_>,
+    ) -> Result<GetResult, StorageError> {
         loop {
-            let table = table_for(&self.runs[unread.run], key).map_err(Clone::clone)?;
+            let table = table_for(&self.runs[resume.run], key).map_err(Clone::clone)?;
             if let Some(table) = table {
-                match read_from(table, cache, unread.block, key).await? {
-                    Found::Nothing => {}
+                match get_from_table(table, cache, resume.block, key).await? {
+                    GetResult::NotFound => {}
                     found => return Ok(found),
                 }
             }
-            match self.look(unread.run + 1, cache, key)? {
-                Look::Found(found) => return Ok(found),
-                Look::Unread(next) => unread = next,
+            match self.get_cached(resume.run + 1, cache, key)? {
+                LookupStep::Done(found) => return Ok(found),
+                LookupStep::NeedsIo(next) => resume = next,
             }
         }
     }
 
     /// What the manifest is to say.
-    pub(crate) fn record(&self) -> TreeRecord {
-        let tables: Vec<TableEntry> = self.members().map(|member| member.entry.as_ref().clone()).collect();
-        TreeRecord { at: self.at.clone().unwrap_or_default(), tables }
+    pub(crate) fn to_record(&self) -> TreeRecord {
+        let tables: Vec<TableEntry> = self.live_tables().map(|live| live.entry.as_ref().clone()).collect();
+        TreeRecord { flush_point: self.flush_point.clone().unwrap_or_default(), tables }
     }
 
     /// Why keys of a span cannot all be told.
-    pub(crate) fn closed_in(&self, span: &Span) -> Option<StorageError> {
-        let meets = |member: &&Member<D>| span.meets(member.entry.bounds.least(), member.entry.bounds.greatest());
-        self.members().filter(meets).find_map(|member| member.table.as_ref().err().map(|error| error.as_ref().clone()))
+    pub(crate) fn open_error_in(&self, range: &KeyRange) -> Option<StorageError> {
+        let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
+        self.live_tables()
+            .filter(overlaps)
+            .find_map(|live| live.table.as_ref().err().map(|error| error.as_ref().clone()))
     }
 
     /// The first thing known to be wrong with any table.
-    pub(crate) fn damage(&self) -> Option<StorageError> {
-        self.members().find_map(|member| member.damage())
+    pub(crate) fn corruption(&self) -> Option<StorageError> {
+        self.live_tables().find_map(|live| live.corruption())
     }
 
     /// The manifest no longer names some tables: their files go, those that are read when their last reader has gone.
-    pub(crate) fn doom(&self, engine: &EngineState<D>, gone: impl Fn(u64) -> bool) {
-        for member in self.members().filter(|member| gone(member.entry.place.number)) {
-            match &member.table {
-                Ok(table) => table.doom(),
-                Err(_) => engine.home.trash.push(engine.table_path(member.entry.place.number)),
+    pub(crate) fn mark_obsolete(&self, engine: &EngineState<D>, removed: impl Fn(u64) -> bool) {
+        for live in self.live_tables().filter(|live| removed(live.entry.file.number)) {
+            match &live.table {
+                Ok(table) => table.mark_obsolete(),
+                Err(_) => engine.context.obsolete.push(engine.table_path(live.entry.file.number)),
             }
         }
     }
@@ -382,60 +392,65 @@ impl<D: Disk> Version<D> {
 
 /// Looks a key up in a block, if it is in the cache.
 #[inline]
-fn look_into<D: Disk>(table: &Table<D>, cache: &impl Blocks, block: usize, key: Sought<'_>) -> Option<Found> {
-    cache.look(table.in_cache(), block, |view| find_in(view, key.tree_key(), key.hash))
+fn get_from_cached_block<D: Disk>(
+    table: &Table<D>,
+    cache: &impl BlockSource,
+    block: usize,
+    key: LookupKey<'_>,
+) -> Option<GetResult> {
+    cache.with_block(table.cache_ref(), block, |view| find_in(view, key.tree_key(), key.hash))
 }
 
 /// The same, reading the block, and before it, where the index is not in memory, what of that is needed.
-async fn read_from<D: Disk>(
+async fn get_from_table<D: Disk>(
     table: &Table<D>,
-    cache: &impl Blocks,
+    cache: &impl BlockSource,
     block: Option<usize>,
-    key: Sought<'_>,
-) -> Result<Found, StorageError> {
-    let place = match block.and_then(|block| table.index()?.place(block)) {
-        Some(place) => place,
+    key: LookupKey<'_>,
+) -> Result<GetResult, StorageError> {
+    let handle = match block.and_then(|block| table.index()?.handle(block)) {
+        Some(handle) => handle,
         None => {
-            let place = table.find_far(cache, key.tree_key()).await?;
-            if let Some(found) = look_into(table, cache, place.number, key) {
+            let handle = table.find_paged(cache, key.tree_key()).await?;
+            if let Some(found) = get_from_cached_block(table, cache, handle.number, key) {
                 return Ok(found);
             }
-            place
+            handle
         }
     };
-    let block = table.read_block(place, cache).await?;
-    Ok(block.view().map_or(Found::Nothing, |view| find_in(view, key.tree_key(), key.hash)))
+    let block = table.read_block(handle, cache).await?;
+    Ok(block.view().map_or(GetResult::NotFound, |view| find_in(view, key.tree_key(), key.hash)))
 }
 
 /// The table of a run that holds a key if any does; why it is closed when it is.
 #[inline]
-fn table_for<'c, D: Disk>(run: &'c Run<D>, key: Sought<'_>) -> Result<Option<&'c Table<D>>, &'c StorageError> {
-    let Some(member) = run.member_for(key.tree_key()) else { return Ok(None) };
-    member.table.as_ref().map(|table| Some(table.as_ref())).map_err(Arc::as_ref)
+fn table_for<'c, D: Disk>(run: &'c Run<D>, key: LookupKey<'_>) -> Result<Option<&'c Table<D>>, &'c StorageError> {
+    let Some(live) = run.table_for(key.tree_key()) else { return Ok(None) };
+    live.table.as_ref().map(|table| Some(table.as_ref())).map_err(Arc::as_ref)
 }
 
 /// Searches for the blocks of these tables that may hold keys, as far as their memory is asked for.
 #[inline]
-fn in_indexes<'t, D: Disk, const N: usize>(
-    keys: &[Sought<'_>],
+fn start_index_seeks<'t, D: Disk, const N: usize>(
+    keys: &[LookupKey<'_>],
     tables: &[Option<&'t Table<D>>; N],
 ) -> [Option<Seek<'t>>; N] {
     let mut seeks = [None; N];
     for ((key, table), seek) in keys.iter().zip(tables).zip(&mut seeks) {
         *seek = table.and_then(|table| table.index()).and_then(|index| index.seek(key.tree_key()));
     }
-    seeks.iter_mut().flatten().for_each(Seek::enter);
+    seeks.iter_mut().flatten().for_each(Seek::narrow);
     seeks
 }
 
-impl Search<'_> {
+impl SearchState<'_> {
     /// What is told of it.
     #[inline]
     pub(crate) fn lookup(&self, log_time_ms: u64) -> Lookup<'_> {
         match self {
-            Search::Found(record) => Lookup::of(*record, log_time_ms),
-            Search::Disk => Lookup::Disk,
-            Search::Open | Search::Elsewhere => Lookup::Absent,
+            SearchState::Found(record) => Lookup::of(*record, log_time_ms),
+            SearchState::NeedsIo => Lookup::NeedsIo,
+            SearchState::Pending | SearchState::InMemtable => Lookup::Absent,
         }
     }
 }

@@ -12,22 +12,22 @@ use std::task::{Wake, Waker};
 
 /// Wakers of all waiting futures.
 #[derive(Default)]
-pub(crate) struct Hub {
+pub(crate) struct Waiters {
     woken: AtomicBool,
-    waiters: Mutex<BTreeMap<u64, Waker>>,
+    wakers: Mutex<BTreeMap<u64, Waker>>,
 }
 
-impl Hub {
-    pub(crate) fn wait(&self, id: u64, waker: &Waker) {
-        let mut waiters = self.waiters.lock().unwrap_or_else(PoisonError::into_inner);
-        match waiters.get_mut(&id) {
+impl Waiters {
+    pub(crate) fn register(&self, id: u64, waker: &Waker) {
+        let mut wakers = self.wakers.lock().unwrap_or_else(PoisonError::into_inner);
+        match wakers.get_mut(&id) {
             Some(old) => old.clone_from(waker),
-            None => drop(waiters.insert(id, waker.clone())),
+            None => drop(wakers.insert(id, waker.clone())),
         }
     }
 
-    pub(crate) fn forget(&self, id: u64) {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+    pub(crate) fn unregister(&self, id: u64) {
+        self.wakers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
     /// Whether a write completed, or may have, since last asked.
@@ -36,27 +36,26 @@ impl Hub {
     }
 
     /// Lets every waiting future look again.
-    pub(crate) fn wake_waiters(&self) {
-        let waiters: Vec<Waker> =
-            self.waiters.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-        waiters.into_iter().for_each(Waker::wake);
+    pub(crate) fn wake_all(&self) {
+        let wakers: Vec<Waker> = self.wakers.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 
-impl Wake for Hub {
+impl Wake for Waiters {
     fn wake(self: std::sync::Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &std::sync::Arc<Self>) {
         self.woken.store(true, Ordering::Release);
-        self.wake_waiters();
+        self.wake_all();
     }
 }
 
 /// How far a commit has come.
 #[derive(Clone)]
-pub(crate) enum Outcome {
+pub(crate) enum AppendStatus {
     /// Not all of it is in a batch.
     Queued,
     /// Its last record is in this batch.
@@ -65,13 +64,13 @@ pub(crate) enum Outcome {
 }
 
 /// One commit, shared by its future and the queue.
-pub(crate) struct Ticket {
+pub(crate) struct AppendHandle {
     pub(crate) id: u64,
-    pub(crate) outcome: RefCell<Outcome>,
+    pub(crate) status: RefCell<AppendStatus>,
 }
 
-impl Ticket {
-    pub(crate) fn set(&self, outcome: Outcome) {
-        *self.outcome.borrow_mut() = outcome;
+impl AppendHandle {
+    pub(crate) fn set(&self, status: AppendStatus) {
+        *self.status.borrow_mut() = status;
     }
 }

@@ -5,7 +5,7 @@ mod spans;
 
 pub(crate) use spans::Span;
 
-use super::record::Logged;
+use super::record::DiskRecord;
 use super::{HardState, ShardState};
 use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
 use spans::Spans;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Where a batch stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct BatchPosition {
     /// Sequence of its segment.
     pub segment: u64,
     /// Where it begins there.
@@ -38,29 +38,29 @@ impl ShardLog {
     }
 
     /// Index of the last entry; the floor when there is none.
-    pub(crate) fn last(&self) -> u64 {
-        self.spans.last().unwrap_or(self.state.floor_index)
+    pub(crate) fn last_index(&self) -> u64 {
+        self.spans.last().unwrap_or(self.state.compacted_index)
     }
 
     /// Index of the first entry, when there is one.
-    pub(crate) fn first(&self) -> Option<u64> {
+    pub(crate) fn first_index(&self) -> Option<u64> {
         self.spans.first()
     }
 
     /// The term of an entry, or of the floor.
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.state.floor_index {
-            return Some(self.state.floor_term);
+        if index == self.state.compacted_index {
+            return Some(self.state.compacted_term);
         }
-        let held = self.first().is_some_and(|first| first <= index) && index <= self.last();
+        let present = self.first_index().is_some_and(|first| first <= index) && index <= self.last_index();
         let run = self.terms.partition_point(|(first, _)| *first <= index).checked_sub(1)?;
-        self.terms.get(run).filter(|_| held).map(|(_, term)| *term)
+        self.terms.get(run).filter(|_| present).map(|(_, term)| *term)
     }
 
     /// Adds an entry that begins at `at` and ends in batch `done`; cuts what stands at its index and above first.
-    pub(crate) fn append(&mut self, index: u64, term: u64, at: Place, done: u64) {
+    pub(crate) fn append(&mut self, index: u64, term: u64, at: BatchPosition, end_batch: u64) {
         self.truncate_from(index);
-        self.spans.push(index, at, done);
+        self.spans.push(index, at, end_batch);
         if self.terms.back().is_none_or(|(_, last)| *last != term) {
             self.terms.push_back((index, term));
         }
@@ -75,95 +75,100 @@ impl ShardLog {
     }
 
     /// The log now begins behind `index`, unless it already begins later.
-    pub(crate) fn raise_floor(&mut self, index: u64, term: u64) {
-        if index < self.state.floor_index {
+    pub(crate) fn compact_to(&mut self, index: u64, term: u64) {
+        if index < self.state.compacted_index {
             return;
         }
-        (self.state.floor_index, self.state.floor_term) = (index, term);
+        (self.state.compacted_index, self.state.compacted_term) = (index, term);
         self.spans.remove_up_to(index);
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index.saturating_add(1)) {
             self.terms.pop_front();
         }
-        if self.first().is_none() {
+        if self.first_index().is_none() {
             self.terms.clear();
         }
     }
 
     /// Replaces the state; entries above `kept` go. Floor and flushed index never go back.
-    fn restate(&mut self, state: ShardState, kept: u64) {
-        self.truncate_from(kept.saturating_add(1));
+    fn replace_state(&mut self, state: ShardState, kept_index: u64) {
+        self.truncate_from(kept_index.saturating_add(1));
         let old = std::mem::replace(&mut self.state, state);
-        let (index, term) = (self.state.floor_index, self.state.floor_term);
-        (self.state.floor_index, self.state.floor_term) = (old.floor_index, old.floor_term);
-        self.raise_floor(index, term);
+        let (index, term) = (self.state.compacted_index, self.state.compacted_term);
+        (self.state.compacted_index, self.state.compacted_term) = (old.compacted_index, old.compacted_term);
+        self.compact_to(index, term);
         self.state.flushed_index = self.state.flushed_index.max(old.flushed_index);
     }
 
     /// What the floor becomes when every segment below `segment` goes; `None` when none of its entries is there.
-    pub(crate) fn floor_below(&self, segment: u64) -> Option<(u64, u64)> {
+    pub(crate) fn last_entry_below(&self, segment: u64) -> Option<(u64, u64)> {
         let index = self.spans.last_below(segment)?;
         Some((index, self.term_of(index)?))
     }
 
     /// The last of the entries that begin below `segment`, when it is not flushed yet.
     pub(crate) fn unflushed_below(&self, segment: u64) -> Option<u64> {
-        let (index, _) = self.floor_below(segment)?;
+        let (index, _) = self.last_entry_below(segment)?;
         (index > self.state.flushed_index).then_some(index)
     }
 
     /// The oldest segment that holds an unflushed entry.
-    pub(crate) fn pinned(&self) -> Option<u64> {
-        self.first_unflushed().map(|span| span.at.segment)
+    pub(crate) fn pinned_segment(&self) -> Option<u64> {
+        self.first_unflushed().map(|span| span.start.segment)
     }
 
     /// The oldest span that holds an unflushed entry.
     pub(crate) fn first_unflushed(&self) -> Option<Span> {
-        self.spans.reaching(self.state.flushed_index.checked_add(1)?).next()
+        self.spans.iter_from(self.state.flushed_index.checked_add(1)?).next()
     }
 
     /// Spans with entries at `from` and above, in order, when the log holds `from`.
     pub(crate) fn spans_from(&self, from: u64) -> impl Iterator<Item = Span> {
-        let held = self.first().is_some_and(|first| first <= from);
-        self.spans.reaching(from).take_while(move |_| held)
+        let present = self.first_index().is_some_and(|first| first <= from);
+        self.spans.iter_from(from).take_while(move |_| present)
     }
 }
 
 /// All that a segment's head restates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Mirror {
+pub(crate) struct LogMetadata {
     pub(crate) shards: BTreeMap<ShardId, ShardLog>,
     pub(crate) peers: BTreeMap<StoreId, Incarnation>,
     pub(crate) admitted: bool,
 }
 
-impl Mirror {
+impl LogMetadata {
     /// A record other than an entry passes. `false`: it names a shard that is not here.
-    pub(crate) fn apply(&mut self, logged: &Logged) -> bool {
-        match logged {
-            Logged::HardState { shard, generation, hard } => return self.set_hard(*shard, *generation, *hard),
-            Logged::Shard { state, kept } => match self.shards.get_mut(&state.shard) {
-                Some(log) => log.restate(state.clone(), *kept),
+    pub(crate) fn apply(&mut self, record: &DiskRecord) -> bool {
+        match record {
+            DiskRecord::HardState { shard, generation, hard } => {
+                return self.set_hard_state(*shard, *generation, *hard);
+            }
+            DiskRecord::Shard { state, kept_index } => match self.shards.get_mut(&state.shard) {
+                Some(log) => log.replace_state(state.clone(), *kept_index),
                 None => {
                     self.shards.insert(state.shard, ShardLog::new(state.clone()));
                 }
             },
-            Logged::Gone(shard) => {
+            DiskRecord::ShardRemoved(shard) => {
                 self.shards.remove(shard);
             }
-            Logged::Peer { store, incarnation } => {
+            DiskRecord::Peer { store, incarnation } => {
                 self.peers.insert(*store, *incarnation);
             }
-            Logged::Store { admitted } => self.admitted = *admitted,
-            Logged::Floor { shard, index, term } => match self.shards.get_mut(shard) {
-                Some(log) => log.raise_floor(*index, *term),
+            DiskRecord::Store { admitted } => self.admitted = *admitted,
+            DiskRecord::Compacted { shard, index, term } => match self.shards.get_mut(shard) {
+                Some(log) => log.compact_to(*index, *term),
                 None => return false,
             },
-            Logged::Entry(_) | Logged::Cut(_) | Logged::HeadComplete { .. } | Logged::Oldest(_) => {}
+            DiskRecord::Entry(_)
+            | DiskRecord::RecoveryPoint(_)
+            | DiskRecord::HeaderEnd { .. }
+            | DiskRecord::OldestSegment(_) => {}
         }
         true
     }
 
-    fn set_hard(&mut self, shard: ShardId, generation: ringkv_wire::ids::Generation, hard: HardState) -> bool {
+    fn set_hard_state(&mut self, shard: ShardId, generation: ringkv_wire::ids::Generation, hard: HardState) -> bool {
         let Some(log) = self.shards.get_mut(&shard) else { return false };
         log.state.hard = hard;
         log.state.generation = generation;
@@ -176,12 +181,12 @@ mod tests {
     use super::*;
     use crate::wal::testing::shard_state;
 
-    fn at(segment: u64, number: u64) -> Place {
-        Place { segment, offset: 0, number }
+    fn at(segment: u64, number: u64) -> BatchPosition {
+        BatchPosition { segment, offset: 0, number }
     }
 
     #[test]
-    fn a_shard_log_keeps_one_span_per_batch_and_one_run_per_term() {
+    fn shard_log_keeps_one_span_per_batch_and_one_run_per_term() {
         let mut log = ShardLog::new(shard_state(1));
         for index in 1..=100 {
             log.append(index, 1 + index / 60, at(1, 1 + index / 50), 1 + index / 50);
@@ -189,22 +194,22 @@ mod tests {
         assert_eq!((log.spans_from(1).count(), log.terms.len()), (3, 2));
         assert_eq!((log.term_of(59), log.term_of(60), log.term_of(101)), (Some(1), Some(2), None));
         log.append(55, 3, at(2, 9), 9);
-        assert_eq!((log.last(), log.term_of(54), log.term_of(55)), (55, Some(1), Some(3)));
-        assert_eq!(log.floor_below(2), Some((54, 1)));
+        assert_eq!((log.last_index(), log.term_of(54), log.term_of(55)), (55, Some(1), Some(3)));
+        assert_eq!(log.last_entry_below(2), Some((54, 1)));
         log.state.flushed_index = 54;
-        assert_eq!((log.pinned(), log.unflushed_below(2), log.unflushed_below(3)), (Some(2), None, Some(55)));
-        log.raise_floor(54, 1);
-        assert_eq!((log.first(), log.term_of(54), log.term_of(55)), (Some(55), Some(1), Some(3)));
-        log.raise_floor(10, 1);
-        assert_eq!(log.state.floor_index, 54, "a floor never goes back");
+        assert_eq!((log.pinned_segment(), log.unflushed_below(2), log.unflushed_below(3)), (Some(2), None, Some(55)));
+        log.compact_to(54, 1);
+        assert_eq!((log.first_index(), log.term_of(54), log.term_of(55)), (Some(55), Some(1), Some(3)));
+        log.compact_to(10, 1);
+        assert_eq!(log.state.compacted_index, 54, "a floor never goes back");
     }
 
     #[test]
-    fn a_snapshot_that_the_log_does_not_hold_drops_it() {
+    fn mismatching_snapshot_discards_the_log() {
         let mut log = ShardLog::new(shard_state(1));
         (1..=9).for_each(|index| log.append(index, 1, at(1, 1), 1));
-        let state = ShardState { floor_index: 5, floor_term: 2, ..shard_state(1) };
-        log.restate(state, 5);
-        assert_eq!((log.first(), log.last(), log.term_of(5)), (None, 5, Some(2)));
+        let state = ShardState { compacted_index: 5, compacted_term: 2, ..shard_state(1) };
+        log.replace_state(state, 5);
+        assert_eq!((log.first_index(), log.last_index(), log.term_of(5)), (None, 5, Some(2)));
     }
 }

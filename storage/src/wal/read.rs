@@ -1,10 +1,10 @@
 //! Reading entries back while the log runs: for followers that are behind.
 
-use super::Log;
-use super::index::{Place, Span};
-use super::record::{Assembler, Piece, pieces};
-use super::segment::Handle;
-use super::segment::batch::{self, BATCH_BYTES_MAX, Batch, Opened, PAGE_BYTES};
+use super::Wal;
+use super::index::{BatchPosition, Span};
+use super::record::{Assembler, RecordPart, decode_parts};
+use super::segment::SegmentFile;
+use super::segment::batch::{self, BATCH_BYTES_MAX, Batch, Decoded, PAGE_BYTES};
 use super::segment::sector::Seed;
 use crate::disk::{Disk, DiskBuf};
 use crate::error::StorageError;
@@ -17,37 +17,37 @@ const WINDOW_BYTES: u64 = 128 << 10;
 
 /// A part of one segment, in memory. Holding it keeps the segment from being recycled.
 struct Window<F> {
-    handle: Rc<Handle<F>>,
+    handle: Rc<SegmentFile<F>>,
     offset: u64,
     buf: DiskBuf,
-    got: usize,
+    valid_bytes: usize,
 }
 
 impl<F> Window<F> {
-    fn at(&self, segment: u64, offset: u64) -> Option<&[u8]> {
+    fn bytes_at(&self, segment: u64, offset: u64) -> Option<&[u8]> {
         let within = offset.checked_sub(self.offset).filter(|_| self.handle.sequence == segment)?;
-        self.buf.get(..self.got)?.get(within as usize..).filter(|bytes| bytes.len() >= PAGE_BYTES)
+        self.buf.get(..self.valid_bytes)?.get(within as usize..).filter(|bytes| bytes.len() >= PAGE_BYTES)
     }
 }
 
 pub(crate) async fn read_entries<D: Disk>(
-    log: Log<D>,
+    wal: Wal<D>,
     shard: ShardId,
     from: u64,
     max_bytes: usize,
 ) -> Result<Vec<Entry>, StorageError> {
     let spans: Vec<Span> = {
-        let state = log.shared.state.borrow();
-        let Some(shard) = state.mirror.shards.get(&shard) else { return Ok(Vec::new()) };
+        let state = wal.shared.state.borrow();
+        let Some(shard) = state.metadata.shards.get(&shard) else { return Ok(Vec::new()) };
         let durable = state.durable;
         // Bounded work: small entries in many batches are answered in several calls.
-        shard.spans_from(from).take_while(|span| span.done <= durable).take(max_bytes / PAGE_BYTES + 64).collect()
+        shard.spans_from(from).take_while(|span| span.end_batch <= durable).take(max_bytes / PAGE_BYTES + 64).collect()
     };
-    let seed = log.shared.state.borrow().stream.seed;
-    let mut reader = Reader { seed, log, window: None };
+    let seed = wal.shared.state.borrow().stream.seed;
+    let mut reader = Reader { seed, wal, window: None };
     let (mut out, mut bytes) = (Vec::new(), 0);
     for span in spans {
-        let Some(entries) = reader.span(shard, span).await? else { break };
+        let Some(entries) = reader.read_span(shard, span).await? else { break };
         for entry in entries.into_iter().filter(|entry| entry.index >= from) {
             bytes += entry.encoded_bytes();
             if bytes > max_bytes && !out.is_empty() {
@@ -60,24 +60,26 @@ pub(crate) async fn read_entries<D: Disk>(
 }
 
 struct Reader<D: Disk> {
-    log: Log<D>,
+    wal: Wal<D>,
     seed: Seed,
     window: Option<Window<D::File>>,
 }
 
 impl<D: Disk> Reader<D> {
     /// The entries of one span; `None` when its segment was recycled meanwhile.
-    async fn span(&mut self, shard: ShardId, span: Span) -> Result<Option<Vec<Entry>>, StorageError> {
+    async fn read_span(&mut self, shard: ShardId, span: Span) -> Result<Option<Vec<Entry>>, StorageError> {
         let mut assembler = Assembler::new();
         let mut out: Vec<Entry> = Vec::new();
-        let mut place = span.at;
+        let mut position = span.start;
         loop {
-            let Some(batch) = self.batch(place).await? else { return Ok(None) };
-            let (next, number) = (place.offset + batch.bytes, batch.number);
-            let split = pieces(batch.records, batch.count).map_err(|e| self.damaged(place, e.to_string()))?;
-            for piece in split {
-                let Piece::Fragment { first, last, bytes } = piece else { continue };
-                let entry = assembler.feed(first, last, bytes, ()).map_err(|e| self.damaged(place, e.to_string()))?;
+            let Some(batch) = self.read_batch(position).await? else { return Ok(None) };
+            let (next, number) = (position.offset + batch.bytes, batch.number);
+            let parts =
+                decode_parts(batch.records, batch.count).map_err(|e| self.corruption(position, e.to_string()))?;
+            for part in parts {
+                let RecordPart::Fragment { first, last, bytes } = part else { continue };
+                let entry =
+                    assembler.feed(first, last, bytes, ()).map_err(|e| self.corruption(position, e.to_string()))?;
                 let ours = entry.map(|(entry, ())| entry).filter(|entry| entry.shard == shard);
                 if let Some(entry) = ours.filter(|entry| (span.first..=span.last).contains(&entry.index)) {
                     // The same batch may hold an entry and the one that replaced it.
@@ -85,59 +87,65 @@ impl<D: Disk> Reader<D> {
                     out.push(entry);
                 }
             }
-            if number >= span.done {
+            if number >= span.end_batch {
                 break;
             }
-            place = self.after(place.segment, next, number + 1);
+            position = self.next_position(position.segment, next, number + 1);
         }
         if out.len() as u64 == span.last - span.first + 1 {
             return Ok(Some(out));
         }
-        Err(self.damaged(span.at, format!("{} entries", out.len())))
+        Err(self.corruption(span.start, format!("{} entries", out.len())))
     }
 
     /// Where the batch behind the one that ends at `offset` stands.
-    fn after(&self, segment: u64, offset: u64, number: u64) -> Place {
-        let ended = self.log.shared.state.borrow().segments.get(&segment).is_some_and(|s| offset >= s.end);
-        if ended { Place { segment: segment + 1, offset: 0, number } } else { Place { segment, offset, number } }
+    fn next_position(&self, segment: u64, offset: u64, number: u64) -> BatchPosition {
+        let ended = self.wal.shared.state.borrow().segments.get(&segment).is_some_and(|s| offset >= s.end);
+        if ended {
+            BatchPosition { segment: segment + 1, offset: 0, number }
+        } else {
+            BatchPosition { segment, offset, number }
+        }
     }
 
     /// Reads and verifies one batch; `None` when its segment was recycled.
-    async fn batch(&mut self, place: Place) -> Result<Option<Batch>, StorageError> {
+    async fn read_batch(&mut self, position: BatchPosition) -> Result<Option<Batch>, StorageError> {
         for bytes in [WINDOW_BYTES, BATCH_BYTES_MAX as u64] {
-            let held = self.window.as_ref().is_some_and(|w| w.at(place.segment, place.offset).is_some());
-            if (!held || bytes > WINDOW_BYTES) && !self.read(place, bytes).await? {
+            let buffered =
+                self.window.as_ref().is_some_and(|w| w.bytes_at(position.segment, position.offset).is_some());
+            if (!buffered || bytes > WINDOW_BYTES) && !self.fill_window(position, bytes).await? {
                 return Ok(None);
             }
-            let image = self.window.as_ref().and_then(|w| w.at(place.segment, place.offset)).unwrap_or_default();
-            return match batch::open(image, place.offset, place.segment, self.seed) {
-                Opened::Batch(batch) if batch.number == place.number => Ok(Some(batch)),
-                Opened::More if bytes == WINDOW_BYTES => continue,
-                Opened::Batch(batch) => Err(self.damaged(place, format!("batch {}", batch.number))),
-                Opened::Broken { expected, got } => {
-                    Err(self.damaged(place, format!("chain {got:#010x} instead of {expected:#010x}")))
+            let data =
+                self.window.as_ref().and_then(|w| w.bytes_at(position.segment, position.offset)).unwrap_or_default();
+            return match batch::decode(data, position.offset, position.segment, self.seed) {
+                Decoded::Batch(batch) if batch.number == position.number => Ok(Some(batch)),
+                Decoded::NeedMore if bytes == WINDOW_BYTES => continue,
+                Decoded::Batch(batch) => Err(self.corruption(position, format!("batch {}", batch.number))),
+                Decoded::ChecksumMismatch { expected, got } => {
+                    Err(self.corruption(position, format!("chain {got:#010x} instead of {expected:#010x}")))
                 }
-                _ => Err(self.damaged(place, "rot, or something else".to_owned())),
+                _ => Err(self.corruption(position, "rot, or something else".to_owned())),
             };
         }
         Ok(None)
     }
 
-    async fn read(&mut self, place: Place, wanted: u64) -> Result<bool, StorageError> {
+    async fn fill_window(&mut self, position: BatchPosition, max_bytes: u64) -> Result<bool, StorageError> {
         let (handle, end) = {
-            let state = self.log.shared.state.borrow();
-            let Some(segment) = state.segments.get(&place.segment) else { return Ok(false) };
+            let state = self.wal.shared.state.borrow();
+            let Some(segment) = state.segments.get(&position.segment) else { return Ok(false) };
             (segment.handle.clone(), segment.end)
         };
-        let bytes = wanted.min(end.saturating_sub(place.offset));
+        let bytes = max_bytes.min(end.saturating_sub(position.offset));
         let (got, buf) =
-            self.log.shared.disk.read_at(&handle.file, place.offset, DiskBuf::zeroed(bytes as usize)).await;
-        self.window = Some(Window { handle, offset: place.offset, buf, got: got? });
+            self.wal.shared.disk.read_at(&handle.file, position.offset, DiskBuf::zeroed(bytes as usize)).await;
+        self.window = Some(Window { handle, offset: position.offset, buf, valid_bytes: got? });
         Ok(true)
     }
 
-    fn damaged(&self, place: Place, got: String) -> StorageError {
+    fn corruption(&self, position: BatchPosition, got: String) -> StorageError {
         let path = self.window.as_ref().map(|window| window.handle.path.clone()).unwrap_or_default();
-        StorageError::Damaged { path, offset: place.offset, expected: format!("batch {}", place.number), got }
+        StorageError::Corruption { path, offset: position.offset, expected: format!("batch {}", position.number), got }
     }
 }

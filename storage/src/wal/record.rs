@@ -51,8 +51,8 @@ struct ShardStateLayout {
     vote_store: U16,
     voted: u8,
     zero_2: u8,
-    floor_index: U64,
-    floor_term: U64,
+    compacted_index: U64,
+    compacted_term: U64,
     flushed_index: U64,
     acknowledged_index: U64,
     config_index: U64,
@@ -75,27 +75,27 @@ const _: () = assert!(size_of::<PeerLayout>() == 16);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct CutLayout {
+struct RecoveryPointLayout {
     batch: U64,
     segment: U64,
     chain: U32,
     zero: U32,
 }
-const _: () = assert!(size_of::<CutLayout>() == 24);
+const _: () = assert!(size_of::<RecoveryPointLayout>() == 24);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct FloorLayout {
+struct CompactedLayout {
     shard: U32,
     zero: U32,
     index: U64,
     term: U64,
 }
-const _: () = assert!(size_of::<FloorLayout>() == 24);
+const _: () = assert!(size_of::<CompactedLayout>() == 24);
 
 /// Where the log before a recovery ends: batch number, its segment, its chain. All 0: nothing before is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cut {
+pub struct RecoveryPoint {
     /// Number of the last batch that counts.
     pub batch: u64,
     /// Its segment.
@@ -106,7 +106,7 @@ pub struct Cut {
 
 /// A record as it stands in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Logged {
+pub enum DiskRecord {
     /// An entry; the only kind that may be cut into fragments.
     Entry(Entry),
     /// A shard's term and vote.
@@ -123,10 +123,10 @@ pub enum Logged {
         /// The state.
         state: ShardState,
         /// The shard's entries above this index are gone.
-        kept: u64,
+        kept_index: u64,
     },
     /// The shard is no longer here.
-    Gone(ShardId),
+    ShardRemoved(ShardId),
     /// The incarnation under which another store is known here.
     Peer {
         /// The other store.
@@ -140,9 +140,9 @@ pub enum Logged {
         admitted: bool,
     },
     /// Where the log before this segment ends.
-    Cut(Cut),
+    RecoveryPoint(RecoveryPoint),
     /// Ends the head of a segment.
-    HeadComplete {
+    HeaderEnd {
         /// Shard states in this head.
         states: u64,
         /// The oldest segment still needed.
@@ -151,7 +151,7 @@ pub enum Logged {
         first: u64,
     },
     /// The shard's log begins behind this index.
-    Floor {
+    Compacted {
         /// The shard.
         shard: ShardId,
         /// The index.
@@ -160,36 +160,36 @@ pub enum Logged {
         term: u64,
     },
     /// Segments below this one are no longer needed.
-    Oldest(u64),
+    OldestSegment(u64),
 }
 
-fn encode_hard(hard: &HardState) -> (U64, U32, U16, u8) {
+fn encode_hard_state(hard: &HardState) -> (U64, U32, U16, u8) {
     let vote = hard.vote.unwrap_or_default();
     (U64::new(hard.term), U32::new(vote.node.0), U16::new(vote.store), u8::from(hard.vote.is_some()))
 }
 
-fn decode_hard(term: U64, node: U32, store: U16, voted: u8) -> Result<HardState, WireError> {
+fn decode_hard_state(term: U64, node: U32, store: U16, voted: u8) -> Result<HardState, WireError> {
     let vote = match voted {
         0 => None,
         1 => Some(StoreId::new(node.get(), store.get())),
-        got => return Err(WireError::Value { what: "voted", got: u64::from(got) }),
+        got => return Err(WireError::InvalidValue { what: "voted", got: u64::from(got) }),
     };
     Ok(HardState { term: term.get(), vote })
 }
 
-impl Logged {
+impl DiskRecord {
     fn kind(&self) -> u8 {
         match self {
-            Logged::Entry(_) => KIND_ENTRY,
-            Logged::HardState { .. } => 2,
-            Logged::Shard { .. } => 3,
-            Logged::Gone(_) => 4,
-            Logged::Peer { .. } => 5,
-            Logged::Store { .. } => 6,
-            Logged::Cut(_) => 7,
-            Logged::HeadComplete { .. } => 8,
-            Logged::Floor { .. } => 9,
-            Logged::Oldest(_) => 10,
+            DiskRecord::Entry(_) => KIND_ENTRY,
+            DiskRecord::HardState { .. } => 2,
+            DiskRecord::Shard { .. } => 3,
+            DiskRecord::ShardRemoved(_) => 4,
+            DiskRecord::Peer { .. } => 5,
+            DiskRecord::Store { .. } => 6,
+            DiskRecord::RecoveryPoint(_) => 7,
+            DiskRecord::HeaderEnd { .. } => 8,
+            DiskRecord::Compacted { .. } => 9,
+            DiskRecord::OldestSegment(_) => 10,
         }
     }
 
@@ -209,77 +209,87 @@ impl Logged {
 
     fn encode_body(&self, out: &mut Vec<u8>) {
         match self {
-            Logged::Entry(entry) => entry.encode(out),
-            Logged::HardState { shard, generation, hard } => {
-                let (term, vote_node, vote_store, voted) = encode_hard(hard);
+            DiskRecord::Entry(entry) => entry.encode(out),
+            DiskRecord::HardState { shard, generation, hard } => {
+                let (term, vote_node, vote_store, voted) = encode_hard_state(hard);
                 let (shard, generation) = (U32::new(shard.0), U32::new(generation.0));
                 out.put_layout(&HardStateLayout { shard, generation, term, vote_node, vote_store, voted, zero: 0 });
             }
-            Logged::Shard { state, kept } => encode_state(state, *kept, out),
-            Logged::Gone(shard) => out.put_u32(shard.0),
-            Logged::Peer { store, incarnation } => out.put_layout(&PeerLayout {
+            DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
+            DiskRecord::ShardRemoved(shard) => out.put_u32(shard.0),
+            DiskRecord::Peer { store, incarnation } => out.put_layout(&PeerLayout {
                 node: U32::new(store.node.0),
                 store: U16::new(store.store),
                 zero: U16::ZERO,
                 incarnation: U64::new(incarnation.0),
             }),
-            Logged::Store { admitted } => out.put_u64(u64::from(*admitted)),
-            Logged::Cut(Cut { batch, segment, chain }) => out.put_layout(&CutLayout {
-                batch: U64::new(*batch),
-                segment: U64::new(*segment),
-                chain: U32::new(*chain),
-                zero: U32::ZERO,
-            }),
-            Logged::HeadComplete { states, oldest, first } => {
+            DiskRecord::Store { admitted } => out.put_u64(u64::from(*admitted)),
+            DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
+                out.put_layout(&RecoveryPointLayout {
+                    batch: U64::new(*batch),
+                    segment: U64::new(*segment),
+                    chain: U32::new(*chain),
+                    zero: U32::ZERO,
+                })
+            }
+            DiskRecord::HeaderEnd { states, oldest, first } => {
                 [states, oldest, first].into_iter().for_each(|v| out.put_u64(*v));
             }
-            Logged::Floor { shard, index, term } => out.put_layout(&FloorLayout {
+            DiskRecord::Compacted { shard, index, term } => out.put_layout(&CompactedLayout {
                 shard: U32::new(shard.0),
                 zero: U32::ZERO,
                 index: U64::new(*index),
                 term: U64::new(*term),
             }),
-            Logged::Oldest(segment) => out.put_u64(*segment),
+            DiskRecord::OldestSegment(segment) => out.put_u64(*segment),
         }
     }
 
     /// Reads the bytes of a record of any kind but entry.
-    fn decode(kind: u8, bytes: Bytes) -> Result<Logged, WireError> {
+    fn decode(kind: u8, bytes: Bytes) -> Result<DiskRecord, WireError> {
         let mut r = Reader::new(bytes);
-        let logged = match kind {
+        let record = match kind {
             2 => {
                 let l: HardStateLayout = r.layout()?;
-                let hard = decode_hard(l.term, l.vote_node, l.vote_store, l.voted)?;
-                Logged::HardState { shard: ShardId(l.shard.get()), generation: Generation(l.generation.get()), hard }
+                let hard = decode_hard_state(l.term, l.vote_node, l.vote_store, l.voted)?;
+                DiskRecord::HardState {
+                    shard: ShardId(l.shard.get()),
+                    generation: Generation(l.generation.get()),
+                    hard,
+                }
             }
             3 => decode_state(&mut r)?,
-            4 => Logged::Gone(ShardId(r.u32()?)),
+            4 => DiskRecord::ShardRemoved(ShardId(r.u32()?)),
             5 => {
                 let l: PeerLayout = r.layout()?;
                 let store = StoreId::new(l.node.get(), l.store.get());
-                Logged::Peer { store, incarnation: Incarnation(l.incarnation.get()) }
+                DiskRecord::Peer { store, incarnation: Incarnation(l.incarnation.get()) }
             }
-            6 => Logged::Store { admitted: r.u64()? & 1 != 0 },
+            6 => DiskRecord::Store { admitted: r.u64()? & 1 != 0 },
             7 => {
-                let l: CutLayout = r.layout()?;
-                Logged::Cut(Cut { batch: l.batch.get(), segment: l.segment.get(), chain: l.chain.get() })
+                let l: RecoveryPointLayout = r.layout()?;
+                DiskRecord::RecoveryPoint(RecoveryPoint {
+                    batch: l.batch.get(),
+                    segment: l.segment.get(),
+                    chain: l.chain.get(),
+                })
             }
-            8 => Logged::HeadComplete { states: r.u64()?, oldest: r.u64()?, first: r.u64()? },
+            8 => DiskRecord::HeaderEnd { states: r.u64()?, oldest: r.u64()?, first: r.u64()? },
             9 => {
-                let l: FloorLayout = r.layout()?;
-                Logged::Floor { shard: ShardId(l.shard.get()), index: l.index.get(), term: l.term.get() }
+                let l: CompactedLayout = r.layout()?;
+                DiskRecord::Compacted { shard: ShardId(l.shard.get()), index: l.index.get(), term: l.term.get() }
             }
-            10 => Logged::Oldest(r.u64()?),
-            got => return Err(WireError::Value { what: "record kind", got: u64::from(got) }),
+            10 => DiskRecord::OldestSegment(r.u64()?),
+            got => return Err(WireError::InvalidValue { what: "record kind", got: u64::from(got) }),
         };
         r.finish()?;
-        Ok(logged)
+        Ok(record)
     }
 }
 
-fn encode_state(state: &ShardState, kept: u64, out: &mut Vec<u8>) {
+fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
     assert!(state.config.len() <= CONFIG_BYTES_MAX, "{}: configuration too long", state.shard);
-    let (term, vote_node, vote_store, voted) = encode_hard(&state.hard);
+    let (term, vote_node, vote_store, voted) = encode_hard_state(&state.hard);
     out.put_layout(&ShardStateLayout {
         shard: U32::new(state.shard.0),
         generation: U32::new(state.generation.0),
@@ -290,61 +300,61 @@ fn encode_state(state: &ShardState, kept: u64, out: &mut Vec<u8>) {
         vote_store,
         voted,
         zero_2: 0,
-        floor_index: U64::new(state.floor_index),
-        floor_term: U64::new(state.floor_term),
+        compacted_index: U64::new(state.compacted_index),
+        compacted_term: U64::new(state.compacted_term),
         flushed_index: U64::new(state.flushed_index),
         acknowledged_index: U64::new(state.acknowledged_index),
         config_index: U64::new(state.config_index),
-        kept_index: U64::new(kept),
+        kept_index: U64::new(kept_index),
         config_bytes: U32::new(state.config.len() as u32),
         zero_3: U32::ZERO,
     });
     out.put(&state.config);
 }
 
-fn decode_state(r: &mut Reader) -> Result<Logged, WireError> {
+fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
     let l: ShardStateLayout = r.layout()?;
     let state = match l.state {
         1 => ReplicaState::Voter,
         2 => ReplicaState::Learner,
         3 => ReplicaState::Removed,
-        4 => ReplicaState::Damaged,
-        got => return Err(WireError::Value { what: "replica state", got: u64::from(got) }),
+        4 => ReplicaState::Corrupt,
+        got => return Err(WireError::InvalidValue { what: "replica state", got: u64::from(got) }),
     };
     let config = Bytes::copy_from_slice(&r.take(l.config_bytes.get() as usize)?);
     let state = ShardState {
         shard: ShardId(l.shard.get()),
         generation: Generation(l.generation.get()),
         state,
-        hard: decode_hard(l.term, l.vote_node, l.vote_store, l.voted)?,
-        floor_index: l.floor_index.get(),
-        floor_term: l.floor_term.get(),
+        hard: decode_hard_state(l.term, l.vote_node, l.vote_store, l.voted)?,
+        compacted_index: l.compacted_index.get(),
+        compacted_term: l.compacted_term.get(),
         flushed_index: l.flushed_index.get(),
         acknowledged_index: l.acknowledged_index.get(),
         config_index: l.config_index.get(),
         config,
     };
-    Ok(Logged::Shard { state, kept: l.kept_index.get() })
+    Ok(DiskRecord::Shard { state, kept_index: l.kept_index.get() })
 }
 
 /// A record, or a piece of an entry.
-pub(crate) enum Piece {
-    Whole(Logged),
+pub(crate) enum RecordPart {
+    Complete(DiskRecord),
     Fragment { first: bool, last: bool, bytes: Bytes },
 }
 
 /// Splits a batch's record bytes, verified before, into pieces.
-pub(crate) fn pieces(records: Bytes, count: u32) -> Result<Vec<Piece>, WireError> {
+pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>, WireError> {
     let mut r = Reader::new(records);
-    let mut out = Vec::with_capacity((count as usize).min(r.left() / RECORD_HEADER_BYTES));
+    let mut out = Vec::with_capacity((count as usize).min(r.remaining() / RECORD_HEADER_BYTES));
     for _ in 0..count {
         let header: RecordHeader = r.layout()?;
         let bytes = r.take(header.bytes.get() as usize)?;
         let (first, last) = (header.flags & FIRST_FRAGMENT != 0, header.flags & LAST_FRAGMENT != 0);
         out.push(match header.kind {
-            KIND_ENTRY => Piece::Fragment { first, last, bytes },
-            kind if first && last => Piece::Whole(Logged::decode(kind, bytes)?),
-            kind => return Err(WireError::Value { what: "kind of a fragment", got: u64::from(kind) }),
+            KIND_ENTRY => RecordPart::Fragment { first, last, bytes },
+            kind if first && last => RecordPart::Complete(DiskRecord::decode(kind, bytes)?),
+            kind => return Err(WireError::InvalidValue { what: "kind of a fragment", got: u64::from(kind) }),
         });
     }
     r.finish()?;
@@ -370,27 +380,27 @@ impl<P> Assembler<P> {
         first: bool,
         last: bool,
         bytes: Bytes,
-        here: P,
+        position: P,
     ) -> Result<Option<(Entry, P)>, WireError> {
         if first {
             self.pending = None;
             if last {
-                return Ok(Some((whole_entry(bytes)?, here)));
+                return Ok(Some((decode_entry(bytes)?, position)));
             }
-            self.pending = Some((BytesMut::from(&bytes[..]), here));
+            self.pending = Some((BytesMut::from(&bytes[..]), position));
             return Ok(None);
         }
-        let Some((mut all, began)) = self.pending.take() else { return Ok(None) };
-        all.extend_from_slice(&bytes);
+        let Some((mut buffer, start)) = self.pending.take() else { return Ok(None) };
+        buffer.extend_from_slice(&bytes);
         if last {
-            return Ok(Some((whole_entry(all.freeze())?, began)));
+            return Ok(Some((decode_entry(buffer.freeze())?, start)));
         }
-        self.pending = Some((all, began));
+        self.pending = Some((buffer, start));
         Ok(None)
     }
 }
 
-fn whole_entry(bytes: Bytes) -> Result<Entry, WireError> {
+fn decode_entry(bytes: Bytes) -> Result<Entry, WireError> {
     let mut r = Reader::new(bytes);
     let entry = Entry::decode(&mut r)?;
     r.finish()?;

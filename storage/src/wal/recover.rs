@@ -6,39 +6,39 @@ pub mod inspect;
 mod survey;
 mod walk;
 
-use super::index::{Mirror, Place};
-use super::record::{Cut, Logged};
-use super::segment::batch::{FIRST, HEAD, Stream};
+use super::index::{BatchPosition, LogMetadata};
+use super::record::{DiskRecord, RecoveryPoint};
+use super::segment::batch::{BatchStream, FLAG_FIRST, FLAG_HEADER};
 use super::segment::sector::Seed;
-use super::segment::{self, Closing, Handle, Segment};
+use super::segment::{self, HeaderEnd, Segment, SegmentFile};
 use super::writer::State;
-use super::{LogOptions, Recovered, RecoveredShard, RecoveryReport, reclaim};
+use super::{Recovered, RecoveredShard, RecoveryReport, WalOptions, reclaim};
 use crate::disk::{Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
-use find::{Found, Walked, find};
-use image::Source;
+use find::{Analysis, ScannedSegment, analyze};
+use image::SegmentDir;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use walk::Walk;
+use walk::Scanner;
 
 /// Numbers skipped at a recovery: more than can have been in flight and left no trace.
-const NUMBER_JUMP: u64 = 16;
+const BATCH_NUMBER_GAP: u64 = 16;
 
 /// Recovers the log in `dir`; a new one when there is none.
 pub(super) async fn recover<D: Disk>(
     disk: &D,
     dir: &str,
-    options: LogOptions,
+    options: WalOptions,
 ) -> Result<(State<D>, Recovered), StorageError> {
     prepare_dir(disk, dir).await?;
     let seed = Seed::new(&options.store_identity);
-    let source = Source { disk, dir, seed, mode: OpenMode::Write };
+    let source = SegmentDir { disk, dir, seed, mode: OpenMode::Write };
     let files = source.list().await?;
-    let found = find(&source, &files, &mut |_| {}).await?;
-    let stream = Stream { next: found.highest + NUMBER_JUMP, chain: 0, seed };
-    rewrite(disk, dir, options, &files, found, stream).await
+    let analysis = analyze(&source, &files, &mut |_| {}).await?;
+    let stream = BatchStream { next_number: analysis.max_batch + BATCH_NUMBER_GAP, chain: 0, seed };
+    start_new_segment(disk, dir, options, &files, analysis, stream).await
 }
 
 /// Makes the directory, durably.
@@ -53,127 +53,136 @@ async fn prepare_dir<D: Disk>(disk: &D, dir: &str) -> Result<(), StorageError> {
 
 /// Up to which batch the old segments are kept as they are: the last one proved durable, or, when the newest segment is
 /// nearly empty, the last one before it, so that restarts do not pile up segments.
-fn choose_cut<F>(walk: &Walk, walked: &[Walked<F>], segment_bytes: u64) -> Cut {
-    let proved = walk.taken.iter().rev().find(|taken| taken.number <= walk.synced);
-    let proved = proved.map_or(Cut::default(), |t| Cut { batch: t.number, segment: t.segment, chain: t.chain });
-    match walked.last() {
-        Some(last) if last.end <= segment_bytes / 4 && last.before.batch < proved.batch => last.before,
-        _ => proved,
+fn choose_recovery_point<F>(scanner: &Scanner, scanned: &[ScannedSegment<F>], segment_bytes: u64) -> RecoveryPoint {
+    let durable = scanner.accepted.iter().rev().find(|batch| batch.number <= scanner.synced);
+    let durable = durable.map_or(RecoveryPoint::default(), |t| RecoveryPoint {
+        batch: t.number,
+        segment: t.segment,
+        chain: t.chain,
+    });
+    match scanned.last() {
+        Some(last) if last.end <= segment_bytes / 4 && last.previous_batch.batch < durable.batch => last.previous_batch,
+        _ => durable,
     }
 }
 
 /// Splits each shard's entries at the cut: up to which index they stay, and those to write again.
-fn split(walk: &Walk, cut: Cut) -> (BTreeMap<ShardId, u64>, Vec<Entry>) {
-    let (mut kept, mut again) = (BTreeMap::new(), Vec::new());
-    for (shard, log) in &walk.mirror.shards {
-        let entries = walk.entries.get(shard).map_or(&[][..], |entries| entries);
-        let stay = entries.partition_point(|(_, done)| *done <= cut.batch);
-        let last = stay.checked_sub(1).and_then(|at| entries.get(at)).map(|(entry, _)| entry.index);
-        kept.insert(*shard, last.unwrap_or(log.state.floor_index));
-        again.extend(entries[stay..].iter().map(|(entry, _)| entry.clone()));
+fn split_entries(scanner: &Scanner, point: RecoveryPoint) -> (BTreeMap<ShardId, u64>, Vec<Entry>) {
+    let (mut kept, mut to_rewrite) = (BTreeMap::new(), Vec::new());
+    for (shard, log) in &scanner.metadata.shards {
+        let entries = scanner.entries.get(shard).map_or(&[][..], |entries| entries);
+        let kept_count = entries.partition_point(|(_, end_batch)| *end_batch <= point.batch);
+        let last = kept_count.checked_sub(1).and_then(|at| entries.get(at)).map(|(entry, _)| entry.index);
+        kept.insert(*shard, last.unwrap_or(log.state.compacted_index));
+        to_rewrite.extend(entries[kept_count..].iter().map(|(entry, _)| entry.clone()));
     }
-    (kept, again)
+    (kept, to_rewrite)
 }
 
 /// Opens a fresh segment with the cut, all states and the entries behind the cut, and syncs it. From here on it is the log.
-async fn rewrite<D: Disk>(
+async fn start_new_segment<D: Disk>(
     disk: &D,
     dir: &str,
-    options: LogOptions,
+    options: WalOptions,
     files: &[u64],
-    found: Found<D::File>,
-    mut stream: Stream,
+    analysis: Analysis<D::File>,
+    mut stream: BatchStream,
 ) -> Result<(State<D>, Recovered), StorageError> {
-    let Found { mut walk, walked, mut report, .. } = found;
-    let newest = walked.last().map_or(0, |walked| walked.handle.sequence);
-    let cut = choose_cut(&walk, &walked, options.segment_bytes);
-    stream.chain = cut.chain;
-    let (kept, again) = split(&walk, cut);
-    let mut segments: BTreeMap<u64, Segment<D::File>> = walked
+    let Analysis { mut scanner, scanned, mut report, .. } = analysis;
+    let newest = scanned.last().map_or(0, |scanned| scanned.handle.sequence);
+    let point = choose_recovery_point(&scanner, &scanned, options.segment_bytes);
+    stream.chain = point.chain;
+    let (kept, to_rewrite) = split_entries(&scanner, point);
+    let mut segments: BTreeMap<u64, Segment<D::File>> = scanned
         .into_iter()
-        .filter(|w| (walk.oldest..=cut.segment).contains(&w.handle.sequence))
-        .map(|Walked { handle, end, .. }| (handle.sequence, Segment { handle: Rc::new(handle), end }))
+        .filter(|w| (scanner.oldest..=point.segment).contains(&w.handle.sequence))
+        .map(|ScannedSegment { handle, end, .. }| (handle.sequence, Segment { handle: Rc::new(handle), end }))
         .collect();
     let sequence = newest + 1;
     let oldest = segments.keys().next().copied().unwrap_or(sequence);
-    let fresh = Fresh {
+    let new_segment = RecoverySegment {
         sequence,
         batch_bytes: segment::batch_bytes(options.segment_bytes),
         oldest,
-        cut: (newest > 0).then_some(cut),
-        gone: walk.gone.iter().filter(|(_, number)| *number > cut.batch).map(|(shard, _)| *shard).collect(),
-        kept: &kept,
-        again: &again,
+        recovery_point: (newest > 0).then_some(point),
+        removed_shards: scanner
+            .removed_shards
+            .iter()
+            .filter(|(_, number)| *number > point.batch)
+            .map(|(shard, _)| *shard)
+            .collect(),
+        kept_indexes: &kept,
+        to_rewrite: &to_rewrite,
     };
-    let bufs = fresh.head(&mut walk.mirror, &mut stream);
+    let bufs = new_segment.encode_header(&mut scanner.metadata, &mut stream);
     // Unborn segments hold nothing, and give their space.
-    report.removed += remove(disk, dir, files.iter().copied().filter(|file| *file > newest)).await?;
+    report.removed += remove_segments(disk, dir, files.iter().copied().filter(|file| *file > newest)).await?;
     let end: u64 = bufs.iter().map(|buf| buf.len() as u64).sum();
     let bytes = options.segment_bytes.max((end * 2).next_multiple_of(4096));
-    let handle = reclaim::make(disk, dir, sequence, bytes).await?;
+    let handle = reclaim::create_segment(disk, dir, sequence, bytes).await?;
     write_all(disk, &handle, bufs).await?;
     let live: Vec<u64> = segments.keys().copied().collect();
     segments.insert(sequence, Segment { handle: Rc::new(handle), end });
-    let gone = files.iter().copied().filter(|file| *file <= newest && !live.contains(file));
-    report.removed += remove(disk, dir, gone).await?;
-    report.rewritten = again.len() as u64;
-    let recovered = recovered(&walk.mirror, walk.entries, report);
-    let state = State::new(disk.clone(), options, walk.mirror, segments, oldest, stream);
+    let removed = files.iter().copied().filter(|file| *file <= newest && !live.contains(file));
+    report.removed += remove_segments(disk, dir, removed).await?;
+    report.rewritten = to_rewrite.len() as u64;
+    let recovered = build_recovered(&scanner.metadata, scanner.entries, report);
+    let state = State::new(disk.clone(), options, scanner.metadata, segments, oldest, stream);
     Ok((state, recovered))
 }
 
 /// What a recovery writes into the segment that it opens.
-struct Fresh<'a> {
+struct RecoverySegment<'a> {
     sequence: u64,
     batch_bytes: usize,
     oldest: u64,
     /// Where the log before ends; `None`: there was none.
-    cut: Option<Cut>,
+    recovery_point: Option<RecoveryPoint>,
     /// Shards that went behind the cut, and may have come back.
-    gone: BTreeSet<ShardId>,
+    removed_shards: BTreeSet<ShardId>,
     /// Up to which index a shard's entries before the cut hold.
-    kept: &'a BTreeMap<ShardId, u64>,
+    kept_indexes: &'a BTreeMap<ShardId, u64>,
     /// Entries behind the cut.
-    again: &'a [Entry],
+    to_rewrite: &'a [Entry],
 }
 
-impl Fresh<'_> {
+impl RecoverySegment<'_> {
     /// The batches of its head. The mirror then says where the entries written again stand.
-    fn head(&self, mirror: &mut Mirror, stream: &mut Stream) -> Vec<DiskBuf> {
-        let kept_of = |shard: ShardId| self.kept.get(&shard).copied().unwrap_or_default();
-        let mut head = segment::head(mirror, self.cut, kept_of);
-        let gone = self.gone.iter().map(|shard| Logged::Gone(*shard));
-        let front = usize::from(self.cut.is_some());
-        head.splice(front..front, gone);
-        let (first, mut places) = (stream.next, Vec::new());
-        let closing = Closing { first, oldest: self.oldest };
-        let placed = |_: &Entry, began, done| places.push((began, done));
-        let batches = segment::pack(head, self.again, closing, self.batch_bytes, placed);
+    fn encode_header(&self, metadata: &mut LogMetadata, stream: &mut BatchStream) -> Vec<DiskBuf> {
+        let kept_of = |shard: ShardId| self.kept_indexes.get(&shard).copied().unwrap_or_default();
+        let mut header = segment::header_records(metadata, self.recovery_point, kept_of);
+        let removed = self.removed_shards.iter().map(|shard| DiskRecord::ShardRemoved(*shard));
+        let front = usize::from(self.recovery_point.is_some());
+        header.splice(front..front, removed);
+        let (first_batch, mut positions) = (stream.next_number, Vec::new());
+        let closing = HeaderEnd { first_batch, oldest_segment: self.oldest };
+        let on_placed = |_: &Entry, start_batch, end_batch| positions.push((start_batch, end_batch));
+        let batches = segment::pack_header(header, self.to_rewrite, closing, self.batch_bytes, on_placed);
         let (mut bufs, mut offset, mut offsets) = (Vec::new(), 0, Vec::new());
-        let synced = self.cut.unwrap_or_default().batch;
-        for (at, fill) in batches.into_iter().enumerate() {
-            let flags = if at == 0 { HEAD | FIRST } else { HEAD };
-            let buf = stream.seal(fill, self.sequence, offset, synced, flags);
+        let synced = self.recovery_point.unwrap_or_default().batch;
+        for (at, builder) in batches.into_iter().enumerate() {
+            let flags = if at == 0 { FLAG_HEADER | FLAG_FIRST } else { FLAG_HEADER };
+            let buf = stream.seal(builder, self.sequence, offset, synced, flags);
             offsets.push(offset);
             offset += buf.len() as u64;
             bufs.push(buf);
         }
-        for (shard, log) in &mut mirror.shards {
+        for (shard, log) in &mut metadata.shards {
             log.truncate_from(kept_of(*shard).saturating_add(1));
         }
-        for (entry, (began, done)) in self.again.iter().zip(places) {
-            let number = |at: usize| first + at as u64;
-            let offset = offsets.get(began).copied().unwrap_or_default();
-            let at = Place { segment: self.sequence, offset, number: number(began) };
-            if let Some(log) = mirror.shards.get_mut(&entry.shard) {
-                log.append(entry.index, entry.term, at, number(done));
+        for (entry, (start_batch, end_batch)) in self.to_rewrite.iter().zip(positions) {
+            let number = |at: usize| first_batch + at as u64;
+            let offset = offsets.get(start_batch).copied().unwrap_or_default();
+            let at = BatchPosition { segment: self.sequence, offset, number: number(start_batch) };
+            if let Some(log) = metadata.shards.get_mut(&entry.shard) {
+                log.append(entry.index, entry.term, at, number(end_batch));
             }
         }
         bufs
     }
 }
 
-async fn write_all<D: Disk>(disk: &D, handle: &Handle<D::File>, bufs: Vec<DiskBuf>) -> Result<(), StorageError> {
+async fn write_all<D: Disk>(disk: &D, handle: &SegmentFile<D::File>, bufs: Vec<DiskBuf>) -> Result<(), StorageError> {
     let mut offset = 0;
     for buf in bufs {
         let bytes = buf.len() as u64;
@@ -184,10 +193,10 @@ async fn write_all<D: Disk>(disk: &D, handle: &Handle<D::File>, bufs: Vec<DiskBu
     Ok(())
 }
 
-async fn remove<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item = u64>) -> Result<u64, StorageError> {
+async fn remove_segments<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item = u64>) -> Result<u64, StorageError> {
     let mut removed = 0;
     for file in files {
-        disk.remove(&format!("{dir}/{}", segment::name(file))).await?;
+        disk.remove(&format!("{dir}/{}", segment::file_name(file))).await?;
         removed += 1;
     }
     if removed > 0 {
@@ -197,15 +206,19 @@ async fn remove<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item = u64>) 
 }
 
 /// What whoever opens the log is given.
-fn recovered(mirror: &Mirror, mut entries: BTreeMap<ShardId, Vec<walk::Dated>>, report: RecoveryReport) -> Recovered {
-    let shards = mirror.shards.iter().map(|(shard, log)| RecoveredShard {
+fn build_recovered(
+    metadata: &LogMetadata,
+    mut entries: BTreeMap<ShardId, Vec<walk::EntryWithBatch>>,
+    report: RecoveryReport,
+) -> Recovered {
+    let shards = metadata.shards.iter().map(|(shard, log)| RecoveredShard {
         state: log.state.clone(),
         entries: entries.remove(shard).unwrap_or_default().into_iter().map(|(entry, _)| entry).collect(),
     });
     Recovered {
         shards: shards.collect(),
-        peers: mirror.peers.iter().map(|(store, incarnation)| (*store, *incarnation)).collect(),
-        admitted: mirror.admitted,
+        peers: metadata.peers.iter().map(|(store, incarnation)| (*store, *incarnation)).collect(),
+        admitted: metadata.admitted,
         report,
     }
 }

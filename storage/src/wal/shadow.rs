@@ -5,58 +5,58 @@
 //! not take away, without asking the log.
 
 use super::HardState;
-use super::record::{Assembler, Logged, Piece, pieces};
-use super::segment::batch::{self, Batch, FIRST, HEAD, Opened};
+use super::record::{Assembler, DiskRecord, RecordPart, decode_parts};
+use super::segment::batch::{self, Batch, Decoded, FLAG_FIRST, FLAG_HEADER};
+use super::segment::parse_sequence;
 use super::segment::sector::Seed;
-use super::segment::sequence_of;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::collections::{BTreeMap, VecDeque};
 
 /// One shard, as the log holds it durably.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct DurableLog {
     /// Term and vote.
     pub hard: HardState,
     /// Index and term behind which the entries begin.
-    pub floor: (u64, u64),
+    pub compacted: (u64, u64),
     terms: VecDeque<u64>,
 }
 
-impl Held {
+impl DurableLog {
     /// A shard with entries of these terms behind its floor.
-    pub fn new(hard: HardState, floor: (u64, u64), terms: impl IntoIterator<Item = u64>) -> Held {
-        Held { hard, floor, terms: terms.into_iter().collect() }
+    pub fn new(hard: HardState, compacted: (u64, u64), terms: impl IntoIterator<Item = u64>) -> DurableLog {
+        DurableLog { hard, compacted, terms: terms.into_iter().collect() }
     }
 
     /// Index of the last entry.
-    pub fn last(&self) -> u64 {
-        self.floor.0 + self.terms.len() as u64
+    pub fn last_index(&self) -> u64 {
+        self.compacted.0 + self.terms.len() as u64
     }
 
     /// Term of the last entry.
     pub fn last_term(&self) -> u64 {
-        self.terms.back().copied().unwrap_or(self.floor.1)
+        self.terms.back().copied().unwrap_or(self.compacted.1)
     }
 
     /// The term at `index`, from the floor to the last entry.
     pub fn term_at(&self, index: u64) -> Option<u64> {
-        match index.checked_sub(self.floor.0)? {
-            0 => Some(self.floor.1),
-            behind => self.terms.get(usize::try_from(behind - 1).ok()?).copied(),
+        match index.checked_sub(self.compacted.0)? {
+            0 => Some(self.compacted.1),
+            distance => self.terms.get(usize::try_from(distance - 1).ok()?).copied(),
         }
     }
 
     /// Drops the entries above `index`.
-    pub fn keep_to(&mut self, index: u64) {
-        self.terms.truncate(usize::try_from(index.saturating_sub(self.floor.0)).unwrap_or(usize::MAX));
+    pub fn truncate_after(&mut self, index: u64) {
+        self.terms.truncate(usize::try_from(index.saturating_sub(self.compacted.0)).unwrap_or(usize::MAX));
     }
 
     fn append(&mut self, entry: &Entry) {
-        if entry.index <= self.floor.0 || entry.index > self.last() + 1 {
+        if entry.index <= self.compacted.0 || entry.index > self.last_index() + 1 {
             return; // Below the floor it says nothing; behind a gap no recovery would take it.
         }
-        self.keep_to(entry.index - 1);
+        self.truncate_after(entry.index - 1);
         self.push(entry.term);
     }
 
@@ -67,74 +67,74 @@ impl Held {
 
     /// Drops the entries up to `floor` (index, term), all of them when the floor is above the last. A lower floor changes
     /// nothing.
-    pub fn raise(&mut self, floor: (u64, u64)) {
-        if floor.0 > self.floor.0 {
-            let gone = usize::try_from(floor.0 - self.floor.0).unwrap_or(usize::MAX).min(self.terms.len());
-            self.terms.drain(..gone);
-            self.floor = floor;
+    pub fn compact_to(&mut self, compacted: (u64, u64)) {
+        if compacted.0 > self.compacted.0 {
+            let discarded = usize::try_from(compacted.0 - self.compacted.0).unwrap_or(usize::MAX).min(self.terms.len());
+            self.terms.drain(..discarded);
+            self.compacted = compacted;
         }
     }
 }
 
 /// See the module.
-pub struct Shadow {
+pub struct DurableModel {
     seed: Seed,
     /// Number and chain of the last batch taken.
     last: Option<(u64, u32)>,
     /// Durable, but not what comes before them.
-    early: BTreeMap<u64, Batch>,
+    out_of_order: BTreeMap<u64, Batch>,
     assembler: Assembler<()>,
-    shards: BTreeMap<ShardId, Held>,
+    shards: BTreeMap<ShardId, DurableLog>,
 }
 
-impl Shadow {
+impl DurableModel {
     /// Of a log that was opened with this identity (see [`super::LogOptions`]); nothing is written yet.
-    pub fn new(store_identity: [u8; 16]) -> Shadow {
-        Shadow {
+    pub fn new(store_identity: [u8; 16]) -> DurableModel {
+        DurableModel {
             seed: Seed::new(&store_identity),
             last: None,
-            early: BTreeMap::new(),
+            out_of_order: BTreeMap::new(),
             assembler: Assembler::new(),
             shards: BTreeMap::new(),
         }
     }
 
     /// `bytes` are durable at `offset` of the segment file `name` (other files say nothing).
-    pub fn wrote(&mut self, name: &str, offset: u64, bytes: &[u8]) {
-        let Some(sequence) = sequence_of(name) else { return };
-        let Opened::Batch(batch) = batch::open(bytes, offset, sequence, self.seed) else { return };
-        if self.last.is_none() || (batch.flags & FIRST != 0 && begins_anew(&batch)) {
+    pub fn on_durable_write(&mut self, name: &str, offset: u64, bytes: &[u8]) {
+        let Some(sequence) = parse_sequence(name) else { return };
+        let Decoded::Batch(batch) = batch::decode(bytes, offset, sequence, self.seed) else { return };
+        if self.last.is_none() || (batch.flags & FLAG_FIRST != 0 && starts_with_recovery_point(&batch)) {
             // A recovery has judged what stood before, and goes on from a cut of its own.
-            self.last = Some((batch.number - 1, batch.before));
-            self.early.clear();
+            self.last = Some((batch.number - 1, batch.prev_chain));
+            self.out_of_order.clear();
             self.assembler = Assembler::new();
         }
         if self.last.is_some_and(|(last, _)| batch.number > last) {
-            self.early.insert(batch.number, batch);
+            self.out_of_order.insert(batch.number, batch);
         }
         while let Some((last, chain)) = self.last
-            && let Some(batch) = self.early.remove(&(last + 1))
+            && let Some(batch) = self.out_of_order.remove(&(last + 1))
         {
-            if batch.before != chain {
+            if batch.prev_chain != chain {
                 return; // Not what a recovery would take; nor anything behind it.
             }
             self.last = Some((batch.number, batch.chain));
-            self.take(&batch);
+            self.apply_batch(&batch);
         }
     }
 
-    fn take(&mut self, batch: &Batch) {
-        for piece in pieces(batch.records.clone(), batch.count).unwrap_or_default() {
-            match piece {
-                Piece::Whole(logged) => self.record(logged),
-                Piece::Fragment { first, last, bytes } => {
+    fn apply_batch(&mut self, batch: &Batch) {
+        for part in decode_parts(batch.records.clone(), batch.count).unwrap_or_default() {
+            match part {
+                RecordPart::Complete(record) => self.apply_record(record),
+                RecordPart::Fragment { first, last, bytes } => {
                     if let Ok(Some((entry, ()))) = self.assembler.feed(first, last, bytes, ())
-                        && let Some(held) = self.shards.get_mut(&entry.shard)
+                        && let Some(durable) = self.shards.get_mut(&entry.shard)
                     {
                         // What a head only writes again stays where it was until all of the head is there.
-                        let is_known = held.term_at(entry.index) == Some(entry.term);
-                        if batch.flags & HEAD == 0 || !is_known {
-                            held.append(&entry);
+                        let is_known = durable.term_at(entry.index) == Some(entry.term);
+                        if batch.flags & FLAG_HEADER == 0 || !is_known {
+                            durable.append(&entry);
                         }
                     }
                 }
@@ -142,56 +142,56 @@ impl Shadow {
         }
     }
 
-    fn record(&mut self, logged: Logged) {
-        match logged {
-            Logged::HardState { shard, hard, .. } => {
-                if let Some(held) = self.shards.get_mut(&shard) {
-                    held.hard = hard;
+    fn apply_record(&mut self, record: DiskRecord) {
+        match record {
+            DiskRecord::HardState { shard, hard, .. } => {
+                if let Some(durable) = self.shards.get_mut(&shard) {
+                    durable.hard = hard;
                 }
             }
-            Logged::Shard { state, kept } => {
-                let held = self.shards.entry(state.shard).or_default();
-                held.hard = state.hard;
-                held.keep_to(kept);
-                held.raise((state.floor_index, state.floor_term));
+            DiskRecord::Shard { state, kept_index } => {
+                let durable = self.shards.entry(state.shard).or_default();
+                durable.hard = state.hard;
+                durable.truncate_after(kept_index);
+                durable.compact_to((state.compacted_index, state.compacted_term));
             }
-            Logged::Floor { shard, index, term } => {
-                if let Some(held) = self.shards.get_mut(&shard) {
-                    held.raise((index, term));
+            DiskRecord::Compacted { shard, index, term } => {
+                if let Some(durable) = self.shards.get_mut(&shard) {
+                    durable.compact_to((index, term));
                 }
             }
-            Logged::Gone(shard) => drop(self.shards.remove(&shard)),
-            Logged::Entry(_) | Logged::Peer { .. } | Logged::Store { .. } => {}
-            Logged::Cut(_) | Logged::HeadComplete { .. } | Logged::Oldest(_) => {}
+            DiskRecord::ShardRemoved(shard) => drop(self.shards.remove(&shard)),
+            DiskRecord::Entry(_) | DiskRecord::Peer { .. } | DiskRecord::Store { .. } => {}
+            DiskRecord::RecoveryPoint(_) | DiskRecord::HeaderEnd { .. } | DiskRecord::OldestSegment(_) => {}
         }
     }
 
     /// A shard, as it is durable now.
-    pub fn shard(&self, shard: ShardId) -> Option<&Held> {
+    pub fn shard(&self, shard: ShardId) -> Option<&DurableLog> {
         self.shards.get(&shard)
     }
 
     /// All shards.
-    pub fn shards(&self) -> &BTreeMap<ShardId, Held> {
+    pub fn shards(&self) -> &BTreeMap<ShardId, DurableLog> {
         &self.shards
     }
 
     /// A recovery has returned this state, and what it returns is durable: also what no sync was seen for.
-    pub fn recovered(&mut self, shard: ShardId, held: Held) {
-        self.shards.insert(shard, held);
+    pub fn set_recovered(&mut self, shard: ShardId, durable: DurableLog) {
+        self.shards.insert(shard, durable);
     }
 }
 
-fn begins_anew(batch: &Batch) -> bool {
-    let first = pieces(batch.records.clone(), batch.count).unwrap_or_default().into_iter().next();
-    matches!(first, Some(Piece::Whole(Logged::Cut(_))))
+fn starts_with_recovery_point(batch: &Batch) -> bool {
+    let first = decode_parts(batch.records.clone(), batch.count).unwrap_or_default().into_iter().next();
+    matches!(first, Some(RecordPart::Complete(DiskRecord::RecoveryPoint(_))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
-    use crate::wal::{Log, LogOptions, Record, ReplicaState, ShardState};
+    use crate::wal::{Record, ReplicaState, ShardState, Wal, WalOptions};
     use bytes::Bytes;
     use ringkv_wire::entry::EntryKind;
     use ringkv_wire::ids::Generation;
@@ -200,8 +200,8 @@ mod tests {
 
     const SHARD: ShardId = ShardId(3);
 
-    fn options() -> LogOptions {
-        LogOptions { segment_bytes: 128 << 10, keep_bytes: 0, ..LogOptions::new([7; 16]) }
+    fn options() -> WalOptions {
+        WalOptions { segment_bytes: 128 << 10, retention_bytes: 0, ..WalOptions::new([7; 16]) }
     }
 
     fn entry(index: u64, term: u64) -> Record {
@@ -217,8 +217,8 @@ mod tests {
             generation: Generation(1),
             state: ReplicaState::Voter,
             hard: HardState::default(),
-            floor_index: 0,
-            floor_term: 0,
+            compacted_index: 0,
+            compacted_term: 0,
             flushed_index: 0,
             acknowledged_index: 0,
             config_index: 0,
@@ -226,56 +226,56 @@ mod tests {
         })
     }
 
-    fn watched() -> (FaultDisk, Rc<RefCell<Shadow>>) {
-        let (disk, shadow) = (FaultDisk::new(5), Rc::new(RefCell::new(Shadow::new([7; 16]))));
-        let told = shadow.clone();
-        disk.set_platter(Rc::new(move |path, offset, bytes| {
+    fn observed_disk() -> (FaultDisk, Rc<RefCell<DurableModel>>) {
+        let (disk, model) = (FaultDisk::new(5), Rc::new(RefCell::new(DurableModel::new([7; 16]))));
+        let observer = model.clone();
+        disk.set_sync_observer(Rc::new(move |path, offset, bytes| {
             let name = path.rsplit('/').next().unwrap_or_default();
-            told.borrow_mut().wrote(name, offset, bytes);
+            observer.borrow_mut().on_durable_write(name, offset, bytes);
         }));
-        (disk, shadow)
+        (disk, model)
     }
 
-    fn terms(shadow: &Rc<RefCell<Shadow>>) -> Vec<u64> {
-        shadow.borrow().shard(SHARD).map(|held| held.terms.iter().copied().collect()).unwrap_or_default()
+    fn terms(model: &Rc<RefCell<DurableModel>>) -> Vec<u64> {
+        model.borrow().shard(SHARD).map(|durable| durable.terms.iter().copied().collect()).unwrap_or_default()
     }
 
     #[test]
-    fn it_says_what_a_recovery_finds() {
-        let (disk, shadow) = watched();
+    fn model_matches_what_recovery_finds() {
+        let (disk, model) = observed_disk();
         block_on(async {
-            let (log, _) = Log::open(disk.clone(), "log", options()).await.unwrap();
-            log.commit(vec![state()]).await.unwrap();
+            let (wal, _) = Wal::open(disk.clone(), "log", options()).await.unwrap();
+            wal.append(vec![state()]).await.unwrap();
             for index in 1..=20 {
-                log.maintain().await.unwrap();
-                log.commit(vec![entry(index, 1)]).await.unwrap();
+                wal.maintain().await.unwrap();
+                wal.append(vec![entry(index, 1)]).await.unwrap();
             }
             // More than a segment by now. A new leader replaces the tail.
             let hard = HardState { term: 4, vote: None };
-            log.commit(vec![Record::HardState { shard: SHARD, generation: Generation(1), hard }, entry(18, 4)])
+            wal.append(vec![Record::HardState { shard: SHARD, generation: Generation(1), hard }, entry(18, 4)])
                 .await
                 .unwrap();
-            assert_eq!(terms(&shadow), [vec![1; 17], vec![4]].concat());
-            drop(log);
+            assert_eq!(terms(&model), [vec![1; 17], vec![4]].concat());
+            drop(wal);
             let disk = disk.crash_power();
-            let (_, found) = Log::open(disk, "log", options()).await.unwrap();
-            let found: Vec<u64> = found.shards[0].entries.iter().map(|entry| entry.term).collect();
-            assert_eq!(terms(&shadow), found);
-            assert_eq!(shadow.borrow().shard(SHARD).unwrap().hard, hard);
+            let (_, recovered) = Wal::open(disk, "log", options()).await.unwrap();
+            let recovered: Vec<u64> = recovered.shards[0].entries.iter().map(|entry| entry.term).collect();
+            assert_eq!(terms(&model), recovered);
+            assert_eq!(model.borrow().shard(SHARD).unwrap().hard, hard);
         });
     }
 
     #[test]
-    fn what_no_sync_took_to_the_platter_is_not_held() {
-        let (disk, shadow) = watched();
+    fn lost_write_is_not_durable_in_the_model() {
+        let (disk, model) = observed_disk();
         block_on(async {
-            let (log, _) = Log::open(disk.clone(), "log", options()).await.unwrap();
-            log.commit(vec![state(), entry(1, 1)]).await.unwrap();
+            let (wal, _) = Wal::open(disk.clone(), "log", options()).await.unwrap();
+            wal.append(vec![state(), entry(1, 1)]).await.unwrap();
             disk.inject(Injection { path: "log".into(), skip: 0, fault: Fault::LostWrite });
-            log.commit(vec![entry(2, 1)]).await.unwrap();
+            wal.append(vec![entry(2, 1)]).await.unwrap();
             // The disk lied: nor is anything held that is chained to the lost batch.
-            log.commit(vec![entry(3, 1)]).await.unwrap();
-            assert_eq!(terms(&shadow), [1]);
+            wal.append(vec![entry(3, 1)]).await.unwrap();
+            assert_eq!(terms(&model), [1]);
         });
     }
 }

@@ -1,6 +1,6 @@
 //! What the log's tests are made of.
 
-use super::{HardState, Log, LogOptions, Record, Recovered, ReplicaState, ShardState};
+use super::{HardState, Record, Recovered, ReplicaState, ShardState, Wal, WalOptions};
 use crate::disk::Disk;
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::error::StorageError;
@@ -15,8 +15,8 @@ pub(crate) fn shard_state(shard: u32) -> ShardState {
         generation: Generation(1),
         state: ReplicaState::Voter,
         hard: HardState::default(),
-        floor_index: 0,
-        floor_term: 0,
+        compacted_index: 0,
+        compacted_term: 0,
         flushed_index: 0,
         acknowledged_index: 0,
         config_index: 0,
@@ -25,14 +25,14 @@ pub(crate) fn shard_state(shard: u32) -> ShardState {
 }
 
 /// The smallest segments, so that tests see many; one is kept for followers.
-pub(crate) fn options() -> LogOptions {
+pub(crate) fn options() -> WalOptions {
     let segment_bytes = super::segment::SEGMENT_BYTES_MIN;
-    LogOptions { segment_bytes, keep_bytes: segment_bytes, ..LogOptions::new([7; 16]) }
+    WalOptions { segment_bytes, retention_bytes: segment_bytes, ..WalOptions::new([7; 16]) }
 }
 
 /// Opens the log of the tests.
-pub(crate) fn open<D: Disk>(disk: &D) -> Result<(Log<D>, Recovered), StorageError> {
-    block_on(Log::open(disk.clone(), "store-0000/log", options()))
+pub(crate) fn open<D: Disk>(disk: &D) -> Result<(Wal<D>, Recovered), StorageError> {
+    block_on(Wal::open(disk.clone(), "store-0000/log", options()))
 }
 
 /// An entry whose body is `bytes` long and tells index and term.
@@ -53,23 +53,23 @@ pub(crate) fn entry(shard: u32, index: u64, term: u64, bytes: usize) -> Entry {
 }
 
 /// An entry to commit.
-pub(crate) fn logged(shard: u32, index: u64, term: u64, bytes: usize) -> Record {
+pub(crate) fn entry_record(shard: u32, index: u64, term: u64, bytes: usize) -> Record {
     Record::Entry(entry(shard, index, term, bytes))
 }
 
 /// A term to commit, with a vote for store 1/0.
-pub(crate) fn hard(shard: u32, term: u64) -> Record {
+pub(crate) fn vote_record(shard: u32, term: u64) -> Record {
     let hard = HardState { term, vote: Some(StoreId::new(1, 0)) };
     Record::HardState { shard: ShardId(shard), generation: Generation(1), hard }
 }
 
 /// A new log with shards 1..=n.
-pub(crate) fn with_shards(disk: &FaultDisk, n: u32) -> Log<FaultDisk> {
-    let (log, recovered) = open(disk).expect("a new disk");
+pub(crate) fn with_shards(disk: &FaultDisk, n: u32) -> Wal<FaultDisk> {
+    let (wal, recovered) = open(disk).expect("a new disk");
     assert!(recovered.shards.is_empty());
     let states = (1..=n).map(|shard| Record::ShardState(shard_state(shard))).collect();
-    block_on(log.commit(states)).expect("a new disk");
-    log
+    block_on(wal.append(states)).expect("a new disk");
+    wal
 }
 
 /// Index and term of each entry of a shard.

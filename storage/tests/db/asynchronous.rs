@@ -14,9 +14,9 @@ use std::thread::Thread;
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Items = Vec<(Vec<u8>, Vec<u8>)>;
 
-struct Unparks(Thread);
+struct UnparkWaker(Thread);
 
-impl Wake for Unparks {
+impl Wake for UnparkWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -24,7 +24,7 @@ impl Wake for Unparks {
 
 /// All the executor that is needed.
 fn block_on<F: Future>(future: F) -> F::Output {
-    let waker = Waker::from(Arc::new(Unparks(std::thread::current())));
+    let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut future = pin!(future);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -42,10 +42,10 @@ enum Step {
     /// A write that is polled so often and then forgotten.
     Abandon(Vec<u8>, Vec<u8>, usize),
     Get(Vec<u8>),
-    Many(Vec<Vec<u8>>),
+    GetMany(Vec<Vec<u8>>),
     Range(Vec<u8>, bool),
-    Add(Vec<u8>, i64),
-    Swap(Vec<u8>, Vec<u8>),
+    Increment(Vec<u8>, i64),
+    CompareAndSet(Vec<u8>, Vec<u8>),
     Snapshot,
     Flush,
     Compact,
@@ -60,10 +60,10 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(ops, synced)| Step::Batch(ops, synced)),
         5 => (key(), value(), 0..3usize).prop_map(|(k, v, polls)| Step::Abandon(k, v, polls)),
         10 => key().prop_map(Step::Get),
-        3 => proptest::collection::vec(key(), 0..40).prop_map(Step::Many),
-        5 => (key(), any::<bool>()).prop_map(|(k, back)| Step::Range(k, back)),
-        3 => (key(), -5..5i64).prop_map(|(k, n)| Step::Add(k, n)),
-        3 => (key(), value()).prop_map(|(k, v)| Step::Swap(k, v)),
+        3 => proptest::collection::vec(key(), 0..40).prop_map(Step::GetMany),
+        5 => (key(), any::<bool>()).prop_map(|(k, reversed)| Step::Range(k, reversed)),
+        3 => (key(), -5..5i64).prop_map(|(k, n)| Step::Increment(k, n)),
+        3 => (key(), value()).prop_map(|(k, v)| Step::CompareAndSet(k, v)),
         2 => Just(Step::Snapshot),
         2 => Just(Step::Flush),
         1 => Just(Step::Compact),
@@ -71,7 +71,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-struct World {
+struct Harness {
     dir: tempfile::TempDir,
     db: AsyncDb,
     tree: AsyncTree,
@@ -87,7 +87,7 @@ async fn open(dir: &tempfile::TempDir) -> (AsyncDb, AsyncTree) {
 }
 
 /// One by one.
-async fn told(mut range: AsyncRange) -> Items {
+async fn collect_range(mut range: AsyncRange) -> Items {
     let mut items = Items::new();
     while let Some(item) = range.next().await {
         let (key, value) = item.unwrap();
@@ -97,15 +97,15 @@ async fn told(mut range: AsyncRange) -> Items {
     items
 }
 
-fn of(model: &Map) -> Items {
+fn model_items(model: &Map) -> Items {
     model.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-impl World {
-    async fn new() -> World {
+impl Harness {
+    async fn new() -> Harness {
         let dir = tempfile::tempdir().unwrap();
         let (db, tree) = open(&dir).await;
-        World { dir, db, tree, model: Map::new(), snapshots: Vec::new() }
+        Harness { dir, db, tree, model: Map::new(), snapshots: Vec::new() }
     }
 
     fn write(&mut self, key: &[u8], value: Option<Vec<u8>>) {
@@ -115,7 +115,7 @@ impl World {
         };
     }
 
-    async fn take(&mut self, step: &Step) {
+    async fn apply(&mut self, step: &Step) {
         match step {
             Step::Put(key, value, synced) => {
                 let put =
@@ -133,27 +133,27 @@ impl World {
                 let found = self.tree.get(key).await.unwrap();
                 assert_eq!(found.as_deref(), self.model.get(key).map(|value| &value[..]));
             }
-            Step::Many(keys) => {
+            Step::GetMany(keys) => {
                 let found = self.tree.get_many(keys).await.unwrap();
                 assert_eq!(found.len(), keys.len());
                 for (key, found) in keys.iter().zip(found) {
                     assert_eq!(found.as_deref(), self.model.get(key).map(|value| &value[..]));
                 }
             }
-            Step::Range(from, back) => {
+            Step::Range(from, reversed) => {
                 let range = self.tree.range(&from[..]..);
-                let mut expected: Items = of(&self.model);
+                let mut expected: Items = model_items(&self.model);
                 expected.retain(|(key, _)| key[..] >= from[..]);
-                if *back {
+                if *reversed {
                     expected.reverse();
                 }
-                assert_eq!(told(if *back { range.backwards() } else { range }).await, expected);
+                assert_eq!(collect_range(if *reversed { range.reverse() } else { range }).await, expected);
             }
-            Step::Add(key, by) => self.add(key, *by).await,
-            Step::Swap(key, value) => {
-                let now = self.model.get(key).cloned();
+            Step::Increment(key, delta) => self.increment(key, *delta).await,
+            Step::CompareAndSet(key, value) => {
+                let current = self.model.get(key).cloned();
                 assert!(!self.tree.compare_and_set(key, Some(b"\x01surely not"), Some(value)).await.unwrap());
-                assert!(self.tree.compare_and_set(key, now.as_deref(), Some(value)).await.unwrap());
+                assert!(self.tree.compare_and_set(key, current.as_deref(), Some(value)).await.unwrap());
                 self.write(key, Some(value.clone()));
             }
             Step::Snapshot => self.snapshots.push((self.db.snapshot(), self.model.clone())),
@@ -189,22 +189,22 @@ impl World {
         self.write(key, found);
     }
 
-    async fn add(&mut self, key: &[u8], by: i64) {
-        let now = self.model.get(key);
-        let before = now.map_or(Some(0), |now| <[u8; 8]>::try_from(&now[..]).ok().map(i64::from_le_bytes));
-        match before.and_then(|before| before.checked_add(by)) {
+    async fn increment(&mut self, key: &[u8], delta: i64) {
+        let current = self.model.get(key);
+        let before = current.map_or(Some(0), |current| <[u8; 8]>::try_from(&current[..]).ok().map(i64::from_le_bytes));
+        match before.and_then(|before| before.checked_add(delta)) {
             Some(sum) => {
-                assert_eq!(self.tree.add(key, by).await.unwrap(), sum);
+                assert_eq!(self.tree.increment(key, delta).await.unwrap(), sum);
                 self.write(key, Some(sum.to_le_bytes().to_vec()));
             }
-            None => assert!(self.tree.add(key, by).await.is_err()),
+            None => assert!(self.tree.increment(key, delta).await.is_err()),
         }
     }
 
     async fn reopen(&mut self) {
-        assert_eq!(told(self.tree.range(..)).await, of(&self.model));
+        assert_eq!(collect_range(self.tree.range(..)).await, model_items(&self.model));
         for (snapshot, model) in std::mem::take(&mut self.snapshots) {
-            assert_eq!(told(snapshot.range(&self.tree, ..)).await, of(&model));
+            assert_eq!(collect_range(snapshot.range(&self.tree, ..)).await, model_items(&model));
             for (key, value) in model.iter().take(3) {
                 assert_eq!(snapshot.get(&self.tree, key).await.unwrap().as_deref(), Some(&value[..]));
             }
@@ -213,20 +213,20 @@ impl World {
         let elsewhere = open(&other).await;
         (_, self.tree) = (std::mem::replace(&mut self.db, elsewhere.0).close().await, elsewhere.1);
         (self.db, self.tree) = open(&self.dir).await;
-        assert_eq!(told(self.tree.range(..)).await, of(&self.model));
+        assert_eq!(collect_range(self.tree.range(..)).await, model_items(&self.model));
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 16, max_shrink_iters: 200, ..ProptestConfig::default() })]
     #[test]
-    fn it_is_an_ordered_map_without_any_runtime(steps in proptest::collection::vec(step(), 1..120)) {
+    fn behaves_like_an_ordered_map_without_a_runtime(steps in proptest::collection::vec(step(), 1..120)) {
         block_on(async {
-            let mut world = World::new().await;
+            let mut harness = Harness::new().await;
             for step in &steps {
-                world.take(step).await;
+                harness.apply(step).await;
             }
-            world.reopen().await;
+            harness.reopen().await;
         });
     }
 }
@@ -236,7 +236,7 @@ proptest! {
 async fn tasks_do_not_lose_each_others_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (db, tree) = open(&dir).await;
-    let life = |task: u32| {
+    let run_task = |task: u32| {
         let (db, tree) = (db.clone(), tree.clone());
         async move {
             for n in 0..1000u32 {
@@ -249,12 +249,12 @@ async fn tasks_do_not_lose_each_others_writes() {
                     }
                     _ => tree.put(&key, &[1; 200]).await?,
                 }
-                tree.add(b"count", 1).await?;
+                tree.increment(b"count", 1).await?;
             }
             Ok::<(), Error>(())
         }
     };
-    let tasks: Vec<_> = (0..8).map(|task| tokio::spawn(life(task))).collect();
+    let tasks: Vec<_> = (0..8).map(|task| tokio::spawn(run_task(task))).collect();
     for task in tasks {
         task.await.unwrap().unwrap();
     }
@@ -267,18 +267,18 @@ async fn tasks_do_not_lose_each_others_writes() {
 
 /// Of a long walk a little is read at first; a step that is given up loses nothing; the stream is the same.
 #[test]
-fn walks_go_on_where_a_step_was_given_up() {
+fn range_next_is_cancel_safe() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let (db, tree) = open(&dir).await;
         let keys: Vec<[u8; 4]> = (0..5000u32).map(u32::to_be_bytes).collect();
         try_join_all(keys.iter().map(|key| tree.put(key, &[7; 300]))).await.unwrap();
         db.compact().await.unwrap();
-        let mut range = tree.prefix(b"").backwards();
+        let mut range = tree.prefix(b"").reverse();
         for key in keys.iter().rev() {
             // Polled once, then dropped.
-            let given_up = Box::pin(range.next()).as_mut().poll(&mut Context::from_waker(Waker::noop()));
-            let item = match given_up {
+            let cancelled = Box::pin(range.next()).as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            let item = match cancelled {
                 Poll::Ready(item) => item,
                 Poll::Pending => range.next().await,
             };

@@ -14,7 +14,7 @@ fn number(n: u32) -> [u8; 4] {
 }
 
 #[test]
-fn what_was_written_is_found_after_reopening_flushed_or_not() {
+fn flushed_and_unflushed_writes_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
@@ -42,7 +42,7 @@ fn what_was_written_is_found_after_reopening_flushed_or_not() {
 }
 
 #[test]
-fn trees_do_not_see_each_other() {
+fn trees_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
@@ -55,7 +55,7 @@ fn trees_do_not_see_each_other() {
 }
 
 #[test]
-fn a_second_opener_is_told_and_the_next_one_may() {
+fn directory_is_locked_until_the_last_handle_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let path = dir.path().join("db");
@@ -68,19 +68,19 @@ fn a_second_opener_is_told_and_the_next_one_may() {
 }
 
 #[test]
-fn sizes_out_of_bounds_are_refused_and_nothing_is_written() {
+fn invalid_sizes_are_rejected_and_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
-    assert!(matches!(tree.put(b"", b"v"), Err(Error::Size { what: "key", bytes: 0, .. })));
-    assert!(matches!(tree.put(&[1; 65_536], b"v"), Err(Error::Size { what: "key", .. })));
-    assert!(matches!(tree.put(b"k", &vec![0; (16 << 20) + 1]), Err(Error::Size { what: "value", .. })));
+    assert!(matches!(tree.put(b"", b"v"), Err(Error::InvalidSize { what: "key", bytes: 0, .. })));
+    assert!(matches!(tree.put(&[1; 65_536], b"v"), Err(Error::InvalidSize { what: "key", .. })));
+    assert!(matches!(tree.put(b"k", &vec![0; (16 << 20) + 1]), Err(Error::InvalidSize { what: "value", .. })));
     let mut batch = db.batch();
     batch.put(&tree, b"good", b"v");
     batch.put(&tree, b"", b"v");
-    assert!(matches!(db.write(batch, Durability::Buffered), Err(Error::Size { what: "key", .. })));
+    assert!(matches!(db.write(batch, Durability::Buffered), Err(Error::InvalidSize { what: "key", .. })));
     assert_eq!(tree.range(..).count(), 0);
-    assert!(matches!(Db::builder().memtable_bytes(10).open(dir.path()), Err(Error::Setting { .. })));
+    assert!(matches!(Db::builder().memtable_bytes(10).open(dir.path()), Err(Error::InvalidOption { .. })));
     // The longest that are allowed, longer than a memtable.
     tree.put(&[1; 65_535], &vec![9; 16 << 20]).unwrap();
     db.flush().unwrap();
@@ -88,7 +88,7 @@ fn sizes_out_of_bounds_are_refused_and_nothing_is_written() {
 }
 
 #[test]
-fn ranges_and_prefixes_go_both_ways() {
+fn ranges_and_prefixes_iterate_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
@@ -102,16 +102,16 @@ fn ranges_and_prefixes_go_both_ways() {
         range.map(|item| String::from_utf8(item.unwrap().0.to_vec()).unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(keys(tree.range(..)), ["a", "ab", "abc", "b", "ba", "c"]);
-    assert_eq!(keys(tree.range(..).backwards()), ["c", "ba", "b", "abc", "ab", "a"]);
+    assert_eq!(keys(tree.range(..).reverse()), ["c", "ba", "b", "abc", "ab", "a"]);
     assert_eq!(keys(tree.range(&b"ab"[..]..&b"ba"[..])), ["ab", "abc", "b"]);
-    assert_eq!(keys(tree.range(..=&b"abc"[..]).backwards()), ["abc", "ab", "a"]);
+    assert_eq!(keys(tree.range(..=&b"abc"[..]).reverse()), ["abc", "ab", "a"]);
     assert_eq!(keys(tree.prefix(b"ab")), ["ab", "abc"]);
-    assert_eq!(keys(tree.prefix(b"b").backwards()), ["ba", "b"]);
+    assert_eq!(keys(tree.prefix(b"b").reverse()), ["ba", "b"]);
     assert_eq!(keys(tree.prefix(b"d")), Vec::<String>::new());
 }
 
 #[test]
-fn a_snapshot_stays_as_it_was_while_all_is_overwritten_flushed_and_merged() {
+fn snapshot_is_stable_across_overwrites_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
@@ -139,32 +139,32 @@ fn a_snapshot_stays_as_it_was_while_all_is_overwritten_flushed_and_merged() {
 }
 
 #[test]
-fn what_lives_for_a_time_goes() {
+fn expired_values_are_not_returned() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
-    tree.put_for(b"gone", b"v", Duration::ZERO).unwrap();
-    tree.put_for(b"stays", b"v", Duration::from_secs(3600)).unwrap();
-    let there = || {
+    tree.put_with_ttl(b"gone", b"v", Duration::ZERO).unwrap();
+    tree.put_with_ttl(b"stays", b"v", Duration::from_secs(3600)).unwrap();
+    let check = || {
         assert_eq!(tree.get(b"gone").unwrap(), None);
         assert_eq!(tree.get(b"stays").unwrap().as_deref(), Some(&b"v"[..]));
         assert_eq!(tree.range(..).count(), 1);
         assert_eq!(db.snapshot().get(&tree, b"gone").unwrap(), None);
         assert_eq!(tree.get_many(&[b"gone".as_slice(), b"stays"]).unwrap()[0], None);
     };
-    there();
+    check();
     db.compact().unwrap();
-    there();
+    check();
     assert!(tree.compare_and_set(b"gone", None, Some(b"again")).unwrap());
     assert_eq!(tree.get(b"gone").unwrap().as_deref(), Some(&b"again"[..]));
 }
 
 #[test]
-fn what_lives_for_a_time_goes_from_where_it_stands_in_a_table() {
+fn flushed_values_expire() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let tree = db.tree("t").unwrap();
-    tree.put_for(b"going", b"v", Duration::from_millis(700)).unwrap();
+    tree.put_with_ttl(b"going", b"v", Duration::from_millis(700)).unwrap();
     tree.put(b"stays", b"v").unwrap();
     // Well before, so that the table has it.
     db.flush().unwrap();
@@ -173,7 +173,7 @@ fn what_lives_for_a_time_goes_from_where_it_stands_in_a_table() {
     }
     let keys = |range: ringkv_storage::db::Range| range.map(|entry| entry.unwrap().0.to_vec()).collect::<Vec<_>>();
     assert_eq!(keys(tree.range(..)), [b"stays"]);
-    assert_eq!(keys(tree.range(..).backwards()), [b"stays"]);
+    assert_eq!(keys(tree.range(..).reverse()), [b"stays"]);
     assert!(keys(tree.prefix(b"go")).is_empty());
 }
 
@@ -189,34 +189,34 @@ fn compare_and_set_and_counters() {
     assert!(tree.compare_and_set(b"k", Some(b"1"), Some(b"2")).unwrap());
     assert!(tree.compare_and_set(b"k", Some(b"2"), None).unwrap());
     assert_eq!(tree.get(b"k").unwrap(), None);
-    assert_eq!(tree.add(b"n", 5).unwrap(), 5);
+    assert_eq!(tree.increment(b"n", 5).unwrap(), 5);
     db.flush().unwrap();
-    assert_eq!(tree.add(b"n", -7).unwrap(), -2);
+    assert_eq!(tree.increment(b"n", -7).unwrap(), -2);
     assert_eq!(tree.get(b"n").unwrap().as_deref(), Some(&(-2i64).to_le_bytes()[..]));
     tree.put(b"n", &i64::MAX.to_le_bytes()).unwrap();
-    assert!(matches!(tree.add(b"n", 1), Err(Error::NotACounter { .. })));
+    assert!(matches!(tree.increment(b"n", 1), Err(Error::NotACounter { .. })));
     tree.put(b"n", b"text").unwrap();
-    assert!(matches!(tree.add(b"n", 1), Err(Error::NotACounter { .. })));
+    assert!(matches!(tree.increment(b"n", 1), Err(Error::NotACounter { .. })));
 }
 
 #[test]
-fn leases_and_counters_end_with_their_time() {
+fn leases_and_counters_expire() {
     let dir = tempfile::tempdir().unwrap();
     let tree = open(&dir).tree("t").unwrap();
     let (hour, short) = (Duration::from_secs(3600), Duration::from_secs(2));
-    assert!(tree.compare_and_set_for(b"lease", None, b"mine", short).unwrap());
-    assert!(!tree.compare_and_set_for(b"other", Some(b"x"), b"y", hour).unwrap());
-    assert!(tree.compare_and_set_for(b"other", None, b"mine", hour).unwrap());
-    tree.put_for(b"hits", &0i64.to_le_bytes(), short).unwrap();
-    tree.add(b"hits", 1).unwrap();
+    assert!(tree.compare_and_set_with_ttl(b"lease", None, b"mine", short).unwrap());
+    assert!(!tree.compare_and_set_with_ttl(b"other", Some(b"x"), b"y", hour).unwrap());
+    assert!(tree.compare_and_set_with_ttl(b"other", None, b"mine", hour).unwrap());
+    tree.put_with_ttl(b"hits", &0i64.to_le_bytes(), short).unwrap();
+    tree.increment(b"hits", 1).unwrap();
     std::thread::sleep(short + Duration::from_millis(100));
     assert_eq!(tree.get(b"lease").unwrap(), None);
-    assert!(!tree.compare_and_set_for(b"other", None, b"theirs", hour).unwrap());
-    assert_eq!(tree.add(b"hits", 1).unwrap(), 1, "a new one");
+    assert!(!tree.compare_and_set_with_ttl(b"other", None, b"theirs", hour).unwrap());
+    assert_eq!(tree.increment(b"hits", 1).unwrap(), 1, "a new one");
 }
 
 #[test]
-fn a_checkpoint_is_the_database_as_it_was() {
+fn checkpoint_is_an_independent_point_in_time_copy() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     let (tree, other) = (db.tree("t").unwrap(), db.tree("other").unwrap());
@@ -247,27 +247,27 @@ fn a_checkpoint_is_the_database_as_it_was() {
 
 /// A delete is a few bytes, what it deletes is not.
 #[test]
-fn what_was_deleted_gives_its_space_back() {
+fn deletes_reclaim_space() {
     let dir = tempfile::tempdir().unwrap();
     let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20);
-    let db = builder.compression(Compression::None).last_compression(Compression::None).open(dir.path()).unwrap();
+    let db = builder.compression(Compression::None).bottommost_compression(Compression::None).open(dir.path()).unwrap();
     let tree = db.tree("t").unwrap();
     (0..3000).for_each(|n| tree.put(&number(n), &[1; 1000]).unwrap());
     db.compact().unwrap();
     let before = db.stats().table_bytes;
     (0..2000).for_each(|n| tree.delete(&number(n)).unwrap());
-    db.settle().unwrap();
+    db.wait_for_compaction().unwrap();
     let left = db.stats().table_bytes;
     assert!(before > 3_000_000 && left < before * 4 / 10, "{left} of {before} bytes");
     assert_eq!(tree.range(..).count(), 1000);
 }
 
 #[test]
-fn an_empty_database_does_everything() {
+fn all_operations_work_on_an_empty_database() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir);
     db.flush().unwrap();
-    db.settle().unwrap();
+    db.wait_for_compaction().unwrap();
     db.compact().unwrap();
     db.sync().unwrap();
     db.write(db.batch(), Durability::Synced).unwrap();
@@ -277,7 +277,7 @@ fn an_empty_database_does_everything() {
 
 /// Bytes of tables, and bytes that merges wrote since the first rounds of puts, after the last one, less than a merge is worth while
 /// others write.
-fn settled(first: &[std::ops::Range<u32>], last: std::ops::Range<u32>) -> (u64, u64) {
+fn table_and_compacted_bytes(first: &[std::ops::Range<u32>], last: std::ops::Range<u32>) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
     let builder = Db::builder().memtable_bytes(8 << 20).compression(Compression::None);
     let db = builder.open(dir.path()).unwrap();
@@ -291,26 +291,26 @@ fn settled(first: &[std::ops::Range<u32>], last: std::ops::Range<u32>) -> (u64, 
         put(numbers.clone());
         db.compact().unwrap();
     }
-    let before = db.stats().merged_bytes;
+    let before = db.stats().compacted_bytes;
     put(last);
-    db.settle().unwrap();
+    db.wait_for_compaction().unwrap();
     let stats = db.stats();
-    (stats.table_bytes, stats.merged_bytes - before)
+    (stats.table_bytes, stats.compacted_bytes - before)
 }
 
 #[test]
-fn whoever_waits_finds_nearly_all_in_the_last_level_and_nothing_merged_for_a_little() {
+fn wait_for_compaction_compacts_fully_unless_little_changed() {
     const KEYS: u32 = 40_000;
     const MORE: u32 = KEYS / 4;
     const LITTLE: u32 = KEYS / 25;
     let all = 0..KEYS;
-    let (once, _) = settled(&[], all.clone());
-    let (again, _) = settled(&[all.clone(), all.clone()], 0..MORE);
+    let (once, _) = table_and_compacted_bytes(&[], all.clone());
+    let (again, _) = table_and_compacted_bytes(&[all.clone(), all.clone()], 0..MORE);
     assert!(again * 100 <= once * 107, "{again} bytes of tables, {once} had nobody overwritten any");
-    let (more, merged) = settled(std::slice::from_ref(&all), KEYS..KEYS + MORE);
-    assert!(merged * 100 >= more * 95, "{merged} bytes merged of {more} when a fifth was new");
+    let (more, compacted) = table_and_compacted_bytes(std::slice::from_ref(&all), KEYS..KEYS + MORE);
+    assert!(compacted * 100 >= more * 95, "{compacted} bytes merged of {more} when a fifth was new");
     for little in [0..LITTLE, KEYS..KEYS + LITTLE] {
-        let (bytes, merged) = settled(std::slice::from_ref(&all), little);
-        assert_eq!(merged, 0, "of {bytes} bytes, a 25th of them new");
+        let (bytes, compacted) = table_and_compacted_bytes(std::slice::from_ref(&all), little);
+        assert_eq!(compacted, 0, "of {bytes} bytes, a 25th of them new");
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const KEYS: u64 = 600_000;
 const CACHE_BYTES: usize = 1 << 20;
 /// What indexes and filters may take of it.
-const ROOM_BYTES: u64 = (CACHE_BYTES - CACHE_BYTES / 8) as u64;
+const METADATA_BUDGET_BYTES: u64 = (CACHE_BYTES - CACHE_BYTES / 8) as u64;
 
 fn open(dir: &tempfile::TempDir, cache_bytes: usize) -> Db {
     Db::builder().memtable_bytes(8 << 20).cache_bytes(cache_bytes).block_bytes(1024).open(dir.path()).unwrap()
@@ -19,45 +19,45 @@ fn key(n: u64) -> [u8; 8] {
 
 /// One by one, side by side, keys that are not there, walks from somewhere both ways.
 fn check(tree: &Tree, written: u64) {
-    let some = |n: u64| n * 997 % written;
-    for n in (0..300).map(some) {
+    let sample = |n: u64| n * 997 % written;
+    for n in (0..300).map(sample) {
         assert_eq!(tree.get(&key(n)).unwrap().as_deref(), Some(&n.to_le_bytes()[..]), "key {n}");
         assert_eq!(tree.get(&key(written + n)).unwrap(), None, "key {n} was not written");
     }
-    let keys: Vec<_> = (1000..2000).map(some).map(key).collect();
+    let keys: Vec<_> = (1000..2000).map(sample).map(key).collect();
     let got = tree.get_many(&keys).unwrap();
-    assert!((1000..2000).map(some).zip(&got).all(|(n, got)| got.as_deref() == Some(&n.to_le_bytes()[..])));
-    for n in (0..20).map(some) {
+    assert!((1000..2000).map(sample).zip(&got).all(|(n, got)| got.as_deref() == Some(&n.to_le_bytes()[..])));
+    for n in (0..20).map(sample) {
         let up = tree.range(&key(n)[..]..).next().unwrap().unwrap();
-        let down = tree.range(..=&key(n)[..]).backwards().next().unwrap().unwrap();
+        let down = tree.range(..=&key(n)[..]).reverse().next().unwrap().unwrap();
         assert_eq!((&up.0[..], &down.0[..]), (&key(n)[..], &key(n)[..]));
     }
 }
 
 #[test]
-fn the_budget_is_held_and_everything_is_found() {
+fn metadata_stays_within_budget_and_all_keys_are_found() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir, CACHE_BYTES);
     let tree = db.tree("t").unwrap();
-    let mut most = 0;
+    let mut peak = 0;
     for n in 0..KEYS {
         tree.put(&key(n), &n.to_le_bytes()).unwrap();
         if n % 1000 == 0 {
-            most = most.max(db.stats().mapped_bytes);
+            peak = peak.max(db.stats().mapped_bytes);
         }
     }
-    db.settle().unwrap();
+    db.wait_for_compaction().unwrap();
     check(&tree, KEYS);
     // Merges and walks hold some indexes while they read; what stays is held to the byte. How much of the room is used hangs on how many
     // tables there are, but one index at least fits.
-    assert!(most < 2 * ROOM_BYTES, "{most} bytes of {ROOM_BYTES} while it was written");
-    let begun = Instant::now();
+    assert!(peak < 2 * METADATA_BUDGET_BYTES, "{peak} bytes of {METADATA_BUDGET_BYTES} while it was written");
+    let started = Instant::now();
     loop {
-        let stays = db.stats();
-        if (ROOM_BYTES / 2..=ROOM_BYTES).contains(&stays.mapped_bytes) {
+        let current = db.stats();
+        if (METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES).contains(&current.mapped_bytes) {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "{stays:?}");
+        assert!(started.elapsed() < Duration::from_secs(20), "{current:?}");
         sleep(Duration::from_millis(5));
     }
     let (all, counted) = (tree.range(..).count(), KEYS as usize);
@@ -66,12 +66,12 @@ fn the_budget_is_held_and_everything_is_found() {
 
     // As much again when there is room; as little again when there is not.
     let db = open(&dir, 64 << 20);
-    let whole = db.stats().mapped_bytes;
-    assert!(whole > 5 * ROOM_BYTES / 4, "{whole} bytes in all: too few for this test");
+    let total = db.stats().mapped_bytes;
+    assert!(total > 5 * METADATA_BUDGET_BYTES / 4, "{total} bytes in all: too few for this test");
     check(&db.tree("t").unwrap(), KEYS);
     drop(db);
     let db = open(&dir, CACHE_BYTES);
-    assert!(db.stats().mapped_bytes <= ROOM_BYTES);
+    assert!(db.stats().mapped_bytes <= METADATA_BUDGET_BYTES);
     check(&db.tree("t").unwrap(), KEYS);
     db.flush().unwrap();
     let stats = db.stats();
@@ -82,20 +82,20 @@ fn the_budget_is_held_and_everything_is_found() {
 
 /// Whoever reads while tables are replaced keeps the old ones in memory, and new ones out of it.
 #[test]
-fn what_readers_kept_out_of_memory_comes_when_they_have_gone() {
+fn new_tables_are_pinned_after_old_readers_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir, CACHE_BYTES);
     let tree = db.tree("t").unwrap();
     (0..KEYS / 2).for_each(|n| tree.put(&key(n), &n.to_le_bytes()).unwrap());
-    db.settle().unwrap();
+    db.wait_for_compaction().unwrap();
     let reader = db.snapshot();
     db.compact().unwrap();
     sleep(Duration::from_millis(100));
     drop(reader);
-    let begun = Instant::now();
+    let started = Instant::now();
     // They fit wholly.
-    while !(ROOM_BYTES / 2..=ROOM_BYTES).contains(&db.stats().mapped_bytes) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", db.stats());
+    while !(METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES).contains(&db.stats().mapped_bytes) {
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", db.stats());
         sleep(Duration::from_millis(5));
     }
     check(&tree, KEYS / 2);

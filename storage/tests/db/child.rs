@@ -14,43 +14,43 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Names what a child is to do; without it the test that is the child does nothing.
-const TASK: &str = "RINGKV_DB_CHILD";
+const TASK_ENV: &str = "RINGKV_DB_CHILD";
 /// Keys of a lane in one tree.
 const SLOTS: usize = 400;
 pub const TREES: [&str; 2] = ["a", "b"];
 
 /// Numbers that a child and its parent share.
-pub struct Told(MmapRaw);
+pub struct SharedCounters(MmapRaw);
 
-impl Told {
+impl SharedCounters {
     /// Those in this file, made of zeros when it is not there.
-    pub fn open(path: &Path) -> Told {
+    pub fn open(path: &Path) -> SharedCounters {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap();
         file.set_len(4096).unwrap();
-        Told(MmapRaw::map_raw(&file).unwrap())
+        SharedCounters(MmapRaw::map_raw(&file).unwrap())
     }
 
-    pub fn number(&self, at: usize) -> &AtomicU64 {
+    pub fn counter(&self, at: usize) -> &AtomicU64 {
         assert!(at < 4096 / size_of::<u64>());
         // SAFETY: it lies in the mapping, is aligned as the mapping is, and everybody reaches it by atomics.
         unsafe { AtomicU64::from_ptr(self.0.as_mut_ptr().cast::<u64>().add(at)) }
     }
 
     pub fn get(&self, at: usize) -> u64 {
-        self.number(at).load(Ordering::Acquire)
+        self.counter(at).load(Ordering::Acquire)
     }
 
     pub fn set(&self, at: usize, number: u64) {
-        self.number(at).store(number, Ordering::Release);
+        self.counter(at).store(number, Ordering::Release);
     }
 }
 
 /// Where a lane tells of the last write that began, and of the last one that is promised.
-pub fn begun(lane: usize) -> usize {
-    2 * lane
+pub fn started_slot(writer: usize) -> usize {
+    2 * writer
 }
-pub fn promised(lane: usize) -> usize {
-    2 * lane + 1
+pub fn acked_slot(writer: usize) -> usize {
+    2 * writer + 1
 }
 
 fn mix(mut n: u64) -> u64 {
@@ -63,8 +63,8 @@ fn mix(mut n: u64) -> u64 {
 type Change = (usize, usize, bool);
 
 /// What write `n` changes, in order; the last one puts.
-fn changes(lane: usize, n: u64) -> ([Change; 4], usize) {
-    let h = mix(n.wrapping_mul(31).wrapping_add(lane as u64));
+fn changes(writer: usize, n: u64) -> ([Change; 4], usize) {
+    let h = mix(n.wrapping_mul(31).wrapping_add(writer as u64));
     let slot = |shift: u32| (h >> shift) as usize % SLOTS;
     let tree = (h >> 8 & 1) as usize;
     match h % 8 {
@@ -74,8 +74,8 @@ fn changes(lane: usize, n: u64) -> ([Change; 4], usize) {
     }
 }
 
-fn key(lane: usize, slot: usize) -> [u8; 12] {
-    let mut key = [lane as u8; 12];
+fn key(writer: usize, slot: usize) -> [u8; 12] {
+    let mut key = [writer as u8; 12];
     key[1..9].copy_from_slice(&(slot as u64).to_be_bytes());
     key
 }
@@ -90,18 +90,18 @@ fn value(n: u64) -> Vec<u8> {
 }
 
 /// Does write `n`.
-pub fn write(db: &Db, trees: &[Tree; 2], lane: usize, n: u64, durability: Durability) -> Result<(), String> {
-    let (changes, count) = changes(lane, n);
+pub fn write(db: &Db, trees: &[Tree; 2], writer: usize, n: u64, durability: Durability) -> Result<(), String> {
+    let (changes, count) = changes(writer, n);
     let value = value(n);
     let done = match &changes[..count] {
-        [(tree, slot, _)] if durability == Durability::Buffered => trees[*tree].put(&key(lane, *slot), &value),
-        [(tree, slot, _)] => trees[*tree].put_synced(&key(lane, *slot), &value),
+        [(tree, slot, _)] if durability == Durability::Buffered => trees[*tree].put(&key(writer, *slot), &value),
+        [(tree, slot, _)] => trees[*tree].put_synced(&key(writer, *slot), &value),
         changes => {
             let mut batch: Batch = db.batch();
             for (tree, slot, puts) in changes {
                 match puts {
-                    true => batch.put(&trees[*tree], &key(lane, *slot), &value),
-                    false => batch.delete(&trees[*tree], &key(lane, *slot)),
+                    true => batch.put(&trees[*tree], &key(writer, *slot), &value),
+                    false => batch.delete(&trees[*tree], &key(writer, *slot)),
                 }
             }
             db.write(batch, durability)
@@ -115,14 +115,14 @@ pub fn trees(db: &Db) -> [Tree; 2] {
 }
 
 /// The number of the last write of a lane that is there: all before it must be, whole, and nothing else.
-pub fn last_of(db: &Db, lane: usize) -> u64 {
+pub fn verify_last_write(db: &Db, writer: usize) -> u64 {
     let trees = trees(db);
     let mut found = vec![[0u64; SLOTS]; 2];
     for (tree, found) in trees.iter().zip(&mut found) {
-        for item in tree.prefix(&[lane as u8]) {
+        for item in tree.prefix(&[writer as u8]) {
             let (key_found, bytes) = item.expect("readable");
             let slot = u64::from_be_bytes(key_found[1..9].try_into().unwrap()) as usize;
-            assert_eq!(key_found[..], key(lane, slot), "an invented key");
+            assert_eq!(key_found[..], key(writer, slot), "an invented key");
             let n = u64::from_le_bytes(bytes[..8].try_into().unwrap());
             assert!(bytes[..] == value(n), "not the value that was written");
             assert_eq!(tree.get(&key_found).expect("readable").as_deref(), Some(&bytes[..]));
@@ -132,10 +132,10 @@ pub fn last_of(db: &Db, lane: usize) -> u64 {
     let last = found.iter().flatten().copied().max().unwrap_or(0);
     let mut expected = vec![[0u64; SLOTS]; 2];
     for n in 1..=last {
-        let (changes, count) = changes(lane, n);
+        let (changes, count) = changes(writer, n);
         changes[..count].iter().for_each(|(tree, slot, puts)| expected[*tree][*slot] = if *puts { n } else { 0 });
     }
-    assert!(found == expected, "lane {lane}: not what {last} writes leave");
+    assert!(found == expected, "lane {writer}: not what {last} writes leave");
     last
 }
 
@@ -145,22 +145,22 @@ pub fn open(dir: &Path) -> Db {
 }
 
 /// A process that does this task, dead when it is dropped.
-pub struct Process(Child);
+pub struct ChildProcess(Child);
 
-impl Process {
-    pub fn start(task: &str, dir: &Path, told: &Path) -> Process {
-        let task = format!("{task}\n{}\n{}", dir.display(), told.display());
+impl ChildProcess {
+    pub fn start(task: &str, dir: &Path, counters: &Path) -> ChildProcess {
+        let task = format!("{task}\n{}\n{}", dir.display(), counters.display());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["db::child::the_child", "--exact", "--nocapture", "--test-threads=1"]).env(TASK, task);
-        Process(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap())
+        command.args(["db::child::the_child", "--exact", "--nocapture", "--test-threads=1"]).env(TASK_ENV, task);
+        ChildProcess(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap())
     }
 
     /// Waits until `told` agrees; the child must live as long.
-    pub fn until(&mut self, what: &str, mut agrees: impl FnMut() -> bool) {
-        let patience = Instant::now() + Duration::from_secs(300);
-        while !agrees() {
+    pub fn wait_until(&mut self, what: &str, mut condition: impl FnMut() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(300);
+        while !condition() {
             assert!(self.0.try_wait().unwrap().is_none(), "the child ended before it {what}");
-            assert!(Instant::now() < patience, "the child has not {what}");
+            assert!(Instant::now() < deadline, "the child has not {what}");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -172,53 +172,53 @@ impl Process {
 
     /// Kills it by SIGKILL, and waits for its end.
     pub fn kill(mut self) {
-        self.end();
+        self.kill_and_wait();
     }
 
-    fn end(&mut self) {
+    fn kill_and_wait(&mut self) {
         // It may have died by itself.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
-        self.end();
+        self.kill_and_wait();
     }
 }
 
 /// Not a test: the child that other tests start.
 #[test]
 fn the_child() {
-    let Ok(task) = std::env::var(TASK) else { return };
-    let [task, dir, told] = task.split('\n').collect::<Vec<_>>().try_into().expect("a task");
-    let (dir, told) = (Path::new(dir), Told::open(Path::new(told)));
+    let Ok(task) = std::env::var(TASK_ENV) else { return };
+    let [task, dir, counters] = task.split('\n').collect::<Vec<_>>().try_into().expect("a task");
+    let (dir, counters) = (Path::new(dir), SharedCounters::open(Path::new(counters)));
     match task {
-        "lanes" => lanes(dir, &told),
-        "count" => count(dir, &told),
-        "synced" => synced(dir, &told),
-        "refused" => refused(dir),
-        "opened" => opened(dir, &told),
+        "lanes" => run_writers(dir, &counters),
+        "count" => run_sequential_puts(dir, &counters),
+        "synced" => run_synced_writers(dir, &counters),
+        "refused" => run_failing_opens(dir),
+        "opened" => run_recovery(dir, &counters),
         other => panic!("no task {other}"),
     }
 }
 
 /// Lanes that [`lanes`] writes.
-pub const LANES: usize = 3;
+pub const WRITERS: usize = 3;
 
 /// A thread for each lane: buffered writes as fast as they go.
-fn lanes(dir: &Path, told: &Told) {
+fn run_writers(dir: &Path, counters: &SharedCounters) {
     let db = open(dir);
     let trees = trees(&db);
     std::thread::scope(|scope| {
-        for lane in 0..LANES {
+        for writer in 0..WRITERS {
             let (db, trees) = (&db, &trees);
             scope.spawn(move || {
-                for n in told.get(promised(lane)) + 1.. {
-                    told.set(begun(lane), n);
-                    write(db, trees, lane, n, Durability::Buffered).unwrap();
-                    told.set(promised(lane), n);
+                for n in counters.get(acked_slot(writer)) + 1.. {
+                    counters.set(started_slot(writer), n);
+                    write(db, trees, writer, n, Durability::Buffered).unwrap();
+                    counters.set(acked_slot(writer), n);
                 }
             });
         }
@@ -226,12 +226,12 @@ fn lanes(dir: &Path, told: &Told) {
 }
 
 /// So many puts as number 1 says, each told of by number 0, then nothing.
-fn count(dir: &Path, told: &Told) {
+fn run_sequential_puts(dir: &Path, counters: &SharedCounters) {
     let db = Db::builder().memtable_bytes(16 << 20).open(dir).unwrap();
     let tree = db.tree("t").unwrap();
-    for n in 1..=told.get(1) {
+    for n in 1..=counters.get(1) {
         tree.put(&n.to_be_bytes(), &mix(n).to_le_bytes().repeat(12)).unwrap();
-        told.set(0, n);
+        counters.set(0, n);
     }
     loop {
         std::thread::park();
@@ -239,7 +239,7 @@ fn count(dir: &Path, told: &Told) {
 }
 
 /// What is left of [`count`], checked.
-pub fn counted(dir: &Path) -> u64 {
+pub fn verify_sequential_puts(dir: &Path) -> u64 {
     let db = Db::open(dir).unwrap();
     let tree = db.tree("t").unwrap();
     let mut last = 0u64;
@@ -261,27 +261,27 @@ pub const IN_CHECKPOINT: usize = 101;
 
 /// Three threads write lane 0, one write at a time in the order of their numbers, and promise what they synced; two more flush, merge,
 /// and make checkpoints.
-fn synced(dir: &Path, told: &Told) {
+fn run_synced_writers(dir: &Path, counters: &SharedCounters) {
     let db = open(&dir.join("db"));
     let trees = trees(&db);
-    let next = Mutex::new(told.get(promised(0)) + 1);
+    let next = Mutex::new(counters.get(acked_slot(0)) + 1);
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
                 loop {
-                    let mut turn = next.lock().unwrap();
-                    let n = *turn;
-                    *turn += 1;
-                    told.set(begun(0), n);
-                    let waits = n.is_multiple_of(20);
-                    let durability = if waits { Durability::Synced } else { Durability::Buffered };
+                    let mut next_guard = next.lock().unwrap();
+                    let n = *next_guard;
+                    *next_guard += 1;
+                    counters.set(started_slot(0), n);
+                    let is_synced = n.is_multiple_of(20);
+                    let durability = if is_synced { Durability::Synced } else { Durability::Buffered };
                     write(&db, &trees, 0, n, durability).unwrap();
-                    drop(turn);
+                    drop(next_guard);
                     if n.is_multiple_of(7) {
                         db.sync().unwrap();
                     }
-                    if waits || n.is_multiple_of(7) {
-                        told.number(promised(0)).fetch_max(n, Ordering::AcqRel);
+                    if is_synced || n.is_multiple_of(7) {
+                        counters.counter(acked_slot(0)).fetch_max(n, Ordering::AcqRel);
                     }
                 }
             });
@@ -293,18 +293,18 @@ fn synced(dir: &Path, told: &Told) {
                 db.compact().unwrap();
             }
         });
-        scope.spawn(|| checkpoints(&db, dir, told));
+        scope.spawn(|| run_checkpoints(&db, dir, counters));
     });
 }
 
-fn checkpoints(db: &Db, dir: &Path, told: &Told) {
-    for number in told.get(CHECKPOINT) + 1.. {
-        let least = told.get(promised(0));
+fn run_checkpoints(db: &Db, dir: &Path, counters: &SharedCounters) {
+    for number in counters.get(CHECKPOINT) + 1.. {
+        let min = counters.get(acked_slot(0));
         db.checkpoint(dir.join(format!("checkpoint-{number}"))).unwrap();
         // In this order: less is promised in between.
-        told.set(IN_CHECKPOINT, 0);
-        told.set(CHECKPOINT, number);
-        told.set(IN_CHECKPOINT, least);
+        counters.set(IN_CHECKPOINT, 0);
+        counters.set(CHECKPOINT, number);
+        counters.set(IN_CHECKPOINT, min);
         // It may not be there.
         let _ = std::fs::remove_dir_all(dir.join(format!("checkpoint-{}", number - 1)));
         std::thread::sleep(Duration::from_millis(30));
@@ -312,23 +312,23 @@ fn checkpoints(db: &Db, dir: &Path, told: &Told) {
 }
 
 /// Files below a directory that this process has open.
-fn open_below(dir: &Path) -> Vec<std::path::PathBuf> {
+fn open_files_under(dir: &Path) -> Vec<std::path::PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
     open.filter(|file| file.starts_with(dir)).collect()
 }
 
 /// A database that cannot be opened, tried often: nobody is left who works in its directory.
-fn refused(dir: &Path) {
+fn run_failing_opens(dir: &Path) {
     for _ in 0..100 {
         assert!(Db::open(dir).is_err());
-        assert_eq!(open_below(&dir.canonicalize().unwrap()), Vec::<std::path::PathBuf>::new());
+        assert_eq!(open_files_under(&dir.canonicalize().unwrap()), Vec::<std::path::PathBuf>::new());
     }
 }
 
 /// What the opening of `synced`'s database found, which is durable then.
-fn opened(dir: &Path, told: &Told) {
+fn run_recovery(dir: &Path, counters: &SharedCounters) {
     let db = open(&dir.join("db"));
-    told.set(promised(0), last_of(&db, 0));
+    counters.set(acked_slot(0), verify_last_write(&db, 0));
     loop {
         std::thread::park();
     }

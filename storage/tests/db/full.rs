@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::Command;
 
 /// A small file system in memory; gone when it is dropped.
-struct Small(tempfile::TempDir);
+struct SmallTmpfs(tempfile::TempDir);
 
-impl Small {
-    fn mount(options: &str) -> Result<Small, String> {
+impl SmallTmpfs {
+    fn mount(options: &str) -> Result<SmallTmpfs, String> {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let mut command = Command::new("mount");
         let done = command.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(dir.path()).output();
         match done {
-            Ok(output) if output.status.success() => Ok(Small(dir)),
+            Ok(output) if output.status.success() => Ok(SmallTmpfs(dir)),
             Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
             Err(error) => Err(error.to_string()),
         }
@@ -25,7 +25,7 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallTmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(self.path()).output();
     }
@@ -39,8 +39,8 @@ fn fill(file: &Path) {
 }
 
 #[test]
-fn a_full_disk_is_an_answer_and_room_is_all_it_needs() {
-    let disk = match Small::mount("size=200m") {
+fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
+    let disk = match SmallTmpfs::mount("size=200m") {
         Ok(disk) => disk,
         Err(error) => return skipped("a full disk", format!("no small file system: {error}")),
     };

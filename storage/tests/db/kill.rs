@@ -1,6 +1,8 @@
 //! Death by SIGKILL: every write that returned is there.
 
-use super::child::{LANES, Process, Told, begun, counted, last_of, open, promised};
+use super::child::{
+    ChildProcess, SharedCounters, WRITERS, acked_slot, open, started_slot, verify_last_write, verify_sequential_puts,
+};
 use rand::RngExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,25 +19,26 @@ fn newest_segment(dir: &Path) -> u64 {
 /// Nothing that was acknowledged is lost, no batch is there by half, nothing is there that nobody wrote: while memtables are flushed,
 /// tables merged, segments of the log begun and used again.
 #[test]
-fn what_returned_survives_kill_9_at_any_moment() {
+fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
-    let (db_dir, told_path) = (dir.path().join("db"), dir.path().join("told"));
-    let told = Told::open(&told_path);
+    let (db_dir, counters_path) = (dir.path().join("db"), dir.path().join("told"));
+    let counters = SharedCounters::open(&counters_path);
     let (mut writes, mut rotations) = (0, 0);
     for round in 0..ROUNDS {
         let segments = newest_segment(&db_dir);
-        let before: Vec<u64> = (0..LANES).map(|lane| told.get(promised(lane))).collect();
-        let mut process = Process::start("lanes", &db_dir, &told_path);
+        let before: Vec<u64> = (0..WRITERS).map(|writer| counters.get(acked_slot(writer))).collect();
+        let mut process = ChildProcess::start("lanes", &db_dir, &counters_path);
         // Sometimes it dies while it opens.
         if !round.is_multiple_of(5) {
-            process.until("wrote", || (0..LANES).all(|lane| told.get(promised(lane)) > before[lane]));
+            process
+                .wait_until("wrote", || (0..WRITERS).all(|writer| counters.get(acked_slot(writer)) > before[writer]));
         }
-        let most_ms = if round.is_multiple_of(4) { 30 } else { 500 };
-        std::thread::sleep(Duration::from_micros(rand::rng().random_range(0..most_ms * 1000)));
+        let max_ms = if round.is_multiple_of(4) { 30 } else { 500 };
+        std::thread::sleep(Duration::from_micros(rand::rng().random_range(0..max_ms * 1000)));
         if round % 7 == 6 {
             // Now and then the log goes on in its next file before; a slow disk is not waited for.
-            let patience = Instant::now() + Duration::from_secs(3);
-            while newest_segment(&db_dir) < segments + 4 && Instant::now() < patience {
+            let deadline = Instant::now() + Duration::from_secs(3);
+            while newest_segment(&db_dir) < segments + 4 && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
@@ -43,15 +46,17 @@ fn what_returned_survives_kill_9_at_any_moment() {
         // The opening took one, and one was made ready.
         rotations += newest_segment(&db_dir).saturating_sub(segments + 2);
         let db = open(&db_dir);
-        for (lane, before) in before.iter().enumerate() {
-            let (last, least, most) = (last_of(&db, lane), told.get(promised(lane)), told.get(begun(lane)));
-            assert!((least..=most.max(least)).contains(&last), "round {round}: {last} of {least} to {most}");
+        for (writer, before) in before.iter().enumerate() {
+            let (last, min, max) =
+                (verify_last_write(&db, writer), counters.get(acked_slot(writer)), counters.get(started_slot(writer)));
+            assert!((min..=max.max(min)).contains(&last), "round {round}: {last} of {min} to {max}");
             writes += last - before;
-            told.set(promised(lane), last);
+            counters.set(acked_slot(writer), last);
         }
         if round.is_multiple_of(3) {
             db.compact().unwrap();
-            (0..LANES).for_each(|lane| assert_eq!(last_of(&db, lane), told.get(promised(lane))));
+            (0..WRITERS)
+                .for_each(|writer| assert_eq!(verify_last_write(&db, writer), counters.get(acked_slot(writer))));
         }
     }
     assert!(writes > 1000, "too slow to say anything: {writes} writes");
@@ -62,13 +67,13 @@ fn what_returned_survives_kill_9_at_any_moment() {
 fn a_million_puts_survive_kill_9() {
     let count = 1_000_000;
     let dir = tempfile::tempdir().unwrap();
-    let (db_dir, told_path) = (dir.path().join("db"), dir.path().join("told"));
-    let told = Told::open(&told_path);
-    told.set(1, count);
-    let mut process = Process::start("count", &db_dir, &told_path);
-    process.until("wrote all", || told.get(0) == count);
+    let (db_dir, counters_path) = (dir.path().join("db"), dir.path().join("told"));
+    let counters = SharedCounters::open(&counters_path);
+    counters.set(1, count);
+    let mut process = ChildProcess::start("count", &db_dir, &counters_path);
+    process.wait_until("wrote all", || counters.get(0) == count);
     process.kill();
     for _ in 0..2 {
-        assert_eq!(counted(&db_dir), count);
+        assert_eq!(verify_sequential_puts(&db_dir), count);
     }
 }

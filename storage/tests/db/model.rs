@@ -14,10 +14,10 @@ enum Step {
     Delete(usize, Vec<u8>),
     Batch(Vec<Change>, bool),
     Get(usize, Vec<u8>),
-    Many(usize, Vec<Vec<u8>>),
+    GetMany(usize, Vec<Vec<u8>>),
     Range(usize, Vec<u8>, bool),
-    Add(usize, Vec<u8>, i64),
-    Swap(usize, Vec<u8>, Vec<u8>),
+    Increment(usize, Vec<u8>, i64),
+    CompareAndSet(usize, Vec<u8>, Vec<u8>),
     Snapshot,
     Flush,
     Compact,
@@ -48,10 +48,10 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (proptest::collection::vec((tree.clone(), key(), proptest::option::of(value())), 0..20), any::<bool>())
             .prop_map(|(ops, synced)| Step::Batch(ops, synced)),
         10 => (tree.clone(), key()).prop_map(|(t, k)| Step::Get(t, k)),
-        3 => (tree.clone(), proptest::collection::vec(key(), 0..40)).prop_map(|(t, k)| Step::Many(t, k)),
-        5 => (tree.clone(), key(), any::<bool>()).prop_map(|(t, k, back)| Step::Range(t, k, back)),
-        3 => (tree.clone(), key(), -5..5i64).prop_map(|(t, k, n)| Step::Add(t, k, n)),
-        3 => (tree.clone(), key(), value()).prop_map(|(t, k, v)| Step::Swap(t, k, v)),
+        3 => (tree.clone(), proptest::collection::vec(key(), 0..40)).prop_map(|(t, k)| Step::GetMany(t, k)),
+        5 => (tree.clone(), key(), any::<bool>()).prop_map(|(t, k, reversed)| Step::Range(t, k, reversed)),
+        3 => (tree.clone(), key(), -5..5i64).prop_map(|(t, k, n)| Step::Increment(t, k, n)),
+        3 => (tree.clone(), key(), value()).prop_map(|(t, k, v)| Step::CompareAndSet(t, k, v)),
         2 => tree.prop_map(Step::Remove),
         2 => Just(Step::Snapshot),
         2 => Just(Step::Flush),
@@ -60,7 +60,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-struct World {
+struct Harness {
     dir: tempfile::TempDir,
     db: Db,
     trees: Vec<ringkv_storage::db::Tree>,
@@ -75,29 +75,33 @@ fn open(dir: &tempfile::TempDir) -> (Db, Vec<ringkv_storage::db::Tree>) {
     (db, trees)
 }
 
-fn of(model: &Map, tree: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
-    model.iter().filter(|((of, _), _)| *of == tree).map(|((_, key), value)| (key.clone(), value.clone())).collect()
+fn model_items(model: &Map, tree: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
+    model
+        .iter()
+        .filter(|((owner, _), _)| *owner == tree)
+        .map(|((_, key), value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// Every second entry as bytes of its own, the others where they stand.
-fn told(mut range: ringkv_storage::db::Range) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn collect_range(mut range: ringkv_storage::db::Range) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
-    while let Some((key, value)) = range.step().unwrap() {
+    while let Some((key, value)) = range.next_borrowed().unwrap() {
         all.push((key.to_vec(), value.to_vec()));
         match range.next() {
             Some(item) => all.push(item.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap()),
             None => break,
         }
     }
-    assert!(range.next().is_none() && range.step().unwrap().is_none(), "an end is one");
+    assert!(range.next().is_none() && range.next_borrowed().unwrap().is_none(), "an end is one");
     all
 }
 
-impl World {
-    fn new() -> World {
+impl Harness {
+    fn new() -> Harness {
         let dir = tempfile::tempdir().unwrap();
         let (db, trees) = open(&dir);
-        World { dir, db, trees, model: Map::new(), snapshots: Vec::new() }
+        Harness { dir, db, trees, model: Map::new(), snapshots: Vec::new() }
     }
 
     fn write(&mut self, tree: usize, key: &[u8], value: Option<Vec<u8>>) {
@@ -107,7 +111,7 @@ impl World {
         };
     }
 
-    fn take(&mut self, step: &Step) {
+    fn apply(&mut self, step: &Step) {
         match step {
             Step::Put(tree, key, value) => {
                 self.trees[*tree].put(key, value).unwrap();
@@ -122,18 +126,18 @@ impl World {
                 let found = self.trees[*tree].get(key).unwrap();
                 assert_eq!(found.as_deref(), self.model.get(&(*tree, key.clone())).map(|value| &value[..]));
             }
-            Step::Many(tree, keys) => {
+            Step::GetMany(tree, keys) => {
                 let found = self.trees[*tree].get_many(keys).unwrap();
                 for (key, found) in keys.iter().zip(found) {
                     assert_eq!(found.as_deref(), self.model.get(&(*tree, key.clone())).map(|value| &value[..]));
                 }
             }
-            Step::Range(tree, from, back) => self.range(*tree, from, *back),
-            Step::Add(tree, key, by) => self.add(*tree, key, *by),
-            Step::Swap(tree, key, value) => {
-                let now = self.model.get(&(*tree, key.clone())).cloned();
+            Step::Range(tree, from, reversed) => self.range(*tree, from, *reversed),
+            Step::Increment(tree, key, delta) => self.increment(*tree, key, *delta),
+            Step::CompareAndSet(tree, key, value) => {
+                let current = self.model.get(&(*tree, key.clone())).cloned();
                 assert!(!self.trees[*tree].compare_and_set(key, Some(b"\x01surely not"), Some(value)).unwrap());
-                assert!(self.trees[*tree].compare_and_set(key, now.as_deref(), Some(value)).unwrap());
+                assert!(self.trees[*tree].compare_and_set(key, current.as_deref(), Some(value)).unwrap());
                 self.write(*tree, key, Some(value.clone()));
             }
             Step::Snapshot => self.snapshots.push((self.db.snapshot(), self.model.clone(), self.trees.clone())),
@@ -156,33 +160,34 @@ impl World {
         self.db.write(batch, if synced { Durability::Synced } else { Durability::Buffered }).unwrap();
     }
 
-    fn add(&mut self, tree: usize, key: &[u8], by: i64) {
-        let now = self.model.get(&(tree, key.to_vec())).cloned();
-        let before = now.as_ref().map_or(Some(0), |now| <[u8; 8]>::try_from(&now[..]).ok().map(i64::from_le_bytes));
-        match before.and_then(|before| before.checked_add(by)) {
+    fn increment(&mut self, tree: usize, key: &[u8], delta: i64) {
+        let current = self.model.get(&(tree, key.to_vec())).cloned();
+        let before =
+            current.as_ref().map_or(Some(0), |current| <[u8; 8]>::try_from(&current[..]).ok().map(i64::from_le_bytes));
+        match before.and_then(|before| before.checked_add(delta)) {
             Some(sum) => {
-                assert_eq!(self.trees[tree].add(key, by).unwrap(), sum);
+                assert_eq!(self.trees[tree].increment(key, delta).unwrap(), sum);
                 self.write(tree, key, Some(sum.to_le_bytes().to_vec()));
             }
-            None => assert!(self.trees[tree].add(key, by).is_err()),
+            None => assert!(self.trees[tree].increment(key, delta).is_err()),
         }
     }
 
-    fn range(&self, tree: usize, from: &[u8], back: bool) {
+    fn range(&self, tree: usize, from: &[u8], reversed: bool) {
         let range = self.trees[tree].range(from..);
-        let mut expected = of(&self.model, tree);
+        let mut expected = model_items(&self.model, tree);
         expected.retain(|(key, _)| key[..] >= *from);
-        if back {
+        if reversed {
             expected.reverse();
         }
-        assert_eq!(told(if back { range.backwards() } else { range }), expected);
+        assert_eq!(collect_range(if reversed { range.reverse() } else { range }), expected);
     }
 
     fn check_all(&self) {
         for tree in 0..3 {
-            assert_eq!(told(self.trees[tree].range(..)), of(&self.model, tree));
+            assert_eq!(collect_range(self.trees[tree].range(..)), model_items(&self.model, tree));
             for (snapshot, model, trees) in &self.snapshots {
-                assert_eq!(told(snapshot.range(&trees[tree], ..)), of(model, tree));
+                assert_eq!(collect_range(snapshot.range(&trees[tree], ..)), model_items(model, tree));
             }
         }
     }
@@ -191,9 +196,9 @@ impl World {
     fn remove(&mut self, tree: usize) {
         let name = format!("tree {tree}");
         assert!(self.db.remove_tree(&name).unwrap() && !self.db.remove_tree(&name).unwrap());
-        assert!(matches!(self.trees[tree].put(b"k", b"v"), Err(Error::Removed)));
+        assert!(matches!(self.trees[tree].put(b"k", b"v"), Err(Error::TreeRemoved)));
         self.trees[tree] = self.db.tree(&name).unwrap();
-        self.model.retain(|(of, _), _| *of != tree);
+        self.model.retain(|(owner, _), _| *owner != tree);
     }
 
     fn reopen(&mut self) {
@@ -211,9 +216,9 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, max_shrink_iters: 200, ..ProptestConfig::default() })]
     #[test]
-    fn it_is_an_ordered_map(steps in proptest::collection::vec(step(), 1..150)) {
-        let mut world = World::new();
-        steps.iter().for_each(|step| world.take(step));
-        world.reopen();
+    fn behaves_like_an_ordered_map(steps in proptest::collection::vec(step(), 1..150)) {
+        let mut harness = Harness::new();
+        steps.iter().for_each(|step| harness.apply(step));
+        harness.reopen();
     }
 }

@@ -17,9 +17,9 @@ fn readers_see_whole_batches_in_order() {
             .map(|reader| {
                 let (db, a, b, done) = (&db, &a, &b, &done);
                 scope.spawn(move || {
-                    let (mut last, mut looks) = (0, 0u64);
-                    while !done.load(Ordering::Relaxed) || looks == 0 {
-                        looks += 1;
+                    let (mut last, mut reads) = (0, 0u64);
+                    while !done.load(Ordering::Relaxed) || reads == 0 {
+                        reads += 1;
                         let (x, y) = match reader {
                             0 => {
                                 let snapshot = db.snapshot();
@@ -39,7 +39,7 @@ fn readers_see_whole_batches_in_order() {
                         assert!(x <= y && last <= x, "{last}, then {x} and {y}");
                         last = y;
                     }
-                    looks
+                    reads
                 })
             })
             .collect();
@@ -78,7 +78,7 @@ fn writers_do_not_lose_each_others_writes() {
                         1 => db.sync().unwrap(),
                         _ => tree.put(&key, &[1; 200]).unwrap(),
                     }
-                    tree.add(b"count", 1).unwrap();
+                    tree.increment(b"count", 1).unwrap();
                 }
             });
         }
@@ -97,7 +97,7 @@ fn writers_do_not_lose_each_others_writes() {
 
 /// A child that another thread starts has all files open for a moment, the lock's too.
 #[test]
-fn a_database_may_be_opened_again_at_once_while_processes_are_started() {
+fn reopening_succeeds_while_child_processes_are_spawned() {
     let dir = tempfile::tempdir().unwrap();
     let done = AtomicBool::new(false);
     thread::scope(|scope| {

@@ -15,13 +15,13 @@ fn count(range: Range) -> usize {
     range.inspect(|item| assert!(item.is_ok())).count()
 }
 
-fn is_removed<T>(told: Result<T, Error>) -> bool {
-    matches!(told, Err(Error::Removed))
+fn is_removed<T>(result: Result<T, Error>) -> bool {
+    matches!(result, Err(Error::TreeRemoved))
 }
 
 /// With data in tables, in memory being flushed, and in memory.
 #[test]
-fn a_removed_tree_is_there_no_more_but_for_who_looked_at_it_before() {
+fn removed_tree_is_visible_only_to_earlier_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     assert!(!db.remove_tree("a").unwrap(), "there is none");
@@ -33,8 +33,8 @@ fn a_removed_tree_is_there_no_more_but_for_who_looked_at_it_before() {
             db.compact().unwrap();
         }
     }
-    let (before, mut walk) = (db.snapshot(), a.range(..));
-    walk.next().unwrap().unwrap();
+    let (before, mut iter) = (db.snapshot(), a.range(..));
+    iter.next().unwrap().unwrap();
     let mut batch = db.batch();
     batch.put(&b, b"k", b"v");
     batch.put(&a, b"k", b"v");
@@ -44,9 +44,9 @@ fn a_removed_tree_is_there_no_more_but_for_who_looked_at_it_before() {
 
     let key = 1u32.to_be_bytes();
     assert!(is_removed(a.get(&key)) && is_removed(a.get_many(&[key])) && is_removed(a.put(&key, b"v")));
-    assert!(is_removed(a.delete(&key)) && is_removed(a.put_synced(&key, b"v")) && is_removed(a.add(&key, 1)));
+    assert!(is_removed(a.delete(&key)) && is_removed(a.put_synced(&key, b"v")) && is_removed(a.increment(&key, 1)));
     assert!(is_removed(a.compare_and_set(&key, None, None)) && is_removed(db.write(batch, Durability::Buffered)));
-    assert!(is_removed(a.range(..).next().unwrap()) && is_removed(a.prefix(b"").backwards().next().unwrap()));
+    assert!(is_removed(a.range(..).next().unwrap()) && is_removed(a.prefix(b"").reverse().next().unwrap()));
     assert!(is_removed(db.snapshot().get(&a, &key)) && is_removed(db.snapshot().range(&a, ..).next().unwrap()));
     assert_eq!(b.get(b"k").unwrap(), None, "none of a batch is made");
 
@@ -60,7 +60,7 @@ fn a_removed_tree_is_there_no_more_but_for_who_looked_at_it_before() {
         assert_eq!(before.get(&a, &key).unwrap().as_deref(), Some(&[0; 500][..]));
         db.compact().unwrap();
     }
-    assert_eq!(count(walk), 3499);
+    assert_eq!(count(iter), 3499);
     drop((a, b, again, before, db));
     let db = open(dir.path());
     assert_eq!(db.tree_names(), ["a", "b"]);
@@ -68,7 +68,7 @@ fn a_removed_tree_is_there_no_more_but_for_who_looked_at_it_before() {
 }
 
 #[test]
-fn a_removed_trees_space_is_given_back() {
+fn removing_a_tree_reclaims_its_space() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     let trees: Vec<Tree> = ["a", "b", "c"].into_iter().map(|name| db.tree(name).unwrap()).collect();
@@ -82,7 +82,7 @@ fn a_removed_trees_space_is_given_back() {
     trees.iter().for_each(|tree| put(tree, 0..200, 1));
     for (name, left) in [("b", 2), ("a", 1), ("c", 0)] {
         assert!(db.remove_tree(name).unwrap());
-        db.settle().unwrap();
+        db.wait_for_compaction().unwrap();
         let stats = db.stats();
         assert!(stats.table_bytes <= all * left / 3 + (300 << 10), "{left} of {all}: {stats:?}");
         let files = std::fs::read_dir(dir.path().join("tables")).unwrap();
@@ -94,7 +94,7 @@ fn a_removed_trees_space_is_given_back() {
 
 /// Nobody's keyspace is used again, however often trees go and the database is opened.
 #[test]
-fn no_tree_finds_what_one_before_it_had() {
+fn recreated_tree_is_always_empty() {
     let dir = tempfile::tempdir().unwrap();
     let stays = open(dir.path()).tree("stays").unwrap();
     put(&stays, 0..10, 1);
@@ -110,7 +110,7 @@ fn no_tree_finds_what_one_before_it_had() {
         assert!(db.remove_tree("t").unwrap());
         if round % 4 == 2 {
             assert_eq!(count(db.tree("t").unwrap().range(..)), 0);
-            db.settle().unwrap();
+            db.wait_for_compaction().unwrap();
             assert!(db.remove_tree("t").unwrap());
         }
         assert_eq!(count(db.tree("stays").unwrap().range(..)), 10);
@@ -118,18 +118,18 @@ fn no_tree_finds_what_one_before_it_had() {
 }
 
 #[test]
-fn what_snapshots_keep_in_memory_is_counted() {
+fn memory_held_by_snapshots_is_counted() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     let tree = db.tree("t").unwrap();
     put(&tree, 0..200, 1);
     let snapshot = db.snapshot();
     db.flush().unwrap();
-    let (held, all) = (db.stats().held_bytes, db.stats().memory_bytes());
+    let (held, all) = (db.stats().retained_bytes, db.stats().memory_bytes());
     assert!((200 * 500..300 * 500).contains(&held), "{held} bytes");
     assert_eq!(count(snapshot.range(&tree, ..)), 200);
     drop(snapshot);
     db.flush().unwrap();
-    assert_eq!(db.stats().held_bytes, 0);
+    assert_eq!(db.stats().retained_bytes, 0);
     assert!(db.stats().memory_bytes() < all);
 }

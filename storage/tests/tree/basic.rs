@@ -1,11 +1,11 @@
 //! The plain way of a write.
 
-use crate::harness::{Looked, look, versioned};
+use crate::harness::{CachedLookup, get_cached, versioned};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::sst::NEVER_MS;
-use ringkv_storage::tree::{Flushed, Lookup, Sought, Tree, Value};
+use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
 const K: KeyspaceId = KeyspaceId(1);
@@ -19,17 +19,17 @@ fn open(disk: &FaultDisk, seed: u64) -> Engine<FaultDisk> {
     block_on(Engine::open(disk.clone(), "store-0000", options(seed))).expect("opens")
 }
 
-fn at(index: u64) -> Flushed {
-    Flushed { index, term: 2, log_time_ms: index * 10, config_index: 1, config: Bytes::from_static(b"config") }
+fn flush_point(index: u64) -> FlushPoint {
+    FlushPoint { index, term: 2, log_time_ms: index * 10, config_index: 1, config: Bytes::from_static(b"config") }
 }
 
 fn get(tree: &Tree<FaultDisk>, key: &str) -> Option<(Vec<u8>, u64)> {
-    let now = look(tree, K, key.as_bytes());
+    let cached = get_cached(tree, K, key.as_bytes());
     let got = block_on(tree.get(K, key.as_bytes())).expect("readable");
-    match now {
-        Looked::Found(found) => assert_eq!(got.as_ref().map(versioned), Some(found)),
-        Looked::Absent => assert_eq!(got, None),
-        Looked::Disk => {}
+    match cached {
+        CachedLookup::Found(found) => assert_eq!(got.as_ref().map(versioned), Some(found)),
+        CachedLookup::Absent => assert_eq!(got, None),
+        CachedLookup::NeedsIo => {}
     }
     got.map(|Value { value, version, .. }| (value.to_vec(), version))
 }
@@ -39,7 +39,7 @@ fn put(tree: &Tree<FaultDisk>, index: u64, key: &str, value: &str) {
 }
 
 #[test]
-fn memtable_table_reopen_merge() {
+fn data_survives_flush_reopen_and_compaction() {
     let disk = FaultDisk::new(1);
     let engine = open(&disk, 1);
     let tree = engine.tree(SHARD);
@@ -48,137 +48,137 @@ fn memtable_table_reopen_merge() {
     put(&tree, 2, "b", "two");
     assert_eq!(get(&tree, "a"), Some((b"one".to_vec(), 1)));
     let sealed = vec![(KeyspaceId(0), Bytes::from_static(b"sessions"), Bytes::from_static(b"table"))];
-    block_on(tree.flush(at(2), sealed)).unwrap();
-    assert_eq!((tree.flushed(), tree.memtable_bytes(), engine.memtable_bytes()), (Some(at(2)), 0, 0));
+    block_on(tree.flush(flush_point(2), sealed)).unwrap();
+    assert_eq!((tree.flushed(), tree.memtable_bytes(), engine.memtable_bytes()), (Some(flush_point(2)), 0, 0));
     assert_eq!(get(&tree, "a"), Some((b"one".to_vec(), 1)));
     tree.delete(3, K, b"a");
     put(&tree, 4, "c", "");
     assert_eq!(get(&tree, "a"), None);
-    block_on(tree.flush(at(4), vec![])).unwrap();
+    block_on(tree.flush(flush_point(4), vec![])).unwrap();
     drop((tree, engine));
 
     let engine = open(&disk.crash_power(), 2);
     let tree = engine.tree(SHARD);
-    for merged in [false, true] {
+    for compacted in [false, true] {
         assert_eq!((get(&tree, "a"), get(&tree, "b")), (None, Some((b"two".to_vec(), 2))));
         assert_eq!(get(&tree, "c"), Some((vec![], 4)));
         let sealed = block_on(tree.get(KeyspaceId(0), b"sessions")).unwrap();
         assert_eq!(sealed, Some(Value { value: Bytes::from_static(b"table"), version: 2, expiry_ms: NEVER_MS }));
-        assert_eq!(tree.flushed(), Some(at(4)));
-        if !merged {
+        assert_eq!(tree.flushed(), Some(flush_point(4)));
+        if !compacted {
             assert_eq!(tree.table_count(), 2);
-            block_on(tree.settle()).unwrap();
+            block_on(tree.compact_fully()).unwrap();
         }
     }
     assert_eq!(tree.table_count(), 1);
     let files = disk.paths().into_iter().filter(|path| path.ends_with(".sst")).count();
-    assert_eq!((files, engine.stats().trash), (1, 0), "the old files are gone");
+    assert_eq!((files, engine.stats().obsolete_files), (1, 0), "the old files are gone");
 }
 
 #[test]
-fn a_batch_of_any_size_is_told_in_order() {
+fn multi_get_returns_results_in_order_for_any_batch_size() {
     let disk = FaultDisk::new(5);
     let engine = open(&disk, 1);
     let tree = engine.tree(SHARD);
     // Each third key in the memtable, each third in one that is being flushed, each third nowhere.
     (0..300).step_by(3).for_each(|n| put(&tree, n + 1, &format!("k{n}"), &format!("v{n}")));
-    let flush = tree.flush(at(301), vec![]);
+    let flush = tree.flush(flush_point(301), vec![]);
     (1..300).step_by(3).for_each(|n| put(&tree, 400 + n, &format!("k{n}"), &format!("v{n}")));
     let expected = |n: u64| (n % 3 < 2).then(|| format!("v{n}").into_bytes());
     let keys: Vec<Vec<u8>> = (0..300).map(|n| format!("k{n}").into_bytes()).collect();
     for count in [0, 1, 2, 15, 16, 17, 31, 32, 33, 300] {
-        let mut told = Vec::new();
-        tree.look(keys[..count].iter().map(|key| Sought::new(K, key)), |found| {
-            told.push(if let Lookup::Found { value, .. } = found { Some(value.to_vec()) } else { None });
+        let mut results = Vec::new();
+        tree.multi_get_cached(keys[..count].iter().map(|key| LookupKey::new(K, key)), |found| {
+            results.push(if let Lookup::Found { value, .. } = found { Some(value.to_vec()) } else { None });
         });
-        assert_eq!(told, (0..count as u64).map(expected).collect::<Vec<_>>(), "{count} keys");
+        assert_eq!(results, (0..count as u64).map(expected).collect::<Vec<_>>(), "{count} keys");
     }
     block_on(flush).unwrap();
 }
 
 /// A batch like one that the memtable had whole goes another way, up to the first key that is elsewhere.
 #[test]
-fn a_batch_finds_what_the_memtable_lacks_wherever_it_stands() {
+fn multi_get_handles_a_memtable_miss_at_any_position() {
     let disk = FaultDisk::new(7);
     let engine = open(&disk, 7);
     let tree = engine.tree(SHARD);
     let name = |n: usize| format!("{n:03}");
     (0..60).for_each(|n| put(&tree, 1 + n as u64, &name(n), "old"));
-    block_on(tree.flush(at(60), vec![])).unwrap();
+    block_on(tree.flush(flush_point(60), vec![])).unwrap();
     assert!((0..60).all(|n| get(&tree, &name(n)).is_some()), "every block is in the cache");
     (0..59).for_each(|n| put(&tree, 100 + n as u64, &name(n), "new"));
     tree.delete(200, K, name(10).as_bytes());
-    tree.put_until(201, K, name(11).as_bytes(), Bytes::from_static(b"for a time"), 5_000);
-    tree.put_until(202, K, name(12).as_bytes(), Bytes::from_static(b"for longer"), 5_001);
-    tree.advance(5_000);
+    tree.put_with_expiry(201, K, name(11).as_bytes(), Bytes::from_static(b"for a time"), 5_000);
+    tree.put_with_expiry(202, K, name(12).as_bytes(), Bytes::from_static(b"for longer"), 5_001);
+    tree.set_log_time(5_000);
     let versions = |numbers: &[usize]| {
-        let (names, mut seen) = (numbers.iter().map(|n| name(*n)).collect::<Vec<_>>(), Vec::new());
-        tree.look(names.iter().map(|name| Sought::new(K, name.as_bytes())), |found| {
-            seen.push(if let Lookup::Found { version, .. } = found { version } else { 0 });
+        let (names, mut results) = (numbers.iter().map(|n| name(*n)).collect::<Vec<_>>(), Vec::new());
+        tree.multi_get_cached(names.iter().map(|name| LookupKey::new(K, name.as_bytes())), |found| {
+            results.push(if let Lookup::Found { version, .. } = found { version } else { 0 });
         });
-        seen
+        results
     };
-    let there: Vec<usize> = (0..59).collect();
+    let present_keys: Vec<usize> = (0..59).collect();
     let mut newest: Vec<u64> = (100..159).collect();
     newest[10..=12].copy_from_slice(&[0, 0, 202]);
-    for place in 0..=59 {
+    for position in 0..=59 {
         for (missing, version) in [(59, 60), (999, 0)] {
-            assert_eq!((versions(&there), versions(&there)), (newest.clone(), newest.clone()));
-            let (mut numbers, mut expected) = (there.clone(), newest.clone());
-            numbers.insert(place, missing);
-            expected.insert(place, version);
-            assert_eq!(versions(&numbers), expected, "{missing} at {place}");
+            assert_eq!((versions(&present_keys), versions(&present_keys)), (newest.clone(), newest.clone()));
+            let (mut numbers, mut expected) = (present_keys.clone(), newest.clone());
+            numbers.insert(position, missing);
+            expected.insert(position, version);
+            assert_eq!(versions(&numbers), expected, "{missing} at {position}");
         }
     }
-    assert_eq!(versions(&there), newest);
-    tree.narrow(|_, key| key < &b"030"[..]);
-    assert_eq!(versions(&there).into_iter().filter(|version| *version > 0).count(), 28);
+    assert_eq!(versions(&present_keys), newest);
+    tree.restrict_keys(|_, key| key < &b"030"[..]);
+    assert_eq!(versions(&present_keys).into_iter().filter(|version| *version > 0).count(), 28);
 }
 
 /// The filter of the last run is asked before its index only while lookups find nothing: it makes no difference to what they tell.
 #[test]
-fn lookups_tell_the_same_whatever_was_looked_for_before() {
+fn lookup_results_do_not_depend_on_earlier_lookups() {
     let disk = FaultDisk::new(7);
     let engine = open(&disk, 1);
     let tree = engine.tree(SHARD);
-    let there = 0..1000_u64;
-    there.clone().for_each(|n| put(&tree, n + 1, &format!("{n:04}"), "value"));
-    block_on(tree.flush(at(1000), vec![])).unwrap();
-    let absent = || there.clone().map(|n| look(&tree, K, format!("{n:04}x").as_bytes()));
-    let present = || there.clone().map(|n| look(&tree, K, format!("{n:04}").as_bytes()));
+    let present_keys = 0..1000_u64;
+    present_keys.clone().for_each(|n| put(&tree, n + 1, &format!("{n:04}"), "value"));
+    block_on(tree.flush(flush_point(1000), vec![])).unwrap();
+    let absent = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}x").as_bytes()));
+    let present = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}").as_bytes()));
     for _ in 0..2 {
         // No block is in the cache, and one in 256 absent keys passes the filter.
-        assert!(present().all(|looked| looked == Looked::Disk));
-        assert!(absent().filter(|looked| *looked == Looked::Disk).count() < 40, "the filter is asked");
+        assert!(present().all(|result| result == CachedLookup::NeedsIo));
+        assert!(absent().filter(|result| *result == CachedLookup::NeedsIo).count() < 40, "the filter is asked");
     }
-    there.clone().for_each(|n| assert_eq!(get(&tree, &format!("{n:04}")), Some((b"value".to_vec(), n + 1))));
+    present_keys.clone().for_each(|n| assert_eq!(get(&tree, &format!("{n:04}")), Some((b"value".to_vec(), n + 1))));
     for _ in 0..2 {
-        assert!(present().all(|looked| matches!(looked, Looked::Found(_))));
-        assert!(absent().all(|looked| looked == Looked::Absent), "every block is in the cache");
+        assert!(present().all(|result| matches!(result, CachedLookup::Found(_))));
+        assert!(absent().all(|result| result == CachedLookup::Absent), "every block is in the cache");
     }
 }
 
 #[test]
-fn writes_of_one_index_are_done_in_their_order_and_only_large_values_keep_their_message() {
+fn write_batch_keeps_order_and_shares_only_large_values() {
     for count in [0, 1, 31, 32, 33, 64, 100] {
         let engines = [open(&FaultDisk::new(1), 1), open(&FaultDisk::new(1), 1)];
-        let [together, singly] = engines.each_ref().map(|engine| engine.tree(SHARD));
-        let whole = Bytes::from_iter((0..100_000).map(|n| n as u8));
+        let [batched, individual] = engines.each_ref().map(|engine| engine.tree(SHARD));
+        let buffer = Bytes::from_iter((0..100_000).map(|n| n as u8));
         let keys: Vec<String> = (0..count).map(|n| (n % 23).to_string()).collect();
         let writes = keys
             .iter()
             .enumerate()
-            .map(|(n, key)| (Sought::new(K, key.as_bytes()), (n % 5 < 4).then(|| &whole[n..2 * n])));
-        together.write_all(1, &whole, writes.clone());
+            .map(|(n, key)| (LookupKey::new(K, key.as_bytes()), (n % 5 < 4).then(|| &buffer[n..2 * n])));
+        batched.write_batch(1, &buffer, writes.clone());
         writes.for_each(|(key, value)| match value {
-            Some(value) => singly.put(1, K, key.key, Bytes::copy_from_slice(value)),
-            None => singly.delete(1, K, key.key),
+            Some(value) => individual.put(1, K, key.key, Bytes::copy_from_slice(value)),
+            None => individual.delete(1, K, key.key),
         });
-        keys.iter().for_each(|key| assert_eq!(get(&together, key), get(&singly, key), "{key} of {count}"));
+        keys.iter().for_each(|key| assert_eq!(get(&batched, key), get(&individual, key), "{key} of {count}"));
         assert_eq!(engines[0].memtable_bytes(), engines[1].memtable_bytes());
-        assert!(whole.is_unique());
-        together.write_all(2, &whole, [(Sought::new(K, b"large"), Some(&whole[7..]))].into_iter());
-        assert_eq!(get(&together, "large"), Some((whole[7..].to_vec(), 2)));
-        assert!(!whole.is_unique());
+        assert!(buffer.is_unique());
+        batched.write_batch(2, &buffer, [(LookupKey::new(K, b"large"), Some(&buffer[7..]))].into_iter());
+        assert_eq!(get(&batched, "large"), Some((buffer[7..].to_vec(), 2)));
+        assert!(!buffer.is_unique());
     }
 }

@@ -15,7 +15,7 @@ fn script(replica: &mut Replica) -> Result<(), StorageError> {
         }
         replica.flush()?;
         if round == 2 {
-            block_on(replica.tree.settle())?;
+            block_on(replica.tree.compact_fully())?;
         }
     }
     Ok(())
@@ -26,13 +26,13 @@ fn crash(disk: &FaultDisk, power: bool) -> FaultDisk {
 }
 
 #[test]
-fn at_every_change() {
+fn recovers_from_a_crash_at_every_write() {
     let mut crashes = 0;
     for (power, seed) in [(false, 1), (true, 2), (true, 3), (true, 4)] {
-        for changes in 0.. {
-            let disk = FaultDisk::new(seed * 1000 + changes);
+        for writes in 0.. {
+            let disk = FaultDisk::new(seed * 1000 + writes);
             let mut replica = Replica::new(disk.clone());
-            disk.crash_after_writes(changes);
+            disk.crash_after_writes(writes);
             if script(&mut replica).is_ok() {
                 break;
             }
@@ -51,12 +51,12 @@ fn at_every_change() {
 }
 
 #[test]
-fn at_every_change_of_the_first_opening() {
+fn recovers_from_a_crash_at_every_write_of_first_open() {
     for power in [false, true] {
         let mut opened = false;
-        for changes in 0..40 {
-            let disk = FaultDisk::new(changes + 7);
-            disk.crash_after_writes(changes);
+        for writes in 0..40 {
+            let disk = FaultDisk::new(writes + 7);
+            disk.crash_after_writes(writes);
             opened = crate::harness::open(&disk, 1).is_ok();
             let mut replica = Replica::new(crash(&disk, power));
             replica.write(1, b"k", Some(b"v"));
@@ -69,18 +69,18 @@ fn at_every_change_of_the_first_opening() {
 }
 
 #[test]
-fn at_every_change_of_a_recovery_again_and_again() {
-    for changes in (0..60).step_by(3) {
-        let disk = FaultDisk::new(changes);
+fn recovers_from_repeated_crashes_during_recovery() {
+    for writes in (0..60).step_by(3) {
+        let disk = FaultDisk::new(writes);
         let mut replica = Replica::new(disk.clone());
-        disk.crash_after_writes(changes);
+        disk.crash_after_writes(writes);
         let _ = script(&mut replica);
         let mut disk = crash(&disk, true);
-        for again in 0..12 {
-            disk.crash_after_writes(again);
-            let opened = crate::harness::open(&disk, 100 + again);
+        for attempt in 0..12 {
+            disk.crash_after_writes(attempt);
+            let opened = crate::harness::open(&disk, 100 + attempt);
             assert!(opened.is_ok() || disk.is_down(), "{:?}", opened.err());
-            disk = crash(&disk, again % 2 == 0);
+            disk = crash(&disk, attempt % 2 == 0);
         }
         replica.reopen(disk).expect("recovers");
         replica.check();

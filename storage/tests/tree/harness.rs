@@ -7,13 +7,13 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::sst::NEVER_MS;
 use ringkv_storage::sst::compress::Compression;
-use ringkv_storage::tree::{Flushed, Lookup, Sought, Tree, Value};
+use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
 pub const DIR: &str = "store-0000";
 pub const SHARD: ShardId = ShardId(3);
-pub const SEALED: KeyspaceId = KeyspaceId(0);
+pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
 
 pub type Map = BTreeMap<(KeyspaceId, Bytes), Value>;
 
@@ -30,13 +30,13 @@ pub struct Write {
 pub fn options(seed: u64) -> EngineOptions {
     EngineOptions {
         cache_bytes: 64 << 10,
-        keeps_blocks: true,
+        caches_blocks: true,
         memtable_bytes: 4 << 20,
         block_bytes: 512,
         runs_max: 3,
         table_bytes: 8 << 10,
         compression: Compression::Lz4,
-        last_compression: Compression::Zstd,
+        bottommost_compression: Compression::Zstd,
         seed,
     }
 }
@@ -46,19 +46,25 @@ pub fn log_time_ms(index: u64) -> u64 {
     index * 10
 }
 
-pub fn at(index: u64) -> Flushed {
-    Flushed { index, term: 2, log_time_ms: log_time_ms(index), config_index: 1, config: Bytes::from_static(b"config") }
+pub fn flush_point(index: u64) -> FlushPoint {
+    FlushPoint {
+        index,
+        term: 2,
+        log_time_ms: log_time_ms(index),
+        config_index: 1,
+        config: Bytes::from_static(b"config"),
+    }
 }
 
-pub fn sealed(index: u64) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-    vec![(SEALED, Bytes::from_static(b"sessions"), Bytes::copy_from_slice(&index.to_le_bytes()))]
+pub fn session_records(index: u64) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+    vec![(SYSTEM_KEYSPACE, Bytes::from_static(b"sessions"), Bytes::copy_from_slice(&index.to_le_bytes()))]
 }
 
 pub fn open(disk: &FaultDisk, seed: u64) -> Result<Engine<FaultDisk>, StorageError> {
-    open_as(disk, options(seed))
+    open_with(disk, options(seed))
 }
 
-pub fn open_as(disk: &FaultDisk, options: EngineOptions) -> Result<Engine<FaultDisk>, StorageError> {
+pub fn open_with(disk: &FaultDisk, options: EngineOptions) -> Result<Engine<FaultDisk>, StorageError> {
     block_on(Engine::open(disk.clone(), DIR, options))
 }
 
@@ -77,17 +83,17 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(disk: FaultDisk) -> Replica {
-        Replica::with(disk, options(0))
+        Replica::with_options(disk, options(0))
     }
 
-    pub fn with(disk: FaultDisk, options: EngineOptions) -> Replica {
-        let engine = open_as(&disk, options.clone()).expect("an empty disk opens");
+    pub fn with_options(disk: FaultDisk, options: EngineOptions) -> Replica {
+        let engine = open_with(&disk, options.clone()).expect("an empty disk opens");
         let tree = engine.tree(SHARD);
         Replica { disk, engine, tree, log: Vec::new(), acknowledged: 0, options, boots: 0 }
     }
 
     /// What indexes and filters may take.
-    pub fn room_bytes(&self) -> u64 {
+    pub fn pinned_budget_bytes(&self) -> u64 {
         (self.options.cache_bytes - self.options.cache_bytes / 8) as u64
     }
 
@@ -95,17 +101,17 @@ impl Replica {
     pub fn fork(&self, seed: u64) -> Replica {
         let disk = self.disk.fork(seed);
         let options = EngineOptions { seed: 1000 + seed, ..self.options.clone() };
-        let engine = open_as(&disk, options.clone()).expect("a sound disk opens");
+        let engine = open_with(&disk, options.clone()).expect("a sound disk opens");
         let tree = engine.tree(SHARD);
         let (log, acknowledged) = (self.log.clone(), self.acknowledged);
         Replica { disk, engine, tree, log, acknowledged, options, boots: 2000 }
     }
 
     pub fn write(&mut self, keyspace: u32, key: &[u8], value: Option<&[u8]>) {
-        self.write_until(keyspace, key, value, NEVER_MS);
+        self.write_with_expiry(keyspace, key, value, NEVER_MS);
     }
 
-    pub fn write_until(&mut self, keyspace: u32, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
+    pub fn write_with_expiry(&mut self, keyspace: u32, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
         let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
         self.log.push(Write { keyspace: KeyspaceId(keyspace), key, value, expiry_ms });
         apply(&self.tree, self.log.len() as u64, &self.log[self.log.len() - 1]);
@@ -117,22 +123,22 @@ impl Replica {
 
     pub fn flush(&mut self) -> Result<(), StorageError> {
         let index = self.index();
-        block_on(self.tree.flush(at(index), sealed(index)))?;
+        block_on(self.tree.flush(flush_point(index), session_records(index)))?;
         self.acknowledged = index;
         Ok(())
     }
 
     /// What the tree must say when it reflects the log up to its end and was last flushed at `flushed`.
     pub fn expected(&self, flushed: u64) -> Map {
-        self.expected_of(self.log.len(), flushed)
+        self.expected_after(self.log.len(), flushed)
     }
 
     /// What the tables must say when they were last flushed at `flushed`.
     pub fn expected_at(&self, flushed: u64) -> Map {
-        self.expected_of(flushed as usize, flushed)
+        self.expected_after(flushed as usize, flushed)
     }
 
-    fn expected_of(&self, writes: usize, flushed: u64) -> Map {
+    fn expected_after(&self, writes: usize, flushed: u64) -> Map {
         let (mut map, now_ms) = (Map::new(), log_time_ms(writes as u64));
         for (version, write) in (1..).zip(&self.log[..writes]) {
             let key = (write.keyspace, write.key.clone());
@@ -142,7 +148,7 @@ impl Replica {
                 None => map.remove(&key),
             };
         }
-        for (keyspace, key, value) in sealed(flushed).into_iter().filter(|_| flushed > 0) {
+        for (keyspace, key, value) in session_records(flushed).into_iter().filter(|_| flushed > 0) {
             map.insert((keyspace, key), Value { value, version: flushed, expiry_ms: NEVER_MS });
         }
         map
@@ -151,19 +157,19 @@ impl Replica {
     /// Goes on with `disk`, as after a restart: opens, checks that nothing acknowledged is gone, redoes the log.
     pub fn reopen(&mut self, disk: FaultDisk) -> Result<(), StorageError> {
         self.boots += 1;
-        self.engine = open_as(&disk, EngineOptions { seed: self.boots, ..self.options.clone() })?;
+        self.engine = open_with(&disk, EngineOptions { seed: self.boots, ..self.options.clone() })?;
         self.disk = disk;
         self.tree = self.engine.tree(SHARD);
         let flushed = self.tree.flushed();
         let index = flushed.as_ref().map_or(0, |flushed| flushed.index);
         assert!(index >= self.acknowledged, "flushed up to {}, found {index}", self.acknowledged);
-        assert!(flushed.is_none() || flushed == Some(at(index)));
-        self.redo();
+        assert!(flushed.is_none() || flushed == Some(flush_point(index)));
+        self.replay();
         Ok(())
     }
 
     /// Applies what the log holds behind the flushed index.
-    pub fn redo(&mut self) {
+    pub fn replay(&mut self) {
         let index = self.tree.flushed().map_or(0, |flushed| flushed.index);
         for (version, write) in (1..).zip(&self.log).skip(index as usize) {
             apply(&self.tree, version, write);
@@ -175,30 +181,30 @@ impl Replica {
     pub fn check(&self) {
         let flushed = self.tree.flushed().map_or(0, |flushed| flushed.index);
         let expected = self.expected(flushed);
-        assert_eq!(walk(&self.tree).expect("readable"), expected);
+        assert_eq!(scan_all(&self.tree).expect("readable"), expected);
         check_gets(&self.tree, &expected, &self.log);
     }
 }
 
 /// What [`Tree::look`] finds, kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Looked {
+pub enum CachedLookup {
     /// Version and value.
     Found((u64, Bytes)),
     Absent,
-    Disk,
+    NeedsIo,
 }
 
-pub fn look<D: Disk>(tree: &Tree<D>, keyspace: KeyspaceId, key: &[u8]) -> Looked {
-    let mut looked = None;
-    tree.look([Sought::new(keyspace, key)], |found| {
-        looked = Some(match found {
-            Lookup::Found { version, value } => Looked::Found((version, Bytes::copy_from_slice(value))),
-            Lookup::Absent => Looked::Absent,
-            Lookup::Disk => Looked::Disk,
+pub fn get_cached<D: Disk>(tree: &Tree<D>, keyspace: KeyspaceId, key: &[u8]) -> CachedLookup {
+    let mut result = None;
+    tree.multi_get_cached([LookupKey::new(keyspace, key)], |found| {
+        result = Some(match found {
+            Lookup::Found { version, value } => CachedLookup::Found((version, Bytes::copy_from_slice(value))),
+            Lookup::Absent => CachedLookup::Absent,
+            Lookup::NeedsIo => CachedLookup::NeedsIo,
         });
     });
-    looked.expect("heard of the key")
+    result.expect("heard of the key")
 }
 
 pub fn versioned(value: &Value) -> (u64, Bytes) {
@@ -208,10 +214,10 @@ pub fn versioned(value: &Value) -> (u64, Bytes) {
 pub fn check_gets(tree: &Tree<FaultDisk>, expected: &Map, log: &[Write]) {
     for write in log {
         let want = expected.get(&(write.keyspace, write.key.clone())).cloned();
-        match look(tree, write.keyspace, &write.key) {
-            Looked::Found(found) => assert_eq!(Some(found), want.as_ref().map(versioned)),
-            Looked::Absent => assert_eq!(None, want),
-            Looked::Disk => {}
+        match get_cached(tree, write.keyspace, &write.key) {
+            CachedLookup::Found(found) => assert_eq!(Some(found), want.as_ref().map(versioned)),
+            CachedLookup::Absent => assert_eq!(None, want),
+            CachedLookup::NeedsIo => {}
         }
         assert_eq!(block_on(tree.get(write.keyspace, &write.key)).expect("readable"), want);
     }
@@ -219,14 +225,14 @@ pub fn check_gets(tree: &Tree<FaultDisk>, expected: &Map, log: &[Write]) {
 
 fn apply(tree: &Tree<FaultDisk>, index: u64, write: &Write) {
     match &write.value {
-        Some(value) => tree.put_until(index, write.keyspace, &write.key, value.clone(), write.expiry_ms),
+        Some(value) => tree.put_with_expiry(index, write.keyspace, &write.key, value.clone(), write.expiry_ms),
         None => tree.delete(index, write.keyspace, &write.key),
     }
-    tree.advance(log_time_ms(index));
+    tree.set_log_time(log_time_ms(index));
 }
 
 /// All of a tree, in order.
-pub fn walk(tree: &Tree<FaultDisk>) -> Result<Map, StorageError> {
+pub fn scan_all(tree: &Tree<FaultDisk>) -> Result<Map, StorageError> {
     let (mut iter, mut map) = (tree.iter(), Map::new());
     while let Some((keyspace, key, value)) = block_on(iter.next())? {
         let last = map.last_key_value().map(|(key, _)| key.clone());

@@ -3,7 +3,7 @@
 use crate::harness::{self, DIR, Replica, SHARD, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
-use ringkv_storage::manifest::{TreeRecord, look};
+use ringkv_storage::manifest::{TreeRecord, read_trees};
 use ringkv_storage::sst::compress::Compression;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::properties::Properties;
@@ -14,8 +14,8 @@ pub const KEYS: u8 = 128;
 
 /// A flush is enough for a merge, and tables are as small as files can be: 250 KB are enough for a level between.
 pub fn options(seed: u64) -> EngineOptions {
-    let (compression, last_compression) = (Compression::None, Compression::None);
-    EngineOptions { runs_max: 1, table_bytes: 4096, compression, last_compression, ..harness::options(seed) }
+    let (compression, bottommost_compression) = (Compression::None, Compression::None);
+    EngineOptions { runs_max: 1, table_bytes: 4096, compression, bottommost_compression, ..harness::options(seed) }
 }
 
 /// Far from the key before and behind it, so that tables have room between them.
@@ -25,27 +25,27 @@ pub fn key(n: u8) -> [u8; 3] {
 
 /// A tree whose every key lies in the last level.
 pub fn base() -> Replica {
-    let mut replica = Replica::with(FaultDisk::new(1), options(0));
+    let mut replica = Replica::with_options(FaultDisk::new(1), options(0));
     // Twice: what lies above nothing is moved as the one table that it is.
     for bytes in [100, 2000] {
         for n in 0..KEYS {
             replica.write(1, &key(n), Some(&vec![n; bytes]));
         }
         replica.flush().expect("flushes");
-        block_on(replica.tree.settle()).expect("merges");
+        block_on(replica.tree.compact_fully()).expect("merges");
     }
     replica
 }
 
 /// Flushes are written as they are, and what nothing lies below could be moved as it is.
 #[test]
-fn keys_written_in_their_order_are_made_smaller_too() {
-    let mut replica = Replica::with(FaultDisk::new(1), harness::options(0));
+fn sequentially_written_keys_are_compressed_too() {
+    let mut replica = Replica::with_options(FaultDisk::new(1), harness::options(0));
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
     replica.flush().expect("flushes");
-    block_on(replica.tree.settle()).expect("merges");
+    block_on(replica.tree.compact_fully()).expect("merges");
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =
         table_files(&replica.disk).iter().filter_map(|path| replica.disk.peek(path)).map(|file| file.len()).sum();
@@ -53,14 +53,14 @@ fn keys_written_in_their_order_are_made_smaller_too() {
 }
 
 /// What the manifest says of the tree.
-pub fn record(disk: &FaultDisk) -> TreeRecord {
-    let trees = block_on(look(disk, DIR, true)).expect("a sound manifest");
+pub fn tree_record(disk: &FaultDisk) -> TreeRecord {
+    let trees = block_on(read_trees(disk, DIR, true)).expect("a sound manifest");
     trees.get(&SHARD).cloned().unwrap_or_default()
 }
 
 /// The level of each table file.
 pub fn levels(disk: &FaultDisk) -> BTreeMap<u64, u8> {
-    record(disk).tables.into_iter().map(|table| (table.place.number, table.level)).collect()
+    tree_record(disk).tables.into_iter().map(|table| (table.file.number, table.level)).collect()
 }
 
 /// The footer of a table file.
@@ -80,12 +80,12 @@ pub fn tombstones(disk: &FaultDisk) -> u64 {
 }
 
 /// The directory holds what the manifest names and nothing else.
-pub fn assert_no_strangers(disk: &FaultDisk) {
-    let trees = block_on(look(disk, DIR, true)).expect("a sound manifest");
+pub fn assert_no_orphans(disk: &FaultDisk) {
+    let trees = block_on(read_trees(disk, DIR, true)).expect("a sound manifest");
     let tables = trees.values().flat_map(|tree| &tree.tables);
-    let mut named: Vec<String> = tables.map(|table| format!("{DIR}/tables/{:016x}.sst", table.place.number)).collect();
-    named.sort();
-    assert_eq!(table_files(disk), named, "tables");
+    let mut listed: Vec<String> = tables.map(|table| format!("{DIR}/tables/{:016x}.sst", table.file.number)).collect();
+    listed.sort();
+    assert_eq!(table_files(disk), listed, "tables");
     let others: Vec<String> = disk.paths().into_iter().filter(|path| !path.contains("/tables/")).collect();
     let manifests = others.iter().filter(|path| path.contains("/MANIFEST-")).count();
     assert_eq!((manifests, others.len()), (1, 2), "one manifest and CURRENT: {others:?}");

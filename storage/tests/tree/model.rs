@@ -1,14 +1,14 @@
 //! Random histories against a plain map.
 
-use crate::harness::{Map, Replica, SHARD, log_time_ms, open, options, table_files, walk};
-use crate::levels::{assert_no_strangers, base, levels};
-use crate::snapshot::{ids, ship};
+use crate::harness::{Map, Replica, SHARD, log_time_ms, open, options, scan_all, table_files};
+use crate::levels::{assert_no_orphans, base, levels};
+use crate::snapshot::{ids, transfer};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
-use ringkv_storage::tree::{Span, TableSet, TreeIter, Value, Way};
+use ringkv_storage::tree::{Direction, KeyRange, TableSet, TreeIter, Value};
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
 use std::ops::Bound;
@@ -17,24 +17,24 @@ use std::ops::Bound;
 enum Step {
     Put(u32, u8, u16),
     /// Gone so many writes later.
-    PutFor(u32, u8, u64),
+    PutWithTtl(u32, u8, u64),
     Delete(u32, u8),
     Flush,
     /// The most urgent merge.
-    Merge,
+    Compact,
     /// All merges.
-    Settle,
+    CompactFully,
     /// A walk over a part of the tree is begun, and goes on whatever happens to the tree.
-    Walk(u32, Option<u8>, Option<u8>, bool),
+    OpenIter(u32, Option<u8>, Option<u8>, bool),
     /// All walks go so many keys on.
-    GoOn(u8),
+    AdvanceIters(u8),
     /// The tables are pinned, to be shipped by the next step of this kind.
-    Ship,
+    TransferSnapshot,
     Restart,
     Kill,
     PowerCut,
     /// The machine stops after so many changes of the disk, whatever is being done then.
-    StopAfter(u64),
+    CrashAfter(u64),
     /// So many changes later the disk fails everything, until the next flush or merge has failed.
     FailAfter(u64),
 }
@@ -42,36 +42,36 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         30 => (0u32..3, any::<u8>(), 0u16..700).prop_map(|(keyspace, key, bytes)| Step::Put(keyspace, key, bytes)),
-        10 => (0u32..3, any::<u8>(), 0u64..40).prop_map(|(keyspace, key, writes)| Step::PutFor(keyspace, key, writes)),
+        10 => (0u32..3, any::<u8>(), 0u64..40).prop_map(|(keyspace, key, writes)| Step::PutWithTtl(keyspace, key, writes)),
         8 => (0u32..3, any::<u8>()).prop_map(|(keyspace, key)| Step::Delete(keyspace, key)),
         5 => Just(Step::Flush),
-        4 => Just(Step::Merge),
-        1 => Just(Step::Settle),
+        4 => Just(Step::Compact),
+        1 => Just(Step::CompactFully),
         3 => (0u32..3, any::<Option<u8>>(), any::<Option<u8>>(), any::<bool>())
-            .prop_map(|(keyspace, from, to, down)| Step::Walk(keyspace, from, to, down)),
-        3 => (0u8..40).prop_map(Step::GoOn),
-        3 => Just(Step::Ship),
+            .prop_map(|(keyspace, from, to, reverse)| Step::OpenIter(keyspace, from, to, reverse)),
+        3 => (0u8..40).prop_map(Step::AdvanceIters),
+        3 => Just(Step::TransferSnapshot),
         1 => Just(Step::Restart),
         1 => Just(Step::Kill),
         1 => Just(Step::PowerCut),
-        1 => (0u64..16).prop_map(Step::StopAfter),
+        1 => (0u64..16).prop_map(Step::CrashAfter),
         2 => (0u64..12).prop_map(Step::FailAfter),
     ]
 }
 
 /// A walk, and what it has still to say.
-struct Held {
-    walk: TreeIter<FaultDisk>,
-    left: Vec<(KeyspaceId, Bytes, Value)>,
-    merges: u64,
+struct TrackedIter {
+    iter: TreeIter<FaultDisk>,
+    remaining: Vec<(KeyspaceId, Bytes, Value)>,
+    compactions: u64,
 }
 
-impl Held {
+impl TrackedIter {
     /// Goes so many keys on; false at the end.
-    fn go_on(&mut self, keys: usize) -> bool {
+    fn advance(&mut self, keys: usize) -> bool {
         for _ in 0..keys {
-            let got = block_on(self.walk.next()).expect("readable");
-            assert_eq!(got, self.left.pop(), "the walk changed");
+            let got = block_on(self.iter.next()).expect("readable");
+            assert_eq!(got, self.remaining.pop(), "the walk changed");
             if got.is_none() {
                 return false;
             }
@@ -82,34 +82,34 @@ impl Held {
 
 /// What happened in all runs of a test.
 #[derive(Default)]
-struct Seen {
+struct Coverage {
     /// Walks that ended after merges that came behind their beginning.
-    held: Cell<u64>,
+    iters_across_compaction: Cell<u64>,
     /// Snapshots installed after such merges.
-    shipped: Cell<u64>,
+    snapshots: Cell<u64>,
     /// Openings of trees with a level between.
-    between: Cell<u64>,
+    middle_level: Cell<u64>,
     /// Steps after which there was no room for all indexes and filters.
-    far: Cell<u64>,
+    unpinned: Cell<u64>,
 }
 
 struct Run<'s> {
     replica: Replica,
     /// Names are of so many keys.
     keys: u8,
-    walks: Vec<Held>,
+    iters: Vec<TrackedIter>,
     pinned: Option<(TableSet<FaultDisk>, Map, u64)>,
-    seen: &'s Seen,
+    coverage: &'s Coverage,
     power: bool,
     failing: bool,
 }
 
 impl<'s> Run<'s> {
-    fn new(replica: Replica, keys: u8, seen: &'s Seen) -> Run<'s> {
-        Run { replica, keys, walks: Vec::new(), pinned: None, seen, power: false, failing: false }
+    fn new(replica: Replica, keys: u8, coverage: &'s Coverage) -> Run<'s> {
+        Run { replica, keys, iters: Vec::new(), pinned: None, coverage, power: false, failing: false }
     }
 
-    fn name(&self, key: u8) -> [u8; 3] {
+    fn key_bytes(&self, key: u8) -> [u8; 3] {
         [b'k', key % self.keys, 0]
     }
 
@@ -117,97 +117,99 @@ impl<'s> Run<'s> {
         match step {
             Step::Put(keyspace, key, bytes) => {
                 let value = vec![self.replica.index() as u8; usize::from(*bytes)];
-                self.replica.write(*keyspace, &self.name(*key), Some(&value));
+                self.replica.write(*keyspace, &self.key_bytes(*key), Some(&value));
             }
-            Step::PutFor(keyspace, key, writes) => {
+            Step::PutWithTtl(keyspace, key, writes) => {
                 let expiry_ms = log_time_ms(self.replica.index() + writes);
-                self.replica.write_until(*keyspace, &self.name(*key), Some(b"for a while"), expiry_ms);
+                self.replica.write_with_expiry(*keyspace, &self.key_bytes(*key), Some(b"for a while"), expiry_ms);
             }
-            Step::Delete(keyspace, key) => self.replica.write(*keyspace, &self.name(*key), None),
+            Step::Delete(keyspace, key) => self.replica.write(*keyspace, &self.key_bytes(*key), None),
             Step::Flush if self.replica.index() == 0 => {}
             Step::Flush => {
                 let flushed = self.replica.flush();
-                self.outcome(flushed.is_ok());
+                self.after_job(flushed.is_ok());
             }
-            Step::Merge => {
-                let merged = block_on(self.replica.tree.merge());
-                self.outcome(merged.is_ok());
+            Step::Compact => {
+                let compacted = block_on(self.replica.tree.compact());
+                self.after_job(compacted.is_ok());
             }
-            Step::Settle => {
-                let merged = block_on(self.replica.tree.settle());
-                self.outcome(merged.is_ok());
+            Step::CompactFully => {
+                let compacted = block_on(self.replica.tree.compact_fully());
+                self.after_job(compacted.is_ok());
             }
-            Step::Walk(..) | Step::GoOn(_) | Step::Ship if self.replica.disk.is_down() => {}
-            Step::Walk(keyspace, from, to, down) => self.begin(KeyspaceId(*keyspace), *from, *to, *down),
-            Step::GoOn(keys) => self.go_on(usize::from(*keys)),
-            Step::Ship => self.ship(),
-            Step::Restart => self.reopen(self.replica.disk.alive()),
+            Step::OpenIter(..) | Step::AdvanceIters(_) | Step::TransferSnapshot if self.replica.disk.is_down() => {}
+            Step::OpenIter(keyspace, from, to, reverse) => self.open_iter(KeyspaceId(*keyspace), *from, *to, *reverse),
+            Step::AdvanceIters(keys) => self.advance_iters(usize::from(*keys)),
+            Step::TransferSnapshot => self.transfer_snapshot(),
+            Step::Restart => self.reopen(self.replica.disk.live_handle()),
             Step::Kill => self.reopen(self.replica.disk.crash_process()),
             Step::PowerCut => self.reopen(self.replica.disk.crash_power()),
-            Step::StopAfter(changes) => self.replica.disk.crash_after_writes(*changes),
+            Step::CrashAfter(changes) => self.replica.disk.crash_after_writes(*changes),
             Step::FailAfter(changes) => {
                 self.replica.disk.fail_after(*changes);
                 self.failing = true;
             }
         }
-        self.check_room();
+        self.check_pinned_budget();
     }
 
     /// What is in memory of indexes and filters is what there is room for, when nobody looks at older tables.
-    fn check_room(&self) {
-        let (bytes, most) = (self.replica.engine.stats().mapped_bytes, self.replica.room_bytes());
-        assert!(bytes <= most || !self.walks.is_empty() || self.pinned.is_some(), "{bytes} of {most}");
+    fn check_pinned_budget(&self) {
+        let (bytes, max) = (self.replica.engine.stats().mapped_bytes, self.replica.pinned_budget_bytes());
+        assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} of {max}");
         let has_tables = self.replica.tree.table_count() > 0;
-        self.seen.far.set(self.seen.far.get() + u64::from(has_tables && most < 4 << 10));
+        self.coverage.unpinned.set(self.coverage.unpinned.get() + u64::from(has_tables && max < 4 << 10));
     }
 
-    fn begin(&mut self, keyspace: KeyspaceId, from: Option<u8>, to: Option<u8>, down: bool) {
-        let (from, to) = (from.map(|key| self.name(key)), to.map(|key| self.name(key)));
+    fn open_iter(&mut self, keyspace: KeyspaceId, from: Option<u8>, to: Option<u8>, reverse: bool) {
+        let (from, to) = (from.map(|key| self.key_bytes(key)), to.map(|key| self.key_bytes(key)));
         let start = from.as_ref().map_or(Bound::Unbounded, |key| Bound::Included(key.as_slice()));
         let end = to.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_slice()));
-        let way = if down { Way::Down } else { Way::Up };
-        let walk = self.replica.tree.range(Span::of(keyspace, start, end), way);
+        let direction = if reverse { Direction::Reverse } else { Direction::Forward };
+        let iter = self.replica.tree.range(KeyRange::of(keyspace, start, end), direction);
         let inside = |key: &[u8]| from.is_none_or(|from| *key >= from[..]) && to.is_none_or(|to| *key < to[..]);
         let all = self.replica.expected(self.replica.tree.flushed().map_or(0, |at| at.index));
-        let part = all.into_iter().filter(|((held, key), _)| *held == keyspace && inside(key));
-        let mut left: Vec<_> = part.map(|((keyspace, key), value)| (keyspace, key, value)).collect();
+        let part = all.into_iter().filter(|((entry_keyspace, key), _)| *entry_keyspace == keyspace && inside(key));
+        let mut remaining: Vec<_> = part.map(|((keyspace, key), value)| (keyspace, key, value)).collect();
         // What comes first is popped last.
-        if way == Way::Up {
-            left.reverse();
+        if direction == Direction::Forward {
+            remaining.reverse();
         }
-        self.walks.push(Held { walk, left, merges: self.replica.engine.stats().merges });
+        self.iters.push(TrackedIter { iter, remaining, compactions: self.replica.engine.stats().compactions });
     }
 
-    fn go_on(&mut self, keys: usize) {
-        let (merges, seen) = (self.replica.engine.stats().merges, self.seen);
-        self.walks.retain_mut(|held| {
-            let goes_on = held.go_on(keys);
-            seen.held.set(seen.held.get() + u64::from(!goes_on && held.merges < merges));
-            goes_on
+    fn advance_iters(&mut self, keys: usize) {
+        let (compactions, coverage) = (self.replica.engine.stats().compactions, self.coverage);
+        self.iters.retain_mut(|tracked| {
+            let has_more = tracked.advance(keys);
+            coverage.iters_across_compaction.set(
+                coverage.iters_across_compaction.get() + u64::from(!has_more && tracked.compactions < compactions),
+            );
+            has_more
         });
     }
 
     /// Pins the tables; when some were, they become another engine's.
-    fn ship(&mut self) {
-        let merges = self.replica.engine.stats().merges;
-        let Some((set, expected, then)) = self.pinned.take() else {
+    fn transfer_snapshot(&mut self) {
+        let compactions = self.replica.engine.stats().compactions;
+        let Some((set, expected, compactions_at_pin)) = self.pinned.take() else {
             let set = self.replica.tree.tables();
-            let flushed = set.at().index;
+            let flushed = set.flush_point().index;
             let expected = self.replica.expected_at(flushed);
-            self.pinned = Some((set, expected, merges));
+            self.pinned = Some((set, expected, compactions));
             return;
         };
-        let engine = open(&FaultDisk::new(merges), 1).expect("opens");
+        let engine = open(&FaultDisk::new(compactions), 1).expect("opens");
         let tree = engine.tree(SHARD);
         let receiver = tree.receive();
-        assert!(ship(&set, &receiver, usize::MAX).expect("ships"));
-        block_on(receiver.install(set.at(), &ids(&set))).expect("installs");
-        assert_eq!(walk(&tree).expect("readable"), expected, "the pinned tables changed");
-        self.seen.shipped.set(self.seen.shipped.get() + u64::from(then < merges));
+        assert!(transfer(&set, &receiver, usize::MAX).expect("ships"));
+        block_on(receiver.install(set.flush_point(), &ids(&set))).expect("installs");
+        assert_eq!(scan_all(&tree).expect("readable"), expected, "the pinned tables changed");
+        self.coverage.snapshots.set(self.coverage.snapshots.get() + u64::from(compactions_at_pin < compactions));
     }
 
     /// A flush or merge ended: a machine that stopped meanwhile starts again, a failing disk heals.
-    fn outcome(&mut self, ok: bool) {
+    fn after_job(&mut self, ok: bool) {
         if self.replica.disk.is_down() {
             self.power = !self.power;
             let disk = if self.power { self.replica.disk.crash_power() } else { self.replica.disk.crash_process() };
@@ -223,58 +225,58 @@ impl<'s> Run<'s> {
         disk.heal();
         self.failing = false;
         // Handles of the dead process read nothing.
-        (self.walks, self.pinned) = (Vec::new(), None);
+        (self.iters, self.pinned) = (Vec::new(), None);
         self.replica.reopen(disk).expect("crashes and reported errors leave nothing damaged");
         self.replica.check();
         let (files, tables) = (table_files(&self.replica.disk).len(), self.replica.tree.table_count());
         assert_eq!(files, tables, "no orphan outlives the opening");
-        let between = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
-        self.seen.between.set(self.seen.between.get() + u64::from(between));
+        let has_middle_level = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
+        self.coverage.middle_level.set(self.coverage.middle_level.get() + u64::from(has_middle_level));
     }
 
     /// The disk is well again, walks end: everything is as it must be, and nothing is left behind.
-    fn end(mut self) {
+    fn finish(mut self) {
         if self.replica.disk.is_down() {
             let disk = self.replica.disk.crash_power();
             self.reopen(disk);
         }
         self.replica.disk.heal();
         self.replica.check();
-        self.go_on(usize::MAX);
+        self.advance_iters(usize::MAX);
         self.pinned = None;
         self.replica.write(1, b"the last", Some(b"write"));
         self.replica.flush().expect("flushes");
         self.replica.check();
-        assert_no_strangers(&self.replica.disk);
+        assert_no_orphans(&self.replica.disk);
     }
 }
 
-fn histories(cases: u32, steps: usize, begin: impl Fn(u64) -> Replica, keys: u8) -> Seen {
-    let (seen, persistence) = (Seen::default(), None);
+fn run_histories(cases: u32, steps: usize, new_replica: impl Fn(u64) -> Replica, keys: u8) -> Coverage {
+    let (coverage, persistence) = (Coverage::default(), None);
     let config =
         ProptestConfig { cases, max_shrink_iters: 2000, failure_persistence: persistence, ..ProptestConfig::default() };
     let input = (any::<u64>(), prop::collection::vec(step(), 1..steps));
-    let ran = TestRunner::new(config).run(&input, |(seed, steps)| {
-        let replica = begin(seed);
+    let result = TestRunner::new(config).run(&input, |(seed, steps)| {
+        let replica = new_replica(seed);
         replica.disk.set_yields((seed % 3) as u32);
-        let mut run = Run::new(replica, keys, &seen);
+        let mut run = Run::new(replica, keys, &coverage);
         steps.iter().for_each(|step| run.step(step));
-        run.end();
+        run.finish();
         Ok(())
     });
-    ran.unwrap_or_else(|failure| panic!("{failure}"));
-    seen
+    result.unwrap_or_else(|failure| panic!("{failure}"));
+    coverage
 }
 
 #[test]
-fn the_tree_is_the_log() {
+fn tree_matches_the_model() {
     // With room for all indexes and filters, for few, for none.
-    let begin = |seed: u64| {
+    let new_replica = |seed: u64| {
         let cache_bytes = [64 << 10, 4 << 10, 2 << 10, 0][(seed >> 8) as usize % 4];
-        Replica::with(FaultDisk::new(seed), EngineOptions { cache_bytes, ..options(0) })
+        Replica::with_options(FaultDisk::new(seed), EngineOptions { cache_bytes, ..options(0) })
     };
-    let seen = histories(96, 150, begin, 40);
-    let counts = (seen.held.get(), seen.shipped.get(), seen.far.get());
+    let coverage = run_histories(96, 150, new_replica, 40);
+    let counts = (coverage.iters_across_compaction.get(), coverage.snapshots.get(), coverage.unpinned.get());
     assert!(
         counts.0 > 5 && counts.1 > 2 && counts.2 > 20,
         "{counts:?} walks and snapshots held over merges, far tables"
@@ -283,9 +285,9 @@ fn the_tree_is_the_log() {
 
 /// From a tree that has just outgrown its last level.
 #[test]
-fn a_tree_of_levels_is_the_log() {
+fn multi_level_tree_matches_the_model() {
     let base = base();
-    let seen = histories(64, 150, |seed| base.fork(seed), crate::levels::KEYS);
-    let counts = (seen.held.get(), seen.shipped.get(), seen.between.get());
+    let coverage = run_histories(64, 150, |seed| base.fork(seed), crate::levels::KEYS);
+    let counts = (coverage.iters_across_compaction.get(), coverage.snapshots.get(), coverage.middle_level.get());
     assert!(counts.0 > 5 && counts.1 > 2 && counts.2 > 20, "{counts:?}: walks, snapshots, levels between");
 }

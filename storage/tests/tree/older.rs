@@ -1,6 +1,6 @@
 //! A store that an older ringkv wrote (FORMAT.md §2.7, §3.2): its files are in `fixtures/version-1`.
 
-use crate::harness::{DIR, Looked, Replica, SHARD, look, open, table_files, walk};
+use crate::harness::{CachedLookup, DIR, Replica, SHARD, get_cached, open, scan_all, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_storage::error::StorageError;
@@ -14,7 +14,7 @@ const FILES: [(&str, &[u8]); 4] = [
 ];
 
 /// What was written then.
-fn history(replica: &mut Replica) {
+fn write_history(replica: &mut Replica) {
     for round in 0..2u8 {
         for key in 0..120u8 {
             let value = vec![round.wrapping_mul(31) ^ key; 20 + usize::from(key)];
@@ -25,7 +25,7 @@ fn history(replica: &mut Replica) {
     }
 }
 
-async fn copy(disk: &FaultDisk) -> Result<(), StorageError> {
+async fn copy_fixtures(disk: &FaultDisk) -> Result<(), StorageError> {
     for dir in [DIR.to_owned(), format!("{DIR}/tables")] {
         disk.create_dir(&dir).await?;
     }
@@ -43,27 +43,27 @@ async fn copy(disk: &FaultDisk) -> Result<(), StorageError> {
 }
 
 /// The old store, with the log it was made from.
-fn old() -> Replica {
+fn v1_replica() -> Replica {
     let mut replica = Replica::new(FaultDisk::new(1));
-    history(&mut replica);
+    write_history(&mut replica);
     replica.acknowledged = replica.index();
     let disk = FaultDisk::new(2);
-    block_on(copy(&disk)).expect("an empty disk takes files");
+    block_on(copy_fixtures(&disk)).expect("an empty disk takes files");
     replica.reopen(disk).expect("an older format is read");
     replica
 }
 
 #[test]
-fn is_read_and_becomes_todays_by_merging() {
-    let mut replica = old();
+fn v1_store_is_readable_and_upgraded_by_compaction() {
+    let mut replica = v1_replica();
     replica.check();
-    assert_eq!((replica.engine.stats().tables_without_filter, replica.tree.damage().is_none()), (0, true));
-    assert_eq!(look(&replica.tree, KeyspaceId(1), b"a shared beginning/x"), Looked::Absent);
+    assert_eq!((replica.engine.stats().tables_without_filter, replica.tree.corruption().is_none()), (0, true));
+    assert_eq!(get_cached(&replica.tree, KeyspaceId(1), b"a shared beginning/x"), CachedLookup::Absent);
     let version = |path: &str| replica.disk.peek(path).map(|bytes| bytes[bytes.len() - 124]);
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(1)));
     replica.write(1, b"new", Some(b"value"));
     replica.flush().expect("flushes");
-    block_on(replica.tree.settle()).expect("merges");
+    block_on(replica.tree.compact_fully()).expect("merges");
     replica.check();
     let version = |path: &str| replica.disk.peek(path).map(|bytes| bytes[bytes.len() - 124]);
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(2)));
@@ -72,17 +72,17 @@ fn is_read_and_becomes_todays_by_merging() {
 }
 
 #[test]
-fn rot_in_it_is_found() {
-    let sound = old();
-    let expected = sound.expected(sound.index());
-    let path = table_files(&sound.disk).remove(0);
+fn corruption_in_a_v1_table_is_detected() {
+    let intact = v1_replica();
+    let expected = intact.expected(intact.index());
+    let path = table_files(&intact.disk).remove(0);
     for offset in (0..20_000).step_by(97) {
-        let disk = sound.disk.fork(offset);
+        let disk = intact.disk.fork(offset);
         assert!(disk.flip_bit(&path, offset, 3));
         let tree = open(&disk, 900 + offset).expect("the manifest is sound").tree(SHARD);
-        match walk(&tree) {
+        match scan_all(&tree) {
             Ok(map) => assert!(map == expected, "wrong data after a flip at {offset}"),
-            Err(error) => assert!(error.is_damage(), "{error}"),
+            Err(error) => assert!(error.is_corruption(), "{error}"),
         }
     }
 }

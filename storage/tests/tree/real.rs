@@ -2,13 +2,13 @@
 
 mod same_bytes;
 
-use crate::harness::{DIR, SHARD, at, options};
+use crate::harness::{DIR, SHARD, flush_point, options};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::fault::testing::skipped;
-use ringkv_storage::disk::plain::PlainDisk;
+use ringkv_storage::disk::plain::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
-use ringkv_storage::disk::uring::ring::{Ring, RingOptions};
+use ringkv_storage::disk::uring::ring::{Uring, UringOptions};
 use ringkv_storage::engine::Engine;
 use ringkv_wire::ids::KeyspaceId;
 use std::future::Future;
@@ -38,7 +38,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 const K: KeyspaceId = KeyspaceId(1);
 
-async fn life<D: Disk>(disk: D) {
+async fn write_and_reopen<D: Disk>(disk: D) {
     let big = vec![5; 300_000];
     for boot in 1..=3u64 {
         let engine = Engine::open(disk.clone(), DIR, options(boot)).await.expect("opens");
@@ -51,9 +51,9 @@ async fn life<D: Disk>(disk: D) {
             tree.put(key + 1, K, &key.to_be_bytes(), Bytes::copy_from_slice(&big[..(key % 300) as usize]));
         }
         tree.put(500 * boot, KeyspaceId(2), b"big", Bytes::copy_from_slice(&big));
-        tree.flush(at(500 * boot), vec![]).await.expect("flushes");
+        tree.flush(flush_point(500 * boot), vec![]).await.expect("flushes");
         if boot == 2 {
-            tree.settle().await.expect("merges");
+            tree.compact_fully().await.expect("merges");
         }
         assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
         let (mut iter, mut keys) = (tree.iter(), 0);
@@ -70,18 +70,18 @@ async fn life<D: Disk>(disk: D) {
 }
 
 #[test]
-fn on_the_plain_disk() {
+fn engine_works_on_the_posix_disk() {
     let dir = tempfile::tempdir().unwrap();
-    block_on(life(PlainDisk::open(dir.path()).unwrap()));
+    block_on(write_and_reopen(PosixDisk::open(dir.path()).unwrap()));
 }
 
 #[test]
-fn on_the_uring_disk() {
-    let ring = match Ring::new(RingOptions { submissions: 16, completions: 64 }) {
-        Ok(ring) => ring,
+fn engine_works_on_the_uring_disk() {
+    let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
+        Ok(uring) => uring,
         Err(error) => return skipped("trees on the uring disk", error),
     };
     let dir = tempfile::tempdir().unwrap();
-    ring.block_on(life(UringDisk::open(dir.path(), ring.clone()).unwrap())).unwrap();
-    ring.shutdown().unwrap();
+    uring.block_on(write_and_reopen(UringDisk::open(dir.path(), uring.clone()).unwrap())).unwrap();
+    uring.shutdown().unwrap();
 }

@@ -3,7 +3,7 @@
 mod parts;
 mod regions;
 
-use crate::harness::{DIR, Replica, SHARD, open, open_as, options, table_files, walk};
+use crate::harness::{DIR, Replica, SHARD, open, open_with, options, scan_all, table_files};
 use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::StorageError;
@@ -17,7 +17,7 @@ fn store() -> Replica {
 }
 
 fn store_with(options: EngineOptions) -> Replica {
-    let mut replica = Replica::with(FaultDisk::new(5), options);
+    let mut replica = Replica::with_options(FaultDisk::new(5), options);
     for round in 0..2u8 {
         for key in 0..30u8 {
             let value = [round; 60];
@@ -29,227 +29,227 @@ fn store_with(options: EngineOptions) -> Replica {
 }
 
 /// Opens and reads all, also keys that nobody wrote; answers the first thing found wrong. Wrong data is a panic.
-fn read_all(disk: &FaultDisk, sound: &Replica) -> Option<StorageError> {
-    let expected = sound.expected(sound.index());
-    let is_damage = |error: &StorageError| assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
-    let tree = match open_as(disk, EngineOptions { seed: 9, ..sound.options.clone() }) {
+fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
+    let expected = intact.expected(intact.index());
+    let assert_corruption = |error: &StorageError| assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+    let tree = match open_with(disk, EngineOptions { seed: 9, ..intact.options.clone() }) {
         Ok(engine) => engine.tree(SHARD),
         Err(error) => {
-            is_damage(&error);
+            assert_corruption(&error);
             return Some(error);
         }
     };
-    let mut found = None;
-    match walk(&tree) {
+    let mut first_error = None;
+    match scan_all(&tree) {
         Ok(map) => assert!(map == expected, "wrong data"),
         Err(error) => {
-            is_damage(&error);
-            found = Some(error);
+            assert_corruption(&error);
+            first_error = Some(error);
         }
     }
-    let written: BTreeSet<_> = sound.log.iter().map(|write| (write.keyspace, write.key.to_vec())).collect();
+    let written: BTreeSet<_> = intact.log.iter().map(|write| (write.keyspace, write.key.to_vec())).collect();
     for (keyspace, key) in written {
         for key in [key.clone(), [key, vec![1]].concat()] {
             let want = expected.get(&(keyspace, key.clone().into()));
             match block_on(tree.get(keyspace, &key)) {
                 Ok(got) => assert!(got.as_ref() == want, "key {key:?}: {got:?} instead of {want:?}"),
-                Err(error) => is_damage(&error),
+                Err(error) => assert_corruption(&error),
             }
         }
     }
-    found
+    first_error
 }
 
 /// Flips a bit of every `step`-th byte of a file from `from` on; answers how many of them were noticed.
-fn flip_all(sound: &Replica, path: &str, from: u64, to: u64, step: usize) -> (usize, usize) {
-    let (mut noticed, mut flips) = (0, 0);
+fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (usize, usize) {
+    let (mut detected, mut flips) = (0, 0);
     for offset in (from..to).step_by(step) {
-        let disk = sound.disk.fork(offset);
+        let disk = intact.disk.fork(offset);
         assert!(disk.flip_bit(path, offset, (offset % 8) as u8));
         flips += 1;
-        noticed += usize::from(read_all(&disk, sound).is_some());
+        detected += usize::from(read_all(&disk, intact).is_some());
     }
-    (noticed, flips)
+    (detected, flips)
 }
 
 #[test]
-fn in_every_byte_of_a_table() {
-    let sound = store();
-    assert!(read_all(&sound.disk.fork(0), &sound).is_none(), "nothing is wrong before");
-    for (path, step) in table_files(&sound.disk).into_iter().zip([2, 11]) {
-        let bytes = sound.disk.peek(&path).expect("there");
+fn bit_flips_in_a_table_are_detected_or_harmless() {
+    let intact = store();
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    for (path, step) in table_files(&intact.disk).into_iter().zip([2, 11]) {
+        let bytes = intact.disk.peek(&path).expect("there");
         // Zeros between the sections mean nothing, nobody misses a filter, and an index is made again; all else is noticed when
         // everything is read.
-        let (noticed, flips) = flip_all(&sound, &path, 0, bytes.len() as u64, step);
+        let (detected, flips) = flip_all(&intact, &path, 0, bytes.len() as u64, step);
         let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
-        let padding = longest_zeros(&bytes) + (footer.filter.range.end - footer.index.range.start) as usize;
+        let padding = padding_bytes(&bytes) + (footer.filter.range.end - footer.index.range.start) as usize;
         assert_eq!(flips, bytes.len().div_ceil(step));
-        assert!(noticed + padding / step + 4 >= flips, "{noticed} of {flips} noticed, {padding} bytes are padding");
+        assert!(detected + padding / step + 4 >= flips, "{detected} of {flips} noticed, {padding} bytes are padding");
     }
 }
 
 /// Where there is no room for indexes, walks read them wholly and lookups their pages; filters are never asked.
 #[test]
-fn in_every_byte_of_a_table_whose_index_is_not_in_memory() {
-    let sound = store_with(EngineOptions { cache_bytes: 0, ..options(0) });
-    assert!(read_all(&sound.disk.fork(0), &sound).is_none(), "nothing is wrong before");
-    let path = table_files(&sound.disk).swap_remove(0);
-    let bytes = sound.disk.peek(&path).expect("there");
+fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
+    let intact = store_with(EngineOptions { cache_bytes: 0, ..options(0) });
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    let path = table_files(&intact.disk).swap_remove(0);
+    let bytes = intact.disk.peek(&path).expect("there");
     let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
     let (index, filter) = (footer.index.range, footer.filter.range);
-    let (noticed, _) = flip_all(&sound, &path, index.start, index.end, 1);
-    assert_eq!(noticed, 0, "of the index");
-    let (noticed, _) = flip_all(&sound, &path, filter.start, filter.end, 3);
-    assert_eq!(noticed, 0, "of the filter");
-    flip_all(&sound, &path, 0, index.start, 13);
-    let (noticed, flips) = flip_all(&sound, &path, footer.properties.range.start, footer.properties.range.end, 1);
-    assert_eq!(noticed, flips, "of the properties");
+    let (detected, _) = flip_all(&intact, &path, index.start, index.end, 1);
+    assert_eq!(detected, 0, "of the index");
+    let (detected, _) = flip_all(&intact, &path, filter.start, filter.end, 3);
+    assert_eq!(detected, 0, "of the filter");
+    flip_all(&intact, &path, 0, index.start, 13);
+    let (detected, flips) = flip_all(&intact, &path, footer.properties.range.start, footer.properties.range.end, 1);
+    assert_eq!(detected, flips, "of the properties");
 }
 
 /// A filter only spares reads, and a merge makes a new one.
 #[test]
-fn a_table_whose_filter_rots_is_read_without_it_until_it_is_merged() {
-    let sound = store();
-    let path = table_files(&sound.disk).swap_remove(0);
-    let bytes = sound.disk.peek(&path).expect("there");
+fn corrupt_filter_is_bypassed_until_compaction() {
+    let intact = store();
+    let path = table_files(&intact.disk).swap_remove(0);
+    let bytes = intact.disk.peek(&path).expect("there");
     let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
-    assert!(footer.pieces > 0);
-    let lacking = |engine: &Engine<FaultDisk>| engine.stats().tables_without_filter;
-    let before = lacking(&open(&sound.disk, 1).expect("opened"));
-    assert!(sound.disk.flip_bit(&path, footer.filter.range.start + 5, 0));
-    let engine = open(&sound.disk, 2).expect("opened");
+    assert!(footer.filter_partitions > 0);
+    let without_filter = |engine: &Engine<FaultDisk>| engine.stats().tables_without_filter;
+    let before = without_filter(&open(&intact.disk, 1).expect("opened"));
+    assert!(intact.disk.flip_bit(&path, footer.filter.range.start + 5, 0));
+    let engine = open(&intact.disk, 2).expect("opened");
     let tree = engine.tree(SHARD);
-    assert!(tree.damage().is_none());
-    assert_eq!(lacking(&engine), before + 1);
+    assert!(tree.corruption().is_none());
+    assert_eq!(without_filter(&engine), before + 1);
     for _ in 0..2 {
-        assert_eq!(walk(&tree).expect("readable"), sound.expected(sound.index()));
-        for write in &sound.log {
+        assert_eq!(scan_all(&tree).expect("readable"), intact.expected(intact.index()));
+        for write in &intact.log {
             block_on(tree.get(write.keyspace, &write.key)).expect("readable");
         }
-        assert_eq!(tree.wants_merge(), lacking(&engine) > before);
-        block_on(tree.merge()).expect("merged");
+        assert_eq!(tree.needs_compaction(), without_filter(&engine) > before);
+        block_on(tree.compact()).expect("merged");
     }
-    assert_eq!(lacking(&engine), before);
+    assert_eq!(without_filter(&engine), before);
 }
 
 /// What an index says its blocks say too; whoever had it in memory, or pages of it, goes on.
 #[test]
-fn an_index_that_rots_is_made_again_from_its_blocks_and_the_table_written_again() {
+fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
     for cache_bytes in [0, 64 << 10] {
-        let sound = store_with(EngineOptions { cache_bytes, ..options(0) });
-        let path = table_files(&sound.disk).swap_remove(0);
-        let bytes = sound.disk.peek(&path).expect("there");
+        let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
+        let path = table_files(&intact.disk).swap_remove(0);
+        let bytes = intact.disk.peek(&path).expect("there");
         let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
         let reads = |tree: &Tree<FaultDisk>| {
-            assert_eq!(walk(tree).expect("readable"), sound.expected(sound.index()));
-            for write in &sound.log {
+            assert_eq!(scan_all(tree).expect("readable"), intact.expected(intact.index()));
+            for write in &intact.log {
                 block_on(tree.get(write.keyspace, &write.key)).expect("readable");
             }
-            assert!(tree.damage().is_none());
+            assert!(tree.corruption().is_none());
         };
         // While it is open, then where it is opened.
-        let before = open_as(&sound.disk, sound.options.clone()).expect("opened");
+        let before = open_with(&intact.disk, intact.options.clone()).expect("opened");
         reads(&before.tree(SHARD));
-        assert!(sound.disk.flip_bit(&path, footer.index.range.start + 5, 0));
+        assert!(intact.disk.flip_bit(&path, footer.index.range.start + 5, 0));
         reads(&before.tree(SHARD));
-        let engine = open_as(&sound.disk, sound.options.clone()).expect("opened");
+        let engine = open_with(&intact.disk, intact.options.clone()).expect("opened");
         let tree = engine.tree(SHARD);
         reads(&tree);
-        assert!(tree.wants_merge(), "it is to be written again");
-        while tree.wants_merge() {
-            block_on(tree.merge()).expect("merged");
+        assert!(tree.needs_compaction(), "it is to be written again");
+        while tree.needs_compaction() {
+            block_on(tree.compact()).expect("merged");
         }
         reads(&tree);
-        assert!(!table_files(&sound.disk).contains(&path));
+        assert!(!table_files(&intact.disk).contains(&path));
     }
 }
 
 /// What a merge made is read back before what it was made of goes, also where nothing of it stays in memory.
 #[test]
-fn a_merge_whose_table_rots_at_once_changes_nothing() {
+fn compaction_with_corrupt_output_changes_nothing() {
     for cache_bytes in [0, 64 << 10] {
-        let sound = store_with(EngineOptions { cache_bytes, ..options(0) });
-        let settled = sound.fork(9);
-        block_on(settled.tree.settle()).expect("merges");
-        let made = table_files(&settled.disk).into_iter().next().expect("a table");
-        assert!(!table_files(&sound.disk).contains(&made));
+        let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
+        let compacted = intact.fork(9);
+        block_on(compacted.tree.compact_fully()).expect("merges");
+        let output = table_files(&compacted.disk).into_iter().next().expect("a table");
+        assert!(!table_files(&intact.disk).contains(&output));
         // Footer, properties, index, filter.
         for skip in 0..4 {
-            let replica = sound.fork(skip);
-            replica.disk.inject(Injection { path: made.clone(), skip, fault: Fault::Rot });
+            let replica = intact.fork(skip);
+            replica.disk.inject(Injection { path: output.clone(), skip, fault: Fault::BitFlip });
             // The first two are whole pages, which have bytes that mean nothing.
-            assert!(block_on(replica.tree.settle()).is_err() || skip < 2, "read {skip} of what it made");
+            assert!(block_on(replica.tree.compact_fully()).is_err() || skip < 2, "read {skip} of what it made");
             replica.check();
         }
     }
 }
 
 /// Bytes in runs of more than 40 zeros, which no section of this store has.
-fn longest_zeros(bytes: &[u8]) -> usize {
+fn padding_bytes(bytes: &[u8]) -> usize {
     bytes.chunk_by(|a, b| *a == 0 && *b == 0).map(|run| run.len()).filter(|run| *run > 16).sum()
 }
 
 #[test]
-fn in_the_manifest_and_in_current() {
-    let sound = store();
+fn bit_flips_in_the_manifest_and_current_are_detected() {
+    let intact = store();
     let current = format!("{DIR}/CURRENT");
-    let (noticed, flips) = flip_all(&sound, &current, 0, 4096, 5);
-    assert_eq!(noticed, flips, "CURRENT");
-    let manifest = sound.disk.paths().into_iter().find(|path| path.contains("MANIFEST")).expect("there");
+    let (detected, flips) = flip_all(&intact, &current, 0, 4096, 5);
+    assert_eq!(detected, flips, "CURRENT");
+    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("MANIFEST")).expect("there");
     // The first edit and two more, one page each: every byte. Never written zeros behind: some.
-    let bytes = sound.disk.peek(&manifest).expect("there").len() as u64;
-    let (noticed, flips) = flip_all(&sound, &manifest, 0, 3 * 4096, 3);
-    assert_eq!(noticed, flips, "edits");
-    let (noticed, flips) = flip_all(&sound, &manifest, 3 * 4096, bytes, 501);
-    assert_eq!(noticed, flips, "no crash leaves such a sector");
+    let bytes = intact.disk.peek(&manifest).expect("there").len() as u64;
+    let (detected, flips) = flip_all(&intact, &manifest, 0, 3 * 4096, 3);
+    assert_eq!(detected, flips, "edits");
+    let (detected, flips) = flip_all(&intact, &manifest, 3 * 4096, bytes, 501);
+    assert_eq!(detected, flips, "no crash leaves such a sector");
 }
 
 #[test]
-fn a_block_read_from_the_wrong_place_or_table_is_noticed() {
-    let sound = store();
-    let files = table_files(&sound.disk);
-    let disk = sound.disk.fork(1);
+fn misplaced_block_or_table_is_detected() {
+    let intact = store();
+    let files = table_files(&intact.disk);
+    let disk = intact.disk.fork(1);
     let block = disk.peek(&files[0]).expect("there")[512..1024].to_vec();
     disk.poke(&files[0], 0, &block);
-    assert!(read_all(&disk, &sound).is_some(), "a neighbour's bytes");
-    let disk = sound.disk.fork(2);
+    assert!(read_all(&disk, &intact).is_some(), "a neighbour's bytes");
+    let disk = intact.disk.fork(2);
     let whole = disk.peek(&files[0]).expect("there");
     disk.poke(&files[1], 0, &whole);
-    assert!(read_all(&disk, &sound).is_some(), "another table's bytes");
+    assert!(read_all(&disk, &intact).is_some(), "another table's bytes");
 }
 
 #[test]
-fn a_missing_file_is_damage() {
-    let sound = store();
-    for path in sound.disk.paths() {
-        let disk = sound.disk.fork(3);
+fn missing_file_is_corruption() {
+    let intact = store();
+    for path in intact.disk.paths() {
+        let disk = intact.disk.fork(3);
         block_on(ringkv_storage::disk::Disk::remove(&disk, &path)).expect("removed");
-        let damage = match open(&disk, 9) {
-            Ok(engine) => engine.tree(SHARD).damage(),
+        let corruption = match open(&disk, 9) {
+            Ok(engine) => engine.tree(SHARD).corruption(),
             Err(error) => Some(error),
         };
-        assert!(matches!(damage, Some(StorageError::Damaged { .. })), "{path}: {damage:?}");
+        assert!(matches!(corruption, Some(StorageError::Corruption { .. })), "{path}: {corruption:?}");
     }
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name() {
-    let sound = store();
+fn newer_format_fails_with_unsupported_version() {
+    let intact = store();
     let path = format!("{DIR}/CURRENT");
-    let mut bytes = sound.disk.peek(&path).expect("there");
+    let mut bytes = intact.disk.peek(&path).expect("there");
     bytes[4] = 3;
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..].copy_from_slice(&crc.to_le_bytes());
-    sound.disk.poke(&path, 0, &bytes);
-    assert!(matches!(open(&sound.disk, 9), Err(StorageError::Newer { got: 3, known: 2, .. })));
+    intact.disk.poke(&path, 0, &bytes);
+    assert!(matches!(open(&intact.disk, 9), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
 }
 
 /// Faults that the disk does not report. What is found is damage, or the log up to some flush. (A manifest whose last edit the disk
 /// answered and dropped is the one thing that one copy cannot notice: FORMAT.md §3.4.)
 #[test]
-fn a_lying_disk_is_found_out_or_harmless() {
-    let faults = [Fault::LostWrite, Fault::LostSync, Fault::MisdirectedWrite, Fault::Rot, Fault::MisdirectedRead];
-    let (mut damaged, mut older) = (0, 0);
+fn silent_disk_faults_are_detected_or_harmless() {
+    let faults = [Fault::LostWrite, Fault::LostSync, Fault::MisdirectedWrite, Fault::BitFlip, Fault::MisdirectedRead];
+    let (mut corrupt, mut rolled_back) = (0, 0);
     for fault in faults {
         for path in ["MANIFEST", "CURRENT", ".sst"] {
             for skip in 0..12 {
@@ -262,19 +262,19 @@ fn a_lying_disk_is_found_out_or_harmless() {
                         }
                         replica.flush()?;
                         if round == 2 {
-                            block_on(replica.tree.settle())?;
+                            block_on(replica.tree.compact_fully())?;
                         }
                     }
                     Ok(())
                 };
-                let noticed = history().is_err();
+                let detected = history().is_err();
                 let disk = replica.disk.crash_power();
                 disk.heal();
                 let engine = match open(&disk, 9) {
                     Ok(engine) => engine,
                     Err(error) => {
-                        assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
-                        damaged += 1;
+                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        corrupt += 1;
                         continue;
                     }
                 };
@@ -282,19 +282,19 @@ fn a_lying_disk_is_found_out_or_harmless() {
                 let index = tree.flushed().map_or(0, |at| at.index);
                 assert!(index.is_multiple_of(20), "flushed at {index}");
                 replica.log.truncate(index as usize);
-                match walk(&tree) {
+                match scan_all(&tree) {
                     Ok(map) => assert!(map == replica.expected(index), "{fault:?} {path} {skip}: wrong data"),
                     Err(error) => {
-                        assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
-                        damaged += 1;
+                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        corrupt += 1;
                     }
                 }
                 let lost = index < replica.acknowledged;
-                assert!(!lost || noticed || path == "MANIFEST" || path == "CURRENT", "{fault:?} {path} {skip}");
-                older += usize::from(lost);
+                assert!(!lost || detected || path == "MANIFEST" || path == "CURRENT", "{fault:?} {path} {skip}");
+                rolled_back += usize::from(lost);
             }
         }
     }
-    assert!(damaged > 8, "{damaged} damaged");
-    assert!(older < 12, "{older} older states taken");
+    assert!(corrupt > 8, "{corrupt} damaged");
+    assert!(rolled_back < 12, "{rolled_back} older states taken");
 }

@@ -1,9 +1,9 @@
 //! Shipping a tree from one engine to another.
 
-use crate::harness::{Replica, at, options, table_files, walk};
+use crate::harness::{Replica, flush_point, options, scan_all, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{Receiver, TableSet};
+use ringkv_storage::tree::{SnapshotReceiver, TableSet};
 
 fn leader() -> Replica {
     let mut leader = Replica::new(FaultDisk::new(1));
@@ -17,7 +17,7 @@ fn leader() -> Replica {
 }
 
 fn follower() -> Replica {
-    let mut follower = Replica::with(FaultDisk::new(2), options(5000));
+    let mut follower = Replica::with_options(FaultDisk::new(2), options(5000));
     for key in 0..20u8 {
         follower.write(2, &[key], Some(b"of another past"));
         if key == 10 {
@@ -28,14 +28,18 @@ fn follower() -> Replica {
 }
 
 /// Ships `pieces` pieces of 3,000 bytes; whether that was all.
-pub fn ship(from: &TableSet<FaultDisk>, to: &Receiver<FaultDisk>, mut pieces: usize) -> Result<bool, StorageError> {
+pub fn transfer(
+    from: &TableSet<FaultDisk>,
+    to: &SnapshotReceiver<FaultDisk>,
+    mut chunks: usize,
+) -> Result<bool, StorageError> {
     for table in from.list().into_iter().filter(|table| !to.has(table.id)) {
         let mut offset = 0;
         while offset < table.bytes {
-            if pieces == 0 {
+            if chunks == 0 {
                 return Ok(false);
             }
-            pieces -= 1;
+            chunks -= 1;
             let bytes = block_on(from.read(table.id, offset, 3000))?;
             block_on(to.write(table.id, table.bytes, offset, &bytes))?;
             // What came twice does no harm.
@@ -52,28 +56,28 @@ pub fn ids(set: &TableSet<FaultDisk>) -> Vec<[u8; 16]> {
 }
 
 #[test]
-fn installed_it_is_the_leaders_tree() {
+fn installed_snapshot_equals_the_leaders_tree() {
     let (mut leader, mut follower) = (leader(), follower());
     let set = leader.tree.tables();
-    let expected = walk(&leader.tree).unwrap();
+    let expected = scan_all(&leader.tree).unwrap();
     // The leader goes on: the pinned set does not change, and its files stay.
     let (index, before) = (leader.index(), leader.log.clone());
     leader.write(1, b"later", Some(b"x"));
     leader.flush().unwrap();
-    block_on(leader.tree.settle()).unwrap();
+    block_on(leader.tree.compact_fully()).unwrap();
     assert_eq!((set.list().len(), table_files(&leader.disk).len()), (3, 4));
 
     let receiver = follower.tree.receive();
-    assert!(ship(&set, &receiver, usize::MAX).unwrap());
-    block_on(receiver.install(set.at(), &ids(&set))).unwrap();
-    assert_eq!(follower.tree.flushed(), Some(at(index)));
-    assert_eq!(walk(&follower.tree).unwrap(), expected);
+    assert!(transfer(&set, &receiver, usize::MAX).unwrap());
+    block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+    assert_eq!(follower.tree.flushed(), Some(flush_point(index)));
+    assert_eq!(scan_all(&follower.tree).unwrap(), expected);
     assert_eq!((follower.tree.memtable_bytes(), follower.engine.memtable_bytes()), (0, 0));
     assert_eq!(table_files(&follower.disk).len(), 3, "its own table is gone");
     assert_eq!(ids(&follower.tree.tables()), ids(&set), "tables keep their ids");
 
     drop(set);
-    block_on(leader.engine.sweep());
+    block_on(leader.engine.purge_obsolete_files());
     assert_eq!(table_files(&leader.disk).len(), 1, "unpinned, the merged tables are gone");
 
     (follower.log, follower.acknowledged) = (before, index);
@@ -86,17 +90,17 @@ fn installed_it_is_the_leaders_tree() {
 
 /// A follower that is behind again fetches what it does not have.
 #[test]
-fn tables_of_the_snapshot_before_do_not_come_again() {
+fn tables_from_an_earlier_snapshot_are_not_resent() {
     let (mut leader, mut follower) = (leader(), follower());
     for round in 0..3u8 {
         let set = leader.tree.tables();
         let receiver = follower.tree.receive();
         let missing = set.list().iter().filter(|table| !receiver.has(table.id)).count();
         assert_eq!(missing, if round == 0 { 3 } else { 1 });
-        assert!(ship(&set, &receiver, usize::MAX).unwrap());
-        block_on(receiver.install(set.at(), &ids(&set))).unwrap();
-        block_on(follower.engine.sweep());
-        assert_eq!(walk(&follower.tree).unwrap(), walk(&leader.tree).unwrap());
+        assert!(transfer(&set, &receiver, usize::MAX).unwrap());
+        block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+        block_on(follower.engine.purge_obsolete_files());
+        assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         assert_eq!(table_files(&follower.disk).len(), set.list().len());
         (follower.log, follower.acknowledged) = (leader.log.clone(), leader.index());
         follower.reopen(follower.disk.crash_power()).unwrap();
@@ -107,21 +111,21 @@ fn tables_of_the_snapshot_before_do_not_come_again() {
 }
 
 #[test]
-fn interrupted_at_every_piece_it_changes_nothing() {
+fn transfer_interrupted_at_any_chunk_changes_nothing() {
     let leader = leader();
     let set = leader.tree.tables();
-    for pieces in 0.. {
+    for chunks in 0.. {
         let mut follower = follower();
         let receiver = follower.tree.receive();
-        if ship(&set, &receiver, pieces).unwrap() {
-            assert!(pieces > 8);
+        if transfer(&set, &receiver, chunks).unwrap() {
+            assert!(chunks > 8);
             break;
         }
-        let crashed = pieces % 2 == 0;
+        let crashed = chunks % 2 == 0;
         if crashed {
             follower.reopen(follower.disk.crash_power()).unwrap();
         } else {
-            let error = block_on(receiver.install(set.at(), &ids(&set)));
+            let error = block_on(receiver.install(set.flush_point(), &ids(&set)));
             assert!(matches!(error, Err(StorageError::Transfer { .. })), "{error:?}");
         }
         follower.check();
@@ -130,16 +134,16 @@ fn interrupted_at_every_piece_it_changes_nothing() {
 }
 
 #[test]
-fn a_crash_at_every_change_of_an_install_leaves_old_or_new() {
+fn install_is_atomic_under_a_crash_at_every_write() {
     let leader = leader();
     let (set, index) = (leader.tree.tables(), leader.index());
     let (mut old, mut new) = (0, 0);
-    for changes in 0.. {
+    for writes in 0.. {
         let mut follower = follower();
         let receiver = follower.tree.receive();
-        ship(&set, &receiver, usize::MAX).unwrap();
-        follower.disk.crash_after_writes(changes);
-        let installed = block_on(receiver.install(set.at(), &ids(&set))).is_ok();
+        transfer(&set, &receiver, usize::MAX).unwrap();
+        follower.disk.crash_after_writes(writes);
+        let installed = block_on(receiver.install(set.flush_point(), &ids(&set))).is_ok();
         if !follower.disk.is_down() {
             assert!(installed);
             break;
@@ -148,7 +152,7 @@ fn a_crash_at_every_change_of_an_install_leaves_old_or_new() {
         let engine = crate::harness::open(&disk, 77).unwrap();
         let at = engine.tree(crate::harness::SHARD).flushed().map_or(0, |at| at.index);
         if at == index {
-            assert_eq!(walk(&engine.tree(crate::harness::SHARD)).unwrap(), walk(&leader.tree).unwrap());
+            assert_eq!(scan_all(&engine.tree(crate::harness::SHARD)).unwrap(), scan_all(&leader.tree).unwrap());
             new += 1;
         } else {
             assert!(!installed, "an install that was acknowledged stays");
@@ -161,7 +165,7 @@ fn a_crash_at_every_change_of_an_install_leaves_old_or_new() {
 }
 
 #[test]
-fn damage_on_the_way_or_at_rest_is_refused() {
+fn corrupt_snapshot_is_rejected() {
     let leader = leader();
     let set = leader.tree.tables();
     let bytes = set.list()[0].bytes as usize;
@@ -170,17 +174,17 @@ fn damage_on_the_way_or_at_rest_is_refused() {
         let receiver = follower.tree.receive();
         let mut harmless = true;
         for table in set.list() {
-            let mut whole = block_on(set.read(table.id, 0, table.bytes as usize)).unwrap().to_vec();
+            let mut contents = block_on(set.read(table.id, 0, table.bytes as usize)).unwrap().to_vec();
             if table.id == set.list()[0].id {
                 let zeros = |part: &[u8]| part.iter().all(|b| *b == 0);
-                harmless = zeros(&whole[offset.saturating_sub(16)..=offset])
-                    || zeros(&whole[offset..(offset + 16).min(bytes)]);
-                whole[offset] ^= 4;
+                harmless = zeros(&contents[offset.saturating_sub(16)..=offset])
+                    || zeros(&contents[offset..(offset + 16).min(bytes)]);
+                contents[offset] ^= 4;
             }
-            block_on(receiver.write(table.id, table.bytes, 0, &whole)).unwrap();
+            block_on(receiver.write(table.id, table.bytes, 0, &contents)).unwrap();
         }
-        match block_on(receiver.install(set.at(), &ids(&set))) {
-            Err(StorageError::Damaged { .. }) => follower.check(),
+        match block_on(receiver.install(set.flush_point(), &ids(&set))) {
+            Err(StorageError::Corruption { .. }) => follower.check(),
             Ok(()) => assert!(harmless, "byte {offset} is not padding"),
             Err(error) => panic!("{error}"),
         }
@@ -188,39 +192,41 @@ fn damage_on_the_way_or_at_rest_is_refused() {
 }
 
 #[test]
-fn pieces_that_make_no_sense_are_refused() {
+fn invalid_chunks_are_rejected() {
     let (leader, follower) = (leader(), follower());
     let set = leader.tree.tables();
     let table = set.list()[0];
     let receiver = follower.tree.receive();
-    let refused = |total: u64, offset: u64, bytes: &[u8]| {
+    let is_rejected = |total: u64, offset: u64, bytes: &[u8]| {
         matches!(block_on(receiver.write(table.id, total, offset, bytes)), Err(StorageError::Transfer { .. }))
     };
-    assert!(refused(100, 0, b"x") && refused(0, 0, b"") && refused(u64::MAX, 0, b"x"), "lengths");
-    assert!(!refused(table.bytes, 0, b"first"));
-    assert!(refused(table.bytes, 6, b"gap"));
-    assert!(refused(table.bytes + 4096, 5, b"another length"));
-    assert!(refused(table.bytes, table.bytes, b"behind the end") && refused(table.bytes, u64::MAX, b"overflow"));
+    assert!(is_rejected(100, 0, b"x") && is_rejected(0, 0, b"") && is_rejected(u64::MAX, 0, b"x"), "lengths");
+    assert!(!is_rejected(table.bytes, 0, b"first"));
+    assert!(is_rejected(table.bytes, 6, b"gap"));
+    assert!(is_rejected(table.bytes + 4096, 5, b"another length"));
+    assert!(
+        is_rejected(table.bytes, table.bytes, b"behind the end") && is_rejected(table.bytes, u64::MAX, b"overflow")
+    );
     assert!(matches!(block_on(set.read([9; 16], 0, 10)), Err(StorageError::Transfer { .. })));
     drop(receiver);
-    block_on(follower.engine.sweep());
+    block_on(follower.engine.purge_obsolete_files());
     assert_eq!(table_files(&follower.disk).len(), 1);
 }
 
 #[test]
-fn an_empty_tree_ships_as_nothing() {
+fn empty_snapshot_installs_an_empty_tree() {
     let leader = Replica::new(FaultDisk::new(1));
     let follower = follower();
     let set = leader.tree.tables();
     assert!(set.list().is_empty());
-    block_on(follower.tree.receive().install(at(99), &[])).unwrap();
-    assert!(walk(&follower.tree).unwrap().is_empty());
-    assert_eq!(follower.tree.flushed(), Some(at(99)));
+    block_on(follower.tree.receive().install(flush_point(99), &[])).unwrap();
+    assert!(scan_all(&follower.tree).unwrap().is_empty());
+    assert_eq!(follower.tree.flushed(), Some(flush_point(99)));
 }
 
 /// Found by installing a tree of three levels into itself: versions of tables that overlap interleave between any two levels.
 #[test]
-fn a_tree_of_many_levels_is_taken_as_it_is() {
+fn multi_level_snapshot_is_installed_unchanged() {
     let mut leader = Replica::new(FaultDisk::new(4));
     for round in 0..120u32 {
         for key in 0..60u32 {
@@ -228,15 +234,15 @@ fn a_tree_of_many_levels_is_taken_as_it_is() {
             leader.write(1, &key.to_be_bytes(), (key % 11 != 0).then_some(&[round as u8; 120]));
         }
         leader.flush().unwrap();
-        while leader.tree.wants_merge() {
-            block_on(leader.tree.merge()).unwrap();
+        while leader.tree.needs_compaction() {
+            block_on(leader.tree.compact()).unwrap();
         }
         if round % 20 == 19 {
             let (set, follower) = (leader.tree.tables(), follower());
             let receiver = follower.tree.receive();
-            ship(&set, &receiver, usize::MAX).unwrap();
-            block_on(receiver.install(set.at(), &ids(&set))).unwrap();
-            assert_eq!(walk(&follower.tree).unwrap(), walk(&leader.tree).unwrap());
+            transfer(&set, &receiver, usize::MAX).unwrap();
+            block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+            assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         }
     }
     leader.check();

@@ -40,7 +40,7 @@ pub const TARGETS: [Target; 19] = [
     Target { name: "operations", run: wire::operations },
     Target { name: "sessions", run: wire::sessions },
     Target { name: "history", run: wire::history },
-    Target { name: "log", run: storage::log },
+    Target { name: "log", run: storage::wal },
     Target { name: "tree", run: storage::tree },
     Target { name: "sections", run: sections::sections },
     Target { name: "compressed", run: sections::compressed },

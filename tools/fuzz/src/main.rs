@@ -8,10 +8,10 @@ fn main() -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: decoders FOLDER"));
     };
     for target in decoders::TARGETS {
-        let folder = root.join(target.name);
-        fs::create_dir_all(&folder)?;
+        let dir = root.join(target.name);
+        fs::create_dir_all(&dir)?;
         for (number, seed) in decoders::seeds(target.name).into_iter().enumerate() {
-            fs::write(folder.join(format!("seed-{number}")), seed)?;
+            fs::write(dir.join(format!("seed-{number}")), seed)?;
         }
     }
     Ok(())

@@ -1,54 +1,54 @@
 //! What clients and servers of the Redis protocol send to the proxy.
 
 use kvproxy::resp::ProtocolError;
-use kvproxy::resp::replies::{self, Replies, Reply};
-use kvproxy::resp::requests::Requests;
+use kvproxy::resp::replies::{self, Reply, ReplyDecoder};
+use kvproxy::resp::requests::RequestDecoder;
 
 /// Commands and the error behind them, when they arrive in pieces of so many bytes.
-fn commands(stream: &[u8], piece: usize) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
-    let (mut requests, mut found) = (Requests::default(), Vec::new());
-    for part in stream.chunks(piece) {
+fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
+    let (mut requests, mut parsed) = (RequestDecoder::default(), Vec::new());
+    for part in stream.chunks(chunk_bytes) {
         requests.push(part);
         loop {
-            match requests.next(|command| found.push(command.args().iter().map(|arg| arg.to_vec()).collect())) {
+            match requests.next(|command| parsed.push(command.args().iter().map(|arg| arg.to_vec()).collect())) {
                 Ok(true) => {}
                 Ok(false) => break,
-                Err(error) => return (found, Some(error)),
+                Err(error) => return (parsed, Some(error)),
             }
         }
-        requests.settle();
+        requests.release_if_empty();
         assert!(
-            requests.held() <= 2 * stream.len() + 64,
+            requests.capacity() <= 2 * stream.len() + 64,
             "memory is taken for bytes that came, not for what they announce"
         );
     }
-    (found, None)
+    (parsed, None)
 }
 
 /// Replies, whether an error followed, when they arrive in pieces of so many bytes.
-fn answers(stream: &[u8], piece: usize) -> (Vec<Vec<u8>>, bool) {
-    let (mut replies, mut found) = (Replies::default(), Vec::new());
-    for part in stream.chunks(piece) {
+fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
+    let (mut replies, mut parsed) = (ReplyDecoder::default(), Vec::new());
+    for part in stream.chunks(chunk_bytes) {
         let each = |reply: Reply<'_>| match reply {
-            Reply::Whole(bytes) => found.push(bytes.to_vec()),
+            Reply::Complete(bytes) => parsed.push(bytes.to_vec()),
             Reply::TooLong => panic!("none of these is long"),
         };
-        if replies.take(part, each).is_err() {
-            return (found, true);
+        if replies.feed(part, each).is_err() {
+            return (parsed, true);
         }
     }
-    (found, false)
+    (parsed, false)
 }
 
 /// A stream of commands, and of replies. First byte: the size of the pieces in which it arrives. However it arrives, the
 /// same commands and replies come out, up to the same error.
 pub fn resp(bytes: &[u8]) {
-    let Some((piece, stream)) = bytes.split_first() else { return };
-    let piece = usize::from(*piece) + 1;
-    let (whole, pieces) = (commands(stream, stream.len().max(1)), commands(stream, piece));
-    assert_eq!(whole, pieces, "commands hang on how they arrive");
-    let (whole, pieces) = (answers(stream, stream.len().max(1)), answers(stream, piece));
-    assert_eq!(whole, pieces, "replies hang on how they arrive");
+    let Some((chunk_bytes, stream)) = bytes.split_first() else { return };
+    let chunk_bytes = usize::from(*chunk_bytes) + 1;
+    let (whole, chunked) = (parse_commands(stream, stream.len().max(1)), parse_commands(stream, chunk_bytes));
+    assert_eq!(whole, chunked, "commands hang on how they arrive");
+    let (whole, chunked) = (parse_replies(stream, stream.len().max(1)), parse_replies(stream, chunk_bytes));
+    assert_eq!(whole, chunked, "replies hang on how they arrive");
     for reply in whole.0 {
         if let Some(elements) = replies::elements(&reply) {
             assert!(elements.iter().map(|element| element.len()).sum::<usize>() < reply.len());
@@ -68,6 +68,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"*99999999999\r\n$5\r\n",
         b"*1\r\n*1\r\n*1\r\n*1\r\n*1\r\n",
     ];
-    let pieced = |stream: &&[u8]| [0, 2, 100].map(|piece| [&[piece], *stream].concat());
-    streams.iter().flat_map(pieced).collect()
+    let with_chunk_sizes = |stream: &&[u8]| [0, 2, 100].map(|chunk_bytes| [&[chunk_bytes], *stream].concat());
+    streams.iter().flat_map(with_chunk_sizes).collect()
 }

@@ -1,6 +1,6 @@
 //! What fuzzing starts from: real things, encoded.
 
-use crate::edits::{edit, samples};
+use crate::edits::{encode_edit, sample_edits};
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::sst::block::BlockBuilder;
@@ -51,7 +51,7 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
         }
         "sessions" => vec![sessions()],
         "history" => vec![HISTORY.as_bytes().to_vec()],
-        "log" | "tree" => samples(),
+        "log" | "tree" => sample_edits(),
         "compressed" => compressed(),
         "records" => records(),
         "tables" => tables(),
@@ -75,7 +75,7 @@ fn frames() -> Vec<Vec<u8>> {
         frame::encode(Kind::Peer, 8, &[3; 100], out);
     });
     // Pieces of 64 bytes; as it is, and with checksums corrected.
-    [126, 127].map(|how| [&[how], stream.as_slice()].concat()).to_vec()
+    [126, 127].map(|mode| [&[mode], stream.as_slice()].concat()).to_vec()
 }
 
 fn header() -> RequestHeader {
@@ -92,7 +92,7 @@ fn operations() -> Operations {
         value: Bytes::from_static(b"10"),
     };
     let delete = Operation { seq: 8, kind: OpKind::Delete, value: Bytes::new(), ..put.clone() };
-    Operations { client: ClientId([0xa0; 16]), floor: 6, ops: vec![put, delete] }
+    Operations { client: ClientId([0xa0; 16]), first_open_seq: 6, ops: vec![put, delete] }
 }
 
 fn entry() -> Entry {
@@ -134,7 +134,7 @@ fn replies() -> Vec<Vec<u8>> {
     };
     let results = [WriteResult { status: Status::Ok, version: 77 }, WriteResult { status: Status::Busy, version: 0 }];
     let found = ReadResult::Found { value: Bytes::from_static(b"10"), version: 9 };
-    let read = [found, ReadResult::Absent, ReadResult::AskAgain, ReadResult::Unreadable];
+    let read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
     vec![
         encoded(|out| encode_write_reply(&header, &results, out)),
         encoded(|out| {
@@ -161,8 +161,8 @@ fn peers() -> Vec<Vec<u8>> {
     ];
     let message = |body| PeerMessage { shard: SHARD, generation: Generation(2), term: 3, body };
     let each: Vec<Vec<u8>> = bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect();
-    let together = each.concat();
-    [each, vec![together]].concat()
+    let combined = each.concat();
+    [each, vec![combined]].concat()
 }
 
 fn configuration() -> Configuration {
@@ -182,8 +182,8 @@ fn snapshots() -> Vec<Vec<u8>> {
             tables: vec![OfferedTable { id: [4; 16], bytes: 8_192 }],
         },
         SnapshotBody::Fetch { table: [4; 16], offset: 4_096, bytes: 1_024 },
-        SnapshotBody::Piece { table: [4; 16], offset: 4_096, bytes: Bytes::from_static(b"piece") },
-        SnapshotBody::Gone,
+        SnapshotBody::Chunk { table: [4; 16], offset: 4_096, bytes: Bytes::from_static(b"piece") },
+        SnapshotBody::Unavailable,
     ];
     let message = |body| SnapshotMessage { shard: SHARD, generation: Generation(2), snapshot: 5, body };
     bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect()
@@ -212,7 +212,7 @@ fn sessions() -> Vec<u8> {
     let mut table = Sessions::new(1 << 20);
     for (client, seq) in [(1u8, 1u64), (1, 2), (2, 1)] {
         let client = ClientId([client; 16]);
-        table.begin(client, 1, 1_000);
+        table.begin_entry(client, 1, 1_000);
         let _runs = table.apply_one(client, seq, 60_000 + seq, 1_000, 10 + seq);
     }
     table.encode()
@@ -222,34 +222,34 @@ fn sections() -> Vec<Vec<u8>> {
     let keys: [&[u8]; 3] = [b"a", b"bb", b"bc"];
     let (mut index, mut filter, mut block, mut properties) =
         (IndexBuilder::default(), FilterBuilder::default(), BlockBuilder::default(), Properties::default());
-    let mut before = None;
+    let mut previous = None;
     for (at, key) in keys.iter().enumerate() {
         let key = (KeyspaceId(1), *key);
-        index.add(before, key, at as u64 * 100, 100);
+        index.add(previous, key, at as u64 * 100, 100);
         filter.add(at as u64 * 0x1234_5678_9abc_def1);
         let expiry_ms = if at == 1 { 1_700_000_000_000 } else { NEVER_MS };
         let record = Record { expiry_ms, ..Record::new(5, Some(b"value")) };
         block.add(key, key_hash(key.0, key.1), &record);
-        properties.count(key, &record);
-        before = Some(key);
+        properties.add(key, &record);
+        previous = Some(key);
     }
     while filter.step() {}
-    let smaller = |way| {
+    let compressed_block = |codec| {
         let (mut block, mut out) = (BlockBuilder::default(), Vec::new());
         for n in 0..30u8 {
             let value = [n; 40];
             let record = Record::new(7 + u64::from(n), (n % 3 > 0).then_some(&value));
             block.add((KeyspaceId(1), &[b'k', n]), u64::from(n), &record);
         }
-        block.finish(&TableId([3; 16]), 0, &mut Compressor::new(way), &mut out);
+        block.finish(&TableId([3; 16]), 0, &mut Compressor::new(codec), &mut out);
         out
     };
     let claimed = |count: u8, section: Vec<u8>| [&[count], section.as_slice()].concat();
     let mut filtered = Vec::new();
-    let pieces = filter.finish(&mut filtered);
+    let partitions = filter.finish(&mut filtered);
     vec![
         claimed(3, encoded(|out| index.finish(0, out))),
-        claimed(pieces as u8, filtered),
+        claimed(partitions as u8, filtered),
         claimed(1, encoded(|out| properties.encode(out))),
         claimed(
             0,
@@ -257,26 +257,26 @@ fn sections() -> Vec<Vec<u8>> {
                 block.finish(&TableId([3; 16]), 0, &mut Compressor::default(), out);
             }),
         ),
-        claimed(0, smaller(Compression::Lz4)),
-        claimed(0, smaller(Compression::Zstd)),
+        claimed(0, compressed_block(Compression::Lz4)),
+        claimed(0, compressed_block(Compression::Zstd)),
     ]
 }
 
 fn compressed() -> Vec<Vec<u8>> {
     let raw: Vec<u8> = (0..3000u32).map(|n| (n / 30) as u8).collect();
     let [a, b, c, _] = (raw.len() as u32).to_le_bytes();
-    let made = |way: Compression| {
-        let mut compressor = Compressor::new(way);
-        let (way, made) = compressor.make(&raw).expect("what repeats gets smaller");
-        [&[way.kind(), a, b, c], made].concat()
+    let encode = |codec: Compression| {
+        let mut compressor = Compressor::new(codec);
+        let (codec, encode) = compressor.compress(&raw).expect("what repeats gets smaller");
+        [&[codec.kind(), a, b, c], encode].concat()
     };
-    [Compression::Lz4, Compression::Zstd].map(made).to_vec()
+    [Compression::Lz4, Compression::Zstd].map(encode).to_vec()
 }
 
 /// Edits of what batches carry: kinds, flags and lengths of records, states, votes and indexes.
 fn records() -> Vec<Vec<u8>> {
     let page = 8 * 496;
-    let each = |offset: u32, bytes: &[u8]| edit(0, offset, 1, bytes);
+    let each = |offset: u32, bytes: &[u8]| encode_edit(0, offset, 1, bytes);
     vec![
         Vec::new(),
         each(page + 64, &[3, 3, 0, 0, 24]),
@@ -284,7 +284,7 @@ fn records() -> Vec<Vec<u8>> {
         each(3 * page + 72, &[0xff; 8]),
         [each(page + 36, &[16, 0, 0, 0, 9]), each(page + 64, &[4, 3, 0, 0, 4, 0, 0, 0])].concat(),
         [each(2 * page + 24, &[0xff; 8]), each(4 * page + 64, &[7, 3, 0, 0, 24])].concat(),
-        edit(1, 64, 1, &[8, 3, 0, 0, 24, 0, 0, 0]),
+        encode_edit(1, 64, 1, &[8, 3, 0, 0, 24, 0, 0, 0]),
     ]
 }
 
@@ -292,14 +292,14 @@ fn records() -> Vec<Vec<u8>> {
 fn tables() -> Vec<Vec<u8>> {
     let ends: Vec<u32> = (1..4).map(|pages| pages * 4096 - 128).collect();
     let mut seeds = Vec::new();
-    for old in [0, 1] {
-        let with = |edits: Vec<u8>| [&[old], edits.as_slice()].concat();
-        seeds.push(with(edit(0, 0, 0, b"")));
-        seeds.push(with(edit(1, 12, 0, &[0xff, 0x7f])));
-        seeds.push(with([edit(0, 4, 0, b"key"), edit(1, 300, 0, &[8; 20])].concat()));
+    for v1 in [0, 1] {
+        let with = |edits: Vec<u8>| [&[v1], edits.as_slice()].concat();
+        seeds.push(with(encode_edit(0, 0, 0, b"")));
+        seeds.push(with(encode_edit(1, 12, 0, &[0xff, 0x7f])));
+        seeds.push(with([encode_edit(0, 4, 0, b"key"), encode_edit(1, 300, 0, &[8; 20])].concat()));
         for end in &ends {
-            seeds.push(with(edit(0, *end + 104, 0, &[1])));
-            seeds.push(with(edit(1, *end - 80, 0, &[0, 0, 0, 1])));
+            seeds.push(with(encode_edit(0, *end + 104, 0, &[1])));
+            seeds.push(with(encode_edit(1, *end - 80, 0, &[0, 0, 0, 1])));
         }
     }
     seeds
@@ -308,14 +308,14 @@ fn tables() -> Vec<Vec<u8>> {
 /// Edits of edits: heads, trees, tables and their bounds, of both versions; and of CURRENT.
 fn manifests() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for old in [0, 1] {
-        let with = |edits: Vec<u8>| [&[old], edits.as_slice()].concat();
-        seeds.push(with(edit(0, 0, 0, b"RKME")));
-        seeds.push(with(edit(0, 4096 + 24, 0, &[2])));
-        seeds.push(with(edit(0, 4096 + 32 + 8, 0, &[0xff; 8])));
-        seeds.push(with(edit(0, 2 * 4096 + 32 + 48 + 6 + 16, 0, &[0xff; 8])));
-        seeds.push(with(edit(0, 2 * 4096 + 32 + 48 + 6 + 40, 0, &[1, 1, 9])));
-        seeds.push(with(edit(3, 8, 0, &[2])));
+    for v1 in [0, 1] {
+        let with = |edits: Vec<u8>| [&[v1], edits.as_slice()].concat();
+        seeds.push(with(encode_edit(0, 0, 0, b"RKME")));
+        seeds.push(with(encode_edit(0, 4096 + 24, 0, &[2])));
+        seeds.push(with(encode_edit(0, 4096 + 32 + 8, 0, &[0xff; 8])));
+        seeds.push(with(encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 16, 0, &[0xff; 8])));
+        seeds.push(with(encode_edit(0, 2 * 4096 + 32 + 48 + 6 + 40, 0, &[1, 1, 9])));
+        seeds.push(with(encode_edit(3, 8, 0, &[2])));
     }
     seeds
 }

@@ -9,12 +9,12 @@ use std::{env, fs};
 const MUTATIONS: u64 = 60;
 
 /// Inputs that are spelled with a dictionary, unless `FUZZ_SECONDS` says for how long to spell.
-const SPELLED: u64 = 20_000;
+const DICTIONARY_INPUTS: u64 = 20_000;
 
 /// Numbers that are the same in every run (splitmix64).
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -44,7 +44,7 @@ impl Dice {
     }
 
     /// Words of a dictionary one behind the other, now and then a piece of a seed or a byte.
-    fn spell(&mut self, words: &[Vec<u8>], seeds: &[Vec<u8>]) -> Vec<u8> {
+    fn generate(&mut self, words: &[Vec<u8>], seeds: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for _ in 0..=self.below(12) {
             match self.below(8) {
@@ -62,7 +62,7 @@ impl Dice {
 }
 
 /// The words of a libFuzzer dictionary: one in quotes a line, bytes as `\xNN`.
-fn words(text: &str) -> Vec<Vec<u8>> {
+fn parse_dictionary(text: &str) -> Vec<Vec<u8>> {
     let quoted = text.lines().filter_map(|line| line.trim().strip_prefix('"')?.strip_suffix('"'));
     let word = |quoted: &str| {
         let mut parts = quoted.split("\\x");
@@ -87,42 +87,44 @@ fn every_target_has_seeds() {
 }
 
 #[test]
-fn mutations_break_nothing() {
+fn mutated_seeds_pass() {
     for target in decoders::TARGETS {
-        let mut dice = Dice(1);
+        let mut rng = TestRng(1);
         for seed in decoders::seeds(target.name) {
             for _ in 0..MUTATIONS {
-                (target.run)(&dice.mutate(&seed));
+                (target.run)(&rng.mutate(&seed));
             }
         }
     }
 }
 
 #[test]
-fn what_dictionaries_spell_breaks_nothing() {
+fn dictionary_inputs_pass() {
     let seconds = env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS is a number"));
-    let until = Instant::now() + Duration::from_secs(seconds.unwrap_or_default());
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut spelled = 0;
+    let deadline = Instant::now() + Duration::from_secs(seconds.unwrap_or_default());
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut generated = 0;
     for target in decoders::TARGETS {
-        let Ok(text) = fs::read_to_string(folder.join(target.name).with_extension("dict")) else { continue };
-        let (words, seeds, mut dice) = (words(&text), decoders::seeds(target.name), Dice(seconds.unwrap_or(1)));
+        let Ok(text) = fs::read_to_string(dir.join(target.name).with_extension("dict")) else { continue };
+        let (words, seeds, mut rng) =
+            (parse_dictionary(&text), decoders::seeds(target.name), TestRng(seconds.unwrap_or(1)));
         assert!(words.len() > 10, "{} words in the dictionary of {}", words.len(), target.name);
-        let goes_on = |done: u64| if seconds.is_some() { Instant::now() < until } else { done < SPELLED };
+        let should_continue =
+            |done: u64| if seconds.is_some() { Instant::now() < deadline } else { done < DICTIONARY_INPUTS };
         for done in 0.. {
-            if !goes_on(done) {
+            if !should_continue(done) {
                 break;
             }
-            (target.run)(&dice.spell(&words, &seeds));
-            spelled += 1;
+            (target.run)(&rng.generate(&words, &seeds));
+            generated += 1;
         }
     }
-    println!("{spelled} inputs spelled");
-    assert!(spelled > 0, "no dictionary in {}", folder.display());
+    println!("{generated} inputs spelled");
+    assert!(generated > 0, "no dictionary in {}", dir.display());
 }
 
 #[test]
-fn the_corpus_breaks_nothing() {
+fn corpus_inputs_pass() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     let mut replayed = 0;
     for target in decoders::TARGETS {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Parser, ValueEnum};
-use kvbench::{Climb, Crew, Distribution, Kind, Pace, Phase, Workload, Ycsb};
+use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
 /// Measures ringkv, or a peer of it: loads keys and reads them, writes, mixes both, as fast as answers come or at a fixed rate.
 ///
@@ -14,8 +14,8 @@ use kvbench::{Climb, Crew, Distribution, Kind, Pace, Phase, Workload, Ycsb};
 #[command(version, after_help = EXAMPLES)]
 pub struct Args {
     /// What is done, in this order. `mixed` has --reads-percent; `verify` reads every key once; YCSB's E would need scans.
-    #[arg(value_enum, default_values_t = [Work::Load, Work::Get], value_name = "WORK")]
-    pub work: Vec<Work>,
+    #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "WORK")]
+    pub work: Vec<PhaseName>,
     /// Addresses of any nodes of a ringkv cluster, separated by commas.
     #[arg(long, required_unless_present_any = ["target", "with"], value_delimiter = ',', value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
@@ -70,7 +70,7 @@ pub struct Args {
     #[arg(long, value_name = "S", help_heading = "Pace")]
     pub warmup: Option<f64>,
     /// An open loop: so many keys a second, such as 50000, 50k or 1.5m; latencies count from when a call was meant to be made.
-    #[arg(long, value_name = "KEYS/S", value_parser = number, help_heading = "Pace")]
+    #[arg(long, value_name = "KEYS/S", value_parser = parse_rate, help_heading = "Pace")]
     pub rate: Option<f64>,
     /// Searches for the knee: raises the rate from --rate [default: 1k] until it is not served well.
     #[arg(long, help_heading = "Pace")]
@@ -98,8 +98,8 @@ pub struct Args {
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
     pub connections: u8,
     /// What reads lean on: the leader's lease where it has one, or always a round to its followers. Both are linearizable.
-    #[arg(long, value_enum, default_value_t = ReadBy::Lease, help_heading = "Client")]
-    pub read_level: ReadBy,
+    #[arg(long, value_enum, default_value_t = ReadMode::Lease, help_heading = "Client")]
+    pub read_level: ReadMode,
     /// How long a client looks for answers before its thread sleeps, us; for clients with a core of their own.
     #[arg(long, default_value_t = 0, value_name = "US", help_heading = "Client")]
     pub spin_us: u64,
@@ -135,13 +135,13 @@ pub struct Args {
     #[arg(long, default_value = ".", value_name = "DIR", help_heading = "Output")]
     pub probe_dir: PathBuf,
     /// A condition for the record, such as `servers=pinned to CPU 0`; may be given several times.
-    #[arg(long = "condition", value_name = "NAME=TEXT", value_parser = condition, help_heading = "Output")]
+    #[arg(long = "condition", value_name = "NAME=TEXT", value_parser = parse_condition, help_heading = "Output")]
     pub conditions: Vec<(String, String)>,
 }
 
 /// See [`Args::read_level`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum ReadBy {
+pub enum ReadMode {
     Lease,
     #[value(name = "readindex")]
     ReadIndex,
@@ -157,7 +157,7 @@ const EXAMPLES: &str = "Examples:
 
 /// What a phase does.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum Work {
+pub enum PhaseName {
     Load,
     Get,
     Put,
@@ -179,13 +179,13 @@ pub enum DistributionName {
     Hotspot,
 }
 
-fn condition(text: &str) -> Result<(String, String), String> {
+fn parse_condition(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("not NAME=TEXT")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
 /// A number, perhaps with `k` or `m` behind it.
-fn number(text: &str) -> Result<f64, String> {
+fn parse_rate(text: &str) -> Result<f64, String> {
     let lower = text.to_ascii_lowercase();
     let (digits, factor) = match (lower.strip_suffix('k'), lower.strip_suffix('m')) {
         (Some(digits), _) => (digits, 1e3),
@@ -198,13 +198,13 @@ fn number(text: &str) -> Result<f64, String> {
 
 impl Args {
     /// The threads and clients that are asked for.
-    pub fn crew(&self) -> anyhow::Result<Crew> {
+    pub fn thread_config(&self) -> anyhow::Result<ThreadConfig> {
         let threads = self.threads.unwrap_or(self.pin.len().max(1));
         let clients = self.clients.unwrap_or(threads);
         if threads == 0 || clients == 0 {
             bail!("clients and threads must be at least 1");
         }
-        Ok(Crew { threads, clients: clients.max(threads), pin: self.pin.clone() })
+        Ok(ThreadConfig { threads, clients: clients.max(threads), pin: self.pin.clone() })
     }
 
     /// How long a call may take.
@@ -230,44 +230,46 @@ impl Args {
             (None, None) => "k".to_owned(),
             (None, Some(_)) => format!("{:07x}-", rand::random::<u32>() >> 4),
         };
-        let pace = match (self.find_knee, self.rate) {
-            (true, from) => Pace::Climb(Climb { from: from.unwrap_or(1_000.0), p99_us: self.p99_ms * 1e3 }),
-            (false, Some(rate)) => Pace::Rate(rate),
-            (false, None) => Pace::Closed,
+        let load_mode = match (self.find_knee, self.rate) {
+            (true, from) => {
+                LoadMode::RateRamp(RateRamp { start_rate: from.unwrap_or(1_000.0), p99_us: self.p99_ms * 1e3 })
+            }
+            (false, Some(rate)) => LoadMode::Rate(rate),
+            (false, None) => LoadMode::Closed,
         };
         let workload = Workload {
             keys: self.keys,
             prefix,
             value_bytes: self.value_bytes,
             batch: self.batch,
-            tasks: self.tasks.unwrap_or(if pace == Pace::Closed { 64 } else { 1_024 }),
+            tasks: self.tasks.unwrap_or(if load_mode == LoadMode::Closed { 64 } else { 1_024 }),
             distribution: self.distribution(),
             seed: self.seed,
             deletes_percent: self.deletes_percent,
-            rest: Duration::from_millis(self.rest_ms),
+            think_time: Duration::from_millis(self.rest_ms),
             warmup: Duration::from_secs_f64(warmup),
-            pace,
+            load_mode,
             phases: self.work.iter().map(|work| self.phase(*work, seconds)).collect(),
         };
-        workload.check()?;
+        workload.validate()?;
         Ok(workload)
     }
 
-    fn phase(&self, work: Work, seconds: Option<f64>) -> Phase {
+    fn phase(&self, work: PhaseName, seconds: Option<f64>) -> Phase {
         let kind = match work {
-            Work::Load => Kind::Load,
-            Work::Get => Kind::Get,
-            Work::Put => Kind::Put,
-            Work::Delete => Kind::Delete,
-            Work::Mixed => Kind::Mixed { reads_percent: self.reads_percent },
-            Work::YcsbA => Kind::Ycsb(Ycsb::A),
-            Work::YcsbB => Kind::Ycsb(Ycsb::B),
-            Work::YcsbC => Kind::Ycsb(Ycsb::C),
-            Work::YcsbD => Kind::Ycsb(Ycsb::D),
-            Work::YcsbF => Kind::Ycsb(Ycsb::F),
-            Work::Verify => Kind::Verify,
+            PhaseName::Load => PhaseKind::Load,
+            PhaseName::Get => PhaseKind::Get,
+            PhaseName::Put => PhaseKind::Put,
+            PhaseName::Delete => PhaseKind::Delete,
+            PhaseName::Mixed => PhaseKind::Mixed { reads_percent: self.reads_percent },
+            PhaseName::YcsbA => PhaseKind::Ycsb(Ycsb::A),
+            PhaseName::YcsbB => PhaseKind::Ycsb(Ycsb::B),
+            PhaseName::YcsbC => PhaseKind::Ycsb(Ycsb::C),
+            PhaseName::YcsbD => PhaseKind::Ycsb(Ycsb::D),
+            PhaseName::YcsbF => PhaseKind::Ycsb(Ycsb::F),
+            PhaseName::Verify => PhaseKind::Verify,
         };
-        match kind.takes_each_once() {
+        match kind.is_sequential() {
             true => Phase { kind, keys: self.keys, seconds: None },
             false => Phase { kind, keys: self.ops.unwrap_or(u64::MAX / 2), seconds },
         }
@@ -316,29 +318,29 @@ mod tests {
     }
 
     #[test]
-    fn paces_have_their_defaults() {
+    fn each_load_mode_has_its_defaults() {
         let closed = workload("--target nothing");
-        assert_eq!((closed.pace, closed.tasks, closed.warmup), (Pace::Closed, 64, Duration::from_secs(1)));
+        assert_eq!((closed.load_mode, closed.tasks, closed.warmup), (LoadMode::Closed, 64, Duration::from_secs(1)));
         let open = workload("--target nothing get --rate 1.5m");
-        assert_eq!((open.pace, open.tasks), (Pace::Rate(1.5e6), 1_024));
-        let climb = workload("--target nothing get --find-knee --rate 20K");
-        assert_eq!(climb.pace, Pace::Climb(Climb { from: 20_000.0, p99_us: 10_000.0 }));
-        assert_eq!(climb.phases[0].seconds, Some(3.0));
+        assert_eq!((open.load_mode, open.tasks), (LoadMode::Rate(1.5e6), 1_024));
+        let ramp = workload("--target nothing get --find-knee --rate 20K");
+        assert_eq!(ramp.load_mode, LoadMode::RateRamp(RateRamp { start_rate: 20_000.0, p99_us: 10_000.0 }));
+        assert_eq!(ramp.phases[0].seconds, Some(3.0));
         let counted = workload("--target nothing get --ops 7");
         assert_eq!((counted.phases[0].keys, counted.phases[0].seconds), (7, None));
         assert_eq!(counted.warmup, Duration::ZERO);
     }
 
     #[test]
-    fn threads_follow_the_pins() {
-        let crew = parsed("--target nothing --pin 1,2").unwrap().crew().unwrap();
-        assert_eq!((crew.threads, crew.clients), (2, 2));
-        let crew = parsed("--target nothing --threads 2 --clients 5").unwrap().crew().unwrap();
-        assert_eq!((crew.threads, crew.clients), (2, 5));
+    fn thread_count_defaults_to_pinned_cpu_count() {
+        let thread_config = parsed("--target nothing --pin 1,2").unwrap().thread_config().unwrap();
+        assert_eq!((thread_config.threads, thread_config.clients), (2, 2));
+        let thread_config = parsed("--target nothing --threads 2 --clients 5").unwrap().thread_config().unwrap();
+        assert_eq!((thread_config.threads, thread_config.clients), (2, 5));
     }
 
     #[test]
-    fn histories_start_on_fresh_keys() {
+    fn history_runs_get_a_fresh_key_prefix() {
         let (one, two) =
             (workload("--target nothing --history h").prefix, workload("--target nothing --history h").prefix);
         assert_eq!(one.len(), 8);

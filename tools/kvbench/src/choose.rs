@@ -44,40 +44,54 @@ impl fmt::Display for Distribution {
 }
 
 /// Chooses keys; the same seed chooses the same.
-pub struct Keys {
-    random: ChaCha8Rng,
+pub struct KeyChooser {
+    rng: ChaCha8Rng,
     count: u64,
     distribution: Distribution,
     zipf: Option<Zipf<f64>>,
-    fresh: Fresh,
+    inserts: InsertTracker,
 }
 
-impl Keys {
+impl KeyChooser {
     /// A chooser among `count` keys, at least 1, which is one of several that take turns at inserting new ones. Choosers of
     /// different `stream` are independent.
-    pub fn new(distribution: Distribution, count: u64, seed: u64, stream: u64, turns: Turns) -> Keys {
-        let mut random = ChaCha8Rng::seed_from_u64(seed);
-        random.set_stream(stream);
+    pub fn new(
+        distribution: Distribution,
+        initial_keys: u64,
+        seed: u64,
+        stream: u64,
+        stride: InsertStride,
+    ) -> KeyChooser {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        rng.set_stream(stream);
         let zipf = match distribution {
-            Distribution::Zipfian { theta } | Distribution::Latest { theta } => Zipf::new(count as f64, theta).ok(),
+            Distribution::Zipfian { theta } | Distribution::Latest { theta } => {
+                Zipf::new(initial_keys as f64, theta).ok()
+            }
             Distribution::Uniform | Distribution::HotSpot { .. } => None,
         };
-        Keys { random, count, distribution, zipf, fresh: Fresh { count, turns, ..Fresh::default() } }
+        KeyChooser {
+            rng,
+            count: initial_keys,
+            distribution,
+            zipf,
+            inserts: InsertTracker { initial_keys, stride, ..InsertTracker::default() },
+        }
     }
 
     /// The next key's number.
     pub fn choose(&mut self) -> u64 {
-        let rank = self.zipf.map_or(0, |zipf| zipf.sample(&mut self.random) as u64 - 1);
+        let rank = self.zipf.map_or(0, |zipf| zipf.sample(&mut self.rng) as u64 - 1);
         match self.distribution {
-            Distribution::Uniform => self.random.random_range(0..self.count),
-            Distribution::Zipfian { .. } => scatter(rank) % self.count,
-            Distribution::Latest { .. } => self.fresh.newest(rank),
+            Distribution::Uniform => self.rng.random_range(0..self.count),
+            Distribution::Zipfian { .. } => splitmix64(rank) % self.count,
+            Distribution::Latest { .. } => self.inserts.newest(rank),
             Distribution::HotSpot { keys, calls } => {
                 let hot = ((self.count as f64 * keys) as u64).clamp(1, self.count);
-                if hot == self.count || self.random.random_bool(calls) {
-                    self.random.random_range(0..hot)
+                if hot == self.count || self.rng.random_bool(calls) {
+                    self.rng.random_range(0..hot)
                 } else {
-                    self.random.random_range(hot..self.count)
+                    self.rng.random_range(hot..self.count)
                 }
             }
         }
@@ -85,79 +99,79 @@ impl Keys {
 
     /// A number below 100.
     pub fn percent(&mut self) -> u8 {
-        self.random.random_range(0..100u8)
+        self.rng.random_range(0..100u8)
     }
 
     /// The number of a key that was never written; say when it is, see [`Keys::inserted`].
-    pub fn insert(&mut self) -> u64 {
-        self.fresh.insert()
+    pub fn next_insert(&mut self) -> u64 {
+        self.inserts.next_insert()
     }
 
     /// The write of a key given by [`Keys::insert`] is over: from now on it is among those that are there.
-    pub fn inserted(&mut self, number: u64) {
-        self.fresh.inserted(number);
+    pub fn mark_inserted(&mut self, number: u64) {
+        self.inserts.mark_inserted(number);
     }
 }
 
 /// Whose turn it is at inserting: chooser `own` of `all`, counted from 0.
 #[derive(Debug, Clone, Copy)]
-pub struct Turns {
+pub struct InsertStride {
     /// This one.
-    pub own: u64,
+    pub offset: u64,
     /// How many take turns, at least 1.
-    pub all: u64,
+    pub step: u64,
 }
 
-impl Default for Turns {
+impl Default for InsertStride {
     fn default() -> Self {
-        Turns { own: 0, all: 1 }
+        InsertStride { offset: 0, step: 1 }
     }
 }
 
 /// Keys inserted by one chooser.
 #[derive(Default)]
-struct Fresh {
+struct InsertTracker {
     /// Keys there were before.
-    count: u64,
-    turns: Turns,
+    initial_keys: u64,
+    stride: InsertStride,
     /// All of its first so many are there.
-    there: u64,
+    completed: u64,
     /// Whether those after them are.
-    ahead: VecDeque<bool>,
+    pending: VecDeque<bool>,
 }
 
-impl Fresh {
+impl InsertTracker {
     fn number(&self, ordinal: u64) -> u64 {
-        self.count + ordinal * self.turns.all + self.turns.own
+        self.initial_keys + ordinal * self.stride.step + self.stride.offset
     }
 
-    fn insert(&mut self) -> u64 {
-        self.ahead.push_back(false);
-        self.number(self.there + self.ahead.len() as u64 - 1)
+    fn next_insert(&mut self) -> u64 {
+        self.pending.push_back(false);
+        self.number(self.completed + self.pending.len() as u64 - 1)
     }
 
-    fn inserted(&mut self, number: u64) {
-        let ordinal = number.saturating_sub(self.count) / self.turns.all;
-        let place = ordinal.checked_sub(self.there).and_then(|place| self.ahead.get_mut(place as usize));
-        if let Some(there) = place {
-            *there = true;
+    fn mark_inserted(&mut self, number: u64) {
+        let ordinal = number.saturating_sub(self.initial_keys) / self.stride.step;
+        let slot = ordinal.checked_sub(self.completed).and_then(|slot| self.pending.get_mut(slot as usize));
+        if let Some(done) = slot {
+            *done = true;
         }
-        while self.ahead.front() == Some(&true) {
-            self.ahead.pop_front();
-            self.there += 1;
+        while self.pending.front() == Some(&true) {
+            self.pending.pop_front();
+            self.completed += 1;
         }
     }
 
     fn newest(&self, rank: u64) -> u64 {
-        match self.there.checked_sub(rank + 1) {
+        match self.completed.checked_sub(rank + 1) {
             Some(ordinal) => self.number(ordinal),
-            None => self.count - 1 - (rank - self.there) % self.count,
+            None => self.initial_keys - 1 - (rank - self.completed) % self.initial_keys,
         }
     }
 }
 
 /// A fixed scattering of numbers (the finalizer of splitmix64).
-pub fn scatter(rank: u64) -> u64 {
+pub fn splitmix64(rank: u64) -> u64 {
     let mut x = rank.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -168,8 +182,8 @@ pub fn scatter(rank: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn keys(distribution: Distribution, count: u64, stream: u64) -> Keys {
-        Keys::new(distribution, count, 7, stream, Turns::default())
+    fn keys(distribution: Distribution, count: u64, stream: u64) -> KeyChooser {
+        KeyChooser::new(distribution, count, 7, stream, InsertStride::default())
     }
 
     fn counts(distribution: Distribution) -> Vec<u32> {
@@ -181,19 +195,19 @@ mod tests {
         counts
     }
 
-    fn share_of_the_hottest(distribution: Distribution) -> f64 {
+    fn hottest_key_share(distribution: Distribution) -> f64 {
         f64::from(*counts(distribution).iter().max().unwrap()) / 20_000.0
     }
 
     #[test]
     fn zipfian_is_skewed_and_uniform_is_not() {
-        let zipfian = share_of_the_hottest(Distribution::Zipfian { theta: 0.99 });
+        let zipfian = hottest_key_share(Distribution::Zipfian { theta: 0.99 });
         assert!((0.09..0.18).contains(&zipfian), "1 / H(1000, 0.99) is about 0.13, got {zipfian}");
-        assert!(share_of_the_hottest(Distribution::Uniform) < 0.004);
+        assert!(hottest_key_share(Distribution::Uniform) < 0.004);
     }
 
     #[test]
-    fn a_hot_spot_takes_its_share() {
+    fn hotspot_gets_its_share_of_calls() {
         let counts = counts(Distribution::HotSpot { keys: 0.1, calls: 0.8 });
         let hot = f64::from(counts[..100].iter().sum::<u32>()) / 20_000.0;
         assert!((0.78..0.82).contains(&hot), "{hot}");
@@ -201,15 +215,15 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_follow_the_inserts() {
+    fn latest_distribution_follows_completed_inserts() {
         let latest = Distribution::Latest { theta: 0.99 };
         assert_eq!(counts(latest).iter().enumerate().max_by_key(|(_, count)| **count).unwrap().0, 999);
-        let mut keys = Keys::new(latest, 1_000, 7, 0, Turns { own: 1, all: 2 });
-        let inserts = [keys.insert(), keys.insert(), keys.insert()];
+        let mut keys = KeyChooser::new(latest, 1_000, 7, 0, InsertStride { offset: 1, step: 2 });
+        let inserts = [keys.next_insert(), keys.next_insert(), keys.next_insert()];
         assert_eq!(inserts, [1_001, 1_003, 1_005]);
-        keys.inserted(1_003);
+        keys.mark_inserted(1_003);
         assert!((0..1_000).all(|_| keys.choose() < 1_000), "the first is not there yet");
-        keys.inserted(1_001);
+        keys.mark_inserted(1_001);
         let mut counts = std::collections::BTreeMap::new();
         for _ in 0..1_000 {
             *counts.entry(keys.choose()).or_insert(0) += 1;
@@ -218,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_chooses_the_same() {
+    fn same_seed_chooses_the_same_keys() {
         let take = |stream| {
             let mut keys = keys(Distribution::Uniform, 1_000_000, stream);
             (0..8).map(|_| keys.choose()).collect::<Vec<_>>()

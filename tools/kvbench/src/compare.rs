@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use comfy_table::{CellAlignment, Table, TableStyle};
 
-use crate::report::{FAR_CALLS, PhaseReport, Report, micros, thousands, whole};
+use crate::report::{PhaseReport, Report, TAIL_CALLS_MIN, full_seconds, micros, thousands};
 
 /// Reads one report after the other: JSON text, lines or not.
 ///
@@ -15,32 +15,32 @@ pub fn read(text: &str) -> serde_json::Result<Vec<Report>> {
 }
 
 /// One figure of a phase, and how it is written.
-type Figure = (&'static str, fn(&PhaseReport) -> f64, fn(f64) -> String);
+type Metric = (&'static str, fn(&PhaseReport) -> f64, fn(f64) -> String);
 
-const FIGURES: [Figure; 8] = [
+const METRICS: [Metric; 8] = [
     ("keys/s", keys_per_s, thousands),
     ("p50", |phase| phase.latency_us.p50, micros),
     ("p90", |phase| phase.latency_us.p90, micros),
     ("p99", |phase| phase.latency_us.p99, micros),
     ("p99.9", |phase| phase.latency_us.p999, micros),
-    ("p99.99", |phase| if phase.calls < FAR_CALLS { 0.0 } else { phase.latency_us.p9999 }, micros),
+    ("p99.99", |phase| if phase.calls < TAIL_CALLS_MIN { 0.0 } else { phase.latency_us.p9999 }, micros),
     ("max", |phase| phase.latency_us.max, micros),
     ("knee", |phase| phase.knee_keys_per_s.unwrap_or_default(), thousands),
 ];
 
 /// Seconds from which on their median says more than the mean over the phase.
-const SECONDS_LEAST: usize = 3;
+const MEDIAN_SECONDS_MIN: usize = 3;
 
 /// Median of the whole seconds, since one bad second shall not decide; of a short phase the mean.
 fn keys_per_s(phase: &PhaseReport) -> f64 {
-    let rates: Vec<f64> = whole(&phase.per_second).map(|second| second.keys_per_s).collect();
-    if rates.len() < SECONDS_LEAST { phase.keys_per_s } else { median(rates) }
+    let rates: Vec<f64> = full_seconds(&phase.per_second).map(|second| second.keys_per_s).collect();
+    if rates.len() < MEDIAN_SECONDS_MIN { phase.keys_per_s } else { median(rates) }
 }
 
 /// The median; 0 of nothing.
-fn median(mut of: Vec<f64>) -> f64 {
-    of.sort_by(f64::total_cmp);
-    let (upper, lower) = (of.get(of.len() / 2), of.get(of.len().saturating_sub(1) / 2));
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    let (upper, lower) = (values.get(values.len() / 2), values.get(values.len().saturating_sub(1) / 2));
     upper.zip(lower).map_or(0.0, |(upper, lower)| (upper + lower) / 2.0)
 }
 
@@ -48,7 +48,7 @@ fn median(mut of: Vec<f64>) -> f64 {
 fn phases(reports: &[Report]) -> BTreeMap<(String, usize), Vec<&PhaseReport>> {
     let mut all: BTreeMap<(String, usize), Vec<&PhaseReport>> = BTreeMap::new();
     for report in reports {
-        let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for phase in &report.phases {
             let name = match phase.phase.as_str() {
                 "read" => "get",
@@ -56,9 +56,9 @@ fn phases(reports: &[Report]) -> BTreeMap<(String, usize), Vec<&PhaseReport>> {
                 "sweep" => "verify",
                 name => name,
             };
-            let place = seen.entry(name).or_default();
-            all.entry((name.to_owned(), *place)).or_default().push(phase);
-            *place += 1;
+            let occurrence = counts.entry(name).or_default();
+            all.entry((name.to_owned(), *occurrence)).or_default().push(phase);
+            *occurrence += 1;
         }
     }
     all
@@ -68,20 +68,20 @@ fn phases(reports: &[Report]) -> BTreeMap<(String, usize), Vec<&PhaseReport>> {
 pub type Side<'a> = (&'a str, &'a [Report]);
 
 /// A table of medians and ratios for each phase that both have, and the conditions in which they differ.
-pub fn compare((then_name, old): Side<'_>, (now_name, new): Side<'_>) -> String {
+pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
     let (before, after) = (phases(old), phases(new));
     let mut table = Table::new();
     table.load_style(TableStyle::new());
-    table.set_header(["", "", then_name, now_name, &format!("{now_name} / {then_name}")]);
-    for ((name, place), now) in &after {
-        let Some(then) = before.get(&(name.clone(), *place)) else { continue };
+    table.set_header(["", "", old_name, new_name, &format!("{new_name} / {old_name}")]);
+    for ((name, occurrence), now) in &after {
+        let Some(then) = before.get(&(name.clone(), *occurrence)) else { continue };
         let mut title = name.clone();
-        for (figure, of, written) in FIGURES {
-            let figures = |phases: &[&PhaseReport]| median(phases.iter().map(|phase| of(phase)).collect());
-            let (then, now) = (figures(then), figures(now));
+        for (metric, extract, render) in METRICS {
+            let median_of = |phases: &[&PhaseReport]| median(phases.iter().map(|phase| extract(phase)).collect());
+            let (then, now) = (median_of(then), median_of(now));
             if then > 0.0 && now > 0.0 {
                 let ratio = format!("{:.2}", now / then);
-                table.add_row([std::mem::take(&mut title), figure.to_owned(), written(then), written(now), ratio]);
+                table.add_row([std::mem::take(&mut title), metric.to_owned(), render(then), render(now), ratio]);
             }
         }
     }
@@ -102,11 +102,11 @@ pub fn compare((then_name, old): Side<'_>, (now_name, new): Side<'_>) -> String 
 
 /// Conditions of the last of both that are not the same.
 fn differences(old: &[Report], new: &[Report]) -> Vec<(String, String, String)> {
-    let of = |reports: &[Report]| {
+    let conditions_of = |reports: &[Report]| {
         let conditions = reports.last().and_then(|report| serde_json::to_value(&report.conditions).ok());
         conditions.and_then(|value| value.as_object().cloned()).unwrap_or_default()
     };
-    let (then, now) = (of(old), of(new));
+    let (then, now) = (conditions_of(old), conditions_of(new));
     let both = then.iter().filter_map(|(name, then)| Some((name, then, now.get(name)?)));
     both.filter(|(_, then, now)| then != now).map(|(name, a, b)| (name.clone(), a.to_string(), b.to_string())).collect()
 }
@@ -115,7 +115,7 @@ fn differences(old: &[Report], new: &[Report]) -> Vec<(String, String, String)> 
 mod tests {
     use super::*;
     use crate::report::SecondReport;
-    use crate::{Conditions, Percentiles, Surroundings, Workload};
+    use crate::{Environment, Percentiles, RunOptions, Workload};
 
     fn report(name: &str, rates: &[f64], p50: f64) -> Report {
         let second = |(at, rate): (usize, &f64)| SecondReport {
@@ -130,12 +130,12 @@ mod tests {
             per_second: rates.iter().enumerate().map(second).collect(),
             ..PhaseReport::default()
         };
-        let conditions = Conditions::of_this_machine(1, 1, &Workload::default(), &Surroundings::default());
+        let conditions = Environment::detect(1, 1, &Workload::default(), &RunOptions::default());
         Report { phases: vec![phase], history: None, conditions }
     }
 
     #[test]
-    fn medians_are_compared_and_differences_named() {
+    fn compares_medians_and_lists_differing_conditions() {
         let old = [report("read", &[100.0, 200.0, 900.0], 10.0), report("get", &[100.0, 300.0, 900.0], 30.0)];
         let mut new = report("get", &[500.0, 400.0, 1.0], 10.0);
         new.conditions.tasks = 7;
@@ -148,13 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn what_has_nothing_in_common_says_so() {
+    fn reports_without_common_phases_say_so() {
         let text = compare(("then", &[report("get", &[], 1.0)]), ("now", &[report("put", &[], 1.0)]));
         assert!(text.contains("no phase in common"), "{text}");
     }
 
     #[test]
-    fn results_on_record_can_still_be_read() {
+    fn checked_in_results_still_parse() {
         let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../benches/results");
         for file in std::fs::read_dir(folder).unwrap() {
             let path = file.unwrap().path();

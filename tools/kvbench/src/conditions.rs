@@ -6,14 +6,14 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Surroundings;
+use crate::RunOptions;
 use crate::beside::allowed_cpus;
 use crate::keys::KEY_BYTES;
-use crate::workload::{Pace, Workload};
+use crate::workload::{LoadMode, Workload};
 
 /// The conditions of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Conditions {
+pub struct Environment {
     /// Version of kvbench.
     pub kvbench: String,
     /// Kernel release.
@@ -55,20 +55,15 @@ pub struct Conditions {
     pub more: BTreeMap<String, serde_json::Value>,
 }
 
-impl Conditions {
+impl Environment {
     /// Looks at this machine.
-    pub fn of_this_machine(
-        clients: usize,
-        client_threads: usize,
-        workload: &Workload,
-        surroundings: &Surroundings,
-    ) -> Conditions {
-        Conditions {
+    pub fn detect(clients: usize, client_threads: usize, workload: &Workload, options: &RunOptions) -> Environment {
+        Environment {
             kvbench: env!("CARGO_PKG_VERSION").to_owned(),
             kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
             cpu: cpu_model().unwrap_or_default(),
             cpus: allowed_cpus(),
-            file_system: surroundings.probe_dir.as_deref().and_then(file_system),
+            file_system: options.probe_dir.as_deref().and_then(file_system),
             clients,
             tasks: workload.tasks,
             batch: workload.batch,
@@ -83,10 +78,10 @@ impl Conditions {
             },
             warmup_s: workload.warmup.as_secs_f64(),
             seed: workload.seed,
-            r#loop: match workload.pace {
-                Pace::Closed => "closed".to_owned(),
-                Pace::Rate(rate) => format!("open, {rate} keys/s"),
-                Pace::Climb(_) => "open, rising".to_owned(),
+            r#loop: match workload.load_mode {
+                LoadMode::Closed => "closed".to_owned(),
+                LoadMode::Rate(rate) => format!("open, {rate} keys/s"),
+                LoadMode::RateRamp(_) => "open, rising".to_owned(),
             },
             more: BTreeMap::new(),
         }

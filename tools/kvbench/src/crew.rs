@@ -9,18 +9,18 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::oneshot;
 
-use crate::conduct::Conductor;
-use crate::lane::{Lane, LaneHandle};
-use crate::store::Source;
-use crate::{Conditions, Recorder, Report, Surroundings, Workload, WorkloadError};
+use crate::conduct::Runner;
+use crate::lane::{Worker, WorkerHandle};
+use crate::store::Connector;
+use crate::{Environment, Recorder, Report, RunOptions, Workload, WorkloadError};
 
 /// Tasks that a thread runs before it looks at its sockets again: looking costs a system call, and a caller that is woken meanwhile
 /// travels with the others.
-const TASKS_AT_ONCE: u32 = 256;
+const EVENT_INTERVAL: u32 = 256;
 
 /// How many threads and clients there shall be.
 #[derive(Debug, Clone)]
-pub struct Crew {
+pub struct ThreadConfig {
     /// Threads, at least 1, each with a runtime and clients of its own.
     pub threads: usize,
     /// Clients over all threads; each thread has at least one.
@@ -31,33 +31,35 @@ pub struct Crew {
 
 /// Lanes that wait for work, with their clients connected.
 pub struct Bench {
-    lanes: Vec<LaneHandle>,
+    workers: Vec<WorkerHandle>,
     clients: usize,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Bench {
-    pub(crate) fn of_lanes(lanes: Vec<LaneHandle>, clients: usize) -> Bench {
-        Bench { lanes, clients, threads: Vec::new() }
+    pub(crate) fn from_workers(workers: Vec<WorkerHandle>, clients: usize) -> Bench {
+        Bench { workers, clients, threads: Vec::new() }
     }
 
     /// Starts the threads and connects their clients.
     ///
     /// # Errors
     /// When a thread cannot be started or pinned, or a client does not connect.
-    pub async fn start<S: Source>(source: &S, crew: &Crew) -> anyhow::Result<Bench> {
+    pub async fn start<S: Connector>(source: &S, thread_config: &ThreadConfig) -> anyhow::Result<Bench> {
         let mut starting = Vec::new();
-        for number in 0..crew.threads.max(1) {
-            let (ready, is_ready) = oneshot::channel();
-            let (source, crew) = (source.clone(), crew.clone());
+        for number in 0..thread_config.threads.max(1) {
+            let (ready_tx, ready_rx) = oneshot::channel();
+            let (source, thread_config) = (source.clone(), thread_config.clone());
             let named = thread::Builder::new().name(format!("kvbench-{number}"));
-            let thread = named.spawn(move || member(number, &source, &crew, ready)).context("starting a thread")?;
-            starting.push((thread, is_ready));
+            let thread = named
+                .spawn(move || worker_main(number, &source, &thread_config, ready_tx))
+                .context("starting a thread")?;
+            starting.push((thread, ready_rx));
         }
-        let clients = crew.clients.max(crew.threads);
-        let mut bench = Bench { lanes: Vec::new(), clients, threads: Vec::new() };
-        for (thread, is_ready) in starting {
-            bench.lanes.push(is_ready.await.context("a thread ended early")??);
+        let clients = thread_config.clients.max(thread_config.threads);
+        let mut bench = Bench { workers: Vec::new(), clients, threads: Vec::new() };
+        for (thread, ready_rx) in starting {
+            bench.workers.push(ready_rx.await.context("a thread ended early")??);
             bench.threads.push(thread);
         }
         Ok(bench)
@@ -69,33 +71,33 @@ impl Bench {
     pub async fn run(
         &self,
         workload: &Workload,
-        surroundings: &Surroundings,
+        options: &RunOptions,
         recorder: Option<&mut Recorder>,
     ) -> Result<Report, WorkloadError> {
-        workload.check()?;
-        if workload.tasks < self.lanes.len() {
-            return Err(WorkloadError::Idle { tasks: workload.tasks, threads: self.lanes.len() });
+        workload.validate()?;
+        if workload.tasks < self.workers.len() {
+            return Err(WorkloadError::TooFewTasks { tasks: workload.tasks, threads: self.workers.len() });
         }
         let shared = Arc::new(workload.clone());
-        let mut conductor = Conductor {
-            lanes: &self.lanes,
+        let mut runner = Runner {
+            workers: &self.workers,
             workload: shared,
-            surroundings,
+            options,
             recorder,
-            serial: 0,
+            interval_id: 0,
             stalls: Arc::default(),
         };
         let mut phases = Vec::new();
         for phase in &workload.phases {
-            phases.push(conductor.phase(phase).await);
+            phases.push(runner.run_phase(phase).await);
         }
-        let conditions = Conditions::of_this_machine(self.clients, self.lanes.len(), workload, surroundings);
+        let conditions = Environment::detect(self.clients, self.workers.len(), workload, options);
         Ok(Report { phases, history: None, conditions })
     }
 
     /// Ends the threads, and waits for them.
-    pub fn end(self) {
-        drop(self.lanes);
+    pub fn shutdown(self) {
+        drop(self.workers);
         for thread in self.threads {
             // One that panicked has been missed, and counted, while it had work.
             drop(thread.join());
@@ -104,39 +106,44 @@ impl Bench {
 }
 
 /// One thread: pins itself, connects, and serves.
-fn member<S: Source>(number: usize, source: &S, crew: &Crew, ready: oneshot::Sender<anyhow::Result<LaneHandle>>) {
+fn worker_main<S: Connector>(
+    number: usize,
+    source: &S,
+    thread_config: &ThreadConfig,
+    ready_tx: oneshot::Sender<anyhow::Result<WorkerHandle>>,
+) {
     // Not a `LocalSet`, which runs 61 tasks between two looks at anything else, the client's own included: calls of more callers than
     // that would never travel together.
     let mut settings = Builder::new_current_thread();
-    let settings = settings.enable_all().event_interval(TASKS_AT_ONCE);
-    let runtime = pin(number, crew).and_then(|()| Ok(settings.build_local(LocalOptions::default())?));
+    let settings = settings.enable_all().event_interval(EVENT_INTERVAL);
+    let runtime = pin(number, thread_config).and_then(|()| Ok(settings.build_local(LocalOptions::default())?));
     let runtime = match runtime {
         Ok(runtime) => runtime,
         // Nobody waits for an answer when another thread has failed before.
-        Err(error) => return drop(ready.send(Err(error))),
+        Err(error) => return drop(ready_tx.send(Err(error))),
     };
-    let threads = crew.threads.max(1);
-    let own = (0..crew.clients.max(threads)).skip(number).step_by(threads).count();
+    let threads = thread_config.threads.max(1);
+    let client_count = (0..thread_config.clients.max(threads)).skip(number).step_by(threads).count();
     let serve = async move {
         let mut targets = Vec::new();
-        for _ in 0..own {
+        for _ in 0..client_count {
             match source.connect().await {
                 Ok(target) => targets.push(target),
-                Err(error) => return drop(ready.send(Err(error))),
+                Err(error) => return drop(ready_tx.send(Err(error))),
             }
         }
-        let (handle, mut lane) = Lane::new(number, threads, targets);
-        lane.has_own_cpu = crew.pin.iter().take(threads).collect::<BTreeSet<_>>().len() == threads;
-        drop(ready.send(Ok(handle)));
-        lane.serve().await;
+        let (handle, mut worker) = Worker::new(number, threads, targets);
+        worker.has_own_cpu = thread_config.pin.iter().take(threads).collect::<BTreeSet<_>>().len() == threads;
+        drop(ready_tx.send(Ok(handle)));
+        worker.serve().await;
     };
     runtime.block_on(serve);
 }
 
-fn pin(number: usize, crew: &Crew) -> anyhow::Result<()> {
-    let Some(cpu) = crew.pin.iter().cycle().nth(number).copied() else { return Ok(()) };
-    let mut only = CpuSet::new();
+fn pin(number: usize, thread_config: &ThreadConfig) -> anyhow::Result<()> {
+    let Some(cpu) = thread_config.pin.iter().cycle().nth(number).copied() else { return Ok(()) };
+    let mut cpu_set = CpuSet::new();
     anyhow::ensure!(cpu < CpuSet::MAX_CPU, "there is no CPU {cpu}");
-    only.set(cpu);
-    sched_setaffinity(None, &only).with_context(|| format!("pinning a thread to CPU {cpu}"))
+    cpu_set.set(cpu);
+    sched_setaffinity(None, &cpu_set).with_context(|| format!("pinning a thread to CPU {cpu}"))
 }

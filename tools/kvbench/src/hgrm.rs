@@ -34,7 +34,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn values_rise_to_the_slowest_and_counts_to_all() {
+    fn values_and_counts_are_monotonic_and_complete() {
         let mut latencies = Latencies::default();
         (1..=1_000).for_each(|us| latencies.record(Duration::from_micros(us)));
         let mut text = Vec::new();

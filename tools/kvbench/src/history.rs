@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lincheck::{Kind, Op, Outcome};
 use serde::{Deserialize, Serialize};
 
-use crate::store::{Failure, Seen};
+use crate::store::{Failure, ReadResult};
 
 /// Collects operations.
 #[derive(Debug)]
@@ -31,43 +31,43 @@ pub fn tag_of(value: &[u8]) -> String {
 
 /// One thread's part of a history.
 #[derive(Debug)]
-pub struct Notes {
+pub struct WorkerHistory {
     started: Instant,
     ops: Vec<Op>,
 }
 
 /// Who called, and when.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked {
+pub struct CallSpan {
     /// Number of the client. Calls of one client travel together, whoever made them: that is who asks, in a history.
     pub client: u64,
     /// When the call was made.
-    pub from: Instant,
+    pub invoked: Instant,
     /// When it was answered.
-    pub until: Instant,
+    pub completed: Instant,
 }
 
 impl Recorder {
     /// An empty part.
-    pub fn notes(&self) -> Notes {
-        Notes { started: self.started, ops: Vec::new() }
+    pub fn worker_history(&self) -> WorkerHistory {
+        WorkerHistory { started: self.started, ops: Vec::new() }
     }
 
     /// Takes a part.
-    pub fn absorb(&mut self, notes: Notes) {
-        self.ops.extend(notes.ops);
+    pub fn append(&mut self, history: WorkerHistory) {
+        self.ops.extend(history.ops);
     }
 
     /// Notes for each operation the shard that `shard_of` names for its key.
-    pub fn place(&mut self, shard_of: impl Fn(&[u8]) -> Option<u64>) {
+    pub fn assign_shards(&mut self, shard_of: impl Fn(&[u8]) -> Option<u64>) {
         for op in &mut self.ops {
             op.shard = shard_of(op.key.as_bytes());
         }
     }
 
     /// What has been recorded so far comes to this.
-    pub fn answers(&self) -> Answers {
-        Answers::of(&self.ops)
+    pub fn summary(&self) -> HistorySummary {
+        HistorySummary::from_ops(&self.ops)
     }
 
     /// All operations in the order of their calls.
@@ -82,19 +82,19 @@ impl Recorder {
     }
 }
 
-impl Notes {
+impl WorkerHistory {
     /// Nanoseconds since the recorder was made.
-    fn at(&self, when: Instant) -> u64 {
+    fn elapsed_ns(&self, when: Instant) -> u64 {
         u64::try_from(when.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// A read and its answer.
-    pub fn got(&mut self, key: &[u8], asked: Asked, answer: &Seen<'_>) {
-        let mut op = self.op(key, Kind::Get, asked);
-        match answer {
-            Ok(Some(found)) => {
-                op.value = Some(tag_of(found.bytes));
-                op.version = Some(found.version);
+    pub fn record_get(&mut self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
+        let mut op = self.op(key, Kind::Get, span);
+        match reply {
+            Ok(Some(value)) => {
+                op.value = Some(tag_of(value.bytes));
+                op.version = Some(value.version);
             }
             Ok(None) => {}
             Err(_) => op.outcome = Outcome::Failed,
@@ -103,26 +103,26 @@ impl Notes {
     }
 
     /// A write and its answer.
-    pub fn wrote(&mut self, key: &[u8], value: &Bytes, asked: Asked, answer: &Result<u64, Failure>) {
-        let mut op = self.op(key, Kind::Put, asked);
+    pub fn record_put(&mut self, key: &[u8], value: &Bytes, span: CallSpan, reply: &Result<u64, Failure>) {
+        let mut op = self.op(key, Kind::Put, span);
         op.value = Some(tag_of(value));
-        self.ops.push(told(op, answer));
+        self.ops.push(with_outcome(op, reply));
     }
 
     /// A removal and its answer.
-    pub fn deleted(&mut self, key: &[u8], asked: Asked, answer: &Result<u64, Failure>) {
-        let op = self.op(key, Kind::Delete, asked);
-        self.ops.push(told(op, answer));
+    pub fn record_delete(&mut self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
+        let op = self.op(key, Kind::Delete, span);
+        self.ops.push(with_outcome(op, reply));
     }
 
-    fn op(&self, key: &[u8], kind: Kind, asked: Asked) -> Op {
+    fn op(&self, key: &[u8], kind: Kind, span: CallSpan) -> Op {
         Op {
-            client: asked.client,
+            client: span.client,
             key: String::from_utf8_lossy(key).into_owned(),
             kind,
             value: None,
-            call: self.at(asked.from),
-            ret: Some(self.at(asked.until)),
+            call: self.elapsed_ns(span.invoked),
+            ret: Some(self.elapsed_ns(span.completed)),
             outcome: Outcome::Ok,
             version: None,
             shard: None,
@@ -131,8 +131,8 @@ impl Notes {
 }
 
 /// A write with what its caller was told.
-fn told(mut op: Op, answer: &Result<u64, Failure>) -> Op {
-    match answer {
+fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
+    match reply {
         Ok(version) => op.version = Some(*version),
         Err(Failure::Applied) => {}
         Err(Failure::NotApplied) => op.outcome = Outcome::Failed,
@@ -143,7 +143,7 @@ fn told(mut op: Op, answer: &Result<u64, Failure>) -> Op {
 
 /// What a history comes to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Answers {
+pub struct HistorySummary {
     /// Calls, counted by key.
     pub operations: u64,
     /// Answered as asked.
@@ -158,8 +158,8 @@ pub struct Answers {
     pub longest_shard_gap_ms: f64,
 }
 
-impl Answers {
-    fn of(ops: &[Op]) -> Answers {
+impl HistorySummary {
+    fn from_ops(ops: &[Op]) -> HistorySummary {
         let count = |outcome| ops.iter().filter(|op| op.outcome == outcome).count() as u64;
         let mut shards: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         let mut all = Vec::new();
@@ -169,7 +169,7 @@ impl Answers {
                 shards.entry(shard).or_default().extend(op.ret);
             }
         }
-        Answers {
+        HistorySummary {
             operations: ops.len() as u64,
             acknowledged: count(Outcome::Ok),
             failed: count(Outcome::Failed),
@@ -190,21 +190,21 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Found;
+    use crate::store::VersionedValue;
     use std::time::Duration;
 
     #[test]
     fn lincheck_reads_what_is_recorded() {
         let mut recorder = Recorder::default();
-        let mut notes = recorder.notes();
+        let mut history = recorder.worker_history();
         let (key, value) = (Bytes::from("k1"), Bytes::from("3.1 k1 filler"));
-        let start = notes.started;
+        let start = history.started;
         let t = |ms| start + Duration::from_millis(ms);
-        let asked = |from, until| Asked { client: 3, from: t(from), until: t(until) };
-        notes.wrote(&key, &value, asked(0, 1), &Ok(9));
-        notes.got(&key, asked(2, 3), &Ok(Some(Found { bytes: &value, version: 9 })));
-        notes.wrote(&key, &Bytes::from("3.2 k1"), asked(4, 5), &Err(Failure::Unknown));
-        recorder.absorb(notes);
+        let span = |from, until| CallSpan { client: 3, invoked: t(from), completed: t(until) };
+        history.record_put(&key, &value, span(0, 1), &Ok(9));
+        history.record_get(&key, span(2, 3), &Ok(Some(VersionedValue { bytes: &value, version: 9 })));
+        history.record_put(&key, &Bytes::from("3.2 k1"), span(4, 5), &Err(Failure::Unknown));
+        recorder.append(history);
         let mut lines = Vec::new();
         recorder.write(&mut lines).unwrap();
         let read = lincheck::read(lines.as_slice()).unwrap();
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_told_overall_and_per_shard() {
+    fn gaps_are_reported_overall_and_per_shard() {
         let mut recorder = Recorder::default();
-        let mut notes = recorder.notes();
-        let start = notes.started;
-        let mut wrote = |key: &'static str, ms, answer| {
+        let mut history = recorder.worker_history();
+        let start = history.started;
+        let mut wrote = |key: &'static str, ms, reply| {
             let at = start + Duration::from_millis(ms);
-            let asked = Asked { client: 1, from: at, until: at };
-            notes.wrote(&Bytes::from(key), &Bytes::from(format!("{ms} {key}")), asked, &answer);
+            let span = CallSpan { client: 1, invoked: at, completed: at };
+            history.record_put(&Bytes::from(key), &Bytes::from(format!("{ms} {key}")), span, &reply);
         };
         wrote("a", 0, Ok(1));
         wrote("b", 10, Ok(1));
@@ -230,10 +230,10 @@ mod tests {
         wrote("b", 17, Err(Failure::NotApplied));
         wrote("b", 30, Ok(2));
         wrote("a", 45, Ok(2));
-        recorder.absorb(notes);
-        recorder.place(|key| key.first().map(|byte| u64::from(*byte)));
-        let told = recorder.answers();
-        assert_eq!((told.operations, told.acknowledged, told.failed, told.unknown), (6, 4, 1, 1));
-        assert_eq!((told.longest_gap_ms, told.longest_shard_gap_ms), (20.0, 45.0));
+        recorder.append(history);
+        recorder.assign_shards(|key| key.first().map(|byte| u64::from(*byte)));
+        let summary = recorder.summary();
+        assert_eq!((summary.operations, summary.acknowledged, summary.failed, summary.unknown), (6, 4, 1, 1));
+        assert_eq!((summary.longest_gap_ms, summary.longest_shard_gap_ms), (20.0, 45.0));
     }
 }

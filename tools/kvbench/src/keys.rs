@@ -6,14 +6,14 @@ pub const KEY_BYTES: usize = 16;
 pub const PREFIX_BYTES_MAX: usize = 8;
 
 /// A key.
-pub type Name = [u8; KEY_BYTES];
+pub type Key = [u8; KEY_BYTES];
 
 /// Makes names: the prefix, zeros, the number.
-pub struct Names {
+pub struct KeyFormatter {
     /// The prefix where it stands, as a little-endian number.
     prefix: u128,
     /// Where digits stand.
-    digits: u128,
+    digit_mask: u128,
     prefix_bytes: usize,
 }
 
@@ -28,27 +28,27 @@ fn eight_digits(number: u32) -> u64 {
     (tens | ((twos - 10 * tens) << 8)) + u64::from_le_bytes([b'0'; 8])
 }
 
-impl Names {
+impl KeyFormatter {
     /// Names that begin with the first 8 bytes of `prefix`.
-    pub fn new(prefix: &str) -> Names {
+    pub fn new(prefix: &str) -> KeyFormatter {
         let prefix_bytes = prefix.len().min(PREFIX_BYTES_MAX);
-        let mut name = [0; KEY_BYTES];
-        name[..prefix_bytes].copy_from_slice(&prefix.as_bytes()[..prefix_bytes]);
-        Names { prefix: u128::from_le_bytes(name), digits: u128::MAX << (8 * prefix_bytes), prefix_bytes }
+        let mut key = [0; KEY_BYTES];
+        key[..prefix_bytes].copy_from_slice(&prefix.as_bytes()[..prefix_bytes]);
+        KeyFormatter { prefix: u128::from_le_bytes(key), digit_mask: u128::MAX << (8 * prefix_bytes), prefix_bytes }
     }
 
     /// The name of key number `number`, of which as many of the lower digits stand in the name as it has room for.
     #[inline]
-    pub fn name(&self, number: u64) -> Name {
+    pub fn key(&self, number: u64) -> Key {
         // Put together in registers: bytes that are stored one by one and read together are waited for.
         let upper = eight_digits((number / 100_000_000 % 100_000_000) as u32);
         let digits = u128::from(upper) | (u128::from(eight_digits((number % 100_000_000) as u32)) << 64);
-        ((digits & self.digits) | self.prefix).to_le_bytes()
+        ((digits & self.digit_mask) | self.prefix).to_le_bytes()
     }
 
     /// The number in a name.
-    pub fn number(&self, name: &[u8]) -> u64 {
-        let digits = name.get(self.prefix_bytes..).unwrap_or_default();
+    pub fn number(&self, key: &[u8]) -> u64 {
+        let digits = key.get(self.prefix_bytes..).unwrap_or_default();
         digits.iter().fold(0, |number: u64, digit| number.wrapping_mul(10).wrapping_add(u64::from(digit & 0x0f)))
     }
 }
@@ -58,18 +58,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_sixteen_bytes_and_know_their_number() {
-        assert_eq!(Names::new("k").name(7), *b"k000000000000007");
-        assert_eq!(Names::new("12345678").name(99_999_999), *b"1234567899999999");
+    fn keys_have_16_bytes_and_round_trip_their_number() {
+        assert_eq!(KeyFormatter::new("k").key(7), *b"k000000000000007");
+        assert_eq!(KeyFormatter::new("12345678").key(99_999_999), *b"1234567899999999");
         for number in [0, 1, 9_999, 10_000, 12_345_678, 99_999_999, 100_000_000, 9_999_999_999_999_999, u64::MAX] {
             let digits = format!("{number:016}");
-            assert_eq!(Names::new("").name(number), digits.as_bytes()[digits.len() - KEY_BYTES..]);
+            assert_eq!(KeyFormatter::new("").key(number), digits.as_bytes()[digits.len() - KEY_BYTES..]);
         }
-        let names = Names::new("k9");
+        let formatter = KeyFormatter::new("k9");
         for number in (0..10_000).chain([123_456_789_012]) {
-            let name = names.name(number);
-            assert_eq!(name.len(), KEY_BYTES);
-            assert_eq!(names.number(&name), number);
+            let key = formatter.key(number);
+            assert_eq!(key.len(), KEY_BYTES);
+            assert_eq!(formatter.number(&key), number);
         }
     }
 }

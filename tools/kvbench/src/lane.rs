@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 
-use crate::history::Notes;
+use crate::history::WorkerHistory;
 use crate::latency::Latencies;
 use crate::stalls::Stalls;
 use crate::store::Target;
-use crate::tally::Tally;
+use crate::tally::Counters;
 use crate::workload::{Phase, Workload};
 
 mod caller;
@@ -22,82 +22,82 @@ mod feed;
 mod pace;
 mod shift;
 
-use caller::Who;
-use feed::Feed;
-use shift::Shift;
+use caller::CallerId;
+use feed::Schedule;
+use shift::PhaseState;
 
 /// What a lane shall do: its share of a stretch of one phase.
-pub(crate) struct Order {
+pub(crate) struct WorkerCommand {
     pub workload: Arc<Workload>,
     pub phase: Phase,
     /// Of this lane: place of its first key, and how many keys.
-    pub first: u64,
+    pub first_key: u64,
     pub keys: u64,
     pub started: Instant,
-    pub ends: Option<Instant>,
+    pub deadline: Option<Instant>,
     /// In an open loop: keys a second, of all lanes.
     pub rate: Option<f64>,
-    pub notes: Option<Notes>,
+    pub history: Option<WorkerHistory>,
     pub stalls: Arc<Stalls>,
     /// Differs from stretch to stretch, so that values under a history do.
-    pub serial: u64,
+    pub interval_id: u64,
     /// Where it tells what it did.
-    pub told: mpsc::UnboundedSender<Told>,
+    pub report_tx: mpsc::UnboundedSender<WorkerReport>,
 }
 
 /// What a lane tells.
-pub(crate) enum Told {
+pub(crate) enum WorkerReport {
     /// What it counted since it told last; the `second`th second is over, counted from 0.
-    Second { lane: usize, second: u64, tally: Tally },
+    Second { worker: usize, second: u64, counters: Counters },
     /// It is done.
-    Done { rest: Tally, open: Open, notes: Option<Notes> },
+    Done { remainder: Counters, open_loop: OpenLoopStats, history: Option<WorkerHistory> },
 }
 
 /// What only an open loop has to tell.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Open {
+pub(crate) struct OpenLoopStats {
     /// How late calls were made.
-    pub late: Latencies,
+    pub start_delay: Latencies,
     /// Calls that were due and never made, since all callers were waiting until the end. Their latencies count as the time
     /// from when they were due to the end.
-    pub unmade: u64,
+    pub unsent: u64,
 }
 
 /// What the conductor holds of a lane.
 #[derive(Clone)]
-pub(crate) struct LaneHandle {
-    pub orders: mpsc::UnboundedSender<Order>,
+pub(crate) struct WorkerHandle {
+    pub commands: mpsc::UnboundedSender<WorkerCommand>,
     /// Keys answered in the present stretch.
-    pub answered: Arc<AtomicU64>,
+    pub keys_completed: Arc<AtomicU64>,
 }
 
 /// A lane.
-pub(crate) struct Lane<T> {
-    number: usize,
+pub(crate) struct Worker<T> {
+    index: usize,
     /// Lanes in all.
-    lanes: usize,
+    worker_count: usize,
     /// Its thread is pinned, and no other lane's to the same CPU.
     pub has_own_cpu: bool,
     targets: Vec<T>,
-    orders: mpsc::UnboundedReceiver<Order>,
-    answered: Arc<AtomicU64>,
+    commands: mpsc::UnboundedReceiver<WorkerCommand>,
+    keys_completed: Arc<AtomicU64>,
 }
 
-impl<T: Target> Lane<T> {
+impl<T: Target> Worker<T> {
     /// Lane `number` of `lanes`, with its clients, at least one.
-    pub fn new(number: usize, lanes: usize, targets: Vec<T>) -> (LaneHandle, Lane<T>) {
+    pub fn new(index: usize, worker_count: usize, targets: Vec<T>) -> (WorkerHandle, Worker<T>) {
         assert!(!targets.is_empty(), "a lane needs a client");
-        assert!(number < lanes, "lanes are counted from 0");
-        let (sender, orders) = mpsc::unbounded_channel();
-        let answered = Arc::new(AtomicU64::new(0));
-        let handle = LaneHandle { orders: sender, answered: answered.clone() };
-        (handle, Lane { number, lanes, has_own_cpu: false, targets, orders, answered })
+        assert!(index < worker_count, "lanes are counted from 0");
+        let (sender, commands) = mpsc::unbounded_channel();
+        let keys_completed = Arc::new(AtomicU64::new(0));
+        let handle = WorkerHandle { commands: sender, keys_completed: keys_completed.clone() };
+        (handle, Worker { index, worker_count, has_own_cpu: false, targets, commands, keys_completed })
     }
 
     /// Carries out orders until nobody is left who could give one. Needs a runtime that takes tasks of one thread.
     pub async fn serve(mut self) {
-        while let Some(order) = self.orders.recv().await {
-            self.carry_out(order).await;
+        while let Some(command) = self.commands.recv().await {
+            self.execute(command).await;
         }
     }
 
@@ -110,21 +110,21 @@ impl<T: Target> Lane<T> {
         all
     }
 
-    async fn carry_out(&self, order: Order) {
-        let (told, started) = (order.told.clone(), order.started);
+    async fn execute(&self, command: WorkerCommand) {
+        let (report_tx, started) = (command.report_tx.clone(), command.started);
         let before = self.stats().await;
-        let shift = Rc::new(Shift::new(order, (self.number, self.lanes), self.answered.clone()));
+        let state = Rc::new(PhaseState::new(command, (self.index, self.worker_count), self.keys_completed.clone()));
         let mut callers = JoinSet::new();
-        let own = (0..shift.workload.tasks).skip(self.number).step_by(self.lanes);
-        for (place, number) in own.enumerate() {
-            let client = place % self.targets.len();
+        let own_tasks = (0..state.workload.tasks).skip(self.index).step_by(self.worker_count);
+        for (position, number) in own_tasks.enumerate() {
+            let client = position % self.targets.len();
             let Some(target) = self.targets.get(client) else { continue };
-            let who = Who { number: number as u64, client: (client * self.lanes + self.number) as u64 };
-            callers.spawn_local(caller::run(shift.clone(), target.clone(), who));
+            let id = CallerId { number: number as u64, client: (client * self.worker_count + self.index) as u64 };
+            callers.spawn_local(caller::run(state.clone(), target.clone(), id));
         }
-        let pacer = match &shift.feed {
-            Feed::Open(_) => Some(spawn_local(pace::pace(shift.clone(), self.has_own_cpu))),
-            Feed::Closed(_) => None,
+        let pacer = match &state.schedule {
+            Schedule::Open(_) => Some(spawn_local(pace::run_pacer(state.clone(), self.has_own_cpu))),
+            Schedule::Closed(_) => None,
         };
         let mut second = 0;
         loop {
@@ -133,12 +133,12 @@ impl<T: Target> Lane<T> {
                 ended = callers.join_next() => match ended {
                     None => break,
                     Some(Ok(())) => {}
-                    Some(Err(_panic)) => shift.tally.borrow_mut().errors.lost_callers += 1,
+                    Some(Err(_panic)) => state.counters.borrow_mut().errors.lost_callers += 1,
                 },
                 () = sleep_until((started + Duration::from_secs(second + 1)).into()) => {
                     let passed = started.elapsed().as_secs().max(second + 1);
                     // A conductor that is gone needs no telling.
-                    drop(told.send(Told::Second { lane: self.number, second: passed - 1, tally: shift.tally.take() }));
+                    drop(report_tx.send(WorkerReport::Second { worker: self.index, second: passed - 1, counters: state.counters.take() }));
                     second = passed;
                 }
             }
@@ -146,11 +146,15 @@ impl<T: Target> Lane<T> {
         if let Some(pacer) = pacer {
             pacer.abort();
         }
-        let open = shift.end();
+        let open_loop = state.finish();
         for (before, after) in before.into_iter().zip(self.stats().await) {
-            let again = after.retries - before.retries;
-            shift.tally.borrow_mut().spent(after.stages.since(before.stages), again);
+            let retries = after.retries - before.retries;
+            state.counters.borrow_mut().add_stages(after.stages.since(before.stages), retries);
         }
-        drop(told.send(Told::Done { rest: shift.tally.take(), open, notes: shift.notes.take() }));
+        drop(report_tx.send(WorkerReport::Done {
+            remainder: state.counters.take(),
+            open_loop,
+            history: state.history.take(),
+        }));
     }
 }

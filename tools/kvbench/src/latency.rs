@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 /// Longest latency told apart, ns: ten minutes.
-const LONGEST_NS: u64 = 600_000_000_000;
+const LATENCY_NS_MAX: u64 = 600_000_000_000;
 
 /// A histogram of latencies with three significant digits. It is only as long as its slowest needs: histograms are added up and read each
 /// second, perhaps on a lane's processor.
@@ -24,9 +24,9 @@ impl Default for Latencies {
 
 impl Latencies {
     /// Adds one. What lies beyond ten minutes counts as ten minutes.
-    pub fn record(&mut self, took: Duration) {
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.histogram.record(ns.clamp(1, LONGEST_NS)).expect("it grows");
+    pub fn record(&mut self, elapsed: Duration) {
+        let ns = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        self.histogram.record(ns.clamp(1, LATENCY_NS_MAX)).expect("it grows");
     }
 
     /// Adds all of `other`.
@@ -35,9 +35,9 @@ impl Latencies {
     }
 
     /// Takes out `gone`, all of which were recorded here, and adds `come`.
-    pub fn replace(&mut self, gone: &Latencies, come: &Latencies) {
-        self.histogram.subtract(&gone.histogram).expect("they were recorded here");
-        self.merge(come);
+    pub fn replace(&mut self, removed: &Latencies, added: &Latencies) {
+        self.histogram.subtract(&removed.histogram).expect("they were recorded here");
+        self.merge(added);
     }
 
     /// How many were recorded.
@@ -111,17 +111,17 @@ mod tests {
         let mut more = Latencies::default();
         more.record(Duration::from_secs(3_600));
         latencies.merge(&more);
-        let told = latencies.percentiles();
+        let percentiles = latencies.percentiles();
         assert_eq!(latencies.count(), 1_001);
-        assert!((500.0..502.0).contains(&told.p50), "{told:?}");
-        assert!((990.0..993.0).contains(&told.p99), "{told:?}");
-        assert!((5.9e8..6.1e8).contains(&told.max), "{told:?}");
+        assert!((500.0..502.0).contains(&percentiles.p50), "{percentiles:?}");
+        assert!((990.0..993.0).contains(&percentiles.p99), "{percentiles:?}");
+        assert!((5.9e8..6.1e8).contains(&percentiles.max), "{percentiles:?}");
         assert_eq!(Latencies::default().percentiles(), Percentiles::default());
         assert_eq!(Latencies::default().quantile_us(0.99), 0.0);
     }
 
     #[test]
-    fn short_latencies_take_few_counters() {
+    fn short_latencies_keep_the_histogram_small() {
         let (mut latencies, mut short) = (Latencies::default(), Latencies::default());
         short.record(Duration::from_millis(1));
         assert!(short.histogram().distinct_values() < 12_000, "{}", short.histogram().distinct_values());

@@ -32,19 +32,21 @@ mod tally;
 mod values;
 mod workload;
 
-pub use beside::{Beside, BesideReport};
-pub use choose::{Distribution, Keys, Turns};
-pub use conditions::Conditions;
-pub use crew::{Bench, Crew};
-pub use history::{Answers, Recorder};
-pub use keys::Name;
+pub use beside::{NoiseMonitor, NoiseReport};
+pub use choose::{Distribution, InsertStride, KeyChooser};
+pub use conditions::Environment;
+pub use crew::{Bench, ThreadConfig};
+pub use history::{HistorySummary, Recorder};
+pub use keys::Key;
 pub use latency::{Latencies, Percentiles};
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
+pub use store::{
+    Connector, Failure, NullConnector, NullTarget, ReadResult, Redis, RedisConnector, Target, VersionedValue,
+};
 #[cfg(feature = "etcd")]
 pub use store::{Etcd, EtcdSource};
-pub use store::{Failure, Found, Nothing, Nowhere, Redis, RedisSource, Seen, Source, Target};
-pub use tally::{Errors, Tally};
-pub use workload::{Climb, Kind, Pace, Phase, Workload, WorkloadError, Ycsb};
+pub use tally::{Counters, Errors};
+pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};
 
 use std::fmt;
 use std::path::PathBuf;
@@ -52,23 +54,23 @@ use std::path::PathBuf;
 use indicatif::ProgressBar;
 use tokio::task::LocalSet;
 
-use lane::Lane;
+use lane::Worker;
 
 /// Told of each second of a stretch: its name, its rate in an open loop, and its figures.
-pub type EachSecond = Box<dyn Fn(&str, Option<f64>, &SecondReport)>;
+pub type SecondCallback = Box<dyn Fn(&str, Option<f64>, &SecondReport)>;
 
 /// What a run needs beside its workload.
 #[derive(Default)]
-pub struct Surroundings {
+pub struct RunOptions {
     /// Folder in which the fdatasync probe keeps its file; no probe when `None`. It should lie on the disk of the stores.
     pub probe_dir: Option<PathBuf>,
     /// Told of each phase; hidden when `None`.
     pub progress: Option<ProgressBar>,
     /// Called when a second is over.
-    pub each_second: Option<EachSecond>,
+    pub on_second: Option<SecondCallback>,
 }
 
-impl fmt::Debug for Surroundings {
+impl fmt::Debug for RunOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Surroundings").field("probe_dir", &self.probe_dir).finish_non_exhaustive()
     }
@@ -83,17 +85,17 @@ impl fmt::Debug for Surroundings {
 pub async fn run<T: Target>(
     targets: &[T],
     workload: &Workload,
-    surroundings: &Surroundings,
+    options: &RunOptions,
     recorder: Option<&mut Recorder>,
 ) -> Result<Report, WorkloadError> {
-    let (handle, lane) = Lane::new(0, 1, targets.to_vec());
-    let here = async {
-        let bench = Bench::of_lanes(vec![handle], targets.len());
-        let lane = tokio::task::spawn_local(lane.serve());
-        let report = bench.run(workload, surroundings, recorder).await;
+    let (handle, worker) = Worker::new(0, 1, targets.to_vec());
+    let local_run = async {
+        let bench = Bench::from_workers(vec![handle], targets.len());
+        let worker = tokio::task::spawn_local(worker.serve());
+        let report = bench.run(workload, options, recorder).await;
         drop(bench);
-        drop(lane.await);
+        drop(worker.await);
         report
     };
-    LocalSet::new().run_until(here).await
+    LocalSet::new().run_until(local_run).await
 }

@@ -8,7 +8,8 @@ use anyhow::{Context, bail};
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use kvbench::{
-    Bench, Crew, Nowhere, Recorder, RedisSource, Report, SecondReport, Source, Surroundings, Workload, thousands,
+    Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig,
+    Workload, thousands,
 };
 use ringkv::{Client, ReadLevel};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -18,7 +19,7 @@ use tracing_subscriber::EnvFilter;
 mod args;
 mod output;
 
-use args::{Args, ReadBy};
+use args::{Args, ReadMode};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -47,115 +48,119 @@ fn main() -> ExitCode {
 /// Runs and tells; gives how many keys did not go well.
 fn measure(args: &Args) -> anyhow::Result<u64> {
     // Before the run: what cannot be read should not cost one.
-    output::check(args)?;
+    output::check_paths(args)?;
     let old = args.compare.as_deref().map(output::read).transpose()?;
-    if let (Some((then, old)), Some(with)) = (&old, &args.with) {
-        let (now, new) = output::read(with)?;
-        output::print(&kvbench::compare::compare((then, old), (&now, &new)).to_string())?;
+    if let (Some((old_name, old)), Some(with)) = (&old, &args.with) {
+        let (new_name, new) = output::read(with)?;
+        output::print(&kvbench::compare::compare((old_name, old), (&new_name, &new)).to_string())?;
         return Ok(0);
     }
-    let (workload, crew) = (args.workload()?, args.crew()?);
+    let (workload, thread_config) = (args.workload()?, args.thread_config()?);
     let mut recorder = args.history.is_some().then(Recorder::default);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    let mut report = runtime.block_on(run(&Asked { args, workload, crew }, recorder.as_mut()))?;
+    let mut report = runtime.block_on(run(&RunSpec { args, workload, thread_config }, recorder.as_mut()))?;
     report
         .conditions
         .more
         .extend(args.conditions.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))));
-    output::tell(args, &report, recorder, old)?;
+    output::write_results(args, &report, recorder, old)?;
     Ok(report.errors())
 }
 
 /// What is to be run.
-struct Asked<'a> {
+struct RunSpec<'a> {
     args: &'a Args,
     workload: Workload,
-    crew: Crew,
+    thread_config: ThreadConfig,
 }
 
-async fn run(asked: &Asked<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
-    let Some(target) = asked.args.target.as_deref() else { return ringkv(asked, recorder).await };
-    let (mut report, told) = match target {
+async fn run(spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
+    let Some(target) = spec.args.target.as_deref() else { return run_ringkv(spec, recorder).await };
+    let (mut report, server_info) = match target {
         "nothing" => {
-            let source = Nowhere(asked.workload.prefix.clone(), asked.workload.value_bytes);
-            (on(&source, asked, recorder).await?, BTreeMap::new())
+            let source = NullConnector(spec.workload.prefix.clone(), spec.workload.value_bytes);
+            (run_on(&source, spec, recorder).await?, BTreeMap::new())
         }
         url if url.starts_with("redis://") => {
-            let source = RedisSource::new(url, asked.args.timeout())?;
-            let told = source.survey().await?;
-            (on(&source, asked, recorder).await?, told)
+            let source = RedisConnector::new(url, spec.args.timeout())?;
+            let server_info = source.server_info().await?;
+            (run_on(&source, spec, recorder).await?, server_info)
         }
-        url if url.starts_with("etcd://") => etcd(url, asked, recorder).await?,
+        url if url.starts_with("etcd://") => etcd(url, spec, recorder).await?,
         other => bail!("what is {other}? `redis://HOST:PORT`, `etcd://HOST:PORT` or `nothing`"),
     };
-    report.conditions.more.extend(told.into_iter().map(|(name, text)| (name, Value::from(text))));
+    report.conditions.more.extend(server_info.into_iter().map(|(name, text)| (name, Value::from(text))));
     report.conditions.more.insert("target".to_owned(), Value::from(target));
     Ok(report)
 }
 
-type Told = (Report, BTreeMap<String, String>);
+type TargetReport = (Report, BTreeMap<String, String>);
 
 #[cfg(feature = "etcd")]
-async fn etcd(url: &str, asked: &Asked<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Told> {
+async fn etcd(url: &str, asked: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
     let source = kvbench::EtcdSource::new(url.trim_start_matches("etcd://"), asked.args.timeout());
     let told = source.survey().await?;
-    Ok((on(&source, asked, recorder).await?, told))
+    Ok((run_on(&source, asked, recorder).await?, told))
 }
 
 #[cfg(not(feature = "etcd"))]
-async fn etcd(_url: &str, _asked: &Asked<'_>, _recorder: Option<&mut Recorder>) -> anyhow::Result<Told> {
+async fn etcd(_url: &str, _asked: &RunSpec<'_>, _recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
     bail!(
         "this kvbench was built without etcd: cargo build --release -p kvbench --features etcd (needs protobuf-compiler and libprotobuf-dev)"
     )
 }
 
-async fn ringkv(asked: &Asked<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
-    let (keyspace, timeout) = (asked.args.keyspace.as_str(), asked.args.timeout());
-    let builder = Client::builder().seeds(&asked.args.seeds).keyspace(keyspace);
-    let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(asked.args.connections.into());
-    let level = match asked.args.read_level {
-        ReadBy::Lease => ReadLevel::Linearizable,
-        ReadBy::ReadIndex => ReadLevel::ReadIndex,
+async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
+    let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
+    let builder = Client::builder().seeds(&spec.args.seeds).keyspace(keyspace);
+    let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(spec.args.connections.into());
+    let level = match spec.args.read_level {
+        ReadMode::Lease => ReadLevel::Linearizable,
+        ReadMode::ReadIndex => ReadLevel::ReadIndex,
     };
-    let builder = builder.spin(Duration::from_micros(asked.args.spin_us)).read_level(level);
+    let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.context("connecting to the cluster")?;
     let map = client.map().await.context("asking for the cluster's map")?;
     drop(client);
-    let mut report = on(&builder, asked, recorder.as_deref_mut()).await?;
-    report.conditions.more.extend(cluster(&map, asked.crew.clients * usize::from(asked.args.connections)));
+    let mut report = run_on(&builder, spec, recorder.as_deref_mut()).await?;
+    report.conditions.more.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
     report.conditions.more.insert("read_level".to_owned(), Value::from(level as u8));
-    report.conditions.more.insert("spin_us".to_owned(), Value::from(asked.args.spin_us));
+    report.conditions.more.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
     report.conditions.more.insert("keyspace".to_owned(), Value::from(keyspace));
     if let Some(recorder) = recorder {
         let keyspace = map.keyspace(keyspace).map(|keyspace| keyspace.id);
-        recorder.place(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
-        report.history = Some(recorder.answers());
+        recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
+        report.history = Some(recorder.summary());
     }
     Ok(report)
 }
 
 /// The run itself, on whatever it is.
-async fn on<S: Source>(source: &S, asked: &Asked<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
-    let bar = bar();
-    let each_second = asked.args.per_second.then(|| {
-        let (bar, to_stderr) = (bar.clone(), output::is_json_alone(asked.args));
-        let tell = move |name: &str, rate: Option<f64>, second: &SecondReport| {
-            let line = line(name, rate, second);
+async fn run_on<S: Connector>(
+    source: &S,
+    spec: &RunSpec<'_>,
+    recorder: Option<&mut Recorder>,
+) -> anyhow::Result<Report> {
+    let bar = progress_bar();
+    let on_second = spec.args.per_second.then(|| {
+        let (bar, to_stderr) = (bar.clone(), output::is_json_on_stdout(spec.args));
+        let print_second = move |name: &str, rate: Option<f64>, second: &SecondReport| {
+            let line = format_second(name, rate, second);
             // What cannot be printed now is no reason to end a run.
             bar.suspend(|| if to_stderr { eprintln!("{line}") } else { drop(output::print(&format!("{line}\n"))) });
         };
-        Box::new(tell) as kvbench::EachSecond
+        Box::new(print_second) as kvbench::SecondCallback
     });
-    let probe_dir = Some(asked.args.probe_dir.clone());
-    let surroundings = Surroundings { probe_dir, progress: Some(bar), each_second };
-    let bench = Bench::start(source, &asked.crew).await.context("connecting")?;
-    let report = bench.run(&asked.workload, &surroundings, recorder).await;
-    bench.end();
+    let probe_dir = Some(spec.args.probe_dir.clone());
+    let options = RunOptions { probe_dir, progress: Some(bar), on_second };
+    let bench = Bench::start(source, &spec.thread_config).await.context("connecting")?;
+    let report = bench.run(&spec.workload, &options, recorder).await;
+    bench.shutdown();
     Ok(report?)
 }
 
 /// One second, on one line.
-fn line(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
+fn format_second(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
     let rate = rate.map(|rate| format!(" of {}", thousands(rate))).unwrap_or_default();
     let [p50, p99, max] = [second.p50_us, second.p99_us, second.max_us].map(kvbench::micros);
     let errors = if second.errors > 0 { format!("  {} errors", second.errors) } else { String::new() };
@@ -167,18 +172,18 @@ fn line(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
 }
 
 /// What the cluster's map says about it. `connections_per_store`: of all clients together, at most.
-fn cluster(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
+fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
     let stores: usize = map.nodes.iter().map(|node| node.stores.len()).sum();
-    let figures = [
+    let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
         ("shards", map.shards.len()),
         ("connections_at_most", connections_per_store * stores),
     ];
-    figures.map(|(name, figure)| (name.to_owned(), Value::from(figure))).into()
+    counts.map(|(name, count)| (name.to_owned(), Value::from(count))).into()
 }
 
-fn bar() -> ProgressBar {
+fn progress_bar() -> ProgressBar {
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("{msg:<32} {wide_bar} {percent}% {eta} left") {
         bar.set_style(style);

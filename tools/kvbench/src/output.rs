@@ -11,22 +11,22 @@ use kvbench::{Recorder, Report, compare, hgrm, svg};
 use crate::args::Args;
 
 /// Whether standard output is for JSON alone.
-pub fn is_json_alone(args: &Args) -> bool {
+pub fn is_json_on_stdout(args: &Args) -> bool {
     args.json.as_deref() == Some(Path::new("-"))
 }
 
 /// A file's name without its extension, and the reports in it.
-type Named = (String, Vec<Report>);
+type NamedReports = (String, Vec<Report>);
 
 /// Reads a file of reports.
-pub fn read(path: &Path) -> anyhow::Result<Named> {
+pub fn read(path: &Path) -> anyhow::Result<NamedReports> {
     let text = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let reports = compare::read(&text).with_context(|| format!("{} is no report of kvbench", path.display()))?;
     Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), reports))
 }
 
 /// Refuses to begin a run whose outcome has nowhere to go.
-pub fn check(args: &Args) -> anyhow::Result<()> {
+pub fn check_paths(args: &Args) -> anyhow::Result<()> {
     let files = [&args.history, &args.json, &args.svg, &args.hgrm];
     for path in files.into_iter().flatten().filter(|path| *path != Path::new("-")) {
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -44,22 +44,27 @@ pub fn print(text: &str) -> std::io::Result<()> {
 }
 
 /// Tells all that was asked for, the figures first.
-pub fn tell(args: &Args, report: &Report, recorder: Option<Recorder>, old: Option<Named>) -> anyhow::Result<()> {
-    let mut told = format!("{report}\n");
-    let broken_down = report.phases.iter().filter_map(|phase| Some(phase.breakdown_us?.line(&phase.phase)));
-    for line in broken_down.filter(|_| args.breakdown) {
-        told.push_str(&format!("{line}\n"));
+pub fn write_results(
+    args: &Args,
+    report: &Report,
+    recorder: Option<Recorder>,
+    old: Option<NamedReports>,
+) -> anyhow::Result<()> {
+    let mut text = format!("{report}\n");
+    let breakdowns = report.phases.iter().filter_map(|phase| Some(phase.breakdown_us?.line(&phase.phase)));
+    for line in breakdowns.filter(|_| args.breakdown) {
+        text.push_str(&format!("{line}\n"));
     }
-    if let Some((then, old)) = old {
+    if let Some((old_name, old)) = old {
         let now = ("now", std::slice::from_ref(report));
-        told.push_str(&format!("\n{}", compare::compare((&then, &old), now)));
+        text.push_str(&format!("\n{}", compare::compare((&old_name, &old), now)));
     }
     let json = serde_json::to_string_pretty(report)?;
-    if is_json_alone(args) {
-        eprint!("{told}");
+    if is_json_on_stdout(args) {
+        eprint!("{text}");
         print(&format!("{json}\n")).context("writing to standard output")?;
     } else {
-        print(&told).context("writing to standard output")?;
+        print(&text).context("writing to standard output")?;
         if let Some(path) = &args.json {
             write(path, |file| writeln!(file, "{json}"))?;
         }
@@ -71,31 +76,31 @@ pub fn tell(args: &Args, report: &Report, recorder: Option<Recorder>, old: Optio
         write(path, |file| svg::write(report, file))?;
     }
     if let Some(path) = &args.hgrm {
-        for (phase, path) in report.phases.iter().zip(paths(path, report)) {
+        for (phase, path) in report.phases.iter().zip(phase_paths(path, report)) {
             write(&path, |file| hgrm::write(&phase.latencies, file))?;
         }
     }
     Ok(())
 }
 
-fn write(path: &Path, what: impl FnOnce(&mut BufWriter<File>) -> std::io::Result<()>) -> anyhow::Result<()> {
+fn write(path: &Path, write_body: impl FnOnce(&mut BufWriter<File>) -> std::io::Result<()>) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(path).with_context(|| format!("creating {}", path.display()))?);
-    what(&mut file).and_then(|()| file.flush()).with_context(|| format!("writing {}", path.display()))
+    write_body(&mut file).and_then(|()| file.flush()).with_context(|| format!("writing {}", path.display()))
 }
 
 /// A file for each phase: `run.hgrm` itself for a single one, `run-get.hgrm`, `run-get-2.hgrm` and so on for several.
-fn paths(path: &Path, report: &Report) -> Vec<PathBuf> {
+fn phase_paths(path: &Path, report: &Report) -> Vec<PathBuf> {
     if report.phases.len() == 1 {
         return vec![path.to_owned()];
     }
-    let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let extension = path.extension().map(|extension| format!(".{}", extension.to_string_lossy())).unwrap_or_default();
     let mut paths = Vec::new();
     for phase in &report.phases {
-        let place = seen.entry(&phase.phase).or_default();
-        *place += 1;
-        let number = if *place > 1 { format!("-{place}") } else { String::new() };
+        let occurrence = counts.entry(&phase.phase).or_default();
+        *occurrence += 1;
+        let number = if *occurrence > 1 { format!("-{occurrence}") } else { String::new() };
         paths.push(path.with_file_name(format!("{stem}-{}{number}{extension}", phase.phase)));
     }
     paths

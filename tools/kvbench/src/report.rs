@@ -3,17 +3,17 @@
 use std::fmt;
 
 use comfy_table::{CellAlignment, Table, TableStyle};
-use ringkv::Stages;
+use ringkv::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
-use crate::beside::BesideReport;
+use crate::beside::NoiseReport;
 use crate::choose::Distribution;
-use crate::conditions::Conditions;
-use crate::conduct::Stretch;
-use crate::history::Answers;
+use crate::conditions::Environment;
+use crate::conduct::IntervalResult;
+use crate::history::HistorySummary;
 use crate::latency::{Latencies, Percentiles};
-use crate::tally::{Errors, Tally};
-use crate::workload::Kind;
+use crate::tally::{Counters, Errors};
+use crate::workload::PhaseKind;
 
 /// A whole run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -22,9 +22,9 @@ pub struct Report {
     pub phases: Vec<PhaseReport>,
     /// What the recorded history comes to, when one was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub history: Option<Answers>,
+    pub history: Option<HistorySummary>,
     /// What it was measured on.
-    pub conditions: Conditions,
+    pub conditions: Environment,
 }
 
 /// One phase. Of a search for the knee it tells what the best rate came to.
@@ -78,7 +78,7 @@ pub struct PhaseReport {
     pub errors: Errors,
     /// The machine at the same time.
     #[serde(flatten)]
-    pub beside: BesideReport,
+    pub beside: NoiseReport,
 }
 
 /// Where the time of a key went on average, microseconds. Keys of one call travel in several requests and end at different
@@ -97,11 +97,11 @@ pub struct Breakdown {
 }
 
 impl Breakdown {
-    fn of(stages: Stages, again: u64) -> Option<Breakdown> {
+    fn from_stages(stages: LatencyBreakdown, again: u64) -> Option<Breakdown> {
         let mean = |sum_ns: u64| sum_ns as f64 / stages.keys as f64 / 1_000.0;
         (stages.keys > 0).then(|| Breakdown {
             queued: mean(stages.queued_ns),
-            way: mean(stages.away_ns - stages.store_ns),
+            way: mean(stages.round_trip_ns - stages.store_ns),
             store: mean(stages.store_ns),
             again,
         })
@@ -141,20 +141,20 @@ pub struct SecondReport {
 
 impl SecondReport {
     /// Of a tally of `width` seconds that ended at `second`.
-    pub fn new(second: f64, width: f64, tally: &Tally) -> SecondReport {
+    pub fn new(second: f64, width: f64, counters: &Counters) -> SecondReport {
         SecondReport {
             second,
-            keys_per_s: tally.keys as f64 / width,
-            p50_us: tally.latencies.quantile_us(0.5),
-            p99_us: tally.latencies.quantile_us(0.99),
-            max_us: tally.latencies.quantile_us(1.0),
-            errors: tally.errors.total(),
+            keys_per_s: counters.keys as f64 / width,
+            p50_us: counters.latencies.quantile_us(0.5),
+            p99_us: counters.latencies.quantile_us(0.99),
+            max_us: counters.latencies.quantile_us(1.0),
+            errors: counters.errors.total(),
         }
     }
 }
 
 /// The seconds that are whole, or nearly. (The last may be a part of one, in which callers stop one after the other.)
-pub(crate) fn whole(seconds: &[SecondReport]) -> impl Iterator<Item = &SecondReport> {
+pub(crate) fn full_seconds(seconds: &[SecondReport]) -> impl Iterator<Item = &SecondReport> {
     let mut before = 0.0;
     seconds.iter().filter(move |second| second.second - std::mem::replace(&mut before, second.second) > 0.9)
 }
@@ -192,12 +192,12 @@ impl RateStep {
 
 impl PhaseReport {
     /// Rates and percentiles of a stretch; what ran beside it is filled in by the caller.
-    pub(crate) fn new(kind: Kind, distribution: Distribution, stretch: Stretch) -> PhaseReport {
-        let seconds = stretch.took.as_secs_f64();
+    pub(crate) fn new(kind: PhaseKind, distribution: Distribution, interval: IntervalResult) -> PhaseReport {
+        let seconds = interval.elapsed.as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
-        let unstalled = stretch.tally.unstalled();
-        let Tally { latencies, calls, keys, errors, stages, again, .. } = stretch.tally;
-        let in_order = kind.takes_each_once();
+        let unstalled = interval.counters.unstalled();
+        let Counters { latencies, calls, keys, errors, stages, retries, .. } = interval.counters;
+        let in_order = kind.is_sequential();
         PhaseReport {
             phase: kind.name().to_owned(),
             distribution: if in_order { "in order".to_owned() } else { distribution.to_string() },
@@ -208,9 +208,9 @@ impl PhaseReport {
             keys_per_s: rate(keys),
             latency_us: latencies.percentiles(),
             unstalled_us: Some(unstalled.percentiles()),
-            breakdown_us: Breakdown::of(stages, again),
+            breakdown_us: Breakdown::from_stages(stages, retries),
             latencies,
-            per_second: stretch.seconds,
+            per_second: interval.per_second,
             errors,
             ..PhaseReport::default()
         }
@@ -225,35 +225,36 @@ impl Report {
 }
 
 /// Calls from which on the farthest percentiles mean something.
-pub(crate) const FAR_CALLS: u64 = 100_000;
+pub(crate) const TAIL_CALLS_MIN: u64 = 100_000;
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let far = self.phases.iter().any(|phase| phase.calls >= FAR_CALLS);
+        let show_tail = self.phases.iter().any(|phase| phase.calls >= TAIL_CALLS_MIN);
         let mut table = Table::new();
         table.load_style(TableStyle::new());
-        let (near, farther) = (["", "keys/s", "calls/s", "p50", "p90", "p99", "p99.9"], ["p99.99", "p99.999"]);
-        let farther = farther.into_iter().filter(|_| far);
-        table.set_header(near.into_iter().chain(farther).chain(["max", "errors"]));
+        let (common, tail) = (["", "keys/s", "calls/s", "p50", "p90", "p99", "p99.9"], ["p99.99", "p99.999"]);
+        let tail = tail.into_iter().filter(|_| show_tail);
+        table.set_header(common.into_iter().chain(tail).chain(["max", "errors"]));
         for phase in &self.phases {
             let mut row = vec![phase.phase.clone(), thousands(phase.keys_per_s), thousands(phase.ops_per_s)];
-            row.extend(times(&phase.latency_us, far));
+            row.extend(percentile_cells(&phase.latency_us, show_tail));
             row.push(phase.errors.total().to_string());
             table.add_row(row);
             if let (Some(percent), Some(unstalled)) = (phase.beside.stalled_percent, phase.unstalled_us) {
                 let name = format!("  less standstills ({percent:.1}%)");
-                table.add_row([name, String::new(), String::new()].into_iter().chain(times(&unstalled, far)));
+                table.add_row(
+                    [name, String::new(), String::new()].into_iter().chain(percentile_cells(&unstalled, show_tail)),
+                );
             }
             if let Some(offered) = phase.offered_keys_per_s {
                 let mut row = vec!["  offered, late by".to_owned(), thousands(offered), String::new()];
-                row.extend(times(&phase.late_us.unwrap_or_default(), far));
+                row.extend(percentile_cells(&phase.late_us.unwrap_or_default(), show_tail));
                 table.add_row(row);
             }
-            for (name, beside) in [("hiccups", Some(phase.beside.hiccup_us)), ("fdatasync", phase.beside.fdatasync_us)]
-            {
-                let Some(beside) = beside else { continue };
+            for (name, noise) in [("hiccups", Some(phase.beside.hiccup_us)), ("fdatasync", phase.beside.fdatasync_us)] {
+                let Some(noise) = noise else { continue };
                 let mut row = vec![format!("  {name}"), String::new(), String::new()];
-                row.extend(times(&beside, far));
+                row.extend(percentile_cells(&noise, show_tail));
                 table.add_row(row);
             }
         }
@@ -261,19 +262,19 @@ impl fmt::Display for Report {
             column.set_cell_alignment(CellAlignment::Right);
         }
         write!(f, "{table}")?;
-        self.phases.iter().filter(|phase| !phase.rates.is_empty()).try_for_each(|phase| knee(phase, f))
+        self.phases.iter().filter(|phase| !phase.rates.is_empty()).try_for_each(|phase| fmt_knee_table(phase, f))
     }
 }
 
 /// The percentiles of one row.
-fn times(times: &Percentiles, far: bool) -> Vec<String> {
-    let near = [times.p50, times.p90, times.p99, times.p999];
-    let far = [times.p9999, times.p99999].into_iter().filter(|_| far);
-    near.into_iter().chain(far).chain([times.max]).map(micros).collect()
+fn percentile_cells(percentiles: &Percentiles, show_tail: bool) -> Vec<String> {
+    let common = [percentiles.p50, percentiles.p90, percentiles.p99, percentiles.p999];
+    let show_tail = [percentiles.p9999, percentiles.p99999].into_iter().filter(|_| show_tail);
+    common.into_iter().chain(show_tail).chain([percentiles.max]).map(micros).collect()
 }
 
 /// The rates of a search.
-fn knee(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn fmt_knee_table(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut table = Table::new();
     table.load_style(TableStyle::new());
     table.set_header([phase.phase.as_str(), "offered/s", "answered/s", "p50", "p99", "p99.9", "max", "unmade", ""]);
@@ -330,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_well() {
+    fn formats_counts_and_durations() {
         assert_eq!(thousands(1_234_567.8), "1,234,568");
         assert_eq!(thousands(999.0), "999");
         assert_eq!(micros(12.4), "12 us");
@@ -339,13 +340,13 @@ mod tests {
     }
 
     #[test]
-    fn where_the_time_went_adds_up() {
-        let stages = Stages { keys: 4, queued_ns: 40_000, away_ns: 360_000, store_ns: 160_000 };
-        let breakdown = Breakdown::of(stages, 3).unwrap();
+    fn latency_breakdown_sums_to_the_total() {
+        let stages = LatencyBreakdown { keys: 4, queued_ns: 40_000, round_trip_ns: 360_000, store_ns: 160_000 };
+        let breakdown = Breakdown::from_stages(stages, 3).unwrap();
         assert_eq!(breakdown, Breakdown { queued: 10.0, way: 50.0, store: 40.0, again: 3 });
         let line = breakdown.line("get");
         assert!(line.contains("100 us") && line.contains("on the way 50 us (50%)"), "{line}");
         assert!(line.ends_with("sent again: 3 keys"), "{line}");
-        assert_eq!(Breakdown::of(Stages::default(), 0), None);
+        assert_eq!(Breakdown::from_stages(LatencyBreakdown::default(), 0), None);
     }
 }

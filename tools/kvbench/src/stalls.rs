@@ -7,19 +7,19 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// As many of the newest are remembered. Calls that last longer, in an overload, are excused less.
-const KEPT: usize = 64;
+const RECENT_MAX: usize = 64;
 
 /// The standstills of a phase. Shared by those who notice them and those whose calls they hold up.
 #[derive(Debug)]
 pub struct Stalls {
-    began: Instant,
+    started: Instant,
     /// End of the newest, ns since it began: whoever came later was not held up.
     newest_ns: AtomicU64,
-    seen: Mutex<Seen>,
+    history: Mutex<StallHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct StallHistory {
     /// Beginning and end, ns; apart from each other, oldest first.
     recent: VecDeque<(u64, u64)>,
     total_ns: u64,
@@ -27,53 +27,53 @@ struct Seen {
 
 impl Default for Stalls {
     fn default() -> Stalls {
-        Stalls { began: Instant::now(), newest_ns: AtomicU64::new(0), seen: Mutex::default() }
+        Stalls { started: Instant::now(), newest_ns: AtomicU64::new(0), history: Mutex::default() }
     }
 }
 
 impl Stalls {
     fn ns(&self, at: Instant) -> u64 {
-        u64::try_from(at.saturating_duration_since(self.began).as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(at.saturating_duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Notes one. What several processors notice of the same one counts once.
-    pub fn note(&self, from: Instant, to: Instant) {
+    pub fn record(&self, from: Instant, to: Instant) {
         let (mut from, mut to) = (self.ns(from), self.ns(to));
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known_ns = 0;
-        seen.recent.retain(|&(begin, end)| {
-            let apart = end < from || to < begin;
-            if !apart {
+        history.recent.retain(|&(begin, end)| {
+            let disjoint = end < from || to < begin;
+            if !disjoint {
                 known_ns += end - begin;
                 (from, to) = (from.min(begin), to.max(end));
             }
-            apart
+            disjoint
         });
-        let place = seen.recent.partition_point(|&(begin, _)| begin < from);
-        seen.recent.insert(place, (from, to));
-        if seen.recent.len() > KEPT {
-            seen.recent.pop_front();
+        let position = history.recent.partition_point(|&(begin, _)| begin < from);
+        history.recent.insert(position, (from, to));
+        if history.recent.len() > RECENT_MAX {
+            history.recent.pop_front();
         }
-        seen.total_ns += to - from - known_ns;
+        history.total_ns += to - from - known_ns;
         self.newest_ns.fetch_max(to, Ordering::Release);
     }
 
     /// How much of the time between the two the machine stood still.
     #[inline]
-    pub fn within(&self, from: Instant, to: Instant) -> Duration {
+    pub fn overlap(&self, from: Instant, to: Instant) -> Duration {
         let from = self.ns(from);
         if from >= self.newest_ns.load(Ordering::Acquire) {
             return Duration::ZERO;
         }
         let to = self.ns(to);
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = |&(begin, end): &(u64, u64)| end.min(to).saturating_sub(begin.max(from));
-        Duration::from_nanos(seen.recent.iter().rev().take_while(|(_, end)| *end > from).map(shared).sum())
+        Duration::from_nanos(history.recent.iter().rev().take_while(|(_, end)| *end > from).map(shared).sum())
     }
 
     /// All of them.
     pub fn total(&self) -> Duration {
-        Duration::from_nanos(self.seen.lock().unwrap_or_else(PoisonError::into_inner).total_ns)
+        Duration::from_nanos(self.history.lock().unwrap_or_else(PoisonError::into_inner).total_ns)
     }
 }
 
@@ -82,19 +82,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_call_shares_with_a_standstill_is_its_excuse() {
+    fn only_the_overlap_with_a_stall_is_counted() {
         let stalls = Stalls::default();
-        let at = |ms| stalls.began + Duration::from_millis(ms);
-        let within = |from, to| stalls.within(at(from), at(to)).as_millis();
-        assert_eq!(within(0, 50), 0);
-        stalls.note(at(10), at(20));
-        stalls.note(at(40), at(45));
-        assert_eq!((within(0, 50), within(12, 14), within(15, 42), within(20, 40), within(45, 60)), (15, 2, 7, 0, 0));
+        let at = |ms| stalls.started + Duration::from_millis(ms);
+        let overlap_ms = |from, to| stalls.overlap(at(from), at(to)).as_millis();
+        assert_eq!(overlap_ms(0, 50), 0);
+        stalls.record(at(10), at(20));
+        stalls.record(at(40), at(45));
+        assert_eq!(
+            (overlap_ms(0, 50), overlap_ms(12, 14), overlap_ms(15, 42), overlap_ms(20, 40), overlap_ms(45, 60)),
+            (15, 2, 7, 0, 0)
+        );
         // Another processor noticed it too.
-        stalls.note(at(8), at(19));
-        assert_eq!((within(0, 50), stalls.total().as_millis()), (17, 17));
-        (0..200).for_each(|n| stalls.note(at(100 + 2 * n), at(101 + 2 * n)));
+        stalls.record(at(8), at(19));
+        assert_eq!((overlap_ms(0, 50), stalls.total().as_millis()), (17, 17));
+        (0..200).for_each(|n| stalls.record(at(100 + 2 * n), at(101 + 2 * n)));
         assert_eq!(stalls.total().as_millis(), 217);
-        assert_eq!(within(498, 500), 1);
+        assert_eq!(overlap_ms(498, 500), 1);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use ::ringkv::SessionStats;
 use bytes::Bytes;
 
-use crate::keys::Name;
+use crate::keys::Key;
 
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -16,27 +16,27 @@ mod ringkv;
 
 #[cfg(feature = "etcd")]
 pub use self::etcd::{Etcd, EtcdSource};
-pub use self::redis::{Redis, RedisSource};
-pub use nothing::{Nothing, Nowhere};
+pub use self::redis::{Redis, RedisConnector};
+pub use nothing::{NullConnector, NullTarget};
 
 /// What a read found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found<B> {
+pub struct VersionedValue<B> {
     /// The value.
     pub bytes: B,
     /// Log index of the write that made it, 0 when not known.
     pub version: u64,
 }
 
-impl Found<Bytes> {
+impl VersionedValue<Bytes> {
     /// The same, borrowed.
-    pub fn borrowed(&self) -> Found<&[u8]> {
-        Found { bytes: &self.bytes, version: self.version }
+    pub fn borrowed(&self) -> VersionedValue<&[u8]> {
+        VersionedValue { bytes: &self.bytes, version: self.version }
     }
 }
 
 /// What came of reading a key.
-pub type Seen<'a> = Result<Option<Found<&'a [u8]>>, Failure>;
+pub type ReadResult<'a> = Result<Option<VersionedValue<&'a [u8]>>, Failure>;
 
 /// What became of a call that did not succeed. For reads always `NotApplied`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,27 +52,27 @@ pub enum Failure {
 /// A store as the bench sees it: one client, of which each clone shares the connections. It stays on the thread that made it.
 pub trait Target: Clone + 'static {
     /// The value of a key, `None` when absent.
-    fn get(&self, key: Name) -> impl Future<Output = Result<Option<Found<Bytes>>, Failure>>;
+    fn get(&self, key: Key) -> impl Future<Output = Result<Option<VersionedValue<Bytes>>, Failure>>;
     /// Sets a key; gives the version.
-    fn put(&self, key: Name, value: Bytes) -> impl Future<Output = Result<u64, Failure>>;
+    fn put(&self, key: Key, value: Bytes) -> impl Future<Output = Result<u64, Failure>>;
     /// Removes a key, whether it is there or not; gives the version.
-    fn delete(&self, key: Name) -> impl Future<Output = Result<u64, Failure>>;
+    fn delete(&self, key: Key) -> impl Future<Output = Result<u64, Failure>>;
     /// Reads many keys, and shows what came of each, in their order, with the time at which all were there; gives that time.
     fn get_many(
         &self,
-        keys: impl ExactSizeIterator<Item = Name>,
-        see: impl FnMut(Instant, Seen<'_>),
+        keys: impl ExactSizeIterator<Item = Key>,
+        on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> impl Future<Output = Instant>;
     /// What it counted so far, and where the time of its keys went, when it knows.
     fn stats(&self) -> impl Future<Output = Option<SessionStats>> {
         std::future::ready(None)
     }
     /// Sets many keys; gives their versions, in their order.
-    fn put_many(&self, pairs: Vec<(Name, Bytes)>) -> impl Future<Output = impl Iterator<Item = Result<u64, Failure>>>;
+    fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Future<Output = impl Iterator<Item = Result<u64, Failure>>>;
 }
 
 /// A store that can be connected to, from any thread.
-pub trait Source: Clone + Send + 'static {
+pub trait Connector: Clone + Send + 'static {
     /// Its clients.
     type Target: Target;
     /// Connects one more client.

@@ -5,7 +5,7 @@ use std::io;
 use svg::Document;
 use svg::node::element::{Group, Rectangle, Style, Text};
 
-use crate::report::{PhaseReport, Report, thousands, whole};
+use crate::report::{PhaseReport, Report, full_seconds, thousands};
 
 mod chart;
 mod scale;
@@ -14,7 +14,7 @@ use chart::{Axis, Chart, HEIGHT, Series, WIDTH};
 use scale::Scale;
 
 /// Height of the title above all charts.
-const HEAD: f64 = 64.0;
+const HEADER_HEIGHT: f64 = 64.0;
 /// Steps of the percentile plot for each halving of the distance to 100%.
 const TICKS: u32 = 8;
 const STYLE: &str = "
@@ -34,16 +34,16 @@ text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans',
 pub fn write(report: &Report, to: impl io::Write) -> io::Result<()> {
     let charts: Vec<Chart> =
         [by_percentile(report), over_time(report)].into_iter().flatten().chain(by_rate(report)).collect();
-    let height = HEAD + charts.len() as f64 * HEIGHT;
+    let height = HEADER_HEIGHT + charts.len() as f64 * HEIGHT;
     let conditions = &report.conditions;
     let more = |name: &str| conditions.more.get(name).map(|value| value.to_string().trim_matches('"').to_owned());
-    let who = match (more("target"), more("nodes")) {
+    let heading = match (more("target"), more("nodes")) {
         (Some(target), _) => target,
         (None, Some(nodes)) => format!("ringkv, {nodes} nodes"),
         (None, None) => "ringkv".to_owned(),
     };
     let plural = if conditions.batch == 1 { "" } else { "s" };
-    let what = format!(
+    let subtitle = format!(
         "{}; {} keys, {} B values, {} key{plural} a call, {} callers; loop: {}; choice of keys: {}",
         conditions.cpu,
         thousands(conditions.keys as f64),
@@ -59,22 +59,22 @@ pub fn write(report: &Report, to: impl io::Write) -> io::Result<()> {
         .set("height", height)
         .add(Style::new(STYLE))
         .add(Rectangle::new().set("width", WIDTH).set("height", height).set("fill", "#fff"))
-        .add(Text::new(who).set("x", 24).set("y", 34).set("class", "head"))
-        .add(Text::new(what).set("x", 24).set("y", 56).set("class", "sub"));
-    for (place, chart) in charts.iter().enumerate() {
-        let down = HEAD + place as f64 * HEIGHT;
-        document = document.add(Group::new().set("transform", format!("translate(0 {down})")).add(chart.draw()));
+        .add(Text::new(heading).set("x", 24).set("y", 34).set("class", "head"))
+        .add(Text::new(subtitle).set("x", 24).set("y", 56).set("class", "sub"));
+    for (position, chart) in charts.iter().enumerate() {
+        let y_offset = HEADER_HEIGHT + position as f64 * HEIGHT;
+        document = document.add(Group::new().set("transform", format!("translate(0 {y_offset})")).add(chart.draw()));
     }
     svg::write(to, &document)
 }
 
 /// The phases with their numbers and names, told apart where there are several of one kind.
-fn named(report: &Report) -> impl Iterator<Item = (usize, (&PhaseReport, String))> {
-    let name = |(place, phase): (usize, &'_ PhaseReport)| {
-        let alike = |other: &&PhaseReport| other.phase == phase.phase;
-        match report.phases.iter().filter(alike).count() {
+fn labeled_phases(report: &Report) -> impl Iterator<Item = (usize, (&PhaseReport, String))> {
+    let name = |(position, phase): (usize, &'_ PhaseReport)| {
+        let same_kind = |other: &&PhaseReport| other.phase == phase.phase;
+        match report.phases.iter().filter(same_kind).count() {
             1 => phase.phase.clone(),
-            _ => format!("{} {}", phase.phase, report.phases.iter().take(place + 1).filter(alike).count()),
+            _ => format!("{} {}", phase.phase, report.phases.iter().take(position + 1).filter(same_kind).count()),
         }
     };
     let names: Vec<String> = report.phases.iter().enumerate().map(name).collect();
@@ -93,40 +93,40 @@ fn by_percentile(report: &Report) -> Option<Chart> {
         points.push((last, histogram.max() as f64 / 1e3));
         Series { name, points, colour }
     };
-    let measured = named(report).filter(|(_, (phase, _))| phase.latencies.count() > 0);
+    let measured = labeled_phases(report).filter(|(_, (phase, _))| phase.latencies.count() > 0);
     let series: Vec<Series> = measured.map(curve).collect();
-    let most = report.phases.iter().map(|phase| phase.latencies.count()).max().filter(|most| *most > 0)?;
+    let max = report.phases.iter().map(|phase| phase.latencies.count()).max().filter(|max| *max > 0)?;
     let title = match report.phases.iter().any(|phase| phase.knee_keys_per_s.is_some()) {
         true => "Latency by percentile, at the knee".to_owned(),
         false => "Latency by percentile".to_owned(),
     };
     Some(Chart {
         title,
-        x: Axis { title: "percentile of calls", scale: Scale::nines(most), written: percent },
-        y: Axis { title: "latency", scale: Scale::logarithmic(heights(&series)), written: time },
+        x: Axis { title: "percentile of calls", scale: Scale::nines(max), label: format_percent },
+        y: Axis { title: "latency", scale: Scale::logarithmic(y_values(&series)), label: format_time },
         series,
-        mark: None,
+        marker: None,
     })
 }
 
 fn over_time(report: &Report) -> Option<Chart> {
     let line = |(colour, (phase, name)): (usize, (&PhaseReport, String))| {
-        let points = whole(&phase.per_second).map(|second| (second.second, second.keys_per_s)).collect();
+        let points = full_seconds(&phase.per_second).map(|second| (second.second, second.keys_per_s)).collect();
         Series { name, points, colour }
     };
-    let series: Vec<Series> = named(report).map(line).filter(|series| series.points.len() > 1).collect();
+    let series: Vec<Series> = labeled_phases(report).map(line).filter(|series| series.points.len() > 1).collect();
     let last = series.iter().flat_map(|series| &series.points).map(|point| point.0).reduce(f64::max)?;
     Some(Chart {
         title: "Throughput".to_owned(),
-        x: Axis { title: "seconds into the phase", scale: Scale::linear_to(last), written: plain },
-        y: Axis { title: "keys/s", scale: Scale::linear(heights(&series)), written: count },
+        x: Axis { title: "seconds into the phase", scale: Scale::linear_to(last), label: format_number },
+        y: Axis { title: "keys/s", scale: Scale::linear(y_values(&series)), label: format_count },
         series,
-        mark: None,
+        marker: None,
     })
 }
 
 fn by_rate(report: &Report) -> Vec<Chart> {
-    let phases = named(report).filter(|(_, (phase, _))| !phase.rates.is_empty());
+    let phases = labeled_phases(report).filter(|(_, (phase, _))| !phase.rates.is_empty());
     let chart = |(_, (phase, name)): (usize, (&PhaseReport, String))| {
         let line = |colour: usize, name: &str, of: fn(&crate::RateStep) -> f64| {
             let points = phase.rates.iter().map(|step| (step.offered_keys_per_s, of(step))).collect();
@@ -143,50 +143,50 @@ fn by_rate(report: &Report) -> Vec<Chart> {
         let scale = if wide { Scale::logarithmic(offered()) } else { Scale::linear(offered()) };
         Chart {
             title: format!("Latency by rate: {name}"),
-            x: Axis { title: "offered keys/s", scale, written: count },
+            x: Axis { title: "offered keys/s", scale, label: format_count },
             y: Axis {
                 title: "latency from the intended start",
-                scale: Scale::logarithmic(heights(&series)),
-                written: time,
+                scale: Scale::logarithmic(y_values(&series)),
+                label: format_time,
             },
-            mark: phase.knee_keys_per_s.map(|knee| (knee, format!("knee: {} keys/s", thousands(knee)))),
+            marker: phase.knee_keys_per_s.map(|knee| (knee, format!("knee: {} keys/s", thousands(knee)))),
             series,
         }
     };
     phases.map(chart).collect()
 }
 
-fn heights(series: &[Series]) -> impl Iterator<Item = f64> {
+fn y_values(series: &[Series]) -> impl Iterator<Item = f64> {
     series.iter().flat_map(|series| &series.points).map(|point| point.1)
 }
 
 /// A number without needless digits.
-fn plain(number: f64) -> String {
+fn format_number(number: f64) -> String {
     format!("{}", (number * 1e6).round() / 1e6)
 }
 
 /// `250000` as `250k`.
-fn count(number: f64) -> String {
+fn format_count(number: f64) -> String {
     match number {
-        number if number >= 1e6 => format!("{}M", plain(number / 1e6)),
-        number if number >= 1e3 => format!("{}k", plain(number / 1e3)),
-        number => plain(number),
+        number if number >= 1e6 => format!("{}M", format_number(number / 1e6)),
+        number if number >= 1e3 => format!("{}k", format_number(number / 1e3)),
+        number => format_number(number),
     }
 }
 
 /// Microseconds in the unit that reads best.
-fn time(us: f64) -> String {
+fn format_time(us: f64) -> String {
     match us {
-        us if us < 0.9 => format!("{} ns", plain(us * 1e3)),
-        us if us < 1e3 => format!("{} \u{b5}s", plain(us)),
-        us if us < 1e6 => format!("{} ms", plain(us / 1e3)),
-        us => format!("{} s", plain(us / 1e6)),
+        us if us < 0.9 => format!("{} ns", format_number(us * 1e3)),
+        us if us < 1e3 => format!("{} \u{b5}s", format_number(us)),
+        us if us < 1e6 => format!("{} ms", format_number(us / 1e3)),
+        us => format!("{} s", format_number(us / 1e6)),
     }
 }
 
 /// A quantile as a percentage.
-fn percent(quantile: f64) -> String {
-    format!("{}%", plain(quantile * 100.0))
+fn format_percent(quantile: f64) -> String {
+    format!("{}%", format_number(quantile * 100.0))
 }
 
 #[cfg(test)]
@@ -194,9 +194,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_well() {
-        assert_eq!([count(0.0), count(250_000.0), count(1_200_000.0)], ["0", "250k", "1.2M"]);
-        assert_eq!([time(50.0), time(2_000.0), time(1e6)], ["50 \u{b5}s", "2 ms", "1 s"]);
-        assert_eq!([percent(0.5), percent(0.999), percent(1.0 - 1e-5)], ["50%", "99.9%", "99.999%"]);
+    fn formats_axis_labels() {
+        assert_eq!([format_count(0.0), format_count(250_000.0), format_count(1_200_000.0)], ["0", "250k", "1.2M"]);
+        assert_eq!([format_time(50.0), format_time(2_000.0), format_time(1e6)], ["50 \u{b5}s", "2 ms", "1 s"]);
+        assert_eq!(
+            [format_percent(0.5), format_percent(0.999), format_percent(1.0 - 1e-5)],
+            ["50%", "99.9%", "99.999%"]
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringkv::Stages;
+use ringkv::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
 use crate::latency::Latencies;
@@ -10,11 +10,11 @@ use crate::store::Failure;
 
 /// What was counted in a stretch of time.
 #[derive(Debug, Clone, Default)]
-pub struct Tally {
+pub struct Counters {
     /// Latencies of calls.
     pub latencies: Latencies,
     /// Of calls during which the machine stood still.
-    held_up: Option<Box<HeldUp>>,
+    stalled_calls: Option<Box<StalledCalls>>,
     /// Calls answered.
     pub calls: u64,
     /// Keys asked for in them.
@@ -22,61 +22,61 @@ pub struct Tally {
     /// What did not go well.
     pub errors: Errors,
     /// Where the time went, as far as clients can tell.
-    pub stages: Stages,
+    pub stages: LatencyBreakdown,
     /// Keys that clients sent once more.
-    pub again: u64,
+    pub retries: u64,
 }
 
-impl Tally {
+impl Counters {
     /// Adds the latency of a call, of which the machine stood still for so long.
-    pub fn took(&mut self, took: Duration, stalled: Duration) {
-        self.latencies.record(took);
+    pub fn record_latency(&mut self, elapsed: Duration, stalled: Duration) {
+        self.latencies.record(elapsed);
         if !stalled.is_zero() {
-            let held_up = self.held_up.get_or_insert_default();
-            held_up.took.record(took);
-            held_up.less.record(took.saturating_sub(stalled));
+            let stalled_calls = self.stalled_calls.get_or_insert_default();
+            stalled_calls.raw.record(elapsed);
+            stalled_calls.corrected.record(elapsed.saturating_sub(stalled));
         }
     }
 
     /// Latencies less what the machine stood still meanwhile.
     pub fn unstalled(&self) -> Latencies {
         let mut all = self.latencies.clone();
-        if let Some(held_up) = &self.held_up {
-            all.replace(&held_up.took, &held_up.less);
+        if let Some(stalled_calls) = &self.stalled_calls {
+            all.replace(&stalled_calls.raw, &stalled_calls.corrected);
         }
         all
     }
 
     /// Adds what a client tells of a stretch.
-    pub fn spent(&mut self, stages: Stages, again: u64) {
-        let Stages { keys, queued_ns, away_ns, store_ns } = stages;
+    pub fn add_stages(&mut self, stages: LatencyBreakdown, retries: u64) {
+        let LatencyBreakdown { keys, queued_ns, round_trip_ns, store_ns } = stages;
         self.stages.keys += keys;
         self.stages.queued_ns += queued_ns;
-        self.stages.away_ns += away_ns;
+        self.stages.round_trip_ns += round_trip_ns;
         self.stages.store_ns += store_ns;
-        self.again += again;
+        self.retries += retries;
     }
 
     /// Adds all of `other`.
-    pub fn merge(&mut self, other: &Tally) {
+    pub fn merge(&mut self, other: &Counters) {
         self.latencies.merge(&other.latencies);
-        if let Some(other) = &other.held_up {
-            let held_up = self.held_up.get_or_insert_default();
-            held_up.took.merge(&other.took);
-            held_up.less.merge(&other.less);
+        if let Some(other) = &other.stalled_calls {
+            let stalled_calls = self.stalled_calls.get_or_insert_default();
+            stalled_calls.raw.merge(&other.raw);
+            stalled_calls.corrected.merge(&other.corrected);
         }
         self.calls += other.calls;
         self.keys += other.keys;
         self.errors.add(&other.errors);
-        self.spent(other.stages, other.again);
+        self.add_stages(other.stages, other.retries);
     }
 }
 
 /// Latencies as they were, and less what the machine stood still.
 #[derive(Debug, Clone, Default)]
-struct HeldUp {
-    took: Latencies,
-    less: Latencies,
+struct StalledCalls {
+    raw: Latencies,
+    corrected: Latencies,
 }
 
 /// What did not go well, counted by key.
@@ -121,8 +121,8 @@ impl Errors {
 
     /// All of them.
     pub fn total(&self) -> u64 {
-        let asked = self.not_applied + self.applied + self.unknown;
-        asked + self.absent + self.wrong + self.unanswered + self.lost_callers
+        let failed = self.not_applied + self.applied + self.unknown;
+        failed + self.absent + self.wrong + self.unanswered + self.lost_callers
     }
 }
 
@@ -131,16 +131,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standstill_is_taken_off_the_calls_that_it_held_up() {
+    fn stall_time_is_subtracted_from_affected_calls() {
         let ms = Duration::from_millis;
-        let (mut tally, mut other) = (Tally::default(), Tally::default());
-        (0..98).for_each(|_| tally.took(ms(2), ms(0)));
-        assert_eq!(tally.unstalled(), tally.latencies);
-        tally.took(ms(52), ms(50));
-        other.took(ms(80), ms(78));
-        tally.merge(&other);
-        let (all, unstalled) = (tally.latencies.percentiles(), tally.unstalled().percentiles());
+        let (mut counters, mut other) = (Counters::default(), Counters::default());
+        (0..98).for_each(|_| counters.record_latency(ms(2), ms(0)));
+        assert_eq!(counters.unstalled(), counters.latencies);
+        counters.record_latency(ms(52), ms(50));
+        other.record_latency(ms(80), ms(78));
+        counters.merge(&other);
+        let (all, unstalled) = (counters.latencies.percentiles(), counters.unstalled().percentiles());
         assert!(all.max > 79_000.0 && unstalled.max < 2_100.0, "{all:?} {unstalled:?}");
-        assert_eq!(tally.unstalled().count(), 100);
+        assert_eq!(counters.unstalled().count(), 100);
     }
 }

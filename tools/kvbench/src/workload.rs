@@ -25,11 +25,11 @@ pub struct Workload {
     /// Of 100 writing calls of mixed work so many delete one key instead.
     pub deletes_percent: u8,
     /// How long a caller rests between two calls.
-    pub rest: Duration,
+    pub think_time: Duration,
     /// How long each phase but load and verify runs before it counts.
     pub warmup: Duration,
     /// When calls are made. Load and verify always go as fast as they are answered.
-    pub pace: Pace,
+    pub load_mode: LoadMode,
     /// What is done, in this order.
     pub phases: Vec<Phase>,
 }
@@ -45,9 +45,9 @@ impl Default for Workload {
             distribution: None,
             seed: 1,
             deletes_percent: 0,
-            rest: Duration::ZERO,
+            think_time: Duration::ZERO,
             warmup: Duration::ZERO,
-            pace: Pace::Closed,
+            load_mode: LoadMode::Closed,
             phases: Vec::new(),
         }
     }
@@ -55,21 +55,21 @@ impl Default for Workload {
 
 /// When calls are made.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Pace {
+pub enum LoadMode {
     /// A closed loop: each caller asks again when it has its answer.
     Closed,
     /// An open loop: so many keys a second, whatever becomes of the calls before. A latency counts from when its call was
     /// meant to be made.
     Rate(f64),
     /// Open loops of rising rates.
-    Climb(Climb),
+    RateRamp(RateRamp),
 }
 
 /// How far rates rise, see [`crate::knee`].
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Climb {
+pub struct RateRamp {
     /// The first rate, keys a second.
-    pub from: f64,
+    pub start_rate: f64,
     /// A rate is too much when its 99th percentile is beyond this, microseconds.
     pub p99_us: f64,
 }
@@ -78,7 +78,7 @@ pub struct Climb {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Phase {
     /// What is asked.
-    pub kind: Kind,
+    pub kind: PhaseKind,
     /// Keys asked for in all.
     pub keys: u64,
     /// Ends earlier when this many seconds have passed.
@@ -87,7 +87,7 @@ pub struct Phase {
 
 /// What is asked in a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum PhaseKind {
     /// Writes every key once, in order.
     Load,
     /// Reads of chosen keys.
@@ -124,70 +124,70 @@ pub enum Ycsb {
 
 /// What one call does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum WorkloadOp {
     Get,
     Put,
     Delete,
     /// A put of keys that were never written.
     Insert,
     /// A get, and a put of the same keys.
-    Change,
+    ReadModifyWrite,
 }
 
-impl Kind {
+impl PhaseKind {
     /// Its name in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Load => "load",
-            Kind::Get => "get",
-            Kind::Put => "put",
-            Kind::Delete => "delete",
-            Kind::Mixed { .. } => "mixed",
-            Kind::Ycsb(Ycsb::A) => "ycsb-a",
-            Kind::Ycsb(Ycsb::B) => "ycsb-b",
-            Kind::Ycsb(Ycsb::C) => "ycsb-c",
-            Kind::Ycsb(Ycsb::D) => "ycsb-d",
-            Kind::Ycsb(Ycsb::F) => "ycsb-f",
-            Kind::Verify => "verify",
+            PhaseKind::Load => "load",
+            PhaseKind::Get => "get",
+            PhaseKind::Put => "put",
+            PhaseKind::Delete => "delete",
+            PhaseKind::Mixed { .. } => "mixed",
+            PhaseKind::Ycsb(Ycsb::A) => "ycsb-a",
+            PhaseKind::Ycsb(Ycsb::B) => "ycsb-b",
+            PhaseKind::Ycsb(Ycsb::C) => "ycsb-c",
+            PhaseKind::Ycsb(Ycsb::D) => "ycsb-d",
+            PhaseKind::Ycsb(Ycsb::F) => "ycsb-f",
+            PhaseKind::Verify => "verify",
         }
     }
 
     /// Whether it takes each key once, in order.
-    pub fn takes_each_once(self) -> bool {
-        matches!(self, Kind::Load | Kind::Verify)
+    pub fn is_sequential(self) -> bool {
+        matches!(self, PhaseKind::Load | PhaseKind::Verify)
     }
 
     /// Whether any of its calls may write.
     pub fn writes(self) -> bool {
         // The last of a hundred calls does, if any.
-        self.act(0, || 99) != Act::Get
+        self.pick_op(0, || 99) != WorkloadOp::Get
     }
 
     /// How keys are chosen when the workload does not say.
     pub fn distribution(self) -> Distribution {
         match self {
-            Kind::Ycsb(Ycsb::D) => Distribution::Latest { theta: 0.99 },
-            Kind::Ycsb(_) => Distribution::Zipfian { theta: 0.99 },
+            PhaseKind::Ycsb(Ycsb::D) => Distribution::Latest { theta: 0.99 },
+            PhaseKind::Ycsb(_) => Distribution::Zipfian { theta: 0.99 },
             _ => Distribution::Uniform,
         }
     }
 
     /// What a call does, by two numbers below 100 that chance gives.
-    pub(crate) fn act(self, deletes_percent: u8, mut percent: impl FnMut() -> u8) -> Act {
+    pub(crate) fn pick_op(self, deletes_percent: u8, mut percent: impl FnMut() -> u8) -> WorkloadOp {
         let reads = match self {
-            Kind::Load | Kind::Put => return Act::Put,
-            Kind::Get | Kind::Verify | Kind::Ycsb(Ycsb::C) => return Act::Get,
-            Kind::Delete => return Act::Delete,
-            Kind::Mixed { reads_percent } => reads_percent,
-            Kind::Ycsb(Ycsb::A | Ycsb::F) => 50,
-            Kind::Ycsb(Ycsb::B | Ycsb::D) => 95,
+            PhaseKind::Load | PhaseKind::Put => return WorkloadOp::Put,
+            PhaseKind::Get | PhaseKind::Verify | PhaseKind::Ycsb(Ycsb::C) => return WorkloadOp::Get,
+            PhaseKind::Delete => return WorkloadOp::Delete,
+            PhaseKind::Mixed { reads_percent } => reads_percent,
+            PhaseKind::Ycsb(Ycsb::A | Ycsb::F) => 50,
+            PhaseKind::Ycsb(Ycsb::B | Ycsb::D) => 95,
         };
         match self {
-            _ if percent() < reads => Act::Get,
-            Kind::Mixed { .. } if percent() < deletes_percent => Act::Delete,
-            Kind::Ycsb(Ycsb::D) => Act::Insert,
-            Kind::Ycsb(Ycsb::F) => Act::Change,
-            _ => Act::Put,
+            _ if percent() < reads => WorkloadOp::Get,
+            PhaseKind::Mixed { .. } if percent() < deletes_percent => WorkloadOp::Delete,
+            PhaseKind::Ycsb(Ycsb::D) => WorkloadOp::Insert,
+            PhaseKind::Ycsb(Ycsb::F) => WorkloadOp::ReadModifyWrite,
+            _ => WorkloadOp::Put,
         }
     }
 }
@@ -200,7 +200,7 @@ pub enum WorkloadError {
     Zero(&'static str),
     /// A number beyond its limit.
     #[error("{what} is {got}, at most {max}")]
-    TooMuch {
+    TooLarge {
         /// Which.
         what: &'static str,
         /// The number.
@@ -213,13 +213,13 @@ pub enum WorkloadError {
     Theta,
     /// The shares of a hot spot.
     #[error("hot-keys and hot-calls must be above 0 and below 1")]
-    Hot,
+    HotSpot,
     /// A rate that is none, or so low that nothing happens.
     #[error("rates must be at least 1 and finite, and limits above 0")]
     Rate,
     /// Fewer callers than threads.
     #[error("{tasks} tasks for {threads} threads: each thread needs one")]
-    Idle {
+    TooFewTasks {
         /// Callers.
         tasks: usize,
         /// Threads.
@@ -236,21 +236,21 @@ const KEYS_MAX: u64 = 100_000_000;
 
 impl Workload {
     /// How `kind` chooses keys here.
-    pub fn distribution_of(&self, kind: Kind) -> Distribution {
+    pub fn distribution_of(&self, kind: PhaseKind) -> Distribution {
         self.distribution.unwrap_or(kind.distribution())
     }
 
     /// Whether keys are deleted, so that one that is absent is no error.
-    pub fn deletes(&self) -> bool {
+    pub fn has_deletes(&self) -> bool {
         self.phases.iter().any(|phase| match phase.kind {
-            Kind::Delete => true,
-            Kind::Mixed { .. } => self.deletes_percent > 0,
+            PhaseKind::Delete => true,
+            PhaseKind::Mixed { .. } => self.deletes_percent > 0,
             _ => false,
         })
     }
 
     /// Refuses what cannot be run.
-    pub fn check(&self) -> Result<(), WorkloadError> {
+    pub fn validate(&self) -> Result<(), WorkloadError> {
         let at_least_one = [("keys", self.keys), ("batch", self.batch as u64), ("tasks", self.tasks as u64)];
         for (what, number) in at_least_one {
             if number == 0 {
@@ -267,7 +267,7 @@ impl Workload {
         ];
         for (what, got, max) in bounded {
             if got > max {
-                return Err(WorkloadError::TooMuch { what, got, max });
+                return Err(WorkloadError::TooLarge { what, got, max });
             }
         }
         let share = |share: f64| share > 0.0 && share < 1.0;
@@ -278,15 +278,17 @@ impl Workload {
                 return Err(WorkloadError::Theta);
             }
             Some(Distribution::HotSpot { keys, calls }) if !(share(keys) && share(calls)) => {
-                return Err(WorkloadError::Hot);
+                return Err(WorkloadError::HotSpot);
             }
             _ => {}
         }
-        match self.pace {
-            Pace::Rate(rate) | Pace::Climb(Climb { from: rate, .. }) if !(rate >= 1.0 && rate.is_finite()) => {
+        match self.load_mode {
+            LoadMode::Rate(rate) | LoadMode::RateRamp(RateRamp { start_rate: rate, .. })
+                if !(rate >= 1.0 && rate.is_finite()) =>
+            {
                 Err(WorkloadError::Rate)
             }
-            Pace::Climb(Climb { p99_us, .. }) if p99_us.is_nan() || p99_us <= 0.0 => Err(WorkloadError::Rate),
+            LoadMode::RateRamp(RateRamp { p99_us, .. }) if p99_us.is_nan() || p99_us <= 0.0 => Err(WorkloadError::Rate),
             _ => Ok(()),
         }
     }
@@ -297,43 +299,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_workloads_are_rejected() {
         let small = || Workload { keys: 100, ..Workload::default() };
-        assert_eq!(small().check(), Ok(()));
-        assert_eq!(Workload { batch: 0, ..small() }.check(), Err(WorkloadError::Zero("batch")));
-        assert_eq!(Workload { tasks: 0, ..small() }.check(), Err(WorkloadError::Zero("tasks")));
+        assert_eq!(small().validate(), Ok(()));
+        assert_eq!(Workload { batch: 0, ..small() }.validate(), Err(WorkloadError::Zero("batch")));
+        assert_eq!(Workload { tasks: 0, ..small() }.validate(), Err(WorkloadError::Zero("tasks")));
         let theta = Some(Distribution::Zipfian { theta: f64::NAN });
-        assert_eq!(Workload { distribution: theta, ..small() }.check(), Err(WorkloadError::Theta));
+        assert_eq!(Workload { distribution: theta, ..small() }.validate(), Err(WorkloadError::Theta));
         let hot = Some(Distribution::HotSpot { keys: 0.1, calls: 1.0 });
-        assert_eq!(Workload { distribution: hot, ..small() }.check(), Err(WorkloadError::Hot));
-        let long = Workload { prefix: "123456789".into(), ..small() }.check();
-        assert!(matches!(long, Err(WorkloadError::TooMuch { got: 9, max: 8, .. })), "{long:?}");
+        assert_eq!(Workload { distribution: hot, ..small() }.validate(), Err(WorkloadError::HotSpot));
+        let long = Workload { prefix: "123456789".into(), ..small() }.validate();
+        assert!(matches!(long, Err(WorkloadError::TooLarge { got: 9, max: 8, .. })), "{long:?}");
         for rate in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            assert_eq!(Workload { pace: Pace::Rate(rate), ..small() }.check(), Err(WorkloadError::Rate));
+            assert_eq!(Workload { load_mode: LoadMode::Rate(rate), ..small() }.validate(), Err(WorkloadError::Rate));
         }
-        let climb = Climb { from: 1_000.0, p99_us: f64::NAN };
-        assert_eq!(Workload { pace: Pace::Climb(climb), ..small() }.check(), Err(WorkloadError::Rate));
+        let ramp = RateRamp { start_rate: 1_000.0, p99_us: f64::NAN };
+        assert_eq!(Workload { load_mode: LoadMode::RateRamp(ramp), ..small() }.validate(), Err(WorkloadError::Rate));
     }
 
     #[test]
-    fn a_kind_writes_unless_all_its_calls_read() {
-        let mixed = |reads_percent| Kind::Mixed { reads_percent };
-        assert!(![Kind::Get, Kind::Verify, Kind::Ycsb(Ycsb::C), mixed(100)].into_iter().any(Kind::writes));
-        assert!([Kind::Load, Kind::Put, Kind::Delete, Kind::Ycsb(Ycsb::D), mixed(99)].into_iter().all(Kind::writes));
+    fn phase_writes_unless_it_is_read_only() {
+        let mixed = |reads_percent| PhaseKind::Mixed { reads_percent };
+        assert!(
+            ![PhaseKind::Get, PhaseKind::Verify, PhaseKind::Ycsb(Ycsb::C), mixed(100)]
+                .into_iter()
+                .any(PhaseKind::writes)
+        );
+        assert!(
+            [PhaseKind::Load, PhaseKind::Put, PhaseKind::Delete, PhaseKind::Ycsb(Ycsb::D), mixed(99)]
+                .into_iter()
+                .all(PhaseKind::writes)
+        );
     }
 
     #[test]
-    fn kinds_do_what_they_are_named_for() {
-        let shares = |kind: Kind| {
-            let acts: Vec<Act> = (0..100).map(|percent| kind.act(20, || percent)).collect();
-            let count = |act| acts.iter().filter(|one| **one == act).count();
-            [Act::Get, Act::Put, Act::Delete, Act::Insert, Act::Change].map(count)
+    fn phase_kinds_have_the_expected_operation_mix() {
+        let shares = |kind: PhaseKind| {
+            let ops: Vec<WorkloadOp> = (0..100).map(|percent| kind.pick_op(20, || percent)).collect();
+            let count = |op| ops.iter().filter(|one| **one == op).count();
+            [WorkloadOp::Get, WorkloadOp::Put, WorkloadOp::Delete, WorkloadOp::Insert, WorkloadOp::ReadModifyWrite]
+                .map(count)
         };
-        assert_eq!(shares(Kind::Mixed { reads_percent: 10 }), [10, 80, 10, 0, 0]);
-        assert_eq!(shares(Kind::Ycsb(Ycsb::A)), [50, 50, 0, 0, 0]);
-        assert_eq!(shares(Kind::Ycsb(Ycsb::B)), [95, 5, 0, 0, 0]);
-        assert_eq!(shares(Kind::Ycsb(Ycsb::C)), [100, 0, 0, 0, 0]);
-        assert_eq!(shares(Kind::Ycsb(Ycsb::D)), [95, 0, 0, 5, 0]);
-        assert_eq!(shares(Kind::Ycsb(Ycsb::F)), [50, 0, 0, 0, 50]);
+        assert_eq!(shares(PhaseKind::Mixed { reads_percent: 10 }), [10, 80, 10, 0, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::A)), [50, 50, 0, 0, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::B)), [95, 5, 0, 0, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::C)), [100, 0, 0, 0, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::D)), [95, 0, 0, 5, 0]);
+        assert_eq!(shares(PhaseKind::Ycsb(Ycsb::F)), [50, 0, 0, 0, 50]);
     }
 }

@@ -4,8 +4,8 @@
 use std::process::Command;
 
 #[test]
-fn wrong_arguments_end_with_2_and_say_what_is_wrong() {
-    for (args, words) in [
+fn invalid_arguments_exit_with_2_and_an_explanation() {
+    for (args, expected) in [
         (vec![], "--seeds"),
         (vec!["--seeds", "127.0.0.1:1", "--batch", "0"], "batch must be at least 1"),
         (vec!["--seeds", "127.0.0.1:1", "--tasks", "0"], "tasks must be at least 1"),
@@ -22,56 +22,57 @@ fn wrong_arguments_end_with_2_and_say_what_is_wrong() {
         (vec!["--target", "nothing", "--pin", "99999"], "there is no CPU 99999"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_kvbench")).args(&args).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {said}");
-        assert!(said.contains(words), "{args:?}: {said}");
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {printed}");
+        assert!(printed.contains(expected), "{args:?}: {printed}");
     }
 }
 
-fn measured(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
+fn run_kvbench(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
     command.args(["--target", "nothing", "--keys", "1000", "--json", "run.json"]).args(args).current_dir(dir.path());
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let json = std::fs::read(dir.path().join("run.json"));
     let json = json.unwrap_or_else(|_| panic!("{args:?}: no report: {}", String::from_utf8_lossy(&output.stderr)));
-    (output.status.code(), said, serde_json::from_slice(&json).unwrap())
+    (output.status.code(), printed, serde_json::from_slice(&json).unwrap())
 }
 
 #[test]
-fn every_kind_of_work_goes_well_on_nothing() {
+fn every_phase_kind_succeeds_on_the_null_target() {
     let kinds = ["load", "get", "put", "delete", "mixed", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-f", "verify"];
     let settings =
         [vec![], vec!["--batch", "16"], vec!["--threads", "2"], vec!["--rate", "1m"], vec!["--history", "h"]];
     for setting in settings {
         let args: Vec<&str> = kinds.into_iter().chain(["--ops", "3000"]).chain(setting).collect();
-        let (code, said, json) = measured(&args);
-        assert_eq!(code, Some(0), "{args:?}: {said}");
+        let (code, printed, json) = run_kvbench(&args);
+        assert_eq!(code, Some(0), "{args:?}: {printed}");
         let phases = json["phases"].as_array().unwrap();
         assert_eq!(phases.iter().map(|phase| phase["phase"].as_str().unwrap()).collect::<Vec<_>>(), kinds);
         for phase in phases {
-            let least = if phase["phase"] == "mixed" { 1 } else { 1_000 };
-            assert!(phase["keys"].as_u64().unwrap() >= least, "{args:?}: {phase}");
+            let min = if phase["phase"] == "mixed" { 1 } else { 1_000 };
+            assert!(phase["keys"].as_u64().unwrap() >= min, "{args:?}: {phase}");
         }
     }
 }
 
 #[test]
-fn an_open_loop_keeps_its_rate_and_tells_of_each_second() {
-    let (code, said, json) = measured(&["get", "--rate", "2k", "--seconds", "2.2", "--warmup", "0", "--per-second"]);
-    assert_eq!(code, Some(0), "{said}");
+fn open_loop_holds_its_rate_and_reports_each_second() {
+    let (code, printed, json) =
+        run_kvbench(&["get", "--rate", "2k", "--seconds", "2.2", "--warmup", "0", "--per-second"]);
+    assert_eq!(code, Some(0), "{printed}");
     let phase = &json["phases"][0];
     assert_eq!(phase["keys"], 4_400, "as many as were due: {phase}");
     assert_eq!(phase["offered_keys_per_s"], 2_000.0);
     assert!(phase["late_us"]["p50"].is_f64());
     assert!(phase["per_second"].as_array().unwrap().len() >= 2, "{phase}");
-    assert!(said.lines().filter(|line| line.contains("of 2,000 keys/s")).count() >= 2, "{said}");
+    assert!(printed.lines().filter(|line| line.contains("of 2,000 keys/s")).count() >= 2, "{printed}");
 }
 
 #[test]
-fn a_search_tells_the_knee_and_every_rate() {
-    let (code, said, json) = measured(&[
+fn knee_search_reports_every_rate_tried() {
+    let (code, printed, json) = run_kvbench(&[
         "get",
         "--find-knee",
         "--rate",
@@ -83,21 +84,21 @@ fn a_search_tells_the_knee_and_every_rate() {
         "--warmup",
         "0",
     ]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{printed}");
     let phase = &json["phases"][0];
     assert_eq!(phase["knee_keys_per_s"], serde_json::Value::Null, "nothing is that fast");
     assert!(phase["rates"].as_array().unwrap().len() > 3, "it looks below the first rate: {phase}");
-    assert!(said.contains("no rate was served well"), "{said}");
+    assert!(printed.contains("no rate was served well"), "{printed}");
 }
 
 #[test]
-fn files_are_left_where_they_were_asked_for() {
+fn output_files_are_written_to_the_given_paths() {
     let dir = tempfile::tempdir().unwrap();
     let kvbench = |args: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_kvbench")).args(args).current_dir(dir.path()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!(output.status.code(), Some(0), "{args:?}: {said}{}", String::from_utf8_lossy(&output.stderr));
-        said
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert_eq!(output.status.code(), Some(0), "{args:?}: {printed}{}", String::from_utf8_lossy(&output.stderr));
+        printed
     };
     let short = ["--target", "nothing", "--keys", "1000", "--seconds", "0.1", "--warmup", "0"];
     let run = [&short[..], &["get", "put", "get", "--hgrm", "a.hgrm", "--svg", "a.svg", "--json", "a.json"]].concat();
@@ -111,8 +112,8 @@ fn files_are_left_where_they_were_asked_for() {
     assert!(picture.contains("get 2") && !picture.contains("NaN"), "{picture}");
     let search =
         ["get", "--find-knee", "--rate", "500", "--p99-ms", "0.000001", "--svg", "b.svg", "--compare", "a.json"];
-    let said = kvbench(&[&short[..], &search].concat());
-    assert!(said.contains("now / a") && said.contains("not alike: loop"), "{said}");
+    let printed = kvbench(&[&short[..], &search].concat());
+    assert!(printed.contains("now / a") && printed.contains("not alike: loop"), "{printed}");
     assert!(read("b.svg").contains("Latency by rate: get"));
     assert!(kvbench(&["--compare", "a.json", "--with", "a.json"]).contains("1.00"));
     let missing =

@@ -7,40 +7,40 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvbench::{
-    Bench, Crew, Distribution, Failure, Found, Kind, Name, Phase, Recorder, Seen, Source, Surroundings, Target,
-    Workload, Ycsb, run,
+    Bench, Connector, Distribution, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, RunOptions, Target,
+    ThreadConfig, VersionedValue, Workload, Ycsb, run,
 };
 
 /// A map; every `fail_every`th write fails with an unknown outcome.
 #[derive(Clone, Default)]
-struct Memory {
-    map: Arc<Mutex<BTreeMap<Name, Found<Bytes>>>>,
+struct MemoryTarget {
+    map: Arc<Mutex<BTreeMap<Key, VersionedValue<Bytes>>>>,
     writes: Arc<Mutex<u64>>,
     fail_every: Option<u64>,
-    swap_answers: bool,
+    wrong_values: bool,
 }
 
-impl Target for Memory {
-    async fn get(&self, key: Name) -> Result<Option<Found<Bytes>>, Failure> {
+impl Target for MemoryTarget {
+    async fn get(&self, key: Key) -> Result<Option<VersionedValue<Bytes>>, Failure> {
         let map = self.map.lock().unwrap();
-        let found = if self.swap_answers { map.values().next() } else { map.get(&key) };
+        let found = if self.wrong_values { map.values().next() } else { map.get(&key) };
         Ok(found.cloned())
     }
 
-    async fn put(&self, key: Name, value: Bytes) -> Result<u64, Failure> {
+    async fn put(&self, key: Key, value: Bytes) -> Result<u64, Failure> {
         let version = {
             let mut writes = self.writes.lock().unwrap();
             *writes += 1;
             *writes
         };
-        self.map.lock().unwrap().insert(key, Found { bytes: value, version });
+        self.map.lock().unwrap().insert(key, VersionedValue { bytes: value, version });
         match self.fail_every {
             Some(every) if version.is_multiple_of(every) => Err(Failure::Unknown),
             _ => Ok(version),
         }
     }
 
-    async fn delete(&self, key: Name) -> Result<u64, Failure> {
+    async fn delete(&self, key: Key) -> Result<u64, Failure> {
         let mut writes = self.writes.lock().unwrap();
         *writes += 1;
         self.map.lock().unwrap().remove(&key);
@@ -49,33 +49,36 @@ impl Target for Memory {
 
     async fn get_many(
         &self,
-        keys: impl ExactSizeIterator<Item = Name>,
-        mut see: impl FnMut(Instant, Seen<'_>),
+        keys: impl ExactSizeIterator<Item = Key>,
+        mut on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> Instant {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for key in keys {
-            answers.push(self.get(key).await);
+            replies.push(self.get(key).await);
         }
         let until = Instant::now();
-        for answer in &answers {
-            see(until, answer.as_ref().map(|found| found.as_ref().map(Found::borrowed)).map_err(|failure| *failure));
+        for reply in &replies {
+            on_result(
+                until,
+                reply.as_ref().map(|found| found.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure),
+            );
         }
         until
     }
 
-    async fn put_many(&self, pairs: Vec<(Name, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
-        let mut answers = Vec::new();
+    async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
+        let mut replies = Vec::new();
         for (key, value) in pairs {
-            answers.push(self.put(key, value).await);
+            replies.push(self.put(key, value).await);
         }
-        answers.into_iter()
+        replies.into_iter()
     }
 }
 
-impl Source for Memory {
-    type Target = Memory;
+impl Connector for MemoryTarget {
+    type Target = MemoryTarget;
 
-    async fn connect(&self) -> anyhow::Result<Memory> {
+    async fn connect(&self) -> anyhow::Result<MemoryTarget> {
         Ok(self.clone())
     }
 }
@@ -89,20 +92,20 @@ fn workload(batch: usize) -> Workload {
         tasks: 5,
         distribution: Some(Distribution::Zipfian { theta: 0.99 }),
         phases: vec![
-            phase(Kind::Load, 500),
-            phase(Kind::Get, 2_000),
-            phase(Kind::Put, 700),
-            phase(Kind::Mixed { reads_percent: 50 }, 1_000),
-            phase(Kind::Verify, 500),
+            phase(PhaseKind::Load, 500),
+            phase(PhaseKind::Get, 2_000),
+            phase(PhaseKind::Put, 700),
+            phase(PhaseKind::Mixed { reads_percent: 50 }, 1_000),
+            phase(PhaseKind::Verify, 500),
         ],
         ..Workload::default()
     }
 }
 
 #[tokio::test]
-async fn phases_ask_for_what_they_say() {
-    let memory = Memory::default();
-    let report = run(std::slice::from_ref(&memory), &workload(1), &Surroundings::default(), None).await.unwrap();
+async fn phases_request_the_configured_key_counts() {
+    let memory = MemoryTarget::default();
+    let report = run(std::slice::from_ref(&memory), &workload(1), &RunOptions::default(), None).await.unwrap();
     let keys: Vec<u64> = report.phases.iter().map(|phase| phase.keys).collect();
     assert_eq!(keys, [500, 2_000, 700, 1_000, 500]);
     assert_eq!(report.errors(), 0);
@@ -113,8 +116,8 @@ async fn phases_ask_for_what_they_say() {
 
 #[tokio::test]
 async fn batches_cover_every_key() {
-    let memory = Memory::default();
-    let report = run(&[memory.clone(), memory.clone()], &workload(64), &Surroundings::default(), None).await.unwrap();
+    let memory = MemoryTarget::default();
+    let report = run(&[memory.clone(), memory.clone()], &workload(64), &RunOptions::default(), None).await.unwrap();
     assert_eq!(memory.map.lock().unwrap().len(), 500);
     assert_eq!(report.phases[0].keys, 500);
     assert_eq!(report.phases[0].calls, 8);
@@ -122,10 +125,10 @@ async fn batches_cover_every_key() {
 }
 
 #[tokio::test]
-async fn the_json_has_the_promised_shape() {
+async fn json_report_has_the_documented_fields() {
     let dir = tempfile::tempdir().unwrap();
-    let surroundings = Surroundings { probe_dir: Some(dir.path().to_owned()), ..Surroundings::default() };
-    let report = run(&[Memory::default()], &workload(4), &surroundings, None).await.unwrap();
+    let options = RunOptions { probe_dir: Some(dir.path().to_owned()), ..RunOptions::default() };
+    let report = run(&[MemoryTarget::default()], &workload(4), &options, None).await.unwrap();
     let json = serde_json::to_value(&report).unwrap();
     for phase in json["phases"].as_array().unwrap() {
         for field in ["ops_per_s", "keys_per_s", "seconds"] {
@@ -143,22 +146,22 @@ async fn the_json_has_the_promised_shape() {
 }
 
 #[tokio::test]
-async fn failures_and_foreign_values_are_counted() {
-    let memory = Memory { fail_every: Some(10), ..Memory::default() };
-    let report = run(std::slice::from_ref(&memory), &workload(1), &Surroundings::default(), None).await.unwrap();
+async fn failures_and_wrong_values_are_counted() {
+    let memory = MemoryTarget { fail_every: Some(10), ..MemoryTarget::default() };
+    let report = run(std::slice::from_ref(&memory), &workload(1), &RunOptions::default(), None).await.unwrap();
     assert_eq!(report.phases[0].errors.unknown, 50);
-    let liar = Memory { swap_answers: true, map: memory.map.clone(), ..Memory::default() };
+    let faulty = MemoryTarget { wrong_values: true, map: memory.map.clone(), ..MemoryTarget::default() };
     let only_reads = Workload { phases: workload(1).phases[1..2].to_vec(), ..workload(1) };
-    let report = run(&[liar], &only_reads, &Surroundings::default(), None).await.unwrap();
+    let report = run(&[faulty], &only_reads, &RunOptions::default(), None).await.unwrap();
     assert!(report.phases[0].errors.wrong > 1_000, "{:?}", report.phases[0].errors);
 }
 
 #[tokio::test]
-async fn a_history_of_a_map_is_linearizable() {
-    let memory = Memory { fail_every: Some(7), ..Memory::default() };
+async fn history_of_an_in_memory_map_is_linearizable() {
+    let memory = MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() };
     let mut recorder = Recorder::default();
     let with_deletes = Workload { deletes_percent: 20, ..workload(3) };
-    let report = run(&[memory], &with_deletes, &Surroundings::default(), Some(&mut recorder)).await.unwrap();
+    let report = run(&[memory], &with_deletes, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
     let ops = recorder.into_ops();
     let deleted = ops.iter().filter(|op| op.kind == lincheck::Kind::Delete).count();
     assert!((20..=70).contains(&deleted), "a fifth of about 167 writing calls: {deleted}");
@@ -169,16 +172,16 @@ async fn a_history_of_a_map_is_linearizable() {
 }
 
 #[tokio::test]
-async fn threads_insert_different_keys_and_leave_one_history() {
+async fn threads_insert_distinct_keys_and_share_one_history() {
     let phase = |kind, keys| Phase { kind, keys, seconds: None };
-    let [d, f] = [Ycsb::D, Ycsb::F].map(|ycsb| phase(Kind::Ycsb(ycsb), 3_000));
-    let phases = vec![phase(Kind::Load, 500), d, f, phase(Kind::Verify, 500)];
+    let [d, f] = [Ycsb::D, Ycsb::F].map(|ycsb| phase(PhaseKind::Ycsb(ycsb), 3_000));
+    let phases = vec![phase(PhaseKind::Load, 500), d, f, phase(PhaseKind::Verify, 500)];
     let workload = Workload { phases, distribution: None, ..workload(2) };
-    let (memory, crew) = (Memory::default(), Crew { threads: 2, clients: 3, pin: Vec::new() });
-    let bench = Bench::start(&memory, &crew).await.unwrap();
+    let (memory, thread_config) = (MemoryTarget::default(), ThreadConfig { threads: 2, clients: 3, pin: Vec::new() });
+    let bench = Bench::start(&memory, &thread_config).await.unwrap();
     let mut recorder = Recorder::default();
-    let report = bench.run(&workload, &Surroundings::default(), Some(&mut recorder)).await.unwrap();
-    bench.end();
+    let report = bench.run(&workload, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
+    bench.shutdown();
     assert_eq!(report.errors(), 0, "no key is read before it was inserted");
     assert_eq!(report.conditions.client_threads, 2);
     let inserted = memory.map.lock().unwrap().len() - 500;
@@ -190,10 +193,10 @@ async fn threads_insert_different_keys_and_leave_one_history() {
 }
 
 #[tokio::test]
-async fn a_phase_ends_when_its_time_is_up() {
-    let endless = Phase { kind: Kind::Get, keys: u64::MAX, seconds: Some(0.05) };
+async fn phase_ends_at_its_deadline() {
+    let endless = Phase { kind: PhaseKind::Get, keys: u64::MAX, seconds: Some(0.05) };
     let workload = Workload { phases: vec![endless], ..workload(1) };
-    let report = run(&[Memory::default()], &workload, &Surroundings::default(), None).await.unwrap();
+    let report = run(&[MemoryTarget::default()], &workload, &RunOptions::default(), None).await.unwrap();
     assert!(report.phases[0].calls > 0);
     assert_eq!(report.phases[0].errors.absent, report.phases[0].keys);
 }

@@ -18,9 +18,9 @@ use clap::{Args, ValueEnum};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
-use cluster::{Cluster, Plan};
+use cluster::{Cluster, ClusterConfig};
 use input::Input;
-use story::Story;
+use story::Progress;
 
 /// What the demo shows.
 #[derive(Debug, Clone, Args)]
@@ -32,8 +32,8 @@ pub struct DemoArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
     replicas: u8,
     /// How the nodes do their I/O.
-    #[arg(long, value_enum, default_value_t = Host::Auto)]
-    host: Host,
+    #[arg(long, value_enum, default_value_t = IoBackend::Auto)]
+    host: IoBackend,
     /// Lines of key<TAB>value to load [default: the Apache licence].
     #[arg(long, value_name = "FILE")]
     input: Option<PathBuf>,
@@ -53,7 +53,7 @@ pub struct DemoArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Host {
+enum IoBackend {
     /// The fastest that works here.
     Auto,
     /// io_uring.
@@ -62,12 +62,12 @@ enum Host {
     Plain,
 }
 
-impl Host {
+impl IoBackend {
     fn name(self) -> &'static str {
         match self {
-            Host::Auto => "auto",
-            Host::Glommio => "glommio",
-            Host::Plain => "plain",
+            IoBackend::Auto => "auto",
+            IoBackend::Glommio => "glommio",
+            IoBackend::Plain => "plain",
         }
     }
 }
@@ -82,72 +82,72 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     }
     let input = args.input.as_deref().map_or_else(|| Ok(Input::licence()), Input::read)?;
     let (dir, _lock) = data_dir(&args)?;
-    let story = Story::begin(args.json.as_deref() == Some(Path::new("-")));
-    let plan = Plan {
+    let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
+    let config = ClusterConfig {
         nodes: args.nodes,
         replicas: args.replicas,
-        host: args.host.name().to_owned(),
+        io_backend: args.host.name().to_owned(),
         dir: dir.clone(),
         keep: args.keep,
     };
-    let mut cluster = Cluster::start(plan)?;
+    let mut cluster = Cluster::start(config)?;
     if let Some(kills) = args.kills {
-        return kills::run(cluster, kills, &args, story).await;
+        return kills::run(cluster, kills, &args, progress).await;
     }
-    let told = tokio::select! {
-        told = tale::tell(&mut cluster, &input, &args, &story) => told,
+    let result = tokio::select! {
+        result = tale::run_steps(&mut cluster, &input, &args, &progress) => result,
         // Nodes that are to be kept would live on, and nobody was told where.
         _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
     };
-    story.end();
-    let mut summary = match told {
+    progress.finish();
+    let mut summary = match result {
         Ok(summary) => summary,
         Err(error) => {
-            let gone = cluster.check();
+            let liveness = cluster.check_alive();
             cluster.stop();
-            story.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
-            gone?;
+            progress.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
+            liveness?;
             return Err(error);
         }
     };
     if !args.keep {
         summary.ended_badly = cluster.stop();
     }
-    summary.seconds = story.seconds();
-    story.line(&format!("\n{}\n", summary.last_words()));
+    summary.seconds = progress.elapsed_secs();
+    progress.line(&format!("\n{}\n", summary.verdict()));
     if args.keep {
-        story.line(&kept(&cluster));
-        cluster.release();
-    } else if summary.is_well() {
-        let _what_cannot_be_removed_stays = fs::remove_dir_all(&dir);
+        progress.line(&keep_instructions(&cluster));
+        cluster.detach();
+    } else if summary.passed() {
+        let _best_effort = fs::remove_dir_all(&dir);
     } else {
-        story.line(&format!("  The data and logs of the nodes are in {}\n", dir.display()));
+        progress.line(&format!("  The data and logs of the nodes are in {}\n", dir.display()));
     }
     write_json(&args, &summary)?;
-    Ok(if summary.is_well() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 /// Writes what came out where `--json` wants it.
-fn write_json(args: &DemoArgs, told: &impl Serialize) -> anyhow::Result<()> {
+fn write_json(args: &DemoArgs, result: &impl Serialize) -> anyhow::Result<()> {
     let Some(path) = args.json.as_deref() else { return Ok(()) };
-    let text = serde_json::to_string_pretty(told)?;
+    let text = serde_json::to_string_pretty(result)?;
     if path == Path::new("-") {
-        crate::say(text);
+        crate::print_or_exit(text);
         return Ok(());
     }
     fs::write(path, text + "\n").with_context(|| format!("writing {}", path.display()))
 }
 
 /// Held by a demo in its folder as long as it runs.
-const LOCK: &str = "demo-runs";
+const LOCK_FILE: &str = "demo-runs";
 
 /// An empty folder for this cluster, locked. Folders of demos that were interrupted are removed.
 fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
     let dir = match &args.data_dir {
         Some(dir) => dir.clone(),
         None => {
-            let demos = crate::build_folder().join("ringkv-demo");
-            sweep(&demos);
+            let demos = crate::build_dir().join("ringkv-demo");
+            remove_stale_dirs(&demos);
             demos.join(format!("{}-{}", if args.keep { "kept" } else { "run" }, std::process::id()))
         }
     };
@@ -155,25 +155,25 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
     if fs::read_dir(&dir)?.next().is_some() {
         bail!("{} is not empty", dir.display());
     }
-    let lock = File::create(dir.join(LOCK))?;
+    let lock = File::create(dir.join(LOCK_FILE))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     Ok((dir, lock))
 }
 
 /// Removes what demos left behind that run no more, in this process's container or another one; not those that were to be kept.
-fn sweep(demos: &Path) {
+fn remove_stale_dirs(demos: &Path) {
     let Ok(entries) = fs::read_dir(demos) else { return };
     for entry in entries.flatten() {
         let runs = entry.file_name().to_str().is_some_and(|name| name.starts_with("run-"));
-        let Some(lock) = File::open(entry.path().join(LOCK)).ok().filter(|_| runs) else { continue };
+        let Some(lock) = File::open(entry.path().join(LOCK_FILE)).ok().filter(|_| runs) else { continue };
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
-            let _somebody_elses = fs::remove_dir_all(entry.path());
+            let _best_effort = fs::remove_dir_all(entry.path());
         }
     }
 }
 
 /// What to try with a cluster that was left running.
-fn kept(cluster: &Cluster) -> String {
+fn keep_instructions(cluster: &Cluster) -> String {
     let seeds: Vec<String> = cluster.seeds().iter().map(ToString::to_string).collect();
     let exe = std::env::current_exe().map_or_else(|_| "kvctl".to_owned(), |exe| exe.display().to_string());
     let first = seeds.first().cloned().unwrap_or_default();
@@ -196,17 +196,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftovers_of_dead_demos_are_swept_and_nothing_else() {
+    fn only_directories_of_dead_demos_are_removed() {
         let demos = tempfile::tempdir().unwrap();
         let lock = |name: &str| {
             fs::create_dir(demos.path().join(name)).unwrap();
-            File::create(demos.path().join(name).join(LOCK)).unwrap()
+            File::create(demos.path().join(name).join(LOCK_FILE)).unwrap()
         };
         ["run-1", "kept-1"].into_iter().for_each(|name| drop(lock(name)));
         let running = lock("run-2");
         flock(&running, FlockOperation::NonBlockingLockExclusive).unwrap();
         fs::create_dir(demos.path().join("run-somebody's")).unwrap();
-        sweep(demos.path());
+        remove_stale_dirs(demos.path());
         let mut left: Vec<_> = fs::read_dir(demos.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

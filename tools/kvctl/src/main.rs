@@ -57,7 +57,7 @@ enum Command {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        what: status::Shown,
+        what: status::StatusSections,
     },
     /// Looks into the log of a store whose node is not running.
     #[command(subcommand)]
@@ -74,7 +74,7 @@ enum Command {
 #[derive(Debug, Clone, Args)]
 struct ClusterArgs {
     /// Addresses of any nodes, separated by commas.
-    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT", value_parser = seed)]
+    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
     seeds: Vec<String>,
     /// The keyspace.
     #[arg(long, default_value = "default")]
@@ -119,7 +119,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
 
 /// Prints a line on standard output, for which the program was called: where it cannot, it ends. A reader that has gone away
 /// (`kvctl sst dump | head`) is no error: nobody wants the rest.
-fn say(line: impl std::fmt::Display) {
+fn print_or_exit(line: impl std::fmt::Display) {
     if let Err(error) = writeln!(io::stdout(), "{line}") {
         if error.kind() == io::ErrorKind::BrokenPipe {
             std::process::exit(0);
@@ -130,12 +130,12 @@ fn say(line: impl std::fmt::Display) {
 }
 
 /// Prints a line on standard output about something that is to go on, or is done, whoever hears of it.
-fn mention(line: impl std::fmt::Display) {
-    let _nobody_reads = writeln!(io::stdout(), "{line}");
+fn print_best_effort(line: impl std::fmt::Display) {
+    let _best_effort = writeln!(io::stdout(), "{line}");
 }
 
 /// `HOST:PORT`, a name or an address.
-fn seed(text: &str) -> Result<String, String> {
+fn parse_seed(text: &str) -> Result<String, String> {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
     if matches!(port, Some(Ok(_))) {
         Ok(text.to_owned())
@@ -146,16 +146,16 @@ fn seed(text: &str) -> Result<String, String> {
 
 /// The folder of build output that holds this executable, for instance `target`; the system's temporary folder when nothing can
 /// be written there.
-fn build_folder() -> PathBuf {
+fn build_dir() -> PathBuf {
     let exe = std::env::current_exe().ok();
-    let folder = exe.as_deref().and_then(|exe| exe.parent()?.parent()).map(PathBuf::from);
-    folder.filter(|folder| takes_files(folder)).unwrap_or_else(std::env::temp_dir)
+    let dir = exe.as_deref().and_then(|exe| exe.parent()?.parent()).map(PathBuf::from);
+    dir.filter(|dir| is_writable(dir)).unwrap_or_else(std::env::temp_dir)
 }
 
-fn takes_files(folder: &std::path::Path) -> bool {
-    let probe = folder.join(format!(".kvctl-{}", std::process::id()));
-    let made = std::fs::File::create(&probe).is_ok();
-    made && std::fs::remove_file(&probe).is_ok()
+fn is_writable(dir: &std::path::Path) -> bool {
+    let probe = dir.join(format!(".kvctl-{}", std::process::id()));
+    let created = std::fs::File::create(&probe).is_ok();
+    created && std::fs::remove_file(&probe).is_ok()
 }
 
 #[cfg(test)]

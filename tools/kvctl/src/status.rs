@@ -57,24 +57,24 @@ pub struct ShardStatus {
 
 impl StoreStatus {
     /// Shards that this store leads.
-    pub fn led(&self) -> usize {
+    pub fn leader_count(&self) -> usize {
         self.shards.iter().filter(|shard| shard.role == "leader").count()
     }
 
     /// Shards whose tables are damaged, with what is wrong.
-    pub fn damaged(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn corrupt_shards(&self) -> impl Iterator<Item = (&str, &str)> {
         self.shards.iter().filter_map(|shard| Some((shard.shard.as_str(), shard.damage.as_deref()?)))
     }
 
     /// What it has counted since it was opened.
     pub fn counters(&self) -> BTreeMap<String, u64> {
-        self.numbers("counters")
+        self.numeric_section("counters")
     }
 
     /// What its storage engine holds and has done since it was opened, and what follows from that.
     pub fn engine(&self) -> BTreeMap<String, String> {
-        let numbers = self.numbers("engine");
-        let part = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
+        let numbers = self.numeric_section("engine");
+        let ratio = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
         let number = |name: &str| numbers.get(name).copied().unwrap_or_default();
         let written = number("flushed_bytes") + number("merged_bytes");
         let mut all: BTreeMap<String, String> = numbers.iter().map(|(name, n)| (name.clone(), n.to_string())).collect();
@@ -82,10 +82,10 @@ impl StoreStatus {
             ("read amplification (sorted runs)", number("runs_max").to_string(), true),
             (
                 "space amplification",
-                part(number("table_bytes"), number("last_level_bytes")),
+                ratio(number("table_bytes"), number("last_level_bytes")),
                 number("last_level_bytes") > 0,
             ),
-            ("write amplification", part(written, number("flushed_bytes")), number("flushed_bytes") > 0),
+            ("write amplification", ratio(written, number("flushed_bytes")), number("flushed_bytes") > 0),
         ];
         all.extend(derived.into_iter().filter(|(_, _, known)| *known).map(|(name, value, _)| (name.to_owned(), value)));
         if let Some(budget) = self.more.get("memory_budget_bytes") {
@@ -94,8 +94,8 @@ impl StoreStatus {
         all
     }
 
-    fn numbers(&self, of: &str) -> BTreeMap<String, u64> {
-        let counters = self.more.get(of).and_then(|counters| counters.as_object());
+    fn numeric_section(&self, section: &str) -> BTreeMap<String, u64> {
+        let counters = self.more.get(section).and_then(|counters| counters.as_object());
         let counted = |(name, n): (&String, &serde_json::Value)| Some((name.clone(), n.as_u64()?));
         counters.map_or_else(BTreeMap::new, |counters| counters.iter().filter_map(counted).collect())
     }
@@ -116,28 +116,28 @@ pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
 }
 
 /// Asks one store.
-pub async fn ask(client: &Client, store: StoreId) -> anyhow::Result<StoreStatus> {
+pub async fn fetch(client: &Client, store: StoreId) -> anyhow::Result<StoreStatus> {
     let text = client.store_status(store).await?;
     serde_json::from_str(&text).with_context(|| format!("store {store} answers what is no status: {text}"))
 }
 
 /// Asks every store; those that do not answer are given with the reason.
-pub async fn ask_all(client: &Client) -> anyhow::Result<Vec<(StoreId, anyhow::Result<StoreStatus>)>> {
+pub async fn fetch_all(client: &Client) -> anyhow::Result<Vec<(StoreId, anyhow::Result<StoreStatus>)>> {
     let map = client.map().await?;
-    let asked = stores(&map).into_iter().map(|store| {
+    let requests = stores(&map).into_iter().map(|store| {
         let client = client.clone();
-        (store, tokio::spawn(async move { ask(&client, store).await }))
+        (store, tokio::spawn(async move { fetch(&client, store).await }))
     });
-    let mut answers = Vec::new();
-    for (store, answer) in asked.collect::<Vec<_>>() {
-        answers.push((store, answer.await.unwrap_or_else(|lost| Err(lost.into()))));
+    let mut replies = Vec::new();
+    for (store, reply) in requests.collect::<Vec<_>>() {
+        replies.push((store, reply.await.unwrap_or_else(|lost| Err(lost.into()))));
     }
-    Ok(answers)
+    Ok(replies)
 }
 
 /// What is shown besides the stores.
 #[derive(Debug, clap::Args)]
-pub struct Shown {
+pub struct StatusSections {
     /// Shows every shard too.
     #[arg(long)]
     shards: bool,
@@ -150,66 +150,67 @@ pub struct Shown {
 }
 
 /// `kvctl status`. Exit code 1 when a store does not answer, its log failed, or tables of it are damaged.
-pub async fn show(args: &ClusterArgs, json: bool, what: &Shown) -> anyhow::Result<ExitCode> {
+pub async fn show(args: &ClusterArgs, json: bool, sections: &StatusSections) -> anyhow::Result<ExitCode> {
     let client = connect(args).await?;
-    let answers = ask_all(&client).await?;
-    let unwell: Vec<String> = answers.iter().flat_map(|(store, answer)| complaints(*store, answer)).collect();
-    unwell.iter().for_each(|why| eprintln!("kvctl: {why}"));
+    let replies = fetch_all(&client).await?;
+    let errors: Vec<String> = replies.iter().flat_map(|(store, reply)| problems(*store, reply)).collect();
+    errors.iter().for_each(|reason| eprintln!("kvctl: {reason}"));
     if json {
-        let well: Vec<&StoreStatus> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
-        crate::say(serde_json::to_string_pretty(&well)?);
+        let statuses: Vec<&StoreStatus> = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).collect();
+        crate::print_or_exit(serde_json::to_string_pretty(&statuses)?);
     } else {
-        crate::say(stores_table(&answers));
-        if what.shards {
-            crate::say(format_args!("\n{}", shards_table(&answers)));
+        crate::print_or_exit(stores_table(&replies));
+        if sections.shards {
+            crate::print_or_exit(format_args!("\n{}", shards_table(&replies)));
         }
-        if what.engine {
-            let table = table_of(&answers, "engine", StoreStatus::engine);
-            crate::say(format_args!("\n{table}"));
+        if sections.engine {
+            let table = metrics_table(&replies, "engine", StoreStatus::engine);
+            crate::print_or_exit(format_args!("\n{table}"));
         }
-        if what.counters {
-            crate::say(format_args!("\n{}", counters_table(&answers)));
+        if sections.counters {
+            crate::print_or_exit(format_args!("\n{}", counters_table(&replies)));
         }
     }
-    Ok(if unwell.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-type Answers = [(StoreId, anyhow::Result<StoreStatus>)];
+type StatusReplies = [(StoreId, anyhow::Result<StoreStatus>)];
 
 /// What is wrong with a store, a line each.
-fn complaints(store: StoreId, answer: &anyhow::Result<StoreStatus>) -> Vec<String> {
-    match answer {
+fn problems(store: StoreId, reply: &anyhow::Result<StoreStatus>) -> Vec<String> {
+    match reply {
         Err(error) => vec![format!("{store} does not answer: {error:#}")],
         Ok(status) => {
-            let failed = status.failed.iter().map(|why| format!("{store} has failed: {why}"));
-            let damaged =
-                status.damaged().map(|(shard, what)| format!("{store} has damaged tables of {shard}: {what}"));
-            failed.chain(damaged).collect()
+            let failed = status.failed.iter().map(|reason| format!("{store} has failed: {reason}"));
+            let corrupt = status
+                .corrupt_shards()
+                .map(|(shard, detail)| format!("{store} has damaged tables of {shard}: {detail}"));
+            failed.chain(corrupt).collect()
         }
     }
 }
 
-fn stores_table(answers: &Answers) -> Table {
+fn stores_table(replies: &StatusReplies) -> Table {
     let mut table = Table::new();
     table.load_style(TableStyle::new()).set_header(["store", "state", "shards", "leads", "writes", "behind"]);
-    for (store, answer) in answers {
-        match answer {
+    for (store, reply) in replies {
+        match reply {
             Ok(status) => {
-                let state = match (&status.failed, status.admitted, status.damaged().next()) {
+                let state = match (&status.failed, status.admitted, status.corrupt_shards().next()) {
                     (Some(_), ..) => "failed",
                     (None, false, _) => "not admitted yet",
                     (None, true, Some(_)) => "serving, damaged",
                     (None, true, None) => "serving",
                 };
-                let behind: u64 = status.shards.iter().map(|shard| shard.commit.saturating_sub(shard.applied)).sum();
-                let [shards, led] = [status.shards.len(), status.led()].map(|count| count.to_string());
+                let lag: u64 = status.shards.iter().map(|shard| shard.commit.saturating_sub(shard.applied)).sum();
+                let [shards, led] = [status.shards.len(), status.leader_count()].map(|count| count.to_string());
                 table.add_row([
                     store.to_string(),
                     state.into(),
                     shards,
                     led,
                     status.writes().to_string(),
-                    behind.to_string(),
+                    lag.to_string(),
                 ]);
             }
             Err(_) => {
@@ -220,16 +221,16 @@ fn stores_table(answers: &Answers) -> Table {
     table
 }
 
-fn shards_table(answers: &Answers) -> Table {
+fn shards_table(replies: &StatusReplies) -> Table {
     let mut table = Table::new();
     table
         .load_style(TableStyle::new())
         .set_header(["shard", "store", "role", "term", "floor", "applied", "commit", "last"]);
     let mut rows = Vec::new();
-    for status in answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()) {
+    for status in replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()) {
         rows.extend(status.shards.iter().map(|shard| (shard.shard.clone(), status.store.clone(), shard)));
     }
-    rows.sort_by(|a, b| natural(&a.0).cmp(&natural(&b.0)).then_with(|| a.1.cmp(&b.1)));
+    rows.sort_by(|a, b| natural_sort_key(&a.0).cmp(&natural_sort_key(&b.0)).then_with(|| a.1.cmp(&b.1)));
     for (name, store, shard) in rows {
         let numbers =
             [shard.term, shard.floor, shard.applied, shard.commit, shard.last].map(|number| number.to_string());
@@ -238,28 +239,32 @@ fn shards_table(answers: &Answers) -> Table {
     table
 }
 
-fn counters_table(answers: &Answers) -> Table {
-    let told = |(name, n): (String, u64)| (name, n.to_string());
-    table_of(answers, "counter", |status| status.counters().into_iter().map(told).collect())
+fn counters_table(replies: &StatusReplies) -> Table {
+    let stringify = |(name, n): (String, u64)| (name, n.to_string());
+    metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
 }
 
 /// A row for each number that a store tells, a column for each store.
-fn table_of(answers: &Answers, what: &str, told: impl Fn(&StoreStatus) -> BTreeMap<String, String>) -> Table {
-    let stores: Vec<&StoreStatus> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
+fn metrics_table(
+    replies: &StatusReplies,
+    title: &str,
+    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
+) -> Table {
+    let stores: Vec<&StoreStatus> = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).collect();
     let mut table = Table::new();
-    let header = std::iter::once(what.to_owned()).chain(stores.iter().map(|status| status.store.clone()));
+    let header = std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.clone()));
     table.load_style(TableStyle::new()).set_header(header);
-    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| told(status)).collect();
+    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
     let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
     for name in names {
-        let row: Vec<String> = columns.iter().map(|told| told.get(name).cloned().unwrap_or_default()).collect();
+        let row: Vec<String> = columns.iter().map(|metrics| metrics.get(name).cloned().unwrap_or_default()).collect();
         table.add_row(std::iter::once(name.clone()).chain(row));
     }
     table
 }
 
 /// `s1.10` behind `s1.9`.
-pub fn natural(name: &str) -> (usize, String) {
+pub fn natural_sort_key(name: &str) -> (usize, String) {
     (name.len(), name.to_owned())
 }
 
@@ -268,32 +273,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stores_json_is_understood() {
+    fn store_status_json_is_parsed_and_rendered() {
         let text = r#"{"store":"n1/0","node":1,"admitted":true,"failed":null,"connections":2,"counters":{"writes":7},
             "memory_budget_bytes":1000,"engine":{"flushed_bytes":100,"merged_bytes":150,"table_bytes":180,"last_level_bytes":100},
             "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,"floor":0},
                       {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,"floor":0,
                        "damage":"a block"}]}"#;
         let status: StoreStatus = serde_json::from_str(text).unwrap();
-        assert_eq!((status.led(), status.writes()), (1, 7));
+        assert_eq!((status.leader_count(), status.writes()), (1, 7));
         assert!(serde_json::to_string(&status).unwrap().contains(r#""damage":"a block""#));
-        let told = complaints(StoreId::new(1, 0), &Ok(status.clone()));
-        assert_eq!(told, ["n1/0 has damaged tables of s1.1: a block"]);
-        let answers = [(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err(anyhow::anyhow!("gone")))];
-        let shown = stores_table(&answers).to_string();
-        assert!(shown.contains("serving, damaged") && shown.contains("no answer"), "{shown}");
-        let engine = table_of(&answers, "engine", StoreStatus::engine).to_string();
+        let lines = problems(StoreId::new(1, 0), &Ok(status.clone()));
+        assert_eq!(lines, ["n1/0 has damaged tables of s1.1: a block"]);
+        let replies = [(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err(anyhow::anyhow!("gone")))];
+        let rendered = stores_table(&replies).to_string();
+        assert!(rendered.contains("serving, damaged") && rendered.contains("no answer"), "{rendered}");
+        let engine = metrics_table(&replies, "engine", StoreStatus::engine).to_string();
         let has = |name: &str, value: &str| engine.lines().any(|line| line.contains(name) && line.contains(value));
         assert!(has("write amplification", "2.50") && has("space amplification", "1.80"), "{engine}");
         assert!(has("memory_budget", "1000"), "{engine}");
-        let counted = counters_table(&answers).to_string();
+        let counted = counters_table(&replies).to_string();
         assert!(counted.lines().any(|line| line.contains("writes") && line.contains('7')), "{counted}");
     }
 
     #[test]
-    fn shards_are_sorted_as_people_count() {
+    fn shards_sort_in_natural_order() {
         let mut names = ["s1.10", "s1.9", "s1.0"];
-        names.sort_by_key(|name| natural(name));
+        names.sort_by_key(|name| natural_sort_key(name));
         assert_eq!(names, ["s1.0", "s1.9", "s1.10"]);
     }
 }

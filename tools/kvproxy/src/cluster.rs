@@ -3,9 +3,9 @@
 mod op;
 mod wave;
 
-use crate::budget::{Budget, Holding, TOO_MUCH_HELD};
+use crate::budget::{BUDGET_EXCEEDED_REPLY, MemoryBudget, Reservation};
 use crate::metrics::Metrics;
-use crate::outbox::{Outbox, Place};
+use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
@@ -19,39 +19,39 @@ use tokio::task::spawn_local;
 pub struct Cluster {
     client: Client,
     /// Bytes that one answer may have.
-    answer_bytes: usize,
+    max_reply_bytes: usize,
     metrics: Rc<Metrics>,
 }
 
 impl Cluster {
     /// Through this client. An answer of more than `answer_bytes` becomes an error.
-    pub fn new(client: Client, answer_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
-        Rc::new(Cluster { client, answer_bytes, metrics })
+    pub fn new(client: Client, max_reply_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
+        Rc::new(Cluster { client, max_reply_bytes, metrics })
     }
 
     /// An empty batch, to be answered in this version. What is in it is held in `budget` until then.
-    pub fn batch(self: &Rc<Cluster>, version: Version, budget: &Rc<Budget>) -> Batch {
-        Batch { cluster: self.clone(), ops: Vec::new(), version, held: budget.holding() }
+    pub fn pipeline(self: &Rc<Cluster>, version: Version, budget: &Rc<MemoryBudget>) -> Pipeline {
+        Pipeline { cluster: self.clone(), ops: Vec::new(), version, reservation: budget.reservation() }
     }
 }
 
 /// Commands of one client that came together.
-pub struct Batch {
+pub struct Pipeline {
     cluster: Rc<Cluster>,
-    ops: Vec<(Place, Op)>,
+    ops: Vec<(ReplySlot, Op)>,
     version: Version,
-    held: Holding,
+    reservation: Reservation,
 }
 
-impl Batch {
+impl Pipeline {
     /// Takes a command, or refuses it.
-    pub fn take(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
+    pub fn push(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
         match op::parse(command) {
-            Some(Ok(_)) if !self.held.more(command.raw.len()) => outbox.say(TOO_MUCH_HELD),
-            Some(Ok(op)) => self.ops.push((outbox.wait(), op)),
-            Some(Err(text)) => outbox.say(&write::error_reply(&text)),
+            Some(Ok(_)) if !self.reservation.try_grow(command.raw.len()) => outbox.push_reply(BUDGET_EXCEEDED_REPLY),
+            Some(Ok(op)) => self.ops.push((outbox.reserve(), op)),
+            Some(Err(text)) => outbox.push_reply(&write::error_reply(&text)),
             None => {
-                outbox.say(&write::error_reply(&format!("ERR unknown command '{}'", printable(command.name()))));
+                outbox.push_reply(&write::error_reply(&format!("ERR unknown command '{}'", printable(command.name()))));
             }
         }
     }
@@ -66,17 +66,17 @@ impl Batch {
     }
 
     async fn run(self, outbox: Rc<Outbox>) {
-        let (places, ops): (Vec<Place>, Vec<Op>) = self.ops.into_iter().unzip();
-        let (mut places, mut ops) = (places.into_iter(), &ops[..]);
+        let (slots, ops): (Vec<ReplySlot>, Vec<Op>) = self.ops.into_iter().unzip();
+        let (mut slots, mut ops) = (slots.into_iter(), &ops[..]);
         let mut out = Vec::new();
         while !ops.is_empty() {
-            let (wave, now) = wave::next(ops);
-            let done = wave.run(&self.cluster.client, self.cluster.answer_bytes).await;
-            let (these, rest) = ops.split_at(now);
-            for (op, place) in these.iter().zip(places.by_ref()) {
+            let (batch, count) = wave::next(ops);
+            let results = batch.run(&self.cluster.client, self.cluster.max_reply_bytes).await;
+            let (batch_ops, rest) = ops.split_at(count);
+            for (op, slot) in batch_ops.iter().zip(slots.by_ref()) {
                 out.clear();
-                done.answer(op, self.version, &mut out);
-                outbox.answer(place, Reply::Whole(&out));
+                results.write_reply(op, self.version, &mut out);
+                outbox.complete(slot, Reply::Complete(&out));
             }
             ops = rest;
         }

@@ -1,13 +1,13 @@
 //! One client: commands in, answers out, and what it may cost.
 
-use crate::budget::TOO_MUCH_HELD;
+use crate::budget::BUDGET_EXCEEDED_REPLY;
 use crate::door::Shared;
 use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, READ_BYTES};
-use crate::local::State;
+use crate::local::ConnState;
 use crate::outbox::Outbox;
-use crate::resp::requests::Requests;
+use crate::resp::requests::RequestDecoder;
 use crate::resp::{Version, write};
-use crate::ring::link::would_block;
+use crate::ring::link::zero_if_would_block;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ const LINGER: Duration = Duration::from_secs(1);
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum CloseReason {
     /// The client left, or said `QUIT`, or the proxy drains: everything was answered.
     Done,
     /// It sent what is no command.
@@ -39,95 +39,95 @@ struct Conn {
     stream: TcpStream,
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
-    requests: Requests,
+    requests: RequestDecoder,
     /// Bytes of `requests` that the budget knows.
-    counted: usize,
-    state: State,
+    charged_bytes: usize,
+    state: ConnState,
     /// The version of the commands that are not answered: those of another wait for them, since they take other ways.
-    spoken: Version,
-    sending: Vec<u8>,
+    pending_version: Version,
+    write_buf: Vec<u8>,
     sent: usize,
     /// Bytes of commands since all were answered.
-    asked_bytes: usize,
+    pending_bytes: usize,
     /// Nothing more is read: it left, quits, is drained or talks nonsense.
-    shut: bool,
-    nonsense: bool,
+    read_closed: bool,
+    protocol_error: bool,
     /// Whole commands may be left in `requests`.
-    more: bool,
+    has_input: bool,
     /// When a command came or an answer left.
-    progress: Instant,
+    last_activity: Instant,
 }
 
 /// Serves a client until it ends, one way or another. `drain` tells it to end as soon as it has its answers.
-pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> End {
+pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
     if stream.set_nodelay(true).is_err() {
-        return End::Socket;
+        return CloseReason::Socket;
     }
     let outbox = Outbox::new(shared.limits.output_bytes, shared.budget.clone(), shared.metrics.clone());
     let mut conn = Conn {
         stream,
         outbox: outbox.clone(),
-        requests: Requests::default(),
-        counted: 0,
-        state: State::new(id),
-        spoken: Version::default(),
-        sending: Vec::new(),
+        requests: RequestDecoder::default(),
+        charged_bytes: 0,
+        state: ConnState::new(id),
+        pending_version: Version::default(),
+        write_buf: Vec::new(),
         sent: 0,
-        asked_bytes: 0,
-        shut: false,
-        nonsense: false,
-        more: false,
-        progress: Instant::now(),
+        pending_bytes: 0,
+        read_closed: false,
+        protocol_error: false,
+        has_input: false,
+        last_activity: Instant::now(),
         shared: shared.clone(),
     };
-    let end = conn.run(drain).await;
-    if matches!(end, End::Done | End::Protocol) {
+    let reason = conn.run(drain).await;
+    if matches!(reason, CloseReason::Done | CloseReason::Protocol) {
         // In time it has left, or it never will: either is an end.
         let _ = tokio::time::timeout(LINGER, conn.linger()).await;
     }
     outbox.close();
-    shared.budget.change(conn.counted, 0);
-    end
+    shared.budget.update(conn.charged_bytes, 0);
+    reason
 }
 
 impl Conn {
-    async fn run(&mut self, mut drain: watch::Receiver<bool>) -> End {
-        let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle));
+    async fn run(&mut self, mut drain: watch::Receiver<bool>) -> CloseReason {
+        let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle_timeout));
         loop {
-            self.take_commands();
-            if let Err(end) = self.flush() {
-                return end;
+            self.dispatch_commands();
+            if let Err(reason) = self.write_replies() {
+                return reason;
             }
             // While commands wait to be taken, nothing more is read.
-            let reads = !self.shut && !self.more;
+            let wants_read = !self.read_closed && !self.has_input;
             let (stream, outbox) = (&self.stream, &self.outbox);
-            let writes = self.sent < self.sending.len();
-            let step = tokio::select! {
-                ready = stream.readable(), if reads => ready.is_ok().then_some(Step::Read),
-                ready = stream.writable(), if writes => ready.is_ok().then_some(Step::Look),
-                () = outbox.wake.notified() => Some(Step::Look),
-                () = &mut timer => Some(Step::Timer),
+            let wants_write = self.sent < self.write_buf.len();
+            let wakeup = tokio::select! {
+                ready = stream.readable(), if wants_read => ready.is_ok().then_some(Wakeup::Read),
+                ready = stream.writable(), if wants_write => ready.is_ok().then_some(Wakeup::Write),
+                () = outbox.wake.notified() => Some(Wakeup::Write),
+                () = &mut timer => Some(Wakeup::Timer),
                 // The sender lives as long as the door does.
-                _ = drain.changed(), if !self.shut => Some(Step::Drain),
+                _ = drain.changed(), if !self.read_closed => Some(Wakeup::Drain),
             };
-            match step {
-                None => return End::Socket,
-                Some(Step::Look) => {}
-                Some(Step::Drain) => self.shut = true,
-                Some(Step::Read) => match self.receive() {
-                    Err(end) => return end,
+            match wakeup {
+                None => return CloseReason::Socket,
+                Some(Wakeup::Write) => {}
+                Some(Wakeup::Drain) => self.read_closed = true,
+                Some(Wakeup::Read) => match self.receive() {
+                    Err(reason) => return reason,
                     // A client with much to say lets the others speak in between.
                     Ok(bytes) if bytes == READ_BYTES => tokio::task::yield_now().await,
                     Ok(_) => {}
                 },
-                Some(Step::Timer) => {
-                    let left = self.shared.limits.idle.saturating_sub(self.progress.elapsed());
-                    let waits_for_us = self.outbox.pending() > 0;
-                    if left.is_zero() && !waits_for_us {
-                        return End::Idle;
+                Some(Wakeup::Timer) => {
+                    let remaining = self.shared.limits.idle_timeout.saturating_sub(self.last_activity.elapsed());
+                    let has_pending = self.outbox.pending() > 0;
+                    if remaining.is_zero() && !has_pending {
+                        return CloseReason::Idle;
                     }
-                    let again = if left.is_zero() { self.shared.limits.idle } else { left };
-                    timer.as_mut().reset(tokio::time::Instant::now() + again);
+                    let delay = if remaining.is_zero() { self.shared.limits.idle_timeout } else { remaining };
+                    timer.as_mut().reset(tokio::time::Instant::now() + delay);
                 }
             }
         }
@@ -148,110 +148,112 @@ impl Conn {
     }
 
     /// Reads what is there; the number of bytes.
-    fn receive(&mut self) -> Result<usize, End> {
+    fn receive(&mut self) -> Result<usize, CloseReason> {
         let mut scratch = self.shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
             Ok(0) => {
-                self.shut = true;
+                self.read_closed = true;
                 return Ok(0);
             }
-            read => would_block(read).map_err(|_| End::Socket)?,
+            read => zero_if_would_block(read).map_err(|_| CloseReason::Socket)?,
         };
         self.shared.metrics.bytes_in.inc_by(bytes as u64);
         self.requests.push(scratch.get(..bytes).unwrap_or_default());
-        self.more = bytes > 0;
+        self.has_input = bytes > 0;
         Ok(bytes)
     }
 
     /// Takes the whole commands that are there, as many as may be asked at once.
-    fn take_commands(&mut self) {
-        if !self.more || !self.shared.backend.is_free(&self.outbox) {
+    fn dispatch_commands(&mut self) {
+        if !self.has_input || !self.shared.backend.is_ready(&self.outbox) {
             return;
         }
         if self.outbox.pending() == 0 {
-            (self.asked_bytes, self.spoken) = (0, self.state.version);
+            (self.pending_bytes, self.pending_version) = (0, self.state.version);
         }
         let (shared, outbox, state) = (&*self.shared, &self.outbox, &mut self.state);
-        let mut batch = shared.backend.batch(self.spoken, &shared.budget);
-        let (mut taken, mut bytes) = (0, 0);
-        let fits = |bytes| outbox.pending() < PENDING_MAX && self.asked_bytes + bytes < PENDING_BYTES_MAX;
-        while fits(bytes) && state.version == self.spoken && !state.quitting {
+        let mut dispatcher = shared.backend.dispatcher(self.pending_version, &shared.budget);
+        let (mut dispatched, mut bytes) = (0, 0);
+        let fits = |bytes| outbox.pending() < PENDING_MAX && self.pending_bytes + bytes < PENDING_BYTES_MAX;
+        while fits(bytes) && state.version == self.pending_version && !state.quitting {
             let next = self.requests.next(|command| {
                 bytes += command.raw.len();
-                match state.answer(command, shared) {
-                    Some(answer) => outbox.say(&answer),
-                    None => batch.take(command, outbox),
+                match state.handle_local(command, shared) {
+                    Some(reply) => outbox.push_reply(&reply),
+                    None => dispatcher.dispatch(command, outbox),
                 }
             });
             match next {
-                Ok(true) => taken += 1,
+                Ok(true) => dispatched += 1,
                 Ok(false) => {
-                    self.more = false;
+                    self.has_input = false;
                     break;
                 }
                 Err(error) => {
-                    outbox.say(&write::error_reply(&format!("ERR Protocol error: {error}")));
-                    (self.more, self.shut, self.nonsense) = (false, true, true);
+                    outbox.push_reply(&write::error_reply(&format!("ERR Protocol error: {error}")));
+                    (self.has_input, self.read_closed, self.protocol_error) = (false, true, true);
                     break;
                 }
             }
         }
-        batch.send(outbox);
+        dispatcher.send(outbox);
         if self.state.quitting {
-            (self.more, self.shut) = (false, true);
+            (self.has_input, self.read_closed) = (false, true);
         }
-        self.asked_bytes += bytes;
-        self.shared.metrics.commands.inc_by(taken);
-        if taken > 0 {
-            self.progress = Instant::now();
+        self.pending_bytes += bytes;
+        self.shared.metrics.commands.inc_by(dispatched);
+        if dispatched > 0 {
+            self.last_activity = Instant::now();
         }
-        self.requests.settle();
-        if !self.shared.budget.change(self.counted, self.requests.held()) {
-            self.outbox.say(TOO_MUCH_HELD);
-            self.outbox.lose();
+        self.requests.release_if_empty();
+        if !self.shared.budget.update(self.charged_bytes, self.requests.capacity()) {
+            self.outbox.push_reply(BUDGET_EXCEEDED_REPLY);
+            self.outbox.abort();
         }
-        self.counted = self.requests.held();
+        self.charged_bytes = self.requests.capacity();
     }
 
     /// Writes what can be written; the end when everything is done, or can never be.
-    fn flush(&mut self) -> Result<(), End> {
+    fn write_replies(&mut self) -> Result<(), CloseReason> {
         loop {
-            if self.sent == self.sending.len() {
-                self.sending.clear();
-                self.sending.shrink_to(READ_BYTES);
+            if self.sent == self.write_buf.len() {
+                self.write_buf.clear();
+                self.write_buf.shrink_to(READ_BYTES);
                 self.sent = 0;
-                self.outbox.take(&mut self.sending);
+                self.outbox.take_output(&mut self.write_buf);
             }
-            if self.sending.is_empty() {
-                self.sending = Vec::new();
+            if self.write_buf.is_empty() {
+                self.write_buf = Vec::new();
                 break;
             }
-            let rest = self.sending.get(self.sent..).unwrap_or_default();
-            let written = would_block(self.stream.try_write(rest)).map_err(|_| End::Socket)?;
+            let rest = self.write_buf.get(self.sent..).unwrap_or_default();
+            let written = zero_if_would_block(self.stream.try_write(rest)).map_err(|_| CloseReason::Socket)?;
             if written == 0 {
                 break;
             }
             self.sent += written;
-            self.progress = Instant::now();
+            self.last_activity = Instant::now();
             self.shared.metrics.bytes_out.inc_by(written as u64);
         }
         match () {
-            () if self.outbox.is_lost() => Err(End::Memory),
-            () if !self.shut || self.more || self.outbox.pending() > 0 || !self.sending.is_empty() => Ok(()),
-            () => Err(if self.nonsense { End::Protocol } else { End::Done }),
+            () if self.outbox.is_aborted() => Err(CloseReason::Memory),
+            () if !self.read_closed || self.has_input || self.outbox.pending() > 0 || !self.write_buf.is_empty() => {
+                Ok(())
+            }
+            () => Err(if self.protocol_error { CloseReason::Protocol } else { CloseReason::Done }),
         }
     }
 }
 
 /// What happened.
-enum Step {
+enum Wakeup {
     Read,
-    Look,
+    Write,
     Timer,
     Drain,
 }
 
 /// Says why a client is turned away, if it can be said at once.
-pub fn turn_away(stream: &TcpStream) -> io::Result<()> {
-    would_block(stream.try_write(b"-ERR max number of clients reached\r\n")).map(drop)
+pub fn reject(stream: &TcpStream) -> io::Result<()> {
+    zero_if_would_block(stream.try_write(b"-ERR max number of clients reached\r\n")).map(drop)
 }

@@ -1,8 +1,8 @@
 //! The door: takes clients in, counts them, and closes when told.
 
-use crate::budget::Budget;
-use crate::cluster::{Batch, Cluster};
-use crate::conn::{self, End};
+use crate::budget::MemoryBudget;
+use crate::cluster::{Cluster, Pipeline};
+use crate::conn::{self, CloseReason};
 use crate::limits::{Limits, READ_BYTES};
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Pause after a failed accept: mostly there are no file descriptors left, and the next would fail as well.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Who holds the keys.
 pub enum Backend {
@@ -29,16 +29,16 @@ pub enum Backend {
 }
 
 /// The commands of one client that came together.
-pub enum Together<'a> {
+pub enum Dispatcher<'a> {
     /// Each is sent as it is taken.
     Ring(&'a Router, Version),
     /// They are sent as one.
-    Cluster(Batch),
+    Cluster(Pipeline),
 }
 
 impl Backend {
     /// Whether commands of this client can be taken: a cluster takes the next batch after the one before.
-    pub fn is_free(&self, outbox: &Outbox) -> bool {
+    pub fn is_ready(&self, outbox: &Outbox) -> bool {
         match self {
             Backend::Ring(_) => true,
             Backend::Cluster(_) => outbox.pending() == 0,
@@ -46,27 +46,27 @@ impl Backend {
     }
 
     /// For commands that came together, to be answered in this version.
-    pub fn batch(&self, version: Version, budget: &Rc<Budget>) -> Together<'_> {
+    pub fn dispatcher(&self, version: Version, budget: &Rc<MemoryBudget>) -> Dispatcher<'_> {
         match self {
-            Backend::Ring(router) => Together::Ring(router, version),
-            Backend::Cluster(cluster) => Together::Cluster(cluster.batch(version, budget)),
+            Backend::Ring(router) => Dispatcher::Ring(router, version),
+            Backend::Cluster(cluster) => Dispatcher::Cluster(cluster.pipeline(version, budget)),
         }
     }
 }
 
-impl Together<'_> {
+impl Dispatcher<'_> {
     /// Takes a command about keys.
-    pub fn take(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
+    pub fn dispatch(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
         match self {
-            Together::Ring(router, version) => router.take(command, *version, outbox),
-            Together::Cluster(batch) => batch.take(command, outbox),
+            Dispatcher::Ring(router, version) => router.dispatch(command, *version, outbox),
+            Dispatcher::Cluster(pipeline) => pipeline.push(command, outbox),
         }
     }
 
     /// No more commands came with these.
     pub fn send(self, outbox: &Rc<Outbox>) {
-        if let Together::Cluster(batch) = self {
-            batch.send(outbox);
+        if let Dispatcher::Cluster(pipeline) = self {
+            pipeline.send(outbox);
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct Shared {
     /// What is counted.
     pub metrics: Rc<Metrics>,
     /// Bytes held for all.
-    pub budget: Rc<Budget>,
+    pub budget: Rc<MemoryBudget>,
     /// Where every socket is read into.
     pub scratch: RefCell<Vec<u8>>,
     started: Instant,
@@ -89,7 +89,7 @@ pub struct Shared {
 impl Shared {
     /// For this backend.
     pub fn new(backend: Backend, limits: Limits, metrics: Rc<Metrics>) -> Rc<Shared> {
-        let (budget, scratch) = (Budget::new(limits.total_bytes), RefCell::new(vec![0; READ_BYTES]));
+        let (budget, scratch) = (MemoryBudget::new(limits.total_bytes), RefCell::new(vec![0; READ_BYTES]));
         Rc::new(Shared { backend, limits, metrics, budget, scratch, started: Instant::now() })
     }
 
@@ -104,10 +104,10 @@ impl Shared {
             ("uptime_in_seconds", self.started.elapsed().as_secs()),
             ("process_id", u64::from(std::process::id())),
             ("connected_clients", u64::try_from(self.metrics.clients.get()).unwrap_or(0)),
-            ("maxclients", self.limits.connections as u64),
-            ("held_bytes", self.budget.held() as u64),
+            ("maxclients", self.limits.max_connections as u64),
+            ("held_bytes", self.budget.used_bytes() as u64),
             ("total_connections_received", self.metrics.connections.get()),
-            ("rejected_connections", self.metrics.refused.get()),
+            ("rejected_connections", self.metrics.rejected.get()),
             ("total_commands_processed", self.metrics.commands.get()),
         ];
         for (name, number) in numbers {
@@ -116,7 +116,7 @@ impl Shared {
         }
         if let Backend::Ring(router) = &self.backend {
             text.push_str("# Servers\r\n");
-            for (name, up) in router.states() {
+            for (name, up) in router.server_states() {
                 let _ = write!(text, "{name}={}\r\n", if up { "up" } else { "down" });
             }
         }
@@ -134,47 +134,47 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
         tokio::select! {
             () = &mut stop => break,
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) if clients.len() >= shared.limits.connections => refuse(&stream, &shared),
+                Ok((stream, _)) if clients.len() >= shared.limits.max_connections => reject(&stream, &shared),
                 Ok((stream, from)) => {
                     tracing::debug!(client = next, %from, "taken in");
                     shared.metrics.connections.inc();
-                    clients.spawn_local(client(stream, next, shared.clone(), draining.clone()));
+                    clients.spawn_local(serve_client(stream, next, shared.clone(), draining.clone()));
                     next += 1;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accepting a client failed");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
             Some(_) = clients.join_next(), if !clients.is_empty() => {}
         }
         shared.metrics.clients.set(clients.len() as i64);
-        shared.metrics.held.set(shared.budget.held() as i64);
+        shared.metrics.buffered_bytes.set(shared.budget.used_bytes() as i64);
     }
     drop(listener);
     tracing::info!(clients = clients.len(), "draining");
     drain.send_replace(true);
     let all = async { while clients.join_next().await.is_some() {} };
-    if tokio::time::timeout(shared.limits.drain, all).await.is_err() {
+    if tokio::time::timeout(shared.limits.drain_timeout, all).await.is_err() {
         tracing::warn!(clients = clients.len(), "cut off before they had all their answers");
     }
 }
 
-async fn client(stream: TcpStream, id: u64, shared: Rc<Shared>, draining: watch::Receiver<bool>) {
+async fn serve_client(stream: TcpStream, id: u64, shared: Rc<Shared>, draining: watch::Receiver<bool>) {
     let end = conn::serve(stream, id, shared.clone(), draining).await;
     tracing::debug!(client = id, ?end, "left");
     match end {
-        End::Done => {}
-        End::Protocol => shared.metrics.cut("protocol"),
-        End::Idle => shared.metrics.cut("idle"),
-        End::Memory => shared.metrics.cut("memory"),
-        End::Socket => shared.metrics.cut("socket"),
+        CloseReason::Done => {}
+        CloseReason::Protocol => shared.metrics.record_disconnect("protocol"),
+        CloseReason::Idle => shared.metrics.record_disconnect("idle"),
+        CloseReason::Memory => shared.metrics.record_disconnect("memory"),
+        CloseReason::Socket => shared.metrics.record_disconnect("socket"),
     }
 }
 
-fn refuse(stream: &TcpStream, shared: &Shared) {
-    shared.metrics.refused.inc();
-    if let Err(error) = conn::turn_away(stream) {
+fn reject(stream: &TcpStream, shared: &Shared) {
+    shared.metrics.rejected.inc();
+    if let Err(error) = conn::reject(stream) {
         tracing::debug!(%error, "a client that was turned away did not hear it");
     }
 }

@@ -28,7 +28,7 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 pub const PROBES_MISSED_MAX: u32 = 2;
 /// Probes in a row that are answered while nothing moves on another connection to the server on which commands wait: that
 /// connection is dead. A server carries out one command after the other, so what was sent before a probe is answered by then.
-pub const PROBES_STILL_MAX: u32 = 10;
+pub const PROBES_STALLED_MAX: u32 = 10;
 /// The first pause before a server that is down is probed again; it doubles up to [`BACKOFF_MAX`].
 pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest pause.
@@ -38,13 +38,13 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Clients at a time.
-    pub connections: usize,
+    pub max_connections: usize,
     /// A client that sends no whole command and takes no bytes for so long is cut off.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Bytes of answers that may wait for one client.
     pub output_bytes: usize,
     /// Bytes held for all clients together.
     pub total_bytes: usize,
     /// How long clients may take to get their answers once the proxy was told to end.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
 }

@@ -11,7 +11,7 @@ const NAME_BYTES_MAX: usize = 256;
 
 /// What a connection has agreed on.
 #[derive(Debug)]
-pub struct State {
+pub struct ConnState {
     /// Its number.
     pub id: u64,
     /// What answers look like.
@@ -21,42 +21,42 @@ pub struct State {
     pub quitting: bool,
 }
 
-impl State {
+impl ConnState {
     /// Of connection number `id`.
-    pub fn new(id: u64) -> State {
-        State { id, version: Version::Two, name: Bytes::new(), quitting: false }
+    pub fn new(id: u64) -> ConnState {
+        ConnState { id, version: Version::Two, name: Bytes::new(), quitting: false }
     }
 
     /// The answer to a command about the connection or the proxy; `None` when it is about keys.
-    pub fn answer(&mut self, command: &Command<'_>, shared: &Shared) -> Option<Vec<u8>> {
+    pub fn handle_local(&mut self, command: &Command<'_>, shared: &Shared) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        let answered = match known(command.name())? {
-            Known::Ping => self.ping(command, &mut out),
-            Known::Echo => echo(command, &mut out),
-            Known::Hello => self.hello(command, &mut out),
-            Known::Select => select(command, &mut out),
-            Known::Client => self.client(command, &mut out),
-            Known::Command => about_commands(command, self.version, &mut out),
-            Known::Info => {
+        let result = match parse_local(command.name())? {
+            LocalCommand::Ping => self.ping(command, &mut out),
+            LocalCommand::Echo => echo(command, &mut out),
+            LocalCommand::Hello => self.hello(command, &mut out),
+            LocalCommand::Select => select(command, &mut out),
+            LocalCommand::Client => self.client(command, &mut out),
+            LocalCommand::Command => command_info(command, self.version, &mut out),
+            LocalCommand::Info => {
                 write::text(&mut out, self.version, &shared.info());
                 Ok(())
             }
-            Known::Config => self.config(command, &mut out),
-            Known::Quit => {
+            LocalCommand::Config => self.config(command, &mut out),
+            LocalCommand::Quit => {
                 self.quitting = true;
                 ok(&mut out)
             }
-            Known::Http => {
+            LocalCommand::Http => {
                 self.quitting = true;
                 Err("ERR this is no HTTP server".into())
             }
-            Known::Reset => {
+            LocalCommand::Reset => {
                 (self.version, self.name) = (Version::Two, Bytes::new());
                 write::simple(&mut out, "RESET");
                 Ok(())
             }
         };
-        Some(match answered {
+        Some(match result {
             Ok(()) => out,
             Err(text) => write::error_reply(&text),
         })
@@ -73,8 +73,8 @@ impl State {
 
     fn hello(&mut self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         let (mut version, mut name, mut rest) = (self.version, None, command.args().get(1..).unwrap_or_default());
-        if let [wanted, more @ ..] = rest {
-            version = match *wanted {
+        if let [requested, more @ ..] = rest {
+            version = match *requested {
                 b"2" => Version::Two,
                 b"3" => Version::Three,
                 _ => return Err("NOPROTO unsupported protocol version".into()),
@@ -112,8 +112,8 @@ impl State {
     }
 
     fn client(&mut self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        let [_, what, rest @ ..] = command.args() else { return Err(wrong_arguments(command.name())) };
-        match (what.to_ascii_uppercase().as_slice(), rest) {
+        let [_, subcommand, rest @ ..] = command.args() else { return Err(wrong_arguments(command.name())) };
+        match (subcommand.to_ascii_uppercase().as_slice(), rest) {
             (b"ID", []) => write::integer(out, i64::try_from(self.id).unwrap_or(i64::MAX)),
             (b"GETNAME", []) if self.name.is_empty() => write::null(out, self.version),
             (b"GETNAME", []) => write::bulk(out, &self.name),
@@ -123,22 +123,22 @@ impl State {
             }
             // What a library says of itself: nobody here asks for it.
             (b"SETINFO", [_, _]) => write::simple(out, "OK"),
-            _ => return Err(format!("ERR unknown subcommand '{}' of CLIENT", printable(what))),
+            _ => return Err(format!("ERR unknown subcommand '{}' of CLIENT", printable(subcommand))),
         }
         Ok(())
     }
 
     /// Of Redis's settings, what tools ask for and the proxy can truly say.
     fn config(&self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
-        let wanted = match command.args() {
-            [_, get, wanted @ ..] if get.eq_ignore_ascii_case(b"GET") && !wanted.is_empty() => wanted,
-            [_, what, ..] => return Err(format!("ERR unknown subcommand '{}' of CONFIG", printable(what))),
+        let patterns = match command.args() {
+            [_, get, patterns @ ..] if get.eq_ignore_ascii_case(b"GET") && !patterns.is_empty() => patterns,
+            [_, subcommand, ..] => return Err(format!("ERR unknown subcommand '{}' of CONFIG", printable(subcommand))),
             _ => return Err(wrong_arguments(command.name())),
         };
-        let named = |name: &str| wanted.iter().any(|w| w == b"*" || w.eq_ignore_ascii_case(name.as_bytes()));
-        let found: Vec<_> = SETTINGS.iter().filter(|(name, _)| named(name)).collect();
-        write::map(out, self.version, found.len());
-        for (name, value) in found {
+        let is_requested = |name: &str| patterns.iter().any(|w| w == b"*" || w.eq_ignore_ascii_case(name.as_bytes()));
+        let settings: Vec<_> = SETTINGS.iter().filter(|(name, _)| is_requested(name)).collect();
+        write::map(out, self.version, settings.len());
+        for (name, value) in settings {
             write::bulk(out, name.as_bytes());
             write::bulk(out, value.as_bytes());
         }
@@ -149,7 +149,7 @@ impl State {
 /// It keeps no files of its own, and knows one database.
 const SETTINGS: [(&str, &str); 3] = [("appendonly", "no"), ("databases", "1"), ("save", "")];
 
-enum Known {
+enum LocalCommand {
     Ping,
     Echo,
     Hello,
@@ -164,23 +164,23 @@ enum Known {
     Http,
 }
 
-fn known(name: &[u8]) -> Option<Known> {
+fn parse_local(name: &[u8]) -> Option<LocalCommand> {
     // Most commands are GET and SET: their length tells them apart at once.
     if name.len() < 4 || name.len() > 7 {
         return None;
     }
     Some(match name.to_ascii_uppercase().as_slice() {
-        b"PING" => Known::Ping,
-        b"ECHO" => Known::Echo,
-        b"HELLO" => Known::Hello,
-        b"SELECT" => Known::Select,
-        b"CLIENT" => Known::Client,
-        b"COMMAND" => Known::Command,
-        b"INFO" => Known::Info,
-        b"CONFIG" => Known::Config,
-        b"QUIT" => Known::Quit,
-        b"RESET" => Known::Reset,
-        b"POST" | b"HOST:" => Known::Http,
+        b"PING" => LocalCommand::Ping,
+        b"ECHO" => LocalCommand::Echo,
+        b"HELLO" => LocalCommand::Hello,
+        b"SELECT" => LocalCommand::Select,
+        b"CLIENT" => LocalCommand::Client,
+        b"COMMAND" => LocalCommand::Command,
+        b"INFO" => LocalCommand::Info,
+        b"CONFIG" => LocalCommand::Config,
+        b"QUIT" => LocalCommand::Quit,
+        b"RESET" => LocalCommand::Reset,
+        b"POST" | b"HOST:" => LocalCommand::Http,
         _ => return None,
     })
 }
@@ -205,9 +205,9 @@ fn select(command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
 }
 
 /// Nothing is told about commands: clients that ask take it as an old server's answer.
-fn about_commands(command: &Command<'_>, version: Version, out: &mut Vec<u8>) -> Result<(), String> {
-    let what = command.arg(1).map(<[u8]>::to_ascii_uppercase);
-    match what.as_deref() {
+fn command_info(command: &Command<'_>, version: Version, out: &mut Vec<u8>) -> Result<(), String> {
+    let subcommand = command.arg(1).map(<[u8]>::to_ascii_uppercase);
+    match subcommand.as_deref() {
         None | Some(b"INFO" | b"LIST") => write::array(out, 0),
         Some(b"COUNT") => write::integer(out, 0),
         Some(b"DOCS") => write::map(out, version, 0),
@@ -217,8 +217,8 @@ fn about_commands(command: &Command<'_>, version: Version, out: &mut Vec<u8>) ->
 }
 
 fn checked_name(name: &[u8]) -> Result<Bytes, String> {
-    let plain = name.len() <= NAME_BYTES_MAX && name.iter().all(u8::is_ascii_graphic);
-    if plain {
+    let valid = name.len() <= NAME_BYTES_MAX && name.iter().all(u8::is_ascii_graphic);
+    if valid {
         Ok(Bytes::copy_from_slice(name))
     } else {
         Err("ERR a connection's name is short, without spaces".into())

@@ -101,11 +101,11 @@ fn main() -> ExitCode {
     let ansi = std::io::stderr().is_terminal();
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(ansi).with_writer(std::io::stderr).init();
     let cli = Cli::parse();
-    let done = match cli.command {
-        Some(Command::Ring(args)) => ring(args),
+    let result = match cli.command {
+        Some(Command::Ring(args)) => print_ring(args),
         None => serve(cli.serve),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("kvproxy: {error:#}");
@@ -114,12 +114,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn ring(args: RingArgs) -> anyhow::Result<()> {
-    let tale = show::tell(&args.redis, args.join, args.tokens)?;
+fn print_ring(args: RingArgs) -> anyhow::Result<()> {
+    let report = show::report(&args.redis, args.join, args.tokens)?;
     if args.json {
-        say(serde_json::to_string_pretty(&tale)?)
+        print_line(serde_json::to_string_pretty(&report)?)
     } else {
-        say(tale)
+        print_line(report)
     }
     Ok(())
 }
@@ -138,11 +138,11 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
 async fn run(args: ServeArgs) -> anyhow::Result<()> {
     let mib = |mib: u32| mib as usize * (1 << 20);
     let limits = Limits {
-        connections: args.connections_max,
-        idle: Duration::from_secs(args.idle_s),
+        max_connections: args.connections_max,
+        idle_timeout: Duration::from_secs(args.idle_s),
         output_bytes: mib(args.output_mib),
         total_bytes: mib(args.total_mib),
-        drain: Duration::from_secs(args.drain_s),
+        drain_timeout: Duration::from_secs(args.drain_s),
     };
     let (metrics, registry) = Metrics::new();
     // Before the first client, so that none of the signals is missed.
@@ -166,31 +166,31 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
     };
     if let Some(address) = args.metrics {
         let listener = TcpListener::bind(address).await.with_context(|| format!("listening on {address}"))?;
-        say(format_args!("counters at http://{}/metrics", listener.local_addr()?));
+        print_line(format_args!("counters at http://{}/metrics", listener.local_addr()?));
         spawn_local(scrape::serve(listener, Rc::new(registry)));
     }
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("listening on {}", args.listen))?;
-    say(format_args!("listening on {}", listener.local_addr()?));
+    print_line(format_args!("listening on {}", listener.local_addr()?));
     door::serve(listener, Shared::new(backend, limits, metrics), stop).await;
     Ok(())
 }
 
 /// A client takes a file descriptor: asks for as many as may be needed, and goes on with what it gets.
 fn raise_file_limit(connections: usize) {
-    let now = getrlimit(Resource::Nofile);
+    let limit = getrlimit(Resource::Nofile);
     let wanted = connections as u64 + 256;
-    if now.current.is_some_and(|current| current < wanted) {
-        let current = Some(now.maximum.map_or(wanted, |most| most.min(wanted)));
-        if setrlimit(Resource::Nofile, Rlimit { current, maximum: now.maximum }).is_err() || current < Some(wanted) {
+    if limit.current.is_some_and(|current| current < wanted) {
+        let current = Some(limit.maximum.map_or(wanted, |max| max.min(wanted)));
+        if setrlimit(Resource::Nofile, Rlimit { current, maximum: limit.maximum }).is_err() || current < Some(wanted) {
             tracing::warn!(wanted, ?current, "there are fewer file descriptors than clients allowed");
         }
     }
 }
 
 /// Prints a line on standard output. A reader that has gone away is no error: nobody wants the rest.
-fn say(line: impl std::fmt::Display) {
+fn print_line(line: impl std::fmt::Display) {
     use std::io::Write;
-    let _nobody_reads = writeln!(std::io::stdout(), "{line}");
+    let _ignored = writeln!(std::io::stdout(), "{line}");
 }
 
 #[cfg(test)]

@@ -18,9 +18,9 @@ pub struct Metrics {
     /// Clients there are.
     pub clients: Gauge,
     /// Clients turned away since there were too many.
-    pub refused: Counter,
+    pub rejected: Counter,
     /// Clients cut off, by reason.
-    pub cut: Family<Labels, Counter>,
+    pub disconnects: Family<Labels, Counter>,
     /// Commands taken.
     pub commands: Counter,
     /// Errors given, by kind: `notapplied`, `unknown`, `other`.
@@ -30,11 +30,11 @@ pub struct Metrics {
     /// Bytes to clients.
     pub bytes_out: Counter,
     /// Bytes held for clients.
-    pub held: Gauge,
+    pub buffered_bytes: Gauge,
     /// Of each Redis server: 1 when it serves its keys.
-    pub up: Family<Labels, Gauge>,
+    pub server_up: Family<Labels, Gauge>,
     /// Of each Redis server: commands sent.
-    pub sent: Family<Labels, Counter>,
+    pub server_commands: Family<Labels, Counter>,
     /// Batches sent to the cluster.
     pub batches: Counter,
 }
@@ -43,29 +43,29 @@ impl Metrics {
     /// New counters, and the registry that shows them.
     pub fn new() -> (Rc<Metrics>, Registry) {
         let metrics = Metrics::default();
-        let mut all = Registry::with_prefix("kvproxy");
-        all.register("connections", "Clients taken in", metrics.connections.clone());
-        all.register("clients", "Clients there are", metrics.clients.clone());
-        all.register("refused", "Clients turned away since there were too many", metrics.refused.clone());
-        all.register("cut", "Clients cut off, by reason", metrics.cut.clone());
-        all.register("commands", "Commands taken", metrics.commands.clone());
-        all.register("errors", "Errors given, by kind", metrics.errors.clone());
-        all.register("bytes_in", "Bytes from clients", metrics.bytes_in.clone());
-        all.register("bytes_out", "Bytes to clients", metrics.bytes_out.clone());
-        all.register("held_bytes", "Bytes held for clients", metrics.held.clone());
-        all.register("server_up", "1 when a Redis server serves its keys", metrics.up.clone());
-        all.register("server_commands", "Commands sent to a Redis server", metrics.sent.clone());
-        all.register("batches", "Batches sent to the cluster", metrics.batches.clone());
-        (Rc::new(metrics), all)
+        let mut registry = Registry::with_prefix("kvproxy");
+        registry.register("connections", "Clients taken in", metrics.connections.clone());
+        registry.register("clients", "Clients there are", metrics.clients.clone());
+        registry.register("refused", "Clients turned away since there were too many", metrics.rejected.clone());
+        registry.register("cut", "Clients cut off, by reason", metrics.disconnects.clone());
+        registry.register("commands", "Commands taken", metrics.commands.clone());
+        registry.register("errors", "Errors given, by kind", metrics.errors.clone());
+        registry.register("bytes_in", "Bytes from clients", metrics.bytes_in.clone());
+        registry.register("bytes_out", "Bytes to clients", metrics.bytes_out.clone());
+        registry.register("held_bytes", "Bytes held for clients", metrics.buffered_bytes.clone());
+        registry.register("server_up", "1 when a Redis server serves its keys", metrics.server_up.clone());
+        registry.register("server_commands", "Commands sent to a Redis server", metrics.server_commands.clone());
+        registry.register("batches", "Batches sent to the cluster", metrics.batches.clone());
+        (Rc::new(metrics), registry)
     }
 
     /// Counts a client that is cut off.
-    pub fn cut(&self, reason: &'static str) {
-        self.cut.get_or_create(&[("reason", reason.to_owned())]).inc();
+    pub fn record_disconnect(&self, reason: &'static str) {
+        self.disconnects.get_or_create(&[("reason", reason.to_owned())]).inc();
     }
 
     /// Counts an answer, when it is an error.
-    pub fn answered(&self, reply: &[u8]) {
+    pub fn record_reply(&self, reply: &[u8]) {
         let Some(text) = reply.strip_prefix(b"-") else { return };
         let kind = match () {
             () if text.starts_with(b"NOTAPPLIED ") => "notapplied",
@@ -77,7 +77,7 @@ impl Metrics {
 }
 
 /// The text that Prometheus reads.
-pub fn page(registry: &Registry) -> String {
+pub fn render(registry: &Registry) -> String {
     let mut text = String::new();
     // Writing into a string does not fail.
     encode(&mut text, registry).map(|()| text).unwrap_or_default()
@@ -91,9 +91,9 @@ mod tests {
     fn errors_are_counted_by_kind() {
         let (metrics, registry) = Metrics::new();
         for reply in [&b"-UNKNOWN x\r\n"[..], b"-NOTAPPLIED x\r\n", b"-ERR x\r\n", b"-WRONGTYPE x\r\n", b"+OK\r\n"] {
-            metrics.answered(reply);
+            metrics.record_reply(reply);
         }
-        let page = page(&registry);
+        let page = render(&registry);
         for line in [
             "kvproxy_errors_total{kind=\"unknown\"} 1",
             "kvproxy_errors_total{kind=\"notapplied\"} 1",

@@ -1,6 +1,6 @@
 //! The answers of one client, in the order of its commands, whatever the order in which they come.
 
-use crate::budget::Budget;
+use crate::budget::MemoryBudget;
 use crate::metrics::Metrics;
 use crate::resp::replies::Reply;
 use crate::ring::gather::Gather;
@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 /// What a command waits for.
 #[derive(Debug)]
-enum Slot {
+enum SlotState {
     /// One answer.
     Waiting,
     /// Nothing more: an earlier command is not answered yet.
@@ -23,16 +23,16 @@ enum Slot {
 
 /// A command's place in the order of its client's commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    number: u64,
+pub struct ReplySlot {
+    seq: u64,
     /// Which part of the answer, where it has several.
     part: u32,
 }
 
-impl Place {
+impl ReplySlot {
     /// Part `part` of the same command.
-    pub fn part(self, part: u32) -> Place {
-        Place { part, ..self }
+    pub fn with_part(self, part: u32) -> ReplySlot {
+        ReplySlot { part, ..self }
     }
 }
 
@@ -48,100 +48,100 @@ pub struct Outbox {
 #[derive(Debug)]
 struct Inner {
     /// Number of the command of the first slot.
-    first: u64,
-    slots: VecDeque<Slot>,
+    first_seq: u64,
+    slots: VecDeque<SlotState>,
     /// Answers in order, to be written.
     out: Vec<u8>,
     /// Bytes of answers that are not in order yet, or not whole.
-    early: usize,
+    out_of_order_bytes: usize,
     /// Bytes that were taken to be written.
-    leaving: usize,
-    most: usize,
-    budget: Rc<Budget>,
+    in_flight_bytes: usize,
+    max_bytes: usize,
+    budget: Rc<MemoryBudget>,
     /// What `budget` was told.
-    counted: usize,
+    charged_bytes: usize,
     /// Too much waits for this client, or the client is gone.
-    lost: bool,
+    aborted: bool,
 }
 
 impl Outbox {
     /// For a client that may have `most` bytes of answers waiting.
-    pub fn new(most: usize, budget: Rc<Budget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
+    pub fn new(max_bytes: usize, budget: Rc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
         let inner = Inner {
-            first: 0,
+            first_seq: 0,
             slots: VecDeque::new(),
             out: Vec::new(),
-            early: 0,
-            leaving: 0,
-            most,
+            out_of_order_bytes: 0,
+            in_flight_bytes: 0,
+            max_bytes,
             budget,
-            counted: 0,
-            lost: false,
+            charged_bytes: 0,
+            aborted: false,
         };
         Rc::new(Outbox { inner: RefCell::new(inner), wake: Notify::new(), metrics })
     }
 
     /// A place for the answer of the next command.
-    pub fn wait(&self) -> Place {
-        self.open(Slot::Waiting)
+    pub fn reserve(&self) -> ReplySlot {
+        self.push_slot(SlotState::Waiting)
     }
 
     /// The same, for an answer in several parts.
-    pub fn gather(&self, gather: Gather) -> Place {
-        self.open(Slot::Gather(Box::new(gather)))
+    pub fn reserve_gather(&self, gather: Gather) -> ReplySlot {
+        self.push_slot(SlotState::Gather(Box::new(gather)))
     }
 
-    fn open(&self, slot: Slot) -> Place {
+    fn push_slot(&self, state: SlotState) -> ReplySlot {
         let mut inner = self.inner.borrow_mut();
-        inner.slots.push_back(slot);
-        Place { number: inner.first + inner.slots.len() as u64 - 1, part: 0 }
+        inner.slots.push_back(state);
+        ReplySlot { seq: inner.first_seq + inner.slots.len() as u64 - 1, part: 0 }
     }
 
     /// The next command is answered already.
-    pub fn say(&self, answer: &[u8]) {
-        let place = self.wait();
-        self.answer(place, Reply::Whole(answer));
+    pub fn push_reply(&self, reply: &[u8]) {
+        let slot = self.reserve();
+        self.complete(slot, Reply::Complete(reply));
     }
 
     /// An answer, or a part of one. It is kept until those before it are there.
-    pub fn answer(&self, place: Place, reply: Reply<'_>) {
+    pub fn complete(&self, reply_slot: ReplySlot, reply: Reply<'_>) {
         let inner = &mut *self.inner.borrow_mut();
-        let Some(at) = place.number.checked_sub(inner.first).filter(|_| !inner.lost) else { return };
+        let Some(at) = reply_slot.seq.checked_sub(inner.first_seq).filter(|_| !inner.aborted) else { return };
         let bytes = match reply {
-            Reply::Whole(bytes) => bytes,
+            Reply::Complete(bytes) => bytes,
             Reply::TooLong => b"-ERR the answer is longer than this proxy takes\r\n",
         };
-        let Some(slot) = inner.slots.get_mut(at as usize) else { return };
-        let whole;
-        let bytes = match slot {
-            Slot::Ready(_) => return,
-            Slot::Waiting => bytes,
-            Slot::Gather(gather) => {
-                let before = gather.held();
-                let done = gather.part(place.part as usize, bytes);
-                inner.early = inner.early - before + gather.held();
+        let Some(state) = inner.slots.get_mut(at as usize) else { return };
+        let combined;
+        let bytes = match state {
+            SlotState::Ready(_) => return,
+            SlotState::Waiting => bytes,
+            SlotState::Gather(gather) => {
+                let before = gather.buffered_bytes();
+                let done = gather.add_part(reply_slot.part as usize, bytes);
+                inner.out_of_order_bytes = inner.out_of_order_bytes - before + gather.buffered_bytes();
                 let Some(done) = done else {
-                    if !inner.count() {
+                    if !inner.update_budget() {
                         self.wake.notify_one();
                     }
                     return;
                 };
-                whole = done;
-                &whole[..]
+                combined = done;
+                &combined[..]
             }
         };
-        self.metrics.answered(bytes);
+        self.metrics.record_reply(bytes);
         if at > 0 {
-            *slot = Slot::Ready(Bytes::copy_from_slice(bytes));
-            inner.early += bytes.len();
+            *state = SlotState::Ready(Bytes::copy_from_slice(bytes));
+            inner.out_of_order_bytes += bytes.len();
         } else {
             inner.out.extend_from_slice(bytes);
             inner.slots.pop_front();
-            inner.first += 1;
-            inner.settle();
+            inner.first_seq += 1;
+            inner.drain_ready();
             self.wake.notify_one();
         }
-        if !inner.count() {
+        if !inner.update_budget() {
             self.wake.notify_one();
         }
     }
@@ -152,138 +152,138 @@ impl Outbox {
     }
 
     /// Too much waits: the client must go.
-    pub fn is_lost(&self) -> bool {
-        self.inner.borrow().lost
+    pub fn is_aborted(&self) -> bool {
+        self.inner.borrow().aborted
     }
 
     /// The client must go once it has what can be written at once.
-    pub fn lose(&self) {
-        self.inner.borrow_mut().lost = true;
+    pub fn abort(&self) {
+        self.inner.borrow_mut().aborted = true;
     }
 
     /// The bytes to be written, in exchange for an empty buffer. They are held until the next call.
-    pub fn take(&self, empty: &mut Vec<u8>) {
+    pub fn take_output(&self, empty: &mut Vec<u8>) {
         let mut inner = self.inner.borrow_mut();
         std::mem::swap(&mut inner.out, empty);
-        inner.leaving = empty.len();
-        inner.count();
+        inner.in_flight_bytes = empty.len();
+        inner.update_budget();
     }
 
     /// The client is gone: nothing is kept any more.
     pub fn close(&self) {
         let mut inner = self.inner.borrow_mut();
-        inner.lost = true;
+        inner.aborted = true;
         inner.slots.clear();
         inner.out = Vec::new();
-        (inner.early, inner.leaving) = (0, 0);
-        inner.count();
+        (inner.out_of_order_bytes, inner.in_flight_bytes) = (0, 0);
+        inner.update_budget();
     }
 }
 
 impl Inner {
     /// Moves what is in order now.
-    fn settle(&mut self) {
-        while let Some(Slot::Ready(bytes)) = self.slots.front() {
+    fn drain_ready(&mut self) {
+        while let Some(SlotState::Ready(bytes)) = self.slots.front() {
             self.out.extend_from_slice(bytes);
-            self.early -= bytes.len();
+            self.out_of_order_bytes -= bytes.len();
             self.slots.pop_front();
-            self.first += 1;
+            self.first_seq += 1;
         }
     }
 
     /// Tells the budget; false when this client has too much.
-    fn count(&mut self) -> bool {
-        let now = self.out.len() + self.early + self.leaving;
-        let fits = self.budget.change(self.counted, now) && now <= self.most;
-        self.counted = now;
-        self.lost |= !fits;
+    fn update_budget(&mut self) -> bool {
+        let bytes = self.out.len() + self.out_of_order_bytes + self.in_flight_bytes;
+        let fits = self.budget.update(self.charged_bytes, bytes) && bytes <= self.max_bytes;
+        self.charged_bytes = bytes;
+        self.aborted |= !fits;
         fits
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.budget.change(self.counted, 0);
+        self.budget.update(self.charged_bytes, 0);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::gather::Join;
+    use crate::ring::gather::Combine;
 
-    fn outbox(most: usize, total: usize) -> (Rc<Outbox>, Rc<Budget>) {
-        let budget = Budget::new(total);
-        (Outbox::new(most, budget.clone(), Rc::default()), budget)
+    fn outbox(max_bytes: usize, total: usize) -> (Rc<Outbox>, Rc<MemoryBudget>) {
+        let budget = MemoryBudget::new(total);
+        (Outbox::new(max_bytes, budget.clone(), Rc::default()), budget)
     }
 
-    fn taken(outbox: &Outbox) -> String {
+    fn take_text(outbox: &Outbox) -> String {
         let mut out = Vec::new();
-        outbox.take(&mut out);
+        outbox.take_output(&mut out);
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn answers_leave_in_the_order_of_their_commands() {
+    fn replies_are_sent_in_command_order() {
         let (outbox, budget) = outbox(100, 100);
-        let places = [outbox.wait(), outbox.wait(), outbox.wait()];
-        outbox.answer(places[2], Reply::Whole(b"3"));
-        outbox.answer(places[2], Reply::Whole(b"3 again"));
-        outbox.answer(places[1], Reply::Whole(b"2"));
-        assert_eq!((taken(&outbox).as_str(), budget.held()), ("", 2));
-        outbox.answer(places[0], Reply::Whole(b"1"));
-        outbox.say(b"4");
-        assert_eq!((taken(&outbox).as_str(), outbox.pending()), ("1234", 0));
-        outbox.answer(places[1], Reply::Whole(b"again"));
-        assert_eq!((taken(&outbox).as_str(), budget.held()), ("", 0));
+        let slots = [outbox.reserve(), outbox.reserve(), outbox.reserve()];
+        outbox.complete(slots[2], Reply::Complete(b"3"));
+        outbox.complete(slots[2], Reply::Complete(b"3 again"));
+        outbox.complete(slots[1], Reply::Complete(b"2"));
+        assert_eq!((take_text(&outbox).as_str(), budget.used_bytes()), ("", 2));
+        outbox.complete(slots[0], Reply::Complete(b"1"));
+        outbox.push_reply(b"4");
+        assert_eq!((take_text(&outbox).as_str(), outbox.pending()), ("1234", 0));
+        outbox.complete(slots[1], Reply::Complete(b"again"));
+        assert_eq!((take_text(&outbox).as_str(), budget.used_bytes()), ("", 0));
     }
 
     #[test]
-    fn a_client_that_takes_nothing_is_lost_at_its_limit_and_gives_all_back() {
+    fn client_over_its_limit_is_aborted_and_releases_its_budget() {
         let (outbox, budget) = outbox(10, 100);
-        outbox.say(&[b'x'; 10]);
-        assert!(!outbox.is_lost());
-        outbox.say(b"y");
-        assert!(outbox.is_lost());
+        outbox.push_reply(&[b'x'; 10]);
+        assert!(!outbox.is_aborted());
+        outbox.push_reply(b"y");
+        assert!(outbox.is_aborted());
         outbox.close();
-        outbox.say(b"z");
-        assert_eq!((budget.held(), taken(&outbox).as_str()), (0, ""));
+        outbox.push_reply(b"z");
+        assert_eq!((budget.used_bytes(), take_text(&outbox).as_str()), (0, ""));
     }
 
     #[test]
     fn bytes_count_until_they_are_written() {
         let (outbox, budget) = outbox(10, 100);
-        outbox.say(&[b'x'; 6]);
-        assert_eq!((taken(&outbox).len(), budget.held()), (6, 6));
-        outbox.say(&[b'y'; 4]);
-        assert!(!outbox.is_lost());
-        assert_eq!((taken(&outbox).len(), budget.held()), (4, 4), "the first have left");
-        outbox.say(&[b'z'; 7]);
-        assert!(outbox.is_lost());
+        outbox.push_reply(&[b'x'; 6]);
+        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (6, 6));
+        outbox.push_reply(&[b'y'; 4]);
+        assert!(!outbox.is_aborted());
+        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (4, 4), "the first have left");
+        outbox.push_reply(&[b'z'; 7]);
+        assert!(outbox.is_aborted());
     }
 
     #[test]
-    fn parts_count_before_they_are_a_whole() {
+    fn partial_replies_count_against_the_limit() {
         let (outbox, budget) = outbox(20, 100);
-        let gather = || Gather::new(Join::Elements(vec![vec![0], vec![1]]), 2, false);
-        let places = [outbox.gather(gather()), outbox.gather(gather())];
-        outbox.answer(places[0].part(1), Reply::Whole(b"*1\r\n:2\r\n"));
-        assert_eq!((budget.held(), outbox.pending()), (8, 2));
-        outbox.answer(places[0].part(0), Reply::Whole(b"*1\r\n:1\r\n"));
-        assert_eq!((taken(&outbox).as_str(), taken(&outbox).as_str()), ("*2\r\n:1\r\n:2\r\n", ""));
-        assert_eq!((budget.held(), outbox.pending()), (0, 1));
-        outbox.answer(places[1].part(0), Reply::Whole(b"*1\r\n$100\r\n..............."));
-        assert!(outbox.is_lost(), "more than it may have waits, though nothing is whole");
+        let gather = || Gather::new(Combine::Elements(vec![vec![0], vec![1]]), 2, false);
+        let slots = [outbox.reserve_gather(gather()), outbox.reserve_gather(gather())];
+        outbox.complete(slots[0].with_part(1), Reply::Complete(b"*1\r\n:2\r\n"));
+        assert_eq!((budget.used_bytes(), outbox.pending()), (8, 2));
+        outbox.complete(slots[0].with_part(0), Reply::Complete(b"*1\r\n:1\r\n"));
+        assert_eq!((take_text(&outbox).as_str(), take_text(&outbox).as_str()), ("*2\r\n:1\r\n:2\r\n", ""));
+        assert_eq!((budget.used_bytes(), outbox.pending()), (0, 1));
+        outbox.complete(slots[1].with_part(0), Reply::Complete(b"*1\r\n$100\r\n..............."));
+        assert!(outbox.is_aborted(), "more than it may have waits, though nothing is whole");
     }
 
     #[test]
-    fn the_limit_for_all_hits_who_asks_for_more() {
-        let budget = Budget::new(15);
+    fn shared_budget_aborts_the_client_that_exceeds_it() {
+        let budget = MemoryBudget::new(15);
         let [one, two] = [0, 1].map(|_| Outbox::new(10, budget.clone(), Rc::default()));
-        one.say(&[b'x'; 10]);
-        two.say(&[b'x'; 10]);
-        assert!(!one.is_lost() && two.is_lost());
+        one.push_reply(&[b'x'; 10]);
+        two.push_reply(&[b'x'; 10]);
+        assert!(!one.is_aborted() && two.is_aborted());
         drop((one, two));
-        assert_eq!(budget.held(), 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 }

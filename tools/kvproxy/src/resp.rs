@@ -37,19 +37,19 @@ pub enum ProtocolError {
     Type(u8),
     /// A line that does not end.
     #[error("too big inline request")]
-    Line,
+    LineTooLong,
     /// A line or string without its end of line.
     #[error("expected the end of a line")]
-    LineEnd,
+    MissingLineEnd,
     /// Arrays in arrays.
     #[error("nested deeper than {0}")]
-    Depth(usize),
+    TooDeep(usize),
     /// All of a command.
     #[error("a command of more than {0} bytes")]
-    Long(usize),
+    CommandTooLarge(usize),
     /// An inline command with a quote that is not closed.
     #[error("unbalanced quotes in request")]
-    Quotes,
+    UnbalancedQuotes,
     /// The decoder does not agree with the framer.
     #[error("no command")]
     Undecodable,

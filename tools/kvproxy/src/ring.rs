@@ -11,8 +11,8 @@ use crate::metrics::Metrics;
 use crate::outbox::Outbox;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
-use gather::{Gather, Join};
-use health::{Found, Health, Probe};
+use gather::{Combine, Gather};
+use health::{Health, Probe, ProbeResult};
 use link::Link;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -26,16 +26,16 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 /// Said when no server is up.
-const NOBODY: &str = "NOTAPPLIED no server is up";
+const NO_SERVER_UP: &str = "NOTAPPLIED no server is up";
 
 /// Servers and the ring that spreads keys over them.
 pub struct Router {
     ring: Ring,
-    servers: Vec<Rc<Member>>,
+    servers: Vec<Rc<Upstream>>,
 }
 
 /// A server at work.
-struct Member {
+struct Upstream {
     name: String,
     health: Cell<Health>,
     /// For clients of either version.
@@ -45,13 +45,14 @@ struct Member {
     failed: Rc<Notify>,
 }
 
-impl Member {
-    fn new(server: &Server, metrics: &Metrics) -> Rc<Member> {
+impl Upstream {
+    fn new(server: &Server, metrics: &Metrics) -> Rc<Upstream> {
         let label = [("server", server.name.clone())];
         let failed = Rc::new(Notify::new());
         let links = [Version::Two, Version::Three].map(|version| Link::new(&server.name, version, failed.clone()));
-        let (sent, up) = (metrics.sent.get_or_create(&label).clone(), metrics.up.get_or_create(&label).clone());
-        Rc::new(Member { name: server.name.clone(), health: Cell::default(), links, sent, up, failed })
+        let (sent, up) =
+            (metrics.server_commands.get_or_create(&label).clone(), metrics.server_up.get_or_create(&label).clone());
+        Rc::new(Upstream { name: server.name.clone(), health: Cell::default(), links, sent, up, failed })
     }
 
     fn link(&self, version: Version) -> &Link {
@@ -62,28 +63,28 @@ impl Member {
     }
 
     /// Asks how the server is, again and again; at once when a connection to it fails.
-    async fn watch(self: Rc<Member>) {
+    async fn monitor_health(self: Rc<Upstream>) {
         let mut probe = Probe::default();
         loop {
             let before = self.health.get();
-            let found = probe.ask(&self.name).await;
-            let now = before.after(found);
-            self.health.set(now);
-            self.up.set(i64::from(now.up));
-            if before.up != now.up {
-                match now.up {
+            let result = probe.check(&self.name).await;
+            let health = before.after_probe(result);
+            self.health.set(health);
+            self.up.set(i64::from(health.up));
+            if before.up != health.up {
+                match health.up {
                     true => tracing::info!(server = self.name, "up: it serves its keys"),
                     false => tracing::warn!(server = self.name, "down: its keys go to its successors"),
                 }
             }
-            match found {
-                Found::Well => self.links.iter().for_each(|link| link.look()),
-                _ if !now.up => self.links.iter().for_each(|link| link.cut()),
+            match result {
+                ProbeResult::Healthy => self.links.iter().for_each(|link| link.check_stalled()),
+                _ if !health.up => self.links.iter().for_each(|link| link.abort()),
                 _ => {}
             }
             tokio::select! {
-                () = tokio::time::sleep(now.pause(rand::random())) => {}
-                () = self.failed.notified(), if now.up => {}
+                () = tokio::time::sleep(health.probe_delay(rand::random())) => {}
+                () = self.failed.notified(), if health.up => {}
             }
         }
     }
@@ -96,48 +97,48 @@ impl Router {
     /// When the list of servers is wrong.
     pub async fn start(servers: &[Server], metrics: &Metrics) -> Result<Rc<Router>, ServersError> {
         let ring = servers::ring(servers)?;
-        let members: Vec<Rc<Member>> = servers.iter().map(|server| Member::new(server, metrics)).collect();
-        for member in &members {
-            spawn_local(member.clone().watch());
-            member.links.iter().for_each(|link| drop(spawn_local(link.clone().run())));
+        let upstreams: Vec<Rc<Upstream>> = servers.iter().map(|server| Upstream::new(server, metrics)).collect();
+        for upstream in &upstreams {
+            spawn_local(upstream.clone().monitor_health());
+            upstream.links.iter().for_each(|link| drop(spawn_local(link.clone().run())));
         }
         for _ in 0..100 {
-            if members.iter().all(|member| member.health.get().up) {
+            if upstreams.iter().all(|upstream| upstream.health.get().up) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Ok(Rc::new(Router { ring, servers: members }))
+        Ok(Rc::new(Router { ring, servers: upstreams }))
     }
 
     /// Each server's name, and whether it is up.
-    pub fn states(&self) -> impl Iterator<Item = (&str, bool)> {
-        self.servers.iter().map(|member| (member.name.as_str(), member.health.get().up))
+    pub fn server_states(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.servers.iter().map(|upstream| (upstream.name.as_str(), upstream.health.get().up))
     }
 
     /// Who serves a key now.
     fn owner(&self, key: &[u8]) -> Option<usize> {
-        let up = |at: usize| self.servers.get(at).is_some_and(|member| member.health.get().up);
-        self.ring.first(servers::place(key).1, up)
+        let up = |at: usize| self.servers.get(at).is_some_and(|upstream| upstream.health.get().up);
+        self.ring.first_successor(servers::key_position(key).1, up)
     }
 
     /// Takes a command: its answer, or the refusal, goes to `outbox`.
-    pub fn take(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) {
-        let refusal = match table::routing(command.name()) {
-            Some(Routing::Split(split)) => self.split(split, command, version, outbox),
-            Some(Routing::Refused(why)) => {
-                Err(format!("ERR {} is not possible through this proxy: {why}", printable(command.name())))
+    pub fn dispatch(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) {
+        let result = match table::routing(command.name()) {
+            Some(Routing::Split(split)) => self.route_split(split, command, version, outbox),
+            Some(Routing::Unsupported(reason)) => {
+                Err(format!("ERR {} is not possible through this proxy: {reason}", printable(command.name())))
             }
-            Some(routing) => self.whole(routing, command, version, outbox),
+            Some(routing) => self.route_single(routing, command, version, outbox),
             None => Err(format!("ERR unknown command '{}'", printable(command.name()))),
         };
-        if let Err(text) = refusal {
-            outbox.say(&write::error_reply(&text));
+        if let Err(text) = result {
+            outbox.push_reply(&write::error_reply(&text));
         }
     }
 
     /// A command for one server.
-    fn whole(
+    fn route_single(
         &self,
         routing: Routing,
         command: &Command<'_>,
@@ -145,23 +146,30 @@ impl Router {
         outbox: &Rc<Outbox>,
     ) -> Result<(), String> {
         let number = |at| std::str::from_utf8(command.arg(at)?).ok()?.parse().ok();
-        let keys = routing.keys(command.args().len(), number).ok_or_else(|| wrong_arguments(command.name()))?;
+        let keys =
+            routing.key_positions(command.args().len(), number).ok_or_else(|| wrong_arguments(command.name()))?;
         let mut owner = None;
         for at in keys {
-            let of_key = self.owner(command.arg(at).unwrap_or_default()).ok_or(NOBODY)?;
-            if owner.is_some_and(|owner| owner != of_key) {
+            let key_owner = self.owner(command.arg(at).unwrap_or_default()).ok_or(NO_SERVER_UP)?;
+            if owner.is_some_and(|owner| owner != key_owner) {
                 return Err("CROSSSLOT the keys are in different servers: a tag {..} keeps keys together".into());
             }
-            owner = Some(of_key);
+            owner = Some(key_owner);
         }
-        let member = owner.and_then(|at| self.servers.get(at)).ok_or(NOBODY)?;
-        member.sent.inc();
-        member.link(version).send(command.raw, outbox, outbox.wait());
+        let upstream = owner.and_then(|at| self.servers.get(at)).ok_or(NO_SERVER_UP)?;
+        upstream.sent.inc();
+        upstream.link(version).send(command.raw, outbox, outbox.reserve());
         Ok(())
     }
 
     /// A command whose keys may be in several servers.
-    fn split(&self, split: Split, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) -> Result<(), String> {
+    fn route_split(
+        &self,
+        split: Split,
+        command: &Command<'_>,
+        version: Version,
+        outbox: &Rc<Outbox>,
+    ) -> Result<(), String> {
         let step = if split == Split::Mset { 2 } else { 1 };
         let rest = command.args().get(1..).unwrap_or_default();
         if rest.is_empty() || !rest.len().is_multiple_of(step) {
@@ -169,44 +177,44 @@ impl Router {
         }
         let mut parts: Vec<(usize, Vec<u32>)> = Vec::new();
         for (place, key) in rest.iter().step_by(step).enumerate() {
-            let owner = self.owner(key).ok_or(NOBODY)?;
+            let owner = self.owner(key).ok_or(NO_SERVER_UP)?;
             match parts.iter_mut().find(|(server, _)| *server == owner) {
-                Some((_, places)) => places.push(place as u32),
+                Some((_, positions)) => positions.push(place as u32),
                 None => parts.push((owner, vec![place as u32])),
             }
         }
         if let [(server, _)] = parts[..] {
-            let Some(member) = self.servers.get(server) else { return Err(NOBODY.into()) };
-            member.sent.inc();
-            member.link(version).send(command.raw, outbox, outbox.wait());
+            let Some(upstream) = self.servers.get(server) else { return Err(NO_SERVER_UP.into()) };
+            upstream.sent.inc();
+            upstream.link(version).send(command.raw, outbox, outbox.reserve());
             return Ok(());
         }
         let writes = matches!(split, Split::Mset | Split::Remove);
         let commands: Vec<Vec<u8>> =
-            parts.iter().map(|(_, places)| part_of(command.name(), rest, places, step)).collect();
+            parts.iter().map(|(_, positions)| build_subcommand(command.name(), rest, positions, step)).collect();
         let owners: Vec<usize> = parts.iter().map(|(server, _)| *server).collect();
         let join = match split {
-            Split::Mget => Join::Elements(parts.into_iter().map(|(_, places)| places).collect()),
-            Split::Mset => Join::Ok,
-            Split::Remove | Split::Count => Join::Sum,
+            Split::Mget => Combine::Elements(parts.into_iter().map(|(_, positions)| positions).collect()),
+            Split::Mset => Combine::Ok,
+            Split::Remove | Split::Count => Combine::Sum,
         };
-        let place = outbox.gather(Gather::new(join, owners.len(), writes));
+        let place = outbox.reserve_gather(Gather::new(join, owners.len(), writes));
         for (part, (owner, command)) in owners.into_iter().zip(commands).enumerate() {
-            let Some(member) = self.servers.get(owner) else { continue };
-            member.sent.inc();
-            member.link(version).send(&command, outbox, place.part(part as u32));
+            let Some(upstream) = self.servers.get(owner) else { continue };
+            upstream.sent.inc();
+            upstream.link(version).send(&command, outbox, place.with_part(part as u32));
         }
         Ok(())
     }
 }
 
 /// The command for those keys of `rest` that stand at `places`, each with the `step - 1` arguments behind it.
-fn part_of(name: &[u8], rest: &[&[u8]], places: &[u32], step: usize) -> Vec<u8> {
+fn build_subcommand(name: &[u8], rest: &[&[u8]], positions: &[u32], step: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    write::array(&mut out, 1 + places.len() * step);
+    write::array(&mut out, 1 + positions.len() * step);
     write::bulk(&mut out, name);
-    for place in places {
-        let first = *place as usize * step;
+    for position in positions {
+        let first = *position as usize * step;
         rest.iter().skip(first).take(step).for_each(|argument| write::bulk(&mut out, argument));
     }
     out

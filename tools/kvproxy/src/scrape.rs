@@ -1,6 +1,6 @@
 //! The counters over HTTP, for Prometheus.
 
-use crate::metrics::page;
+use crate::metrics::render;
 use hyper::body::Bytes;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -24,13 +24,13 @@ pub async fn serve(listener: TcpListener, registry: Rc<Registry>) {
             continue;
         };
         let registry = registry.clone();
-        let answer = service_fn(move |_: Request<Incoming>| {
-            let body = Body(Some(Bytes::from(page(&registry))));
+        let service = service_fn(move |_: Request<Incoming>| {
+            let body = Body(Some(Bytes::from(render(&registry))));
             async move { Ok::<_, Infallible>(Response::new(body)) }
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).keep_alive(false);
-        let served = timeout(SCRAPE_TIMEOUT, http.serve_connection(TokioIo::new(stream), answer)).await;
+        let served = timeout(SCRAPE_TIMEOUT, http.serve_connection(TokioIo::new(stream), service)).await;
         if !matches!(served, Ok(Ok(()))) {
             tracing::debug!("a scrape was not finished");
         }

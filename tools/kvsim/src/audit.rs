@@ -4,28 +4,30 @@ use lincheck::{Kind, Op, Outcome};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-struct Key<'o> {
+struct KeyOps<'o> {
     /// The last read that was answered.
-    last: Option<&'o Op>,
+    last_read: Option<&'o Op>,
     writes: Vec<&'o Op>,
 }
 
 /// Keys whose last answered read, made after their writes, shows less than was acknowledged.
 pub fn lost_writes(history: &[Op]) -> Vec<String> {
-    let mut keys: BTreeMap<&str, Key> = BTreeMap::new();
+    let mut keys: BTreeMap<&str, KeyOps> = BTreeMap::new();
     for op in history {
         let key = keys.entry(&op.key).or_default();
         match (op.kind, op.outcome) {
-            (Kind::Get, Outcome::Ok) if key.last.is_none_or(|last| last.call < op.call) => key.last = Some(op),
+            (Kind::Get, Outcome::Ok) if key.last_read.is_none_or(|last| last.call < op.call) => {
+                key.last_read = Some(op)
+            }
             (Kind::Get, _) | (_, Outcome::Failed) => {}
             _ => key.writes.push(op),
         }
     }
-    keys.iter().filter_map(|(name, key)| lost(name, key)).collect()
+    keys.iter().filter_map(|(name, key)| check_key(name, key)).collect()
 }
 
-fn lost(name: &str, key: &Key) -> Option<String> {
-    let last = key.last?;
+fn check_key(name: &str, key: &KeyOps) -> Option<String> {
+    let last = key.last_read?;
     let before = key.writes.iter().filter(|w| w.outcome == Outcome::Ok && w.ret.is_some_and(|ret| ret < last.call));
     let write = before.max_by_key(|write| write.version)?;
     let version = write.version?;
@@ -57,16 +59,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_named_and_an_overwritten_one_is_not() {
+    fn lost_write_is_reported_but_overwritten_write_is_not() {
         use Kind::{Delete, Get, Put};
         use Outcome::{Ok, Unknown};
-        let wrong: [&[Op]; 3] = [
+        let invalid: [&[Op]; 3] = [
             &[op(Put, 0, Ok, Some(3)), op(Get, 10, Ok, None)],
             &[op(Put, 0, Ok, Some(3)), op(Put, 4, Ok, Some(5)), op(Get, 10, Ok, Some(3))],
             &[op(Delete, 0, Ok, Some(4)), op(Put, 4, Ok, Some(5)), op(Get, 10, Ok, None)],
         ];
-        assert!(wrong.iter().all(|history| lost_writes(history).len() == 1));
-        let right: [&[Op]; 5] = [
+        assert!(invalid.iter().all(|history| lost_writes(history).len() == 1));
+        let valid: [&[Op]; 5] = [
             &[op(Put, 0, Ok, Some(3)), op(Get, 10, Ok, Some(3))],
             &[op(Put, 0, Ok, Some(3)), op(Get, 10, Ok, Some(9))],
             &[op(Put, 0, Ok, Some(3)), op(Delete, 4, Ok, Some(5)), op(Get, 10, Ok, None)],
@@ -74,7 +76,7 @@ mod tests {
             // Still under way when the read was asked.
             &[op(Get, 0, Ok, None), op(Put, 0, Ok, Some(3))],
         ];
-        for history in right {
+        for history in valid {
             assert_eq!(lost_writes(history), Vec::<String>::new());
         }
     }

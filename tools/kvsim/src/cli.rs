@@ -6,13 +6,13 @@ pub mod run;
 pub mod shrink;
 
 use clap::Args;
-use kvsim::ordinals::Ordinals;
+use kvsim::ordinals::IdSet;
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::{self, Outcome};
 
 /// What is fixed; the seed decides the rest.
 #[derive(Debug, Clone, Args)]
-pub struct Shape {
+pub struct SimArgs {
     /// Nodes; the seed decides when not given.
     #[arg(long)]
     nodes: Option<usize>,
@@ -42,13 +42,13 @@ pub struct Shape {
     faults: Option<Vec<FaultKind>>,
     /// Faults to leave out, by their ordinals: `3,7,9-20,40-`. The others stay as they are.
     #[arg(long, default_value_t, hide_default_value = true)]
-    skip_faults: Ordinals,
+    skip_faults: IdSet,
     /// At most so many clients.
     #[arg(long)]
     clients: Option<usize>,
 }
 
-impl Shape {
+impl SimArgs {
     pub fn options(&self) -> Options {
         let minutes = self.minutes.map(|minutes| minutes * 60);
         Options {
@@ -56,9 +56,9 @@ impl Shape {
             shards: self.shards,
             seconds: self.virtual_seconds.or(minutes),
             ops_per_s: self.ops,
-            calm: self.calm,
-            beyond: self.beyond,
-            tiny: self.tiny,
+            no_faults: self.calm,
+            beyond_fault_model: self.beyond,
+            tiny_limits: self.tiny,
             faults: self.faults.clone(),
             skip_faults: self.skip_faults.clone(),
             clients: self.clients,
@@ -69,18 +69,18 @@ impl Shape {
 
 /// One seed and its shape.
 #[derive(Debug, Clone, Args)]
-pub struct Chosen {
+pub struct SeedArgs {
     /// The seed.
     #[arg(long)]
     pub seed: u64,
     #[command(flatten)]
-    shape: Shape,
+    shape: SimArgs,
     /// Short for `--virtual-seconds`.
     #[arg(long, conflicts_with_all = ["minutes", "virtual_seconds"])]
     seconds: Option<u64>,
 }
 
-impl Chosen {
+impl SeedArgs {
     pub fn options(&self) -> Options {
         let options = self.shape.options();
         Options { seconds: self.seconds.or(options.seconds), ..options }
@@ -89,16 +89,16 @@ impl Chosen {
 
 /// Runs a seed, twice unless `once`: equal traces, or that is what is wrong. Also the processor time it took, ns.
 pub fn run_seed(seed: u64, options: &Options, once: bool) -> (Outcome, u64) {
-    let begun = cpu_ns();
+    let started = cpu_ns();
     let mut first = sim::run(seed, options);
     if !once {
         let second = sim::run(seed, options);
         if first.trace != second.trace {
-            let what = format!("two runs of one seed differ: traces {:016x} and {:016x}", first.trace, second.trace);
-            first.wrong.push(what);
+            let message = format!("two runs of one seed differ: traces {:016x} and {:016x}", first.trace, second.trace);
+            first.violations.push(message);
         }
     }
-    (first, cpu_ns().saturating_sub(begun))
+    (first, cpu_ns().saturating_sub(started))
 }
 
 /// Processor time of this thread, ns: a busy machine makes a run late, not slow.
@@ -108,7 +108,7 @@ fn cpu_ns() -> u64 {
 }
 
 /// Prints a line on standard output. A reader that has gone away is no error: nobody wants the rest.
-pub fn say(line: impl std::fmt::Display) {
+pub fn print_line(line: impl std::fmt::Display) {
     use std::io::Write;
-    let _nobody_reads = writeln!(std::io::stdout(), "{line}");
+    let _ignored = writeln!(std::io::stdout(), "{line}");
 }

@@ -3,90 +3,90 @@
 use crate::client::Client;
 use crate::clock::MachineClock;
 use crate::cluster::Cluster;
-use crate::dice::{Dice, Stream};
-use crate::exec::Group;
+use crate::dice::{SimRng, Stream};
+use crate::exec::TaskGroup;
 use crate::history::History;
-use crate::host::{Parts, VirtualHost};
-use crate::load::{Caller, Load};
-use crate::net::{Machine, Port};
+use crate::host::{HostParts, VirtualHost};
+use crate::load::{Caller, Workload};
+use crate::net::{EventSink, Machine};
 use ringkv_storage::disk::fault::FaultDisk;
 use std::cell::Cell;
 use std::rc::Rc;
 
-struct Seat {
+struct ClientSlot {
     machine: Machine,
-    process: Cell<Option<Group>>,
+    process: Cell<Option<TaskGroup>>,
 }
 
 /// All clients of a run.
 pub struct Clients {
     cluster: Rc<Cluster>,
     history: Rc<History>,
-    load: Rc<Load>,
-    seats: Vec<Seat>,
-    next: Cell<u64>,
+    workload: Rc<Workload>,
+    slots: Vec<ClientSlot>,
+    next_number: Cell<u64>,
 }
 
 impl Clients {
     /// Machines, and nothing on them yet.
     pub fn new(cluster: Rc<Cluster>, history: Rc<History>) -> Clients {
-        let seat = |_| Seat { machine: cluster.net.machine(), process: Cell::new(None) };
-        let seats = (0..cluster.plan.load.clients).map(seat).collect();
-        let load = Rc::new(cluster.plan.load.clone());
-        Clients { cluster, history, load, seats, next: Cell::new(0) }
+        let slot = |_| ClientSlot { machine: cluster.net.add_machine(), process: Cell::new(None) };
+        let slots = (0..cluster.plan.workload.clients).map(slot).collect();
+        let workload = Rc::new(cluster.plan.workload.clone());
+        Clients { cluster, history, workload, slots, next_number: Cell::new(0) }
     }
 
     /// Their machines.
     pub fn machines(&self) -> Vec<Machine> {
-        self.seats.iter().map(|seat| seat.machine).collect()
+        self.slots.iter().map(|slot| slot.machine).collect()
     }
 
     /// A number that no client has had.
-    pub(crate) fn number(&self) -> u64 {
-        self.next.replace(self.next.get() + 1)
+    pub(crate) fn allocate_number(&self) -> u64 {
+        self.next_number.replace(self.next_number.get() + 1)
     }
 
     /// A client process with a fresh session and an id of its own; `attempt_ms`: how long it waits before it asks elsewhere.
-    pub fn caller(&self, machine: Machine, attempt_ms: Option<u64>) -> Caller {
+    pub fn new_caller(&self, machine: Machine, attempt_timeout_ms: Option<u64>) -> Caller {
         let cluster = &self.cluster;
-        let number = self.number();
-        let dice = Dice::new(cluster.plan.seed, Stream::Client, number << 8);
+        let number = self.allocate_number();
+        let rng = SimRng::new(cluster.plan.seed, Stream::Client, number << 8);
         // Nothing may rest on a client's clocks.
-        let wall_ms = *dice.pick(&[200, 200, 60_000, 86_400_000]);
-        let wall_ms = dice.between(0, 2 * wall_ms) as i64 - wall_ms as i64;
-        let drift = dice.between(0, 100_000) as i64 - 50_000;
-        let host = VirtualHost::new(Parts {
+        let wall_ms = *rng.pick(&[200, 200, 60_000, 86_400_000]);
+        let wall_ms = rng.between(0, 2 * wall_ms) as i64 - wall_ms as i64;
+        let drift = rng.between(0, 100_000) as i64 - 50_000;
+        let host = VirtualHost::new(HostParts {
             exec: cluster.exec.clone(),
             net: cluster.net.clone(),
             machine,
-            group: cluster.exec.group(),
-            clock: Rc::new(MachineClock::new(dice.below(1 << 50), drift, wall_ms)),
+            group: cluster.exec.new_group(),
+            clock: Rc::new(MachineClock::new(rng.below(1 << 50), drift, wall_ms)),
             disk: FaultDisk::new(0),
-            dice,
+            rng,
         });
-        let client = Client::new(host, cluster.seeds(), attempt_ms);
-        self.history.met(&client);
+        let client = Client::new(host, cluster.seeds(), attempt_timeout_ms);
+        self.history.register_client(&client);
         Caller { client, number, history: self.history.clone() }
     }
 
     /// Starts the process on machine `n`, which calls until the load ends; nothing when it runs.
     pub fn start(&self, n: usize) {
-        let seat = &self.seats[n];
-        if seat.process.get().is_some() {
+        let slot = &self.slots[n];
+        if slot.process.get().is_some() {
             return;
         }
-        let caller = self.caller(seat.machine, None);
+        let caller = self.new_caller(slot.machine, None);
         let group = caller.client.host().group();
-        seat.process.set(Some(group));
+        slot.process.set(Some(group));
         let plan = &self.cluster.plan;
-        let dice = Dice::new(plan.seed, Stream::Client, caller.number << 8 | 1);
-        self.cluster.exec.spawn(group, caller.load(dice, self.load.clone(), plan.load_ns));
+        let rng = SimRng::new(plan.seed, Stream::Client, caller.number << 8 | 1);
+        self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.load_ns));
     }
 
     /// Kill -9 of the process on machine `n`: what it had asked and not been told stays unknown for ever.
     pub fn kill(&self, n: usize) {
-        if let Some(group) = self.seats[n].process.take() {
-            self.cluster.exec.note(0xc11e_0000 + n as u64);
+        if let Some(group) = self.slots[n].process.take() {
+            self.cluster.exec.add_to_trace(0xc11e_0000 + n as u64);
             self.cluster.exec.kill(group);
             self.cluster.net.process_died(group, false);
         }

@@ -29,28 +29,29 @@ impl MachineClock {
 
     /// What this machine's clocks show at virtual time `at_ns`.
     pub fn now(&self, at_ns: u64) -> Now {
-        let (booted_at, shown) = self.booted.get();
-        let boot_ns = shown.saturating_add(self.scale(at_ns - booted_at, 1_000_000 + self.drift_ppm.get(), 1_000_000));
+        let (booted_at, base_ns) = self.booted.get();
+        let boot_ns =
+            base_ns.saturating_add(self.scale(at_ns - booted_at, 1_000_000 + self.drift_ppm.get(), 1_000_000));
         let wall_ms = (EPOCH_MS + at_ns / 1_000_000).saturating_add_signed(self.wall_offset_ms.get());
         Now { boot_ns, wall_ms }
     }
 
     /// The first virtual time at which the boot-time clock shows `boot_ns` or more; 0 when it long has.
     pub fn virtual_ns(&self, boot_ns: u64) -> u64 {
-        let (booted_at, shown) = self.booted.get();
-        let Some(ahead) = boot_ns.checked_sub(shown) else { return 0 };
+        let (booted_at, base_ns) = self.booted.get();
+        let Some(ahead) = boot_ns.checked_sub(base_ns) else { return 0 };
         let at = booted_at.saturating_add(self.scale(ahead, 1_000_000, 1_000_000 + self.drift_ppm.get()));
         // Rounding goes down twice: step over it.
         (at..at.saturating_add(4)).find(|&at| self.now(at).boot_ns >= boot_ns).unwrap_or(at.saturating_add(4))
     }
 
     /// How much virtual time passes while the boot-time clock shows `ns` more, at its present rate.
-    pub fn lasts_ns(&self, ns: u64) -> u64 {
+    pub fn virtual_duration_ns(&self, ns: u64) -> u64 {
         self.scale(ns, 1_000_000, 1_000_000 + self.drift_ppm.get())
     }
 
-    fn scale(&self, ns: u64, by: i64, of: i64) -> u64 {
-        u64::try_from(u128::from(ns) * by as u128 / of as u128).unwrap_or(u64::MAX)
+    fn scale(&self, ns: u64, numerator: i64, denominator: i64) -> u64 {
+        u64::try_from(u128::from(ns) * numerator as u128 / denominator as u128).unwrap_or(u64::MAX)
     }
 
     /// The machine boots: its boot-time clock starts again.
@@ -66,12 +67,12 @@ impl MachineClock {
     }
 
     /// The boot-time clock jumps ahead, as after a suspend that it was told of late.
-    pub fn leap(&self, at_ns: u64, by_ns: u64) {
+    pub fn jump_monotonic(&self, at_ns: u64, by_ns: u64) {
         self.booted.set((at_ns, self.now(at_ns).boot_ns.saturating_add(by_ns)));
     }
 
     /// The wall clock is set to be ahead by this much.
-    pub fn set_wall(&self, offset_ms: i64) {
+    pub fn set_wall_offset(&self, offset_ms: i64) {
         self.wall_offset_ms.set(offset_ms);
     }
 }
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fast_clock_shows_more_and_wakes_earlier() {
+    fn fast_clock_reads_ahead_and_wakes_earlier() {
         let clock = MachineClock::new(5_000, 10_000, -3);
         let now = clock.now(1_000_000_000);
         assert_eq!(now.boot_ns, 5_000 + 1_010_000_000);
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_reached_is_shown() {
+    fn virtual_ns_is_the_inverse_of_now() {
         for ppm in [-50_000, -7, 0, 13, 50_000] {
             let clock = MachineClock::new(123, ppm, 0);
             for boot_ns in (123..100_000).step_by(977) {
@@ -103,18 +104,18 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_changes_its_rate_goes_on_from_where_it_was() {
+    fn rate_change_keeps_the_clock_continuous() {
         let clock = MachineClock::new(5_000, 0, 0);
         clock.set_drift(1_000_000, 100_000);
         assert_eq!(clock.now(1_000_000).boot_ns, 1_005_000);
         assert_eq!(clock.now(2_000_000).boot_ns, 2_105_000);
-        clock.leap(2_000_000, 7);
+        clock.jump_monotonic(2_000_000, 7);
         assert_eq!(clock.now(2_000_000).boot_ns, 2_105_007);
         assert!(clock.virtual_ns(3_205_007) >= 3_000_000);
     }
 
     #[test]
-    fn a_reboot_starts_the_boot_clock_again() {
+    fn reboot_resets_the_boot_clock() {
         let clock = MachineClock::new(1 << 50, 0, 0);
         clock.reboot(1_000);
         assert_eq!(clock.now(2_000).boot_ns, 1_000_001_000);

@@ -3,16 +3,16 @@
 mod disks;
 
 use crate::clock::MachineClock;
-use crate::dice::{Dice, Stream};
+use crate::dice::{SimRng, Stream};
 use crate::events::{Event, Events};
-use crate::exec::{Executor, Group};
-use crate::host::{Parts, VirtualHost};
+use crate::exec::{Executor, TaskGroup};
+use crate::host::{HostParts, VirtualHost};
 use crate::net::{Machine, Net};
 use crate::plan::Plan;
-use crate::watch::{Life, Watch};
-pub use disks::DiskPace;
-use ringkv_shard::config::{Control, StoreConfig, StoreError, StoreView};
-use ringkv_shard::digest::Digesting;
+use crate::watch::{Checker, StoreRun};
+pub use disks::DiskLatency;
+use ringkv_shard::config::{StoreConfig, StoreError, StoreHandle, StoreView};
+use ringkv_shard::digest::DigestFuture;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::{Fault, FaultDisk};
 use ringkv_storage::error::StorageError;
@@ -29,15 +29,15 @@ use std::sync::Arc;
 /// The keyspace that clients use.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// How long a node may take to end when it is asked to, ns.
-const SHUTDOWN_NS: u64 = 3_000_000_000;
+const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
 
 /// What runs a store: [`ringkv_shard::store::run`], or a wrong one that the checks must catch.
-pub type Runner = Rc<dyn Fn(VirtualHost, StoreConfig, Control) -> Pin<Box<dyn Future<Output = Ended>>>>;
-type Ended = Result<(), StoreError>;
+pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> Pin<Box<dyn Future<Output = StoreResult>>>>;
+type StoreResult = Result<(), StoreError>;
 
 /// The shipped store.
-pub fn shipped() -> Runner {
-    Rc::new(|host, config, control| Box::pin(ringkv_shard::store::run(host, config, control)))
+pub fn production_runner() -> StoreRunner {
+    Rc::new(|host, config, handle| Box::pin(ringkv_shard::store::run(host, config, handle)))
 }
 
 /// One store of a node, over all its lives.
@@ -45,17 +45,17 @@ struct Store {
     id: StoreId,
     incarnation: Incarnation,
     /// It has opened once: a log must be found from then on.
-    made: Rc<Cell<bool>>,
-    lives: Cell<u32>,
+    initialized: Rc<Cell<bool>>,
+    run_count: Cell<u32>,
     /// Its present life.
-    now: RefCell<Option<Running>>,
+    running: RefCell<Option<RunningStore>>,
 }
 
 #[derive(Clone)]
-struct Running {
-    life: Life,
-    control: Control,
-    ended: Rc<RefCell<Option<Ended>>>,
+struct RunningStore {
+    run: StoreRun,
+    handle: StoreHandle,
+    result: Rc<RefCell<Option<StoreResult>>>,
 }
 
 /// One node: a machine, its disk, and a process that may or may not run.
@@ -65,16 +65,16 @@ pub struct Node {
     /// Its machine's clocks.
     pub clock: Rc<MachineClock>,
     /// How fast its disk is.
-    pub pace: Rc<DiskPace>,
+    pub latency: Rc<DiskLatency>,
     disk: RefCell<FaultDisk>,
     stores: Vec<Store>,
-    process: Cell<Option<Group>>,
-    damage: Rc<Cell<Damage>>,
+    process: Cell<Option<TaskGroup>>,
+    corruption: Rc<Cell<Corruption>>,
 }
 
 /// What silent faults did to a node's disk, for good as far as the simulator knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// A store may stop with what it found, and stay down.
     pub any: bool,
     /// Reads may fail.
@@ -88,8 +88,8 @@ impl Node {
     }
 
     /// What silent faults did to its disk.
-    pub fn damage(&self) -> Damage {
-        self.damage.get()
+    pub fn corruption(&self) -> Corruption {
+        self.corruption.get()
     }
 
     /// Whether its process runs.
@@ -111,21 +111,21 @@ pub struct Cluster {
     /// Its nodes, by number - 1.
     pub nodes: Vec<Node>,
     /// Checks every step.
-    pub watch: Rc<Watch>,
+    pub checker: Rc<Checker>,
     /// The last that happened to each node.
     pub events: Rc<Events>,
     /// What the stores of past lives have counted.
-    counts: RefCell<BTreeMap<&'static str, u64>>,
+    counters: RefCell<BTreeMap<&'static str, u64>>,
     /// Disks were made to fail: a store that stops because of its disk is no surprise.
-    pub disks_fail: Rc<Cell<bool>>,
-    runner: Runner,
+    pub disk_errors_expected: Rc<Cell<bool>>,
+    runner: StoreRunner,
 }
 
 fn address(node: usize, port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, node as u8 + 1], port))
 }
 
-fn map_of(plan: &Plan) -> ClusterMap {
+fn cluster_map(plan: &Plan) -> ClusterMap {
     let member = |node: usize| NodeInfo {
         id: NodeId(node as u32 + 1),
         address: address(node, 7000),
@@ -141,15 +141,15 @@ fn map_of(plan: &Plan) -> ClusterMap {
 
 impl Cluster {
     /// Machines and empty disks; nothing runs yet.
-    pub fn new(exec: Executor, plan: Plan, runner: Runner) -> Cluster {
+    pub fn new(exec: Executor, plan: Plan, runner: StoreRunner) -> Cluster {
         let net = Net::new(exec.clone(), plan.seed, plan.lan);
-        let dice = Dice::new(plan.seed, Stream::Plan, 1);
-        let nodes: Vec<Node> = (0..plan.nodes).map(|n| new_node(&exec, &net, &plan, &dice, n)).collect();
-        let (map, events) = (Arc::new(map_of(&plan)), Rc::new(Events::new(exec.clone())));
-        let watch = Rc::new(Watch::new(exec.clone(), events.clone()));
-        nodes.iter().for_each(|node| tell_durable(node, &watch));
-        let counts = RefCell::default();
-        Cluster { exec, net, map, plan, nodes, watch, events, counts, disks_fail: Rc::default(), runner }
+        let rng = SimRng::new(plan.seed, Stream::Plan, 1);
+        let nodes: Vec<Node> = (0..plan.nodes).map(|n| new_node(&exec, &net, &plan, &rng, n)).collect();
+        let (map, events) = (Arc::new(cluster_map(&plan)), Rc::new(Events::new(exec.clone())));
+        let checker = Rc::new(Checker::new(exec.clone(), events.clone()));
+        nodes.iter().for_each(|node| observe_syncs(node, &checker));
+        let counters = RefCell::default();
+        Cluster { exec, net, map, plan, nodes, checker, events, counters, disk_errors_expected: Rc::default(), runner }
     }
 
     /// Addresses that clients are given.
@@ -163,28 +163,28 @@ impl Cluster {
         if node.is_up() {
             return;
         }
-        self.exec.note(0x5741_0000 + n as u64);
-        self.events.note(Some(n), Event::Starts);
+        self.exec.add_to_trace(0x5741_0000 + n as u64);
+        self.events.record(Some(n), Event::Started);
         self.net.set_up(node.machine, true);
-        let group = self.exec.group();
+        let group = self.exec.new_group();
         node.process.set(Some(group));
         let mut ports = Vec::new();
         for store in &node.stores {
-            let life = store.lives.get();
-            store.lives.set(life + 1);
+            let run_number = store.run_count.get();
+            store.run_count.set(run_number + 1);
             let number = u64::from(store.id.node.0) << 8 | u64::from(store.id.store);
-            let host = VirtualHost::new(Parts {
+            let host = VirtualHost::new(HostParts {
                 exec: self.exec.clone(),
                 net: self.net.clone(),
                 machine: node.machine,
                 group,
                 clock: node.clock.clone(),
                 disk: node.disk(),
-                dice: Dice::new(self.plan.seed, Stream::Store, number << 20 | u64::from(life)),
+                rng: SimRng::new(self.plan.seed, Stream::Store, number << 20 | u64::from(run_number)),
             });
             ports.push((store.id.store, host.port()));
-            let running = self.run_store(host, store, (store.id, life));
-            *store.now.borrow_mut() = Some(running);
+            let running = self.run_store(host, store, (store.id, run_number));
+            *store.running.borrow_mut() = Some(running);
         }
         for (number, port) in &ports {
             self.net.listen(address(n, 7001 + number), group, [(*number, port.clone())]);
@@ -192,35 +192,36 @@ impl Cluster {
         self.net.listen(address(n, 7000), group, ports);
     }
 
-    fn run_store(&self, host: VirtualHost, store: &Store, life: Life) -> Running {
+    fn run_store(&self, host: VirtualHost, store: &Store, store_run: StoreRun) -> RunningStore {
         let config = StoreConfig {
             id: store.id,
             incarnation: store.incarnation,
             map: self.map.clone(),
-            dir: folder(store.id),
-            made: store.made.get(),
-            budgets: self.plan.budgets,
+            dir: store_dir(store.id),
+            initialized: store.initialized.get(),
+            limits: self.plan.limits,
         };
-        let control = Control::new();
-        control.set_witness(self.watch.begins(life, &config));
-        let made = store.made.clone();
+        let handle = StoreHandle::new();
+        handle.set_observer(self.checker.on_store_start(store_run, &config));
+        let initialized = store.initialized.clone();
         let events = self.events.clone();
-        control.when_open(move || {
-            made.set(true);
-            events.opened(life.0);
+        handle.on_open(move || {
+            initialized.set(true);
+            events.store_opened(store_run.0);
         });
-        let watch = self.watch.clone();
-        host.set_ear(Rc::new(move |to, bytes| watch.says(life.0, to, bytes)));
-        let running = Running { life, control: control.clone(), ended: Rc::default() };
-        let ended = running.ended.clone();
-        let run = (self.runner)(host.clone(), config, control);
-        let damage = self.nodes[life.0.node.0 as usize - 1].damage.clone();
-        let (watch, disks_fail, events) = (self.watch.clone(), self.disks_fail.clone(), self.events.clone());
+        let checker = self.checker.clone();
+        host.set_send_hook(Rc::new(move |to, bytes| checker.on_send(store_run.0, to, bytes)));
+        let running = RunningStore { run: store_run, handle: handle.clone(), result: Rc::default() };
+        let ended = running.result.clone();
+        let future = (self.runner)(host.clone(), config, handle);
+        let corruption = self.nodes[store_run.0.node.0 as usize - 1].corruption.clone();
+        let (checker, disk_errors_expected, events) =
+            (self.checker.clone(), self.disk_errors_expected.clone(), self.events.clone());
         host.spawn(async move {
-            let result = run.await;
-            events.ended(life.0, result.is_ok());
+            let result = future.await;
+            events.store_exited(store_run.0, result.is_ok());
             if let Err(error) = &result {
-                judge_end(error, disks_fail.get(), damage.get(), &watch);
+                check_exit_error(error, disk_errors_expected.get(), corruption.get(), &checker);
             }
             *ended.borrow_mut() = Some(result);
         });
@@ -228,48 +229,48 @@ impl Cluster {
     }
 
     /// Looks at all stores that are open.
-    pub fn glance(&self) {
+    pub fn check_stores(&self) {
         for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
-            let running = store.now.borrow();
+            let running = store.running.borrow();
             let Some(running) = running.as_ref() else { continue };
-            if let Some(view) = running.control.observe() {
-                if view.failed && !self.disks_fail.get() && !self.damage_of(store.id).any {
-                    self.watch.wrong(format!("{} failed though its disk did not", view.id));
+            if let Some(view) = running.handle.observe() {
+                if view.failed && !self.disk_errors_expected.get() && !self.corruption_of(store.id).any {
+                    self.checker.report_violation(format!("{} failed though its disk did not", view.id));
                 }
-                self.watch.glanced(running.life, &view, &self.plan.budgets);
-                self.events.looked(&view);
+                self.checker.check_store(running.run, &view, &self.plan.limits);
+                self.events.check_failed(&view);
             }
         }
     }
 
     /// A log that, at rest, takes more of its disk than it may.
-    pub fn large_log(&self) -> Option<String> {
+    pub fn oversized_wal(&self) -> Option<String> {
         // One that awaits tables keeps what they will lack.
-        let up = self.nodes.iter().filter(|node| node.is_up() && !node.damage.get().any);
+        let up = self.nodes.iter().filter(|node| node.is_up() && !node.corruption.get().any);
         let mut stores = up.flat_map(|node| node.stores.iter().map(move |store| (node, store.id)));
         stores.find_map(|(node, store)| {
-            let bytes = node.disk().used_below(&format!("{}/log/", folder(store)));
-            self.watch.log_at_rest(store, bytes, &self.plan.budgets)
+            let bytes = node.disk().used_by_prefix(&format!("{}/log/", store_dir(store)));
+            self.checker.check_idle_wal(store, bytes, &self.plan.limits)
         })
     }
 
     /// Whether silent damage may be done to node `n`: in a run they stay fewer than a majority of a shard's replicas.
-    pub fn may_damage(&self, n: usize) -> bool {
-        let most = (usize::from(self.plan.replicas) - 1) / 2;
-        let damaged = self.nodes.iter().filter(|node| node.damage.get().any).count();
-        self.nodes[n].damage.get().any || damaged < most
+    pub fn may_corrupt(&self, n: usize) -> bool {
+        let max = (usize::from(self.plan.replicas) - 1) / 2;
+        let corrupt = self.nodes.iter().filter(|node| node.corruption.get().any).count();
+        self.nodes[n].corruption.get().any || corrupt < max
     }
 
     /// Silent damage is done to node `n`: to its tables, or to what its stores know of themselves besides.
-    pub fn damaged(&self, n: usize, tables: bool, log: bool) {
-        let tables = tables || self.nodes[n].damage.get().tables;
-        self.nodes[n].damage.set(Damage { any: true, tables });
-        self.nodes[n].stores.iter().filter(|_| log).for_each(|store| self.watch.log_damaged(store.id));
+    pub fn mark_corrupt(&self, n: usize, tables: bool, wal: bool) {
+        let tables = tables || self.nodes[n].corruption.get().tables;
+        self.nodes[n].corruption.set(Corruption { any: true, tables });
+        self.nodes[n].stores.iter().filter(|_| wal).for_each(|store| self.checker.mark_wal_corrupt(store.id));
     }
 
     /// What was silently done to the disk under a store.
-    pub fn damage_of(&self, store: StoreId) -> Damage {
-        self.nodes[store.node.0 as usize - 1].damage.get()
+    pub fn corruption_of(&self, store: StoreId) -> Corruption {
+        self.nodes[store.node.0 as usize - 1].corruption.get()
     }
 
     /// A node's disk is replaced by an empty one; its process must not run.
@@ -277,57 +278,59 @@ impl Cluster {
         let node = &self.nodes[n];
         assert!(!node.is_up());
         let disk = FaultDisk::new(n as u64);
-        disk.set_scheduler(node.pace.scheduler());
+        disk.set_latency_model(node.latency.latency_model());
         *node.disk.borrow_mut() = disk;
-        tell_durable(node, &self.watch);
-        self.damaged(n, true, true);
+        observe_syncs(node, &self.checker);
+        self.mark_corrupt(n, true, true);
     }
 
     /// Begins a digest of every replica that is whole.
-    pub fn digests(&self) -> Vec<(StoreId, ShardId, Digesting)> {
+    pub fn digests(&self) -> Vec<(StoreId, ShardId, DigestFuture)> {
         let mut all = Vec::new();
         for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
-            let running = store.now.borrow();
+            let running = store.running.borrow();
             let Some(running) = running.as_ref() else { continue };
             let shards = self.map.shards.iter().map(|shard| shard.id);
-            all.extend(shards.filter_map(|shard| Some((store.id, shard, running.control.digest(shard)?))));
+            all.extend(shards.filter_map(|shard| Some((store.id, shard, running.handle.digest(shard)?))));
         }
         all
     }
 
     /// Begins a digest of one replica; `None`: its store is down, or the replica is not whole.
-    pub fn digest(&self, store: StoreId, shard: ShardId) -> Option<Digesting> {
+    pub fn digest(&self, store: StoreId, shard: ShardId) -> Option<DigestFuture> {
         let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
-        let running = stores.filter(|s| s.id == store).find_map(|s| s.now.borrow().clone());
-        running?.control.digest(shard)
+        let running = stores.filter(|s| s.id == store).find_map(|s| s.running.borrow().clone());
+        running?.handle.digest(shard)
     }
 
     /// Views of all stores that are open.
     pub fn views(&self) -> Vec<StoreView> {
         let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
-        stores.filter_map(|store| store.now.borrow().as_ref().and_then(|running| running.control.observe())).collect()
+        stores
+            .filter_map(|store| store.running.borrow().as_ref().and_then(|running| running.handle.observe()))
+            .collect()
     }
 
     /// Kill -9 of a node's process; `power`: its machine goes dark.
-    pub fn kill(&self, n: usize, power: bool) {
+    pub fn kill(&self, n: usize, power_loss: bool) {
         let node = &self.nodes[n];
         let Some(group) = node.process.take() else { return };
-        self.exec.note(0xdead_0000 + n as u64);
-        self.events.note(Some(n), Event::Killed(power));
+        self.exec.add_to_trace(0xdead_0000 + n as u64);
+        self.events.record(Some(n), Event::Killed(power_loss));
         self.exec.kill(group);
-        self.net.process_died(group, power);
+        self.net.process_died(group, power_loss);
         for store in &node.stores {
-            if let Some(running) = store.now.borrow_mut().take() {
-                self.count(&running);
-                running.control.detach();
+            if let Some(running) = store.running.borrow_mut().take() {
+                self.collect_counters(&running);
+                running.handle.detach();
             }
         }
         let disk = node.disk();
-        let disk = if power { disk.crash_power() } else { disk.crash_process() };
+        let disk = if power_loss { disk.crash_power() } else { disk.crash_process() };
         *node.disk.borrow_mut() = disk;
-        node.pace.disarm();
-        node.pace.set_hung(0);
-        if power {
+        node.latency.clear_trigger();
+        node.latency.hang_until(0);
+        if power_loss {
             self.net.set_up(node.machine, false);
             node.clock.reboot(self.exec.now_ns());
         }
@@ -337,11 +340,12 @@ impl Cluster {
     pub async fn shutdown(&self, n: usize) {
         let node = &self.nodes[n];
         let Some(group) = node.process.get() else { return };
-        let running: Vec<Running> = node.stores.iter().filter_map(|store| store.now.borrow().clone()).collect();
-        running.iter().for_each(|running| running.control.shutdown());
-        let until = self.exec.now_ns() + SHUTDOWN_NS;
-        let ended = |r: &Running| r.ended.borrow().is_some();
-        while self.exec.now_ns() < until && !running.iter().all(ended) && node.process.get() == Some(group) {
+        let running: Vec<RunningStore> =
+            node.stores.iter().filter_map(|store| store.running.borrow().clone()).collect();
+        running.iter().for_each(|running| running.handle.shutdown());
+        let deadline_ns = self.exec.now_ns() + SHUTDOWN_TIMEOUT_NS;
+        let ended = |r: &RunningStore| r.result.borrow().is_some();
+        while self.exec.now_ns() < deadline_ns && !running.iter().all(ended) && node.process.get() == Some(group) {
             self.exec.sleep(10_000_000).await;
         }
         if node.process.get() == Some(group) {
@@ -353,27 +357,27 @@ impl Cluster {
     pub fn pause(&self, n: usize, paused: bool) {
         if let Some(group) = self.nodes[n].process.get() {
             self.exec.pause(group, paused);
-            self.events.note(Some(n), Event::Paused(paused));
+            self.events.record(Some(n), Event::Paused(paused));
         }
     }
 
     /// Adds up what a store has counted in the life that ends.
-    fn count(&self, running: &Running) {
+    fn collect_counters(&self, running: &RunningStore) {
         let refused = matches!(
-            &*running.ended.borrow(),
-            Some(Err(StoreError::Storage { source: StorageError::Damaged { .. }, .. }))
+            &*running.result.borrow(),
+            Some(Err(StoreError::Storage { source: StorageError::Corruption { .. }, .. }))
         );
-        let mut counts = self.counts.borrow_mut();
+        let mut counts = self.counters.borrow_mut();
         *counts.entry("damage_refused").or_default() += u64::from(refused);
-        for (name, n) in running.control.counters() {
+        for (name, n) in running.handle.counters() {
             *counts.entry(name).or_default() += n;
         }
     }
 
     /// What all stores have counted in all their lives that are over, and all disks.
-    pub fn counts(&self) -> BTreeMap<&'static str, u64> {
-        let mut all = self.counts.borrow().clone();
-        for (fault, n) in self.nodes.iter().flat_map(|node| node.disk().struck()) {
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        let mut all = self.counters.borrow().clone();
+        for (fault, n) in self.nodes.iter().flat_map(|node| node.disk().fault_counts()) {
             if fault == Fault::FailedSync {
                 *all.entry("disk_failed_sync").or_default() += n;
             }
@@ -382,20 +386,20 @@ impl Cluster {
     }
 
     /// Whether a store of this node has ended, is about to, or has a poisoned log.
-    pub fn is_sick(&self, n: usize) -> bool {
+    pub fn needs_restart(&self, n: usize) -> bool {
         self.nodes[n].stores.iter().any(|store| {
-            let running = store.now.borrow();
+            let running = store.running.borrow();
             running.as_ref().is_some_and(|running| {
-                running.ended.borrow().is_some()
-                    || running.control.stopping()
-                    || running.control.observe().is_some_and(|view| view.failed)
+                running.result.borrow().is_some()
+                    || running.handle.is_stopping()
+                    || running.handle.observe().is_some_and(|view| view.failed)
             })
         })
     }
 
     /// Ends everything: breaks the circles of handles.
     pub fn clear(&self) {
-        self.events.follow(false);
+        self.events.set_tracing(false);
         (0..self.nodes.len()).for_each(|n| self.kill(n, false));
         self.exec.clear();
         self.net.clear();
@@ -403,55 +407,57 @@ impl Cluster {
 }
 
 /// A store has ended by itself: a disk that fails is a reason, and so is damage that it finds where something was damaged.
-fn judge_end(error: &StoreError, disks_fail: bool, damage: Damage, watch: &Watch) {
+fn check_exit_error(error: &StoreError, disk_errors_expected: bool, corruption: Corruption, checker: &Checker) {
     let expected = match error {
-        StoreError::Storage { source: StorageError::Disk(_) | StorageError::Poisoned { .. }, .. } => disks_fail,
+        StoreError::Storage { source: StorageError::Disk(_) | StorageError::Poisoned { .. }, .. } => {
+            disk_errors_expected
+        }
         StoreError::Storage { .. } => false,
-        StoreError::Config { .. } => return watch.wrong(format!("a store stopped: {error}")),
+        StoreError::Config { .. } => return checker.report_violation(format!("a store stopped: {error}")),
     };
-    if !expected && !damage.any {
-        watch.wrong(format!("a store stopped: {error}"));
+    if !expected && !corruption.any {
+        checker.report_violation(format!("a store stopped: {error}"));
     }
 }
 
 /// Tells the checks of what a node's disk makes durable in its stores' logs.
-fn tell_durable(node: &Node, watch: &Rc<Watch>) {
-    let logs: Vec<(String, StoreId)> =
-        node.stores.iter().map(|store| (format!("{}/log/", folder(store.id)), store.id)).collect();
-    let watch = watch.clone();
-    node.disk().set_platter(Rc::new(move |path, offset, bytes| {
-        let file = logs.iter().find_map(|(log, store)| Some((*store, path.strip_prefix(log.as_str())?)));
+fn observe_syncs(node: &Node, checker: &Rc<Checker>) {
+    let wal_dirs: Vec<(String, StoreId)> =
+        node.stores.iter().map(|store| (format!("{}/log/", store_dir(store.id)), store.id)).collect();
+    let checker = checker.clone();
+    node.disk().set_sync_observer(Rc::new(move |path, offset, bytes| {
+        let file = wal_dirs.iter().find_map(|(dir, store)| Some((*store, path.strip_prefix(dir.as_str())?)));
         if let Some((store, file)) = file {
-            watch.durable(store, file, offset, bytes);
+            checker.on_wal_synced(store, file, offset, bytes);
         }
     }));
 }
 
 /// A store's folder on its node's disk.
-fn folder(store: StoreId) -> String {
+fn store_dir(store: StoreId) -> String {
     format!("store-{:04}", store.store)
 }
 
-fn new_node(exec: &Executor, net: &Net, plan: &Plan, dice: &Dice, n: usize) -> Node {
-    let drift = dice.between(0, plan.drift_ppm) as i64 * if dice.chance(1, 2) { 1 } else { -1 };
-    let clock = MachineClock::new(dice.between(0, 1 << 50), drift, dice.between(0, 400) as i64 - 200);
-    let pace = Rc::new(DiskPace::new(exec.clone(), Dice::new(plan.seed, Stream::Disk, 2 * n as u64)));
-    let disk = FaultDisk::new(Dice::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).bits());
-    disk.set_scheduler(pace.scheduler());
+fn new_node(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
+    let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
+    let clock = MachineClock::new(rng.between(0, 1 << 50), drift, rng.between(0, 400) as i64 - 200);
+    let latency = Rc::new(DiskLatency::new(exec.clone(), SimRng::new(plan.seed, Stream::Disk, 2 * n as u64)));
+    let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
+    disk.set_latency_model(latency.latency_model());
     let store = |store: usize| Store {
         id: StoreId::new(n as u32 + 1, store as u16),
-        incarnation: Incarnation(dice.bits() | 1),
-        made: Rc::default(),
-        lives: Cell::new(0),
-        now: RefCell::new(None),
+        incarnation: Incarnation(rng.next_u64() | 1),
+        initialized: Rc::default(),
+        run_count: Cell::new(0),
+        running: RefCell::new(None),
     };
     Node {
-        machine: net.machine(),
+        machine: net.add_machine(),
         clock: Rc::new(clock),
-        pace,
+        latency,
         disk: RefCell::new(disk),
         stores: (0..plan.stores).map(store).collect(),
         process: Cell::new(None),
-        damage: Rc::default(),
+        corruption: Rc::default(),
     }
 }

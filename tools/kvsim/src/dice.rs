@@ -25,30 +25,30 @@ pub enum Stream {
 }
 
 /// One stream of chance.
-pub struct Dice(RefCell<ChaCha8Rng>);
+pub struct SimRng(RefCell<ChaCha8Rng>);
 
-impl Dice {
+impl SimRng {
     /// Stream `stream` of `seed`, number `n` where a use has several.
-    pub fn new(seed: u64, stream: Stream, n: u64) -> Dice {
+    pub fn new(seed: u64, stream: Stream, n: u64) -> SimRng {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream as u64 + n);
-        Dice(RefCell::new(rng))
+        SimRng(RefCell::new(rng))
     }
 
     /// A stream of its own for something that begins here.
-    pub fn split(&self) -> Dice {
-        Dice(RefCell::new(ChaCha8Rng::seed_from_u64(self.bits())))
+    pub fn fork(&self) -> SimRng {
+        SimRng(RefCell::new(ChaCha8Rng::seed_from_u64(self.next_u64())))
     }
 
     /// 64 random bits.
-    pub fn bits(&self) -> u64 {
+    pub fn next_u64(&self) -> u64 {
         self.0.borrow_mut().next_u64()
     }
 
     /// A number below `n`, which is not 0.
     pub fn below(&self, n: u64) -> u64 {
         assert!(n > 0, "nothing is below 0");
-        ((u128::from(self.bits()) * u128::from(n)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
     /// A number in `low..=high`.
@@ -57,12 +57,12 @@ impl Dice {
     }
 
     /// True `n` times in `of`.
-    pub fn chance(&self, n: u64, of: u64) -> bool {
-        self.below(of) < n
+    pub fn ratio(&self, n: u64, denominator: u64) -> bool {
+        self.below(denominator) < n
     }
 
     /// One of these.
-    pub fn pick<'t, T>(&self, from: &'t [T]) -> &'t T {
-        &from[self.below(from.len() as u64) as usize]
+    pub fn pick<'t, T>(&self, items: &'t [T]) -> &'t T {
+        &items[self.below(items.len() as u64) as usize]
     }
 }

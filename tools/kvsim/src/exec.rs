@@ -3,7 +3,7 @@
 //! Time stands still while tasks run and jumps to the next timer when none is ready. Tasks belong to groups: one group is one
 //! life of a process. A killed group's tasks are dropped where they stand; a paused group's tasks wait.
 
-use crate::dice::{Dice, Stream};
+use crate::dice::{SimRng, Stream};
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -18,32 +18,32 @@ const POLLS_MAX: u64 = 1_000_000;
 
 /// One life of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Group(usize);
+pub struct TaskGroup(usize);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Key {
+struct TaskKey {
     slot: usize,
     number: u64,
 }
 
-type Boxed = Pin<Box<dyn Future<Output = ()>>>;
+type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
     number: u64,
-    group: Group,
+    group: TaskGroup,
     /// Taken out while it runs.
-    future: Option<(Boxed, Waker)>,
-    flag: Arc<Flag>,
+    future: Option<(BoxedTask, Waker)>,
+    waker: Arc<TaskWaker>,
 }
 
 /// Puts its task into the queue of ready ones, once.
-struct Flag {
-    key: Key,
+struct TaskWaker {
+    key: TaskKey,
     queued: AtomicBool,
-    ready: Arc<Mutex<VecDeque<Key>>>,
+    ready: Arc<Mutex<VecDeque<TaskKey>>>,
 }
 
-impl Wake for Flag {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -54,22 +54,22 @@ impl Wake for Flag {
     }
 }
 
-fn lock(ready: &Mutex<VecDeque<Key>>) -> MutexGuard<'_, VecDeque<Key>> {
+fn lock(ready: &Mutex<VecDeque<TaskKey>>) -> MutexGuard<'_, VecDeque<TaskKey>> {
     ready.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-enum What {
+enum TimerAction {
     Wake(Waker),
     Run(Box<dyn FnOnce()>),
 }
 
 /// What is to happen before the poll of a number.
-type Trap = (u64, Box<dyn FnOnce()>);
+type PollTrigger = (u64, Box<dyn FnOnce()>);
 
 struct Timer {
     at_ns: u64,
     number: u64,
-    what: What,
+    action: TimerAction,
 }
 
 impl PartialEq for Timer {
@@ -90,25 +90,25 @@ impl Ord for Timer {
 }
 
 #[derive(Default)]
-struct Life {
+struct GroupState {
     dead: bool,
     paused: bool,
-    held: Vec<Key>,
+    deferred: Vec<TaskKey>,
 }
 
 struct Inner {
     now_ns: Cell<u64>,
-    numbers: Cell<u64>,
+    next_number: Cell<u64>,
     timers: RefCell<BinaryHeap<Reverse<Timer>>>,
     tasks: RefCell<Vec<Option<Task>>>,
     free: RefCell<Vec<usize>>,
-    ready: Arc<Mutex<VecDeque<Key>>>,
-    lives: RefCell<Vec<Life>>,
-    dice: Dice,
+    ready: Arc<Mutex<VecDeque<TaskKey>>>,
+    groups: RefCell<Vec<GroupState>>,
+    rng: SimRng,
     trace: Cell<u64>,
     polls: Cell<u64>,
-    traps: RefCell<Vec<Trap>>,
-    next_trap: Cell<u64>,
+    triggers: RefCell<Vec<PollTrigger>>,
+    next_trigger: Cell<u64>,
 }
 
 /// A handle to the executor. Clones are cheap.
@@ -120,17 +120,17 @@ impl Executor {
     pub fn new(seed: u64) -> Executor {
         Executor(Rc::new(Inner {
             now_ns: Cell::new(0),
-            numbers: Cell::new(1),
+            next_number: Cell::new(1),
             timers: RefCell::default(),
             tasks: RefCell::default(),
             free: RefCell::default(),
             ready: Arc::default(),
-            lives: RefCell::default(),
-            dice: Dice::new(seed, Stream::Tasks, 0),
+            groups: RefCell::default(),
+            rng: SimRng::new(seed, Stream::Tasks, 0),
             trace: Cell::new(0x9e37_79b9_7f4a_7c15),
             polls: Cell::new(0),
-            traps: RefCell::default(),
-            next_trap: Cell::new(u64::MAX),
+            triggers: RefCell::default(),
+            next_trigger: Cell::new(u64::MAX),
         }))
     }
 
@@ -140,8 +140,8 @@ impl Executor {
     }
 
     /// Mixes something that happened into the trace.
-    pub fn note(&self, what: u64) {
-        let mixed = (self.0.trace.get() ^ what).wrapping_mul(0xff51_afd7_ed55_8ccd);
+    pub fn add_to_trace(&self, value: u64) {
+        let mixed = (self.0.trace.get() ^ value).wrapping_mul(0xff51_afd7_ed55_8ccd);
         self.0.trace.set(mixed ^ (mixed >> 32));
     }
 
@@ -156,19 +156,19 @@ impl Executor {
     }
 
     /// A new life.
-    pub fn group(&self) -> Group {
-        let mut lives = self.0.lives.borrow_mut();
-        lives.push(Life::default());
-        Group(lives.len() - 1)
+    pub fn new_group(&self) -> TaskGroup {
+        let mut groups = self.0.groups.borrow_mut();
+        groups.push(GroupState::default());
+        TaskGroup(groups.len() - 1)
     }
 
     /// Whether a group was not killed.
-    pub fn is_alive(&self, group: Group) -> bool {
-        !self.0.lives.borrow()[group.0].dead
+    pub fn is_alive(&self, group: TaskGroup) -> bool {
+        !self.0.groups.borrow()[group.0].dead
     }
 
     /// Runs a task in a group. In a dead group it is dropped.
-    pub fn spawn(&self, group: Group, future: impl Future<Output = ()> + 'static) {
+    pub fn spawn(&self, group: TaskGroup, future: impl Future<Output = ()> + 'static) {
         if !self.is_alive(group) {
             return;
         }
@@ -178,28 +178,28 @@ impl Executor {
             tasks.push(None);
             tasks.len() - 1
         });
-        let key = Key { slot, number: self.number() };
-        let flag = Arc::new(Flag { key, queued: AtomicBool::new(false), ready: self.0.ready.clone() });
+        let key = TaskKey { slot, number: self.allocate_number() };
+        let flag = Arc::new(TaskWaker { key, queued: AtomicBool::new(false), ready: self.0.ready.clone() });
         let waker = Waker::from(flag.clone());
-        tasks[slot] = Some(Task { number: key.number, group, future: Some((Box::pin(future), waker)), flag });
+        tasks[slot] = Some(Task { number: key.number, group, future: Some((Box::pin(future), waker)), waker: flag });
         drop(tasks);
         self.wake(key);
     }
 
-    fn wake(&self, key: Key) {
-        let flag = self.0.tasks.borrow()[key.slot].as_ref().map(|task| task.flag.clone());
+    fn wake(&self, key: TaskKey) {
+        let flag = self.0.tasks.borrow()[key.slot].as_ref().map(|task| task.waker.clone());
         if let Some(flag) = flag.filter(|flag| flag.key == key) {
             flag.wake();
         }
     }
 
-    fn number(&self) -> u64 {
-        self.0.numbers.replace(self.0.numbers.get() + 1)
+    fn allocate_number(&self) -> u64 {
+        self.0.next_number.replace(self.0.next_number.get() + 1)
     }
 
     /// Drops a group's tasks where they stand; its timers come to nothing.
-    pub fn kill(&self, group: Group) {
-        self.0.lives.borrow_mut()[group.0].dead = true;
+    pub fn kill(&self, group: TaskGroup) {
+        self.0.groups.borrow_mut()[group.0].dead = true;
         let mut dead = Vec::new();
         for (slot, task) in self.0.tasks.borrow_mut().iter_mut().enumerate() {
             // The one that runs now is dropped when its poll ends.
@@ -212,27 +212,27 @@ impl Executor {
     }
 
     /// Stops a group's tasks (SIGSTOP), or lets them go on.
-    pub fn pause(&self, group: Group, paused: bool) {
-        let held = {
-            let life = &mut self.0.lives.borrow_mut()[group.0];
-            life.paused = paused;
-            if paused { Vec::new() } else { std::mem::take(&mut life.held) }
+    pub fn pause(&self, group: TaskGroup, paused: bool) {
+        let deferred = {
+            let state = &mut self.0.groups.borrow_mut()[group.0];
+            state.paused = paused;
+            if paused { Vec::new() } else { std::mem::take(&mut state.deferred) }
         };
-        lock(&self.0.ready).extend(held);
+        lock(&self.0.ready).extend(deferred);
     }
 
     /// Runs `what` at a time.
-    pub fn at(&self, at_ns: u64, what: impl FnOnce() + 'static) {
-        self.timer(at_ns, What::Run(Box::new(what)));
+    pub fn run_at(&self, at_ns: u64, action: impl FnOnce() + 'static) {
+        self.add_timer(at_ns, TimerAction::Run(Box::new(action)));
     }
 
     /// Wakes at a time.
     pub fn wake_at(&self, at_ns: u64, waker: Waker) {
-        self.timer(at_ns, What::Wake(waker));
+        self.add_timer(at_ns, TimerAction::Wake(waker));
     }
 
-    fn timer(&self, at_ns: u64, what: What) {
-        let timer = Timer { at_ns: at_ns.max(self.now_ns()), number: self.number(), what };
+    fn add_timer(&self, at_ns: u64, action: TimerAction) {
+        let timer = Timer { at_ns: at_ns.max(self.now_ns()), number: self.allocate_number(), action };
         self.0.timers.borrow_mut().push(Reverse(timer));
     }
 
@@ -260,11 +260,11 @@ impl Executor {
     ///
     /// # Panics
     /// When they make each other ready without end.
-    pub fn drain(&self) {
+    pub fn run_ready(&self) {
         for _ in 0..POLLS_MAX {
             let Some(key) = self.take_ready() else { return };
-            if self.polls() >= self.0.next_trap.get() {
-                self.spring();
+            if self.polls() >= self.0.next_trigger.get() {
+                self.fire_triggers();
             }
             self.poll(key);
         }
@@ -272,45 +272,45 @@ impl Executor {
     }
 
     /// Runs `what` between two polls: after `polls` more of them, whatever the time is then.
-    pub fn after_polls(&self, polls: u64, what: impl FnOnce() + 'static) {
+    pub fn after_polls(&self, polls: u64, action: impl FnOnce() + 'static) {
         let at = self.polls() + polls;
-        self.0.traps.borrow_mut().push((at, Box::new(what)));
-        self.0.next_trap.set(at.min(self.0.next_trap.get()));
+        self.0.triggers.borrow_mut().push((at, Box::new(action)));
+        self.0.next_trigger.set(at.min(self.0.next_trigger.get()));
     }
 
-    fn spring(&self) {
-        let traps = self.0.traps.take();
-        let (due, left): (Vec<_>, Vec<_>) = traps.into_iter().partition(|(at, _)| *at <= self.polls());
-        self.0.next_trap.set(left.iter().map(|(at, _)| *at).min().unwrap_or(u64::MAX));
-        self.0.traps.replace(left);
-        due.into_iter().for_each(|(_, what)| what());
+    fn fire_triggers(&self) {
+        let triggers = self.0.triggers.take();
+        let (due, left): (Vec<_>, Vec<_>) = triggers.into_iter().partition(|(at, _)| *at <= self.polls());
+        self.0.next_trigger.set(left.iter().map(|(at, _)| *at).min().unwrap_or(u64::MAX));
+        self.0.triggers.replace(left);
+        due.into_iter().for_each(|(_, action)| action());
     }
 
-    fn take_ready(&self) -> Option<Key> {
+    fn take_ready(&self) -> Option<TaskKey> {
         let mut ready = lock(&self.0.ready);
         let n = ready.len() as u64;
         // Mostly in order; now and then another goes first.
-        if n > 1 && self.0.dice.chance(1, 4) {
-            return ready.swap_remove_front(self.0.dice.below(n) as usize);
+        if n > 1 && self.0.rng.ratio(1, 4) {
+            return ready.swap_remove_front(self.0.rng.below(n) as usize);
         }
         ready.pop_front()
     }
 
-    fn poll(&self, key: Key) {
+    fn poll(&self, key: TaskKey) {
         let taken = {
             let mut tasks = self.0.tasks.borrow_mut();
             let Some(task) = tasks[key.slot].as_mut().filter(|task| task.number == key.number) else { return };
-            let life = &mut self.0.lives.borrow_mut()[task.group.0];
-            if life.paused {
-                life.held.push(key);
+            let state = &mut self.0.groups.borrow_mut()[task.group.0];
+            if state.paused {
+                state.deferred.push(key);
                 return;
             }
-            task.flag.queued.store(false, Ordering::Relaxed);
+            task.waker.queued.store(false, Ordering::Relaxed);
             task.future.take().map(|(future, waker)| (future, waker, task.group))
         };
         let Some((mut future, waker, group)) = taken else { return };
-        self.note(key.number);
-        self.note(self.now_ns());
+        self.add_to_trace(key.number);
+        self.add_to_trace(self.now_ns());
         self.0.polls.set(self.polls() + 1);
         let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         if done || !self.is_alive(group) {
@@ -333,9 +333,9 @@ impl Executor {
             return false;
         };
         self.0.now_ns.set(timer.at_ns.max(self.now_ns()));
-        match timer.what {
-            What::Wake(waker) => waker.wake(),
-            What::Run(run) => run(),
+        match timer.action {
+            TimerAction::Wake(waker) => waker.wake(),
+            TimerAction::Run(run) => run(),
         }
         true
     }
@@ -346,8 +346,8 @@ impl Executor {
         drop(tasks);
         let timers = std::mem::take(&mut *self.0.timers.borrow_mut());
         drop(timers);
-        let traps = self.0.traps.take();
-        drop(traps);
+        let triggers = self.0.triggers.take();
+        drop(triggers);
         lock(&self.0.ready).clear();
     }
 }
@@ -358,7 +358,7 @@ mod tests {
 
     fn run(exec: &Executor, until_ns: u64) {
         loop {
-            exec.drain();
+            exec.run_ready();
             if !exec.advance(until_ns) {
                 return;
             }
@@ -372,12 +372,12 @@ mod tests {
     }
 
     #[test]
-    fn time_jumps_from_timer_to_timer() {
+    fn time_advances_to_the_next_timer() {
         let exec = Executor::new(1);
         let (log, write) = log();
         for ns in [30, 10, 20] {
             let (exec2, write) = (exec.clone(), write.clone());
-            exec.spawn(exec.group(), async move {
+            exec.spawn(exec.new_group(), async move {
                 exec2.sleep(ns).await;
                 write(exec2.now_ns());
             });
@@ -390,10 +390,10 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_group_is_dropped_and_its_slots_are_used_again() {
+    fn killed_group_drops_its_tasks_and_frees_their_slots() {
         let exec = Executor::new(1);
         let (log, write) = log();
-        let (dead, other) = (exec.group(), exec.group());
+        let (dead, other) = (exec.new_group(), exec.new_group());
         let held = Rc::new(());
         for group in [dead, other] {
             let (exec2, write, held) = (exec.clone(), write.clone(), held.clone());
@@ -403,7 +403,7 @@ mod tests {
                 drop(held);
             });
         }
-        exec.drain();
+        exec.run_ready();
         exec.kill(dead);
         assert_eq!(Rc::strong_count(&held), 2, "what the dead task held is gone");
         let write2 = write.clone();
@@ -414,16 +414,16 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_group_waits() {
+    fn paused_group_runs_only_after_resume() {
         let exec = Executor::new(1);
         let (log, write) = log();
-        let group = exec.group();
+        let group = exec.new_group();
         let exec2 = exec.clone();
         exec.spawn(group, async move {
             exec2.sleep(10).await;
             write(exec2.now_ns());
         });
-        exec.drain();
+        exec.run_ready();
         exec.pause(group, true);
         run(&exec, 50);
         assert!(log.borrow().is_empty());
@@ -433,36 +433,36 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_decides_the_order_and_the_trace() {
-        let go = |seed| {
+    fn seed_determines_task_order_and_trace() {
+        let run_seed = |seed| {
             let exec = Executor::new(seed);
             let (log, write) = log();
             for n in 0..50 {
                 let (write, exec2) = (write.clone(), exec.clone());
-                exec.spawn(exec.group(), async move {
+                exec.spawn(exec.new_group(), async move {
                     exec2.sleep(5).await;
                     write(n);
                 });
             }
-            exec.spawn(exec.group(), std::future::pending());
+            exec.spawn(exec.new_group(), std::future::pending());
             run(&exec, 10);
             let order = log.borrow().clone();
             (order, exec.trace())
         };
-        assert_eq!(go(1), go(1));
-        assert_ne!(go(1).0, go(2).0);
-        assert_ne!(go(1).1, go(2).1);
+        assert_eq!(run_seed(1), run_seed(1));
+        assert_ne!(run_seed(1).0, run_seed(2).0);
+        assert_ne!(run_seed(1).1, run_seed(2).1);
     }
 
     #[test]
     #[should_panic(expected = "without end")]
-    fn tasks_that_wake_themselves_for_ever_are_noticed() {
+    fn livelock_is_detected() {
         let exec = Executor::new(1);
-        exec.spawn(exec.group(), async {
+        exec.spawn(exec.new_group(), async {
             loop {
                 ringkv_storage::disk::fault::testing::yield_once().await;
             }
         });
-        exec.drain();
+        exec.run_ready();
     }
 }

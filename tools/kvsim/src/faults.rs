@@ -10,9 +10,9 @@ mod silent;
 
 use crate::clients::Clients;
 use crate::cluster::{Cluster, Node};
-use crate::dice::{Dice, Stream};
+use crate::dice::{SimRng, Stream};
 use crate::events::Event;
-use crate::exec::Group;
+use crate::exec::TaskGroup;
 use crate::net::Machine;
 use crate::plan::FaultKind;
 use std::cell::RefCell;
@@ -22,9 +22,9 @@ const MS: u64 = 1_000_000;
 
 /// A fault that was caused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caused {
+pub struct InjectedFault {
     /// Its ordinal among all faults of the seed, those left out included.
-    pub ordinal: u32,
+    pub id: u32,
     /// Its kind.
     pub kind: FaultKind,
     /// When, virtual ns.
@@ -32,56 +32,56 @@ pub struct Caused {
 }
 
 /// Causes faults until a time, then undoes all of them.
-pub struct Faults {
+pub struct FaultInjector {
     cluster: Rc<Cluster>,
     clients: Rc<Clients>,
     /// Those under way.
-    group: Group,
-    caused: RefCell<Vec<Caused>>,
+    group: TaskGroup,
+    injected: RefCell<Vec<InjectedFault>>,
 }
 
 /// One fault, from its beginning to its end.
 struct Fault {
-    faults: Rc<Faults>,
+    injector: Rc<FaultInjector>,
     kind: FaultKind,
-    dice: Dice,
+    rng: SimRng,
     until_ns: u64,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Faults for this cluster and these clients.
-    pub fn new(cluster: Rc<Cluster>, clients: Rc<Clients>) -> Rc<Faults> {
-        let group = cluster.exec.group();
-        Rc::new(Faults { cluster, clients, group, caused: RefCell::default() })
+    pub fn new(cluster: Rc<Cluster>, clients: Rc<Clients>) -> Rc<FaultInjector> {
+        let group = cluster.exec.new_group();
+        Rc::new(FaultInjector { cluster, clients, group, injected: RefCell::default() })
     }
 
     /// Causes faults, several at a time, until `until_ns`.
-    pub async fn run(self: Rc<Faults>, until_ns: u64) {
+    pub async fn run(self: Rc<FaultInjector>, until_ns: u64) {
         let (exec, plan) = (self.cluster.exec.clone(), &self.cluster.plan);
         if plan.faults.is_empty() {
             return;
         }
-        for ordinal in 0.. {
-            let dice = Dice::new(plan.seed, Stream::Fault, u64::from(ordinal));
-            exec.sleep(dice.between(plan.fault_gap_ns.0, plan.fault_gap_ns.1)).await;
+        for id in 0.. {
+            let rng = SimRng::new(plan.seed, Stream::Fault, u64::from(id));
+            exec.sleep(rng.between(plan.fault_gap_ns.0, plan.fault_gap_ns.1)).await;
             if exec.now_ns() >= until_ns {
                 return;
             }
-            let kind = *dice.pick(&plan.faults);
-            if plan.skip_faults.contains(ordinal) {
+            let kind = *rng.pick(&plan.faults);
+            if plan.skip_faults.contains(id) {
                 continue;
             }
-            exec.note(0xfa17_0000 + kind as u64);
-            self.cluster.events.note(None, Event::Fault(ordinal, kind));
-            self.caused.borrow_mut().push(Caused { ordinal, kind, at_ns: exec.now_ns() });
-            let fault = Fault { faults: self.clone(), kind, dice, until_ns };
-            exec.spawn(self.group, async move { fault.cause().await });
+            exec.add_to_trace(0xfa17_0000 + kind as u64);
+            self.cluster.events.record(None, Event::Fault(id, kind));
+            self.injected.borrow_mut().push(InjectedFault { id, kind, at_ns: exec.now_ns() });
+            let fault = Fault { injector: self.clone(), kind, rng, until_ns };
+            exec.spawn(self.group, async move { fault.inject().await });
         }
     }
 
     /// What was caused so far, in order.
-    pub fn caused(&self) -> Vec<Caused> {
-        self.caused.borrow().clone()
+    pub fn injected(&self) -> Vec<InjectedFault> {
+        self.injected.borrow().clone()
     }
 
     /// Undoes everything and starts what is down.
@@ -98,11 +98,11 @@ impl Faults {
         }
         for (n, node) in cluster.nodes.iter().enumerate() {
             node.disk().heal();
-            node.pace.set_slow((0, 0));
-            node.pace.set_hung(0);
-            node.pace.disarm();
+            node.latency.set_slow((0, 0));
+            node.latency.hang_until(0);
+            node.latency.clear_trigger();
             cluster.pause(n, false);
-            if cluster.is_sick(n) {
+            if cluster.needs_restart(n) {
                 cluster.kill(n, false);
             }
             cluster.start(n);
@@ -111,43 +111,45 @@ impl Faults {
 }
 
 impl Fault {
-    async fn cause(&self) {
+    async fn inject(&self) {
         use FaultKind::*;
         match self.kind {
             KillProcess | PowerLoss | Blackout | KillAll | KillAtStep | CrashInRecovery | Shutdown | Pause
-            | ClientKill | Wipe => self.to_node().await,
-            ClockJump | ClockDrift | ClockRun | ClockLeap | WallClocks => self.to_clock(),
-            Isolate | Split | CutPair | CutOneWay | Flap | ClientCut | Reset | HalfOpen | OldMessages | BadLink
-            | AlterBytes => self.to_net().await,
-            SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.to_disk().await,
-            RotLog | RotTable | RotManifest | LostWrite | MisdirectedWrite | MisdirectedRead => self.in_silence(),
+            | ClientKill | Wipe => self.inject_node_fault().await,
+            ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault(),
+            Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
+            | OldMessages | BadLink | CorruptLink => self.inject_net_fault().await,
+            SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.inject_disk_fault().await,
+            CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead => {
+                self.inject_silent_fault()
+            }
         }
     }
 
     fn cluster(&self) -> &Cluster {
-        &self.faults.cluster
+        &self.injector.cluster
     }
 
     fn nodes(&self) -> &[Node] {
-        &self.faults.cluster.nodes
+        &self.injector.cluster.nodes
     }
 
     /// Any node.
-    fn node(&self) -> usize {
-        self.dice.below(self.nodes().len() as u64) as usize
+    fn random_node(&self) -> usize {
+        self.rng.below(self.nodes().len() as u64) as usize
     }
 
     /// Lasts so long, or until all faults end.
-    async fn last(&self, low_ms: u64, high_ms: u64) {
+    async fn sleep_between_ms(&self, low_ms: u64, high_ms: u64) {
         let exec = &self.cluster().exec;
-        let end = exec.now_ns() + self.dice.between(low_ms, high_ms) * MS;
+        let end = exec.now_ns() + self.rng.between(low_ms, high_ms) * MS;
         exec.sleep_until(end.min(self.until_ns)).await;
     }
 
     /// An operator restarts a node whose store has stopped or has a poisoned log.
-    fn restart_sick(&self, n: usize) {
+    fn restart_if_failed(&self, n: usize) {
         let cluster = self.cluster();
-        if cluster.is_sick(n) {
+        if cluster.needs_restart(n) {
             cluster.kill(n, false);
             cluster.start(n);
         }

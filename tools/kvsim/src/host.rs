@@ -1,9 +1,9 @@
 //! The virtual host: what one store, in one life of its process, sees of the virtual world.
 
 use crate::clock::MachineClock;
-use crate::dice::Dice;
-use crate::exec::{Executor, Group};
-use crate::net::{Machine, Net, Port};
+use crate::dice::SimRng;
+use crate::exec::{Executor, TaskGroup};
+use crate::net::{EventSink, Machine, Net};
 use bytes::Bytes;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::fault::FaultDisk;
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 /// What a host is made of.
-pub struct Parts {
+pub struct HostParts {
     /// Runs its tasks.
     pub exec: Executor,
     /// Carries its bytes.
@@ -24,17 +24,17 @@ pub struct Parts {
     /// Its machine.
     pub machine: Machine,
     /// Its life.
-    pub group: Group,
+    pub group: TaskGroup,
     /// Its machine's clocks.
     pub clock: Rc<MachineClock>,
     /// Its disk.
     pub disk: FaultDisk,
     /// Its chance.
-    pub dice: Dice,
+    pub rng: SimRng,
 }
 
 struct Inner {
-    parts: Parts,
+    parts: HostParts,
     inbox: RefCell<Vec<NetEvent>>,
     /// A turn is scheduled for the events in the inbox.
     scheduled: Cell<bool>,
@@ -44,13 +44,13 @@ struct Inner {
     /// The earliest timer that is set, virtual ns.
     armed_ns: Cell<u64>,
     /// Hears what is sent to other stores.
-    ear: RefCell<Option<Ear>>,
+    send_hook: RefCell<Option<SendHook>>,
     /// Connections to other stores.
     stores: RefCell<BTreeMap<ConnId, StoreId>>,
 }
 
 /// Hears whom a store sends which bytes, as they go to the network.
-pub type Ear = Rc<dyn Fn(StoreId, &Bytes)>;
+pub type SendHook = Rc<dyn Fn(StoreId, &Bytes)>;
 
 /// A handle to the host. Clones are cheap.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ pub struct VirtualHost(Rc<Inner>);
 
 impl VirtualHost {
     /// A host with nothing in its inbox.
-    pub fn new(parts: Parts) -> VirtualHost {
+    pub fn new(parts: HostParts) -> VirtualHost {
         VirtualHost(Rc::new(Inner {
             parts,
             inbox: RefCell::default(),
@@ -66,18 +66,18 @@ impl VirtualHost {
             woken: Cell::new(false),
             waiter: RefCell::default(),
             armed_ns: Cell::new(u64::MAX),
-            ear: RefCell::default(),
+            send_hook: RefCell::default(),
             stores: RefCell::default(),
         }))
     }
 
     /// From now on `ear` hears what is sent over new connections to other stores.
-    pub fn set_ear(&self, ear: Ear) {
-        *self.0.ear.borrow_mut() = Some(ear);
+    pub fn set_send_hook(&self, hook: SendHook) {
+        *self.0.send_hook.borrow_mut() = Some(hook);
     }
 
     /// As a receiver of events.
-    pub fn port(&self) -> Rc<dyn Port> {
+    pub fn port(&self) -> Rc<dyn EventSink> {
         Rc::new(self.clone())
     }
 
@@ -88,7 +88,7 @@ impl VirtualHost {
 }
 
 impl Inner {
-    fn nudge(&self) {
+    fn wake_waiter(&self) {
         if let Some(waker) = self.waiter.borrow_mut().take() {
             waker.wake();
         }
@@ -97,37 +97,37 @@ impl Inner {
 
 impl VirtualHost {
     /// Does `what` to this host at a time.
-    fn at(&self, at_ns: u64, what: impl FnOnce(&Inner) + 'static) {
+    fn run_at(&self, at_ns: u64, action: impl FnOnce(&Inner) + 'static) {
         let inner = self.0.clone();
-        self.exec().at(at_ns, move || what(&inner));
+        self.exec().run_at(at_ns, move || action(&inner));
     }
 
     /// How long after an event the loop's turn comes, ns: mostly at once, now and then after others had the processor.
-    fn turn_ns(&self) -> u64 {
-        let dice = &self.0.parts.dice;
-        if dice.chance(1, 2_000) { dice.between(1_000_000, 30_000_000) } else { dice.between(2_000, 60_000) }
+    fn scheduling_delay_ns(&self) -> u64 {
+        let rng = &self.0.parts.rng;
+        if rng.ratio(1, 2_000) { rng.between(1_000_000, 30_000_000) } else { rng.between(2_000, 60_000) }
     }
 }
 
-impl Port for VirtualHost {
+impl EventSink for VirtualHost {
     fn event(&self, event: NetEvent) {
         self.0.inbox.borrow_mut().push(event);
         if !self.0.scheduled.replace(true) {
-            self.at(self.exec().now_ns() + self.turn_ns(), |inner| {
+            self.run_at(self.exec().now_ns() + self.scheduling_delay_ns(), |inner| {
                 inner.scheduled.set(false);
                 inner.woken.set(true);
-                inner.nudge();
+                inner.wake_waiter();
             });
         }
     }
-    fn group(&self) -> Group {
+    fn group(&self) -> TaskGroup {
         self.0.parts.group
     }
     fn machine(&self) -> Machine {
         self.0.parts.machine
     }
-    fn lasts_ns(&self, ns: u64) -> u64 {
-        self.0.parts.clock.lasts_ns(ns)
+    fn virtual_duration_ns(&self, ns: u64) -> u64 {
+        self.0.parts.clock.virtual_duration_ns(ns)
     }
 }
 
@@ -143,7 +143,7 @@ impl Host for VirtualHost {
     }
 
     fn random(&self) -> u64 {
-        self.0.parts.dice.bits()
+        self.0.parts.rng.next_u64()
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
@@ -152,17 +152,17 @@ impl Host for VirtualHost {
 
     fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
         let conn = self.0.parts.net.connect(self.port(), to, hello);
-        if hello.role == Role::Store && self.0.ear.borrow().is_some() {
-            self.0.stores.borrow_mut().insert(conn, hello.wanted);
+        if hello.role == Role::Store && self.0.send_hook.borrow().is_some() {
+            self.0.stores.borrow_mut().insert(conn, hello.target);
         }
         conn
     }
 
     fn send(&self, conn: ConnId, bytes: Bytes) {
-        if let Some(ear) = &*self.0.ear.borrow()
+        if let Some(hook) = &*self.0.send_hook.borrow()
             && let Some(&store) = self.0.stores.borrow().get(&conn)
         {
-            ear(store, &bytes);
+            hook(store, &bytes);
         }
         self.0.parts.net.send(conn, bytes);
     }
@@ -178,7 +178,7 @@ impl Host for VirtualHost {
 
     fn wake(&self) {
         self.0.woken.set(true);
-        self.0.nudge();
+        self.0.wake_waiter();
     }
 
     async fn wait(&self, until_boot_ns: u64) {
@@ -200,11 +200,11 @@ impl Host for VirtualHost {
             *inner.waiter.borrow_mut() = Some(context.waker().clone());
             if until_ns < inner.armed_ns.get() {
                 inner.armed_ns.set(until_ns);
-                self.at(until_ns, move |inner| {
+                self.run_at(until_ns, move |inner| {
                     if inner.armed_ns.get() == until_ns {
                         inner.armed_ns.set(u64::MAX);
                     }
-                    inner.nudge();
+                    inner.wake_waiter();
                 });
             }
             Poll::Pending

@@ -30,15 +30,15 @@ pub enum FaultKind {
     /// A node is cut off from everybody.
     Isolate,
     /// The nodes fall into two parts that do not reach each other; clients reach one of them, or both.
-    Split,
+    Partition,
     /// Two machines do not reach each other; others may reach both.
-    CutPair,
+    PartitionPair,
     /// One direction between two machines is cut.
-    CutOneWay,
+    PartitionOneWay,
     /// A link goes up and down every 100 to 500 ms.
     Flap,
     /// A client is cut off from the nodes.
-    ClientCut,
+    PartitionClient,
     /// Connections end, at both sides at once or at one of them later.
     Reset,
     /// One side of a connection forgets it; for a while nothing answers the other.
@@ -48,7 +48,7 @@ pub enum FaultKind {
     /// A link is slow and stalls often.
     BadLink,
     /// A link alters bytes, and TCP does not notice.
-    AlterBytes,
+    CorruptLink,
     /// A node's disk is slow.
     SlowDisk,
     /// Operations of a node's disk do not end for seconds, or not before the node is restarted.
@@ -65,11 +65,11 @@ pub enum FaultKind {
     DiskFull,
     /// Bits of a log segment flip at rest. This kind and those that follow are silent and hit fewer nodes than a majority of
     /// replicas in a run.
-    RotLog,
+    CorruptWal,
     /// Bits of a table flip at rest.
-    RotTable,
+    CorruptTable,
     /// A bit of the manifest, or of the file that names it, flips at rest.
-    RotManifest,
+    CorruptManifest,
     /// A write to a table or the manifest is acknowledged and dropped.
     LostWrite,
     /// A write to a table or the manifest lands elsewhere in the file.
@@ -77,9 +77,9 @@ pub enum FaultKind {
     /// A read of a table or the manifest gives bytes from elsewhere in the file.
     MisdirectedRead,
     /// Beyond the promise: boot-time clocks at half to double rate.
-    ClockRun,
+    ClockRate,
     /// Beyond the promise: a boot-time clock jumps ahead.
-    ClockLeap,
+    MonotonicJump,
     /// Beyond the promise: all wall clocks jump.
     WallClocks,
     /// Beyond the promise: a node's disk is empty after a restart.
@@ -93,7 +93,7 @@ impl FaultKind {
     }
 
     /// Whether it is more than the protocol promises to survive: then answers may be errors, never wrong.
-    pub fn is_beyond(self) -> bool {
-        self >= FaultKind::ClockRun
+    pub fn is_beyond_fault_model(self) -> bool {
+        self >= FaultKind::ClockRate
     }
 }

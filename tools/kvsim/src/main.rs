@@ -45,7 +45,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn arguments_are_checked() {
+    fn arguments_are_validated() {
         Cli::command().debug_assert();
         let parsed = |line: &str| Cli::try_parse_from(std::iter::once("kvsim").chain(line.split_whitespace()));
         for bad in [

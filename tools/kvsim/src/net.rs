@@ -12,7 +12,7 @@ mod harm;
 mod open;
 mod patience;
 
-pub use conn::{Net, Port};
+pub use conn::{EventSink, Net};
 
 /// A machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,27 +20,27 @@ pub struct Machine(pub usize);
 
 /// How one direction between two machines behaves.
 #[derive(Clone, Copy, Debug)]
-pub struct Quality {
+pub struct LinkQuality {
     /// Shortest and longest delay, ns.
     pub delay_ns: (u64, u64),
     /// Of 10,000 sends, how many stall.
-    pub stalls: u64,
+    pub stalls_per_10k: u64,
     /// Shortest and longest stall, ns.
     pub stall_ns: (u64, u64),
     /// Bytes per second.
     pub bytes_per_s: u64,
     /// Of 10,000 sends, how many arrive with a byte altered, as they do where TCP's checksum did not notice.
-    pub alters: u64,
+    pub corruptions_per_10k: u64,
 }
 
-impl Quality {
+impl LinkQuality {
     /// A quiet local network.
-    pub const LAN: Quality = Quality {
+    pub const LAN: LinkQuality = LinkQuality {
         delay_ns: (50_000, 300_000),
-        stalls: 2,
+        stalls_per_10k: 2,
         stall_ns: (5_000_000, 250_000_000),
         bytes_per_s: 1_000_000_000,
-        alters: 0,
+        corruptions_per_10k: 0,
     };
 }
 

@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 /// A set of ordinals, as sorted ranges with gaps between them. Both ends belong to a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ordinals(Vec<(u32, u32)>);
+pub struct IdSet(Vec<(u32, u32)>);
 
-impl Ordinals {
+impl IdSet {
     /// Whether `n` is one of them.
     pub fn contains(&self, n: u32) -> bool {
         self.0.iter().any(|&(low, high)| (low..=high).contains(&n))
@@ -19,7 +19,7 @@ impl Ordinals {
     }
 
     /// All but `kept`.
-    pub fn all_but(kept: &[u32]) -> Ordinals {
+    pub fn all_except(kept: &[u32]) -> IdSet {
         let mut kept = kept.to_vec();
         kept.sort_unstable();
         let (mut ranges, mut low) = (Vec::new(), 0u32);
@@ -30,12 +30,12 @@ impl Ordinals {
             low = low.max(n.saturating_add(1));
         }
         ranges.push((low, u32::MAX));
-        Ordinals(ranges)
+        IdSet(ranges)
     }
 }
 
-impl FromIterator<(u32, u32)> for Ordinals {
-    fn from_iter<I: IntoIterator<Item = (u32, u32)>>(ranges: I) -> Ordinals {
+impl FromIterator<(u32, u32)> for IdSet {
+    fn from_iter<I: IntoIterator<Item = (u32, u32)>>(ranges: I) -> IdSet {
         let mut sorted: Vec<_> = ranges.into_iter().filter(|(low, high)| low <= high).collect();
         sorted.sort_unstable();
         let mut joined: Vec<(u32, u32)> = Vec::new();
@@ -45,11 +45,11 @@ impl FromIterator<(u32, u32)> for Ordinals {
                 None => joined.push((low, high)),
             }
         }
-        Ordinals(joined)
+        IdSet(joined)
     }
 }
 
-impl fmt::Display for Ordinals {
+impl fmt::Display for IdSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, &(low, high)) in self.0.iter().enumerate() {
             let comma = if n > 0 { "," } else { "" };
@@ -63,10 +63,10 @@ impl fmt::Display for Ordinals {
     }
 }
 
-impl FromStr for Ordinals {
+impl FromStr for IdSet {
     type Err = std::num::ParseIntError;
 
-    fn from_str(text: &str) -> Result<Ordinals, Self::Err> {
+    fn from_str(text: &str) -> Result<IdSet, Self::Err> {
         let range = |part: &str| match part.split_once('-') {
             Some((low, "")) => Ok((low.parse()?, u32::MAX)),
             Some((low, high)) => Ok((low.parse()?, high.parse()?)),
@@ -81,20 +81,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn parse_and_display_round_trip() {
         for (text, normal) in [("", ""), ("3,7,9-20", "3,7,9-20"), ("9-20,5-8,40-", "5-20,40-"), ("2,1,0,1", "0-2")] {
-            let set: Ordinals = text.parse().unwrap_or_default();
+            let set: IdSet = text.parse().unwrap_or_default();
             assert_eq!(set.to_string(), normal, "{text}");
         }
-        assert!("3,x".parse::<Ordinals>().is_err());
-        let set: Ordinals = "3,9-20,40-".parse().unwrap_or_default();
-        let held: Vec<u32> = (0..45).filter(|n| set.contains(*n)).collect();
-        assert_eq!(held, [3, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 40, 41, 42, 43, 44]);
+        assert!("3,x".parse::<IdSet>().is_err());
+        let set: IdSet = "3,9-20,40-".parse().unwrap_or_default();
+        let contained: Vec<u32> = (0..45).filter(|n| set.contains(*n)).collect();
+        assert_eq!(contained, [3, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 40, 41, 42, 43, 44]);
     }
 
     #[test]
-    fn all_but_some_are_all_others() {
-        assert_eq!(Ordinals::all_but(&[7, 0, 3, 7]).to_string(), "1-2,4-6,8-");
-        assert_eq!(Ordinals::all_but(&[]).to_string(), "0-");
+    fn all_except_builds_the_complement() {
+        assert_eq!(IdSet::all_except(&[7, 0, 3, 7]).to_string(), "1-2,4-6,8-");
+        assert_eq!(IdSet::all_except(&[]).to_string(), "0-");
     }
 }

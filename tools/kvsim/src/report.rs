@@ -1,8 +1,8 @@
 //! What is said of a run: a line, a failure with its last events, JSON.
 
 use crate::cluster::{Cluster, KEYSPACE};
-use crate::events::{nodes_in, seconds};
-use crate::marks::{self, Tally};
+use crate::events::{format_seconds, mentioned_nodes};
+use crate::marks::{self, Totals};
 use crate::plan::Options;
 use crate::sim::Outcome;
 use lincheck::Op;
@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 /// Operations told with a failure.
-const OPERATIONS_TOLD: usize = 30;
+const REPORTED_OPERATIONS: usize = 30;
 
 /// The command line that makes a run again, without the program's name.
-pub fn command(what: &str, seed: u64, options: &Options) -> String {
-    let mut line = format!("{what} --seed {seed}");
+pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
+    let mut line = format!("{subcommand} --seed {seed}");
     let mut number = |name: &str, n: Option<u64>| {
         if let Some(n) = n {
-            let _never = write!(line, " --{name} {n}");
+            let _infallible = write!(line, " --{name} {n}");
         }
     };
     number("nodes", options.nodes.map(|n| n as u64));
@@ -27,59 +27,59 @@ pub fn command(what: &str, seed: u64, options: &Options) -> String {
     number("virtual-seconds", options.seconds);
     number("clients", options.clients.map(|n| n as u64));
     number("ops", options.ops_per_s);
-    if options.calm {
+    if options.no_faults {
         line.push_str(" --calm");
     }
-    if options.beyond {
+    if options.beyond_fault_model {
         line.push_str(" --beyond");
     }
-    if options.tiny {
+    if options.tiny_limits {
         line.push_str(" --tiny");
     }
     if let Some(kinds) = &options.faults {
         let names: Vec<String> = kinds.iter().map(|kind| kind.name()).collect();
-        let _never = write!(line, " --faults {}", names.join(","));
+        let _infallible = write!(line, " --faults {}", names.join(","));
     }
     if !options.skip_faults.is_empty() {
-        let _never = write!(line, " --skip-faults {}", options.skip_faults);
+        let _infallible = write!(line, " --skip-faults {}", options.skip_faults);
     }
     line
 }
 
 /// One line about a run; more when something is wrong.
-pub fn line(seed: u64, options: &Options, outcome: &Outcome) -> String {
-    let (asked, acknowledged) = outcome.operations;
+pub fn format_outcome(seed: u64, options: &Options, outcome: &Outcome) -> String {
+    let (attempted, acknowledged) = outcome.operations;
     let mut text = format!(
-        "seed {seed}: trace {:016x}, {:.1} virtual s, {} faults, {asked} operations, {acknowledged} acknowledged, {} elections, {} polls: {}",
+        "seed {seed}: trace {:016x}, {:.1} virtual s, {} faults, {attempted} operations, {acknowledged} acknowledged, {} elections, {} polls: {}",
         outcome.trace,
         outcome.virtual_ns as f64 / 1e9,
         outcome.faults.len(),
         outcome.elections,
         outcome.polls,
-        if outcome.wrong.is_empty() { "ok" } else { "WRONG" },
+        if outcome.violations.is_empty() { "ok" } else { "WRONG" },
     );
-    if outcome.wrong.is_empty() {
+    if outcome.violations.is_empty() {
         return text;
     }
-    for what in &outcome.wrong {
-        let _never = write!(text, "\n  {}", what.trim_end());
+    for violation in &outcome.violations {
+        let _infallible = write!(text, "\n  {}", violation.trim_end());
     }
     text.push_str("\n  before that:");
     for event in &outcome.events {
-        let _never = write!(text, "\n    {event}");
+        let _infallible = write!(text, "\n    {event}");
     }
     let until = format!("{:.3}s", outcome.virtual_ns as f64 / 1e9 + 0.001);
-    let _never = write!(text, "\n  again:   kvsim {}", command("run", seed, options));
-    let _never = write!(text, "\n  follow:  kvsim {} --until {until} -v", command("replay", seed, options));
-    let _never = write!(text, "\n  smaller: kvsim {}", command("shrink", seed, options));
+    let _infallible = write!(text, "\n  again:   kvsim {}", command_line("run", seed, options));
+    let _infallible = write!(text, "\n  follow:  kvsim {} --until {until} -v", command_line("replay", seed, options));
+    let _infallible = write!(text, "\n  smaller: kvsim {}", command_line("shrink", seed, options));
     text
 }
 
 /// One operation, for people.
-pub fn operation(op: &Op) -> String {
+pub fn format_operation(op: &Op) -> String {
     let mut text = format!("client {} {:?} {}", op.client, op.kind, op.key).to_lowercase();
     if let Some(value) = &op.value {
-        let _never = write!(text, " {value}");
+        let _infallible = write!(text, " {value}");
     }
     if (op.kind, op.outcome, &op.value) == (lincheck::Kind::Get, lincheck::Outcome::Ok, &None) {
         text.push_str(" absent");
@@ -87,35 +87,41 @@ pub fn operation(op: &Op) -> String {
     let took_ms = op.ret.map(|ret| (ret.saturating_sub(op.call)) as f64 / 1e6);
     match took_ms {
         Some(took_ms) => {
-            let _never = write!(text, ": {:?} after {took_ms:.1} ms", op.outcome);
+            let _infallible = write!(text, ": {:?} after {took_ms:.1} ms", op.outcome);
         }
         None => text.push_str(": no answer"),
     }
     if let Some(version) = op.version {
-        let _never = write!(text, ", index {version}");
+        let _infallible = write!(text, ", index {version}");
     }
     text
 }
 
 /// The last events of the nodes that `wrong` speaks of, and the last operations, in order.
-pub fn last_events(cluster: &Cluster, history: &[Op], wrong: &[String]) -> Vec<String> {
-    let (nodes, keys) = concerned(cluster, history, wrong);
+pub fn recent_events(cluster: &Cluster, history: &[Op], violations: &[String]) -> Vec<String> {
+    let (nodes, keys) = involved_nodes_and_keys(cluster, history, violations);
     let mut ops: Vec<&Op> = history.iter().filter(|op| keys.is_empty() || keys.contains(op.key.as_str())).collect();
     ops.sort_by_key(|op| op.ret.unwrap_or(op.call));
-    let told = &ops[ops.len().saturating_sub(OPERATIONS_TOLD)..];
-    let mut lines = cluster.events.last(&nodes);
-    lines.extend(told.iter().map(|op| format!("{} {}", seconds(op.ret.unwrap_or(op.call)), operation(op))));
+    let recent = &ops[ops.len().saturating_sub(REPORTED_OPERATIONS)..];
+    let mut lines = cluster.events.recent(&nodes);
+    lines.extend(
+        recent.iter().map(|op| format!("{} {}", format_seconds(op.ret.unwrap_or(op.call)), format_operation(op))),
+    );
     lines.sort();
     lines
 }
 
 /// The nodes and the keys that messages speak of: nodes by name, else those of the shards or keys named, else all.
-fn concerned<'h>(cluster: &Cluster, history: &'h [Op], wrong: &[String]) -> (BTreeSet<usize>, BTreeSet<&'h str>) {
-    let first: Vec<&str> = wrong.iter().filter_map(|what| what.lines().next()).collect();
+fn involved_nodes_and_keys<'h>(
+    cluster: &Cluster,
+    history: &'h [Op],
+    violations: &[String],
+) -> (BTreeSet<usize>, BTreeSet<&'h str>) {
+    let first: Vec<&str> = violations.iter().filter_map(|message| message.lines().next()).collect();
     let words: BTreeSet<&str> =
-        first.iter().flat_map(|what| what.split(|c: char| c.is_whitespace() || ",:;()".contains(c))).collect();
+        first.iter().flat_map(|message| message.split(|c: char| c.is_whitespace() || ",:;()".contains(c))).collect();
     let keys: BTreeSet<&str> = history.iter().map(|op| op.key.as_str()).filter(|key| words.contains(key)).collect();
-    let mut nodes: BTreeSet<usize> = first.iter().flat_map(|what| nodes_in(what)).collect();
+    let mut nodes: BTreeSet<usize> = first.iter().flat_map(|message| mentioned_nodes(message)).collect();
     if nodes.is_empty() {
         let map = &cluster.map;
         let of_key = |key: &&str| map.shard_of(KEYSPACE, key.as_bytes()).map(|shard| shard.id);
@@ -139,11 +145,11 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
     json!({
         "seed": seed,
         "trace": format!("{:016x}", outcome.trace),
-        "wrong": outcome.wrong,
+        "wrong": outcome.violations,
         "events": outcome.events,
-        "command": command("run", seed, options),
-        "counted": marks::counts(outcome),
-        "marks": marks::reached(outcome),
+        "command": command_line("run", seed, options),
+        "counted": marks::is_eligible(outcome),
+        "marks": marks::probe_hits(outcome),
         "faults": faults,
         "operations": { "asked": outcome.operations.0, "acknowledged": outcome.operations.1 },
         "virtual_s": outcome.virtual_ns as f64 / 1e9,
@@ -152,28 +158,27 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
 }
 
 /// The end of many runs as JSON.
-pub fn summary(tally: &Tally, real_s: f64) -> Value {
-    let marks: BTreeMap<&str, Value> = tally
-        .marks
+pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
+    let probes: BTreeMap<&str, Value> = totals
+        .probes
         .iter()
-        .map(|(mark, reached)| {
-            let (per_1000, missing) = (tally.per_1000(reached), tally.is_missing(reached));
-            let value =
-                json!({ "times": reached.times, "seeds": reached.seeds, "per_1000": per_1000, "missing": missing });
-            (mark.as_str(), value)
+        .map(|(probe, hits)| {
+            let (per_1000, missing) = (totals.per_1000(hits), totals.is_missing(hits));
+            let value = json!({ "times": hits.hits, "seeds": hits.seeds, "per_1000": per_1000, "missing": missing });
+            (probe.as_str(), value)
         })
         .collect();
     json!({
         "summary": true,
-        "seeds": tally.seeds,
-        "counted": tally.counted,
-        "wrong": tally.wrong,
-        "marks": marks,
-        "faults": tally.faults,
-        "operations": { "asked": tally.operations.0, "acknowledged": tally.operations.1 },
-        "virtual_s": tally.virtual_ns as f64 / 1e9,
-        "cpu_s": tally.cpu_ns as f64 / 1e9,
-        "times_real": tally.times_real(),
+        "seeds": totals.seeds,
+        "counted": totals.eligible,
+        "wrong": totals.failed_seeds,
+        "marks": probes,
+        "faults": totals.faults,
+        "operations": { "asked": totals.operations.0, "acknowledged": totals.operations.1 },
+        "virtual_s": totals.virtual_ns as f64 / 1e9,
+        "cpu_s": totals.cpu_ns as f64 / 1e9,
+        "times_real": totals.speedup(),
         "real_s": real_s,
     })
 }
@@ -184,8 +189,8 @@ mod tests {
     use crate::plan::FaultKind;
 
     #[test]
-    fn a_command_line_says_what_is_not_usual() {
-        assert_eq!(command("run", 7, &Options::default()), "run --seed 7");
+    fn command_line_lists_only_non_default_options() {
+        assert_eq!(command_line("run", 7, &Options::default()), "run --seed 7");
         let options = Options {
             nodes: Some(3),
             seconds: Some(10),
@@ -196,20 +201,20 @@ mod tests {
         };
         let line =
             "run --seed 7 --nodes 3 --virtual-seconds 10 --clients 1 --faults kill-process,reset --skip-faults 1,4-";
-        assert_eq!(command("run", 7, &options), line);
+        assert_eq!(command_line("run", 7, &options), line);
     }
 
     #[test]
-    fn what_is_said_as_json_is_json() {
-        let outcome = Outcome { wrong: vec!["at 1 ms: \"quoted\"\nlines".to_owned()], ..Outcome::default() };
+    fn json_reports_round_trip() {
+        let outcome = Outcome { violations: vec!["at 1 ms: \"quoted\"\nlines".to_owned()], ..Outcome::default() };
         let text = json(3, &Options::default(), &outcome, 1_500_000).to_string();
-        let back: Value = serde_json::from_str(&text).unwrap_or_default();
-        assert_eq!((&back["seed"], &back["cpu_ms"]), (&json!(3), &json!(1.5)));
-        assert_eq!(back["wrong"][0], "at 1 ms: \"quoted\"\nlines");
-        assert_eq!(back["marks"]["flush"], 0);
-        let mut tally = Tally::default();
-        tally.add(3, &outcome, 2, 1);
-        let back: Value = serde_json::from_str(&summary(&tally, 0.5).to_string()).unwrap_or_default();
-        assert_eq!((&back["wrong"][0], &back["marks"]["flush"]["missing"]), (&json!(3), &json!(true)));
+        let parsed: Value = serde_json::from_str(&text).unwrap_or_default();
+        assert_eq!((&parsed["seed"], &parsed["cpu_ms"]), (&json!(3), &json!(1.5)));
+        assert_eq!(parsed["wrong"][0], "at 1 ms: \"quoted\"\nlines");
+        assert_eq!(parsed["marks"]["flush"], 0);
+        let mut totals = Totals::default();
+        totals.add(3, &outcome, 2, 1);
+        let parsed: Value = serde_json::from_str(&summary_json(&totals, 0.5).to_string()).unwrap_or_default();
+        assert_eq!((&parsed["wrong"][0], &parsed["marks"]["flush"]["missing"]), (&json!(3), &json!(true)));
     }
 }

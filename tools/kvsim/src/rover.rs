@@ -10,12 +10,12 @@ use crate::client::value;
 use crate::clients::Clients;
 use crate::clock::MachineClock;
 use crate::cluster::{Cluster, KEYSPACE};
-use crate::dice::{Dice, Stream};
+use crate::dice::{SimRng, Stream};
 use crate::history::History;
-use crate::host::{Parts, VirtualHost};
+use crate::host::{HostParts, VirtualHost};
 use bytes::Bytes;
 use lincheck::{Kind, Outcome};
-use links::Links;
+use links::Connections;
 use ringkv_session::Value;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::FaultDisk;
@@ -37,14 +37,14 @@ use std::sync::Arc;
 const DEADLINE_MS: u32 = 2_000;
 
 /// What was asked and not yet answered, with its place in the history.
-enum Asked {
+enum PendingRequest {
     /// A put, and whom.
     Put(usize, StoreId, ShardId),
     Get(usize),
 }
 
 /// The client.
-pub struct Rover {
+pub struct StaleReadProbe {
     host: VirtualHost,
     map: Arc<ClusterMap>,
     /// What it writes in each shard.
@@ -54,51 +54,51 @@ pub struct Rover {
     id: ClientId,
     level: ReadLevel,
     /// Who was elected, and was not yet asked.
-    elected: RefCell<Vec<(StoreId, ShardId)>>,
-    links: RefCell<Links>,
+    new_leaders: RefCell<Vec<(StoreId, ShardId)>>,
+    conns: RefCell<Connections>,
     /// By number of the request, from 1.
-    asked: RefCell<Vec<Option<Asked>>>,
+    pending: RefCell<Vec<Option<PendingRequest>>>,
 }
 
-impl Rover {
+impl StaleReadProbe {
     /// Goes to work on a machine of its own.
     pub fn start(cluster: &Cluster, clients: &Clients, history: Rc<History>) {
-        let (map, number) = (cluster.map.clone(), clients.number());
+        let (map, number) = (cluster.map.clone(), clients.allocate_number());
         let id = ClientId([number as u8 + 1; 16]);
         let host = host(cluster, number);
-        let rover = Rc::new(Rover {
-            links: RefCell::new(Links::new(host.clone(), &map, id)),
+        let probe = Rc::new(StaleReadProbe {
+            conns: RefCell::new(Connections::new(host.clone(), &map, id)),
             host: host.clone(),
-            keys: key_of_each(&map, "rover").into_iter().map(|(shard, key)| (shard, key.into())).collect(),
+            keys: key_per_shard(&map, "rover").into_iter().map(|(shard, key)| (shard, key.into())).collect(),
             map,
             history,
             number,
             id,
-            level: if cluster.plan.load.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable },
-            elected: RefCell::default(),
-            asked: RefCell::default(),
+            level: if cluster.plan.workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable },
+            new_leaders: RefCell::default(),
+            pending: RefCell::default(),
         });
-        let told = Rc::downgrade(&rover);
-        cluster.watch.when_elected(Rc::new(move |store, shard| {
-            if let Some(rover) = told.upgrade() {
-                rover.elected.borrow_mut().push((store, shard));
-                rover.host.wake();
+        let weak = Rc::downgrade(&probe);
+        cluster.checker.set_election_callback(Rc::new(move |store, shard| {
+            if let Some(probe) = weak.upgrade() {
+                probe.new_leaders.borrow_mut().push((store, shard));
+                probe.host.wake();
             }
         }));
-        host.spawn(async move { rover.drive().await });
+        host.spawn(async move { probe.drive().await });
     }
 
     async fn drive(&self) {
         let mut events = Vec::new();
         loop {
-            let until_ns = self.links.borrow_mut().connect();
+            let until_ns = self.conns.borrow_mut().connect();
             self.host.wait(until_ns).await;
             self.host.take_events(&mut events);
             for event in events.drain(..) {
-                let heard = self.links.borrow_mut().hear(event);
-                heard.into_iter().for_each(|message| self.answered(message));
+                let messages = self.conns.borrow_mut().on_event(event);
+                messages.into_iter().for_each(|message| self.on_reply(message));
             }
-            for (leader, shard) in self.elected.take() {
+            for (leader, shard) in self.new_leaders.take() {
                 self.put(leader, shard);
             }
         }
@@ -114,54 +114,56 @@ impl Rover {
     }
 
     fn put(&self, leader: StoreId, shard: ShardId) {
-        if !self.links.borrow().reach(leader) {
+        if !self.conns.borrow().is_connected(leader) {
             return;
         }
-        let (name, key) = (self.history.name(self.number), self.keys[&shard].clone());
+        let (name, key) = (self.history.unique_name(self.number), self.keys[&shard].clone());
         let value = value(&name, 1);
-        let at = self.history.begin(self.number, &text(&key), Kind::Put, Some(name));
-        let mut asked = self.asked.borrow_mut();
-        asked.push(Some(Asked::Put(at, leader, shard)));
+        let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
+        let mut pending = self.pending.borrow_mut();
+        pending.push(Some(PendingRequest::Put(op_index, leader, shard)));
         // Each is sent once, so all before it are given up.
-        let seq = asked.len() as u64;
+        let seq = pending.len() as u64;
         let expiry_ms = self.host.now().wall_ms + EXPIRY_DEFAULT_MS;
         let op = Operation { seq, expiry_ms, keyspace: KEYSPACE, kind: OpKind::Put, key, value };
         let mut body = Vec::new();
-        let ops = Operations { client: self.id, floor: seq, ops: vec![op] };
+        let ops = Operations { client: self.id, first_open_seq: seq, ops: vec![op] };
         WriteRequest::encode(&self.header(self.shard(shard)), &ops, &mut body);
-        self.links.borrow().send(leader, frame::Kind::Write, seq, &body);
+        self.conns.borrow().send(leader, frame::Kind::Write, seq, &body);
     }
 
     fn get(&self, store: StoreId, shard: &ShardInfo) {
-        if !self.links.borrow().reach(store) {
+        if !self.conns.borrow().is_connected(store) {
             return;
         }
         let key = self.keys[&shard.id].clone();
-        let at = self.history.begin(self.number, &text(&key), Kind::Get, None);
-        let mut asked = self.asked.borrow_mut();
-        asked.push(Some(Asked::Get(at)));
+        let op_index = self.history.begin(self.number, &key_string(&key), Kind::Get, None);
+        let mut pending = self.pending.borrow_mut();
+        pending.push(Some(PendingRequest::Get(op_index)));
         let mut body = Vec::new();
         let keys = std::iter::once((KEYSPACE, &key[..]));
-        ReadRequest::encode_each(&self.header(shard), self.level, keys, &mut body);
-        self.links.borrow().send(store, frame::Kind::Read, asked.len() as u64, &body);
+        ReadRequest::encode_from_iter(&self.header(shard), self.level, keys, &mut body);
+        self.conns.borrow().send(store, frame::Kind::Read, pending.len() as u64, &body);
     }
 
-    fn answered(&self, message: Message) {
-        let asked = self.asked.borrow_mut().get_mut((message.id as usize).wrapping_sub(1)).and_then(Option::take);
-        match asked {
-            Some(Asked::Put(at, leader, shard)) => self.written(at, leader, shard, message.body),
-            Some(Asked::Get(at)) => self.got(at, message.body),
+    fn on_reply(&self, message: Message) {
+        let pending = self.pending.borrow_mut().get_mut((message.id as usize).wrapping_sub(1)).and_then(Option::take);
+        match pending {
+            Some(PendingRequest::Put(op_index, leader, shard)) => {
+                self.on_write_reply(op_index, leader, shard, message.body)
+            }
+            Some(PendingRequest::Get(op_index)) => self.on_read_reply(op_index, message.body),
             None => {}
         }
     }
 
-    fn written(&self, at: usize, leader: StoreId, shard: ShardId, reply: Bytes) {
+    fn on_write_reply(&self, op_index: usize, leader: StoreId, shard: ShardId, reply: Bytes) {
         let (header, results) = decode_write_reply(reply).expect("a put is answered as a put");
         let status = results.first().map_or(header.status, |result| result.status);
         let version = results.first().map(|result| result.version);
         match status.outcome() {
-            status::Outcome::Applied => self.history.end(at, Outcome::Ok, version),
-            status::Outcome::NotApplied => self.history.end(at, Outcome::Failed, None),
+            status::Outcome::Applied => self.history.end(op_index, Outcome::Ok, version),
+            status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
             status::Outcome::Unknown => {}
         }
         let shard = self.shard(shard);
@@ -170,37 +172,39 @@ impl Rover {
         }
     }
 
-    fn got(&self, at: usize, reply: Bytes) {
+    fn on_read_reply(&self, op_index: usize, reply: Bytes) {
         let (_, results) = decode_read_reply(reply).expect("a get is answered as a get").swap_remove(0);
         match results.iter().next() {
             Some(ReadResult::Found { value, version }) => {
-                self.history.got(at, Ok(Some(Value { value, version })));
+                self.history.end_read(op_index, Ok(Some(Value { value, version })));
             }
-            Some(ReadResult::Absent) => drop(self.history.got(at, Ok(None))),
-            Some(ReadResult::AskAgain | ReadResult::Unreadable) | None => self.history.end(at, Outcome::Failed, None),
+            Some(ReadResult::Absent) => drop(self.history.end_read(op_index, Ok(None))),
+            Some(ReadResult::Retry | ReadResult::Unreadable) | None => {
+                self.history.end(op_index, Outcome::Failed, None)
+            }
         }
     }
 }
 
-fn text(key: &Bytes) -> String {
+fn key_string(key: &Bytes) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
 /// Its clocks are right, so that what it writes is not refused for its time.
 fn host(cluster: &Cluster, number: u64) -> VirtualHost {
-    VirtualHost::new(Parts {
+    VirtualHost::new(HostParts {
         exec: cluster.exec.clone(),
         net: cluster.net.clone(),
-        machine: cluster.net.machine(),
-        group: cluster.exec.group(),
+        machine: cluster.net.add_machine(),
+        group: cluster.exec.new_group(),
         clock: Rc::new(MachineClock::new(0, 0, 0)),
         disk: FaultDisk::new(0),
-        dice: Dice::new(cluster.plan.seed, Stream::Client, number << 8),
+        rng: SimRng::new(cluster.plan.seed, Stream::Client, number << 8),
     })
 }
 
 /// A key for each shard.
-pub fn key_of_each(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
+pub fn key_per_shard(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
     let mut keys = BTreeMap::new();
     for key in (0..).map(|n| format!("{name}{n}")) {
         if let Some(shard) = map.shard_of(KEYSPACE, key.as_bytes()) {

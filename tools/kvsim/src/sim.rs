@@ -1,16 +1,16 @@
 //! One run: a cluster under load and faults, then quiet, then judgement.
 
 use crate::audit::lost_writes;
-use crate::client::PATIENT_MS;
+use crate::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::clients::Clients;
-use crate::cluster::{Cluster, Runner, shipped};
-use crate::exec::{Executor, Group};
-use crate::faults::{Caused, Faults};
+use crate::cluster::{Cluster, StoreRunner, production_runner};
+use crate::exec::{Executor, TaskGroup};
+use crate::faults::{FaultInjector, InjectedFault};
 use crate::history::History;
 use crate::load::Caller;
 use crate::plan::{Options, Plan};
 use crate::report;
-use crate::rover::{Rover, key_of_each};
+use crate::rover::{StaleReadProbe, key_per_shard};
 use lincheck::Op;
 use ringkv_core::raft::Role;
 use ringkv_session::ReadLevel;
@@ -22,21 +22,21 @@ use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
 /// How long after the last fault every shard must take writes again, ms.
-const LIVE_MS: u64 = 10_000;
+const LIVENESS_TIMEOUT_MS: u64 = 10_000;
 /// How long all replicas may then take to reach the same state, ns.
-const AGREE_NS: u64 = 10_000 * MS;
+const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
 
 /// Keys that the auditor reads at once: a thousand, one by one, take a store too long whose reads are slow and right.
-const AUDIT_KEYS: usize = 50;
+const AUDIT_BATCH_KEYS: usize = 50;
 /// How often all stores are looked at as a whole, ns.
-const GLANCE_NS: u64 = 1_000 * MS;
+const CHECK_INTERVAL_NS: u64 = 1_000 * MS;
 
 /// How often all replicas' states are digested under load, s.
-const DIGEST_SECONDS: u64 = 10;
+const DIGEST_INTERVAL_S: u64 = 10;
 /// How often it is looked whether the replicas have come to the same index, ns.
-const AGREE_LOOK_NS: u64 = 10 * MS;
+const CONVERGE_POLL_NS: u64 = 10 * MS;
 /// How often a replica whose tree is being repaired is asked for its state again, ns.
-const REPAIR_LOOK_NS: u64 = 500 * MS;
+const REPAIR_POLL_NS: u64 = 500 * MS;
 
 /// What became of a run.
 #[derive(Clone, Debug, Default)]
@@ -44,21 +44,21 @@ pub struct Outcome {
     /// Hash of all that happened.
     pub trace: u64,
     /// What is wrong; empty: nothing.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
     /// Operations asked, and how many of them were acknowledged.
     pub operations: (usize, usize),
     /// Elections won.
     pub elections: usize,
     /// Faults that were caused.
-    pub faults: Vec<Caused>,
+    pub faults: Vec<InjectedFault>,
     /// How long the load lasted, or was to last, ns.
     pub load_ns: u64,
     /// Operations asked within the load, and how many of them were acknowledged.
-    pub in_load: (usize, usize),
+    pub load_operations: (usize, usize),
     /// Clients.
     pub clients: usize,
     /// What stores, logs, clients and disks have counted, in all their lives.
-    pub counts: BTreeMap<String, u64>,
+    pub counters: BTreeMap<String, u64>,
     /// When something is wrong: the last events of the nodes concerned, a line each.
     pub events: Vec<String>,
     /// Polls of tasks.
@@ -71,34 +71,34 @@ pub struct Outcome {
 
 /// Runs a seed. A panic inside is something wrong.
 pub fn run(seed: u64, options: &Options) -> Outcome {
-    run_with(seed, options, shipped())
+    run_with(seed, options, production_runner())
 }
 
 /// As [`run`], with another store.
-pub fn run_with(seed: u64, options: &Options, runner: Runner) -> Outcome {
+pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
     let plan = Plan::new(seed, options);
     let exec = Executor::new(seed);
-    let held = exec.clone();
-    NOW.set(Some(exec.clone()));
-    let run = Run::new(held, plan, runner, options);
+    let sim_exec = exec.clone();
+    CURRENT_EXECUTOR.set(Some(exec.clone()));
+    let run = Simulation::new(sim_exec, plan, runner, options);
     let (cluster, faults) = (run.cluster.clone(), run.faults.clone());
-    let result = catch_unwind(AssertUnwindSafe(move || run.go()));
-    NOW.set(None);
+    let result = catch_unwind(AssertUnwindSafe(move || run.execute()));
+    CURRENT_EXECUTOR.set(None);
     match result {
         Ok(outcome) => outcome,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-            let place = PANICKED.take().unwrap_or_default();
-            let what = format!("at {} ms: panic at {place}: {}", exec.now_ns() / MS, text.unwrap_or_default());
+            let location = PANIC_LOCATION.take().unwrap_or_default();
+            let message = format!("at {} ms: panic at {location}: {}", exec.now_ns() / MS, text.unwrap_or_default());
             Outcome {
                 trace: exec.trace(),
-                events: cluster.events.last(&(0..cluster.plan.nodes).collect()),
-                wrong: vec![what],
+                events: cluster.events.recent(&(0..cluster.plan.nodes).collect()),
+                violations: vec![message],
                 virtual_ns: exec.now_ns(),
-                faults: faults.caused(),
+                faults: faults.injected(),
                 load_ns: cluster.plan.load_ns,
-                clients: cluster.plan.load.clients,
+                clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
         }
@@ -106,96 +106,96 @@ pub fn run_with(seed: u64, options: &Options, runner: Runner) -> Outcome {
 }
 
 thread_local! {
-    static PANICKED: Cell<Option<String>> = const { Cell::new(None) };
-    static NOW: RefCell<Option<Executor>> = const { RefCell::new(None) };
+    static PANIC_LOCATION: Cell<Option<String>> = const { Cell::new(None) };
+    static CURRENT_EXECUTOR: RefCell<Option<Executor>> = const { RefCell::new(None) };
 }
 
 /// Virtual time of the run that this thread is at, ns; 0 when there is none.
 pub fn virtual_now_ns() -> u64 {
-    NOW.with_borrow(|exec| exec.as_ref().map_or(0, Executor::now_ns))
+    CURRENT_EXECUTOR.with_borrow(|exec| exec.as_ref().map_or(0, Executor::now_ns))
 }
 
 /// From now on a panic says nothing at once: where it was is told with the outcome of its run.
-pub fn quiet_panics() {
-    std::panic::set_hook(Box::new(|info| PANICKED.set(info.location().map(|place| place.to_string()))));
+pub fn silence_panics() {
+    std::panic::set_hook(Box::new(|info| PANIC_LOCATION.set(info.location().map(|location| location.to_string()))));
 }
 
-struct Run {
+struct Simulation {
     cluster: Rc<Cluster>,
     history: Rc<History>,
-    world: Group,
+    harness_group: TaskGroup,
     clients: Rc<Clients>,
-    faults: Rc<Faults>,
+    faults: Rc<FaultInjector>,
     /// When to look at all stores again, ns.
-    glance_ns: Cell<u64>,
+    next_check_ns: Cell<u64>,
     /// When to say again how the stores are, ns.
-    tell_ns: Cell<u64>,
+    next_status_ns: Cell<u64>,
     /// When to end though nothing is judged yet, ns.
     stop_ns: u64,
 }
 
-impl Run {
-    fn new(exec: Executor, plan: Plan, runner: Runner, options: &Options) -> Run {
-        let world = exec.group();
+impl Simulation {
+    fn new(exec: Executor, plan: Plan, runner: StoreRunner, options: &Options) -> Simulation {
+        let harness_group = exec.new_group();
         let cluster = Rc::new(Cluster::new(exec.clone(), plan, runner));
-        let history = Rc::new(History::new(exec, cluster.map.clone(), cluster.watch.clone()));
+        let history = Rc::new(History::new(exec, cluster.map.clone(), cluster.checker.clone()));
         let clients = Rc::new(Clients::new(cluster.clone(), history.clone()));
-        let faults = Faults::new(cluster.clone(), clients.clone());
-        Rover::start(&cluster, &clients, history.clone());
-        let tell_ns = Cell::new(if options.verbose { options.quiet_ns } else { u64::MAX });
-        cluster.events.follow(options.follow);
+        let faults = FaultInjector::new(cluster.clone(), clients.clone());
+        StaleReadProbe::start(&cluster, &clients, history.clone());
+        let next_status_ns = Cell::new(if options.verbose { options.quiet_until_ns } else { u64::MAX });
+        cluster.events.set_tracing(options.trace_events);
         let stop_ns = options.until_ns.unwrap_or(u64::MAX);
-        let glance_ns = Cell::new(0);
-        Run { cluster, history, world, clients, faults, glance_ns, tell_ns, stop_ns }
+        let next_check_ns = Cell::new(0);
+        Simulation { cluster, history, harness_group, clients, faults, next_check_ns, next_status_ns, stop_ns }
     }
 
     /// Runs until `done`, something wrong, or a time. Whether it is done.
-    fn until(&self, until_ns: u64, done: impl Fn() -> bool) -> bool {
+    fn run_until(&self, until_ns: u64, done: impl Fn() -> bool) -> bool {
         let exec = &self.cluster.exec;
         loop {
-            exec.drain();
-            self.cluster.net.flush();
-            if exec.now_ns() >= self.glance_ns.get() {
-                self.glance_ns.set(exec.now_ns() + GLANCE_NS);
-                self.cluster.glance();
-                self.history.glance();
-                let seconds = exec.now_ns() / GLANCE_NS;
-                if seconds % DIGEST_SECONDS == DIGEST_SECONDS - 1 {
-                    self.digest(None);
+            exec.run_ready();
+            self.cluster.net.transmit_all();
+            if exec.now_ns() >= self.next_check_ns.get() {
+                self.next_check_ns.set(exec.now_ns() + CHECK_INTERVAL_NS);
+                self.cluster.check_stores();
+                self.history.check_sessions();
+                let seconds = exec.now_ns() / CHECK_INTERVAL_NS;
+                if seconds % DIGEST_INTERVAL_S == DIGEST_INTERVAL_S - 1 {
+                    self.start_digests(None);
                 }
             }
-            if exec.now_ns() >= self.tell_ns.get() {
-                self.tell_ns.set(exec.now_ns() + 1_000 * MS);
-                tell(&self.cluster);
+            if exec.now_ns() >= self.next_status_ns.get() {
+                self.next_status_ns.set(exec.now_ns() + 1_000 * MS);
+                log_status(&self.cluster);
             }
             if done() {
                 return true;
             }
-            if self.cluster.watch.is_wrong() || !exec.advance(until_ns.min(self.stop_ns)) {
+            if self.cluster.checker.has_violations() || !exec.advance(until_ns.min(self.stop_ns)) {
                 return false;
             }
         }
     }
 
-    fn go(self) -> Outcome {
+    fn execute(self) -> Outcome {
         let (cluster, exec) = (&self.cluster, &self.cluster.exec);
         let plan = &cluster.plan;
         (0..plan.nodes).for_each(|n| cluster.start(n));
-        (0..plan.load.clients).for_each(|n| self.clients.start(n));
-        exec.spawn(self.world, self.faults.clone().run(plan.load_ns));
-        self.until(plan.load_ns, || false);
+        (0..plan.workload.clients).for_each(|n| self.clients.start(n));
+        exec.spawn(self.harness_group, self.faults.clone().run(plan.load_ns));
+        self.run_until(plan.load_ns, || false);
         // Beyond the promise nothing has to come back: what was answered must be right all the same.
-        if !cluster.watch.is_wrong() && !self.is_stopped() && !plan.beyond {
+        if !cluster.checker.has_violations() && !self.is_stopped() && !plan.beyond_fault_model {
             self.faults.stop();
-            self.come_to_rest();
+            self.check_recovery();
         }
         if self.is_stopped() {
-            tell(cluster);
+            log_status(cluster);
         }
-        let mut outcome = self.judge();
+        let mut outcome = self.build_outcome();
         cluster.clear();
-        let counts = cluster.counts().into_iter().chain(self.history.counts());
-        outcome.counts = counts.map(|(name, n)| (name.to_owned(), n)).collect();
+        let counts = cluster.counters().into_iter().chain(self.history.counters());
+        outcome.counters = counts.map(|(name, n)| (name.to_owned(), n)).collect();
         outcome
     }
 
@@ -204,123 +204,125 @@ impl Run {
     }
 
     /// The faults are over: every shard takes writes, all that was acknowledged is there, the replicas agree.
-    fn come_to_rest(&self) {
+    fn check_recovery(&self) {
         let (cluster, exec) = (&self.cluster, &self.cluster.exec);
-        let auditor = self.clients.caller(cluster.net.machine(), Some(PATIENT_MS));
-        let (finished, wrong) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
-        let (done, found, caller) = (finished.clone(), wrong.clone(), auditor.clone());
-        let (probes, keys) = (key_of_each(&cluster.map, "probe"), cluster.plan.load.keys);
+        let auditor = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let (finished, violations) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
+        let (done, task_violations, caller) = (finished.clone(), violations.clone(), auditor.clone());
+        let (probes, keys) = (key_per_shard(&cluster.map, "probe"), cluster.plan.workload.keys);
         // A table that rotted may fail the reads that need it.
-        let rotten = cluster.nodes.iter().any(|node| node.damage().tables);
-        let timeout_ms = if rotten { 200 } else { LIVE_MS };
-        exec.spawn(self.world, async move {
-            let begun = exec_now(&caller);
+        let corrupt = cluster.nodes.iter().any(|node| node.corruption().tables);
+        let timeout_ms = if corrupt { 200 } else { LIVENESS_TIMEOUT_MS };
+        exec.spawn(self.harness_group, async move {
+            let started = exec_now(&caller);
             for (shard, key) in probes {
-                let left_ms = LIVE_MS.saturating_sub((exec_now(&caller) - begun) / MS);
+                let left_ms = LIVENESS_TIMEOUT_MS.saturating_sub((exec_now(&caller) - started) / MS);
                 if !caller.put(&key, 1, left_ms.max(1)).await {
-                    found.borrow_mut().push(format!("{shard} takes no writes {LIVE_MS} ms after the last fault"));
+                    task_violations
+                        .borrow_mut()
+                        .push(format!("{shard} takes no writes {LIVENESS_TIMEOUT_MS} ms after the last fault"));
                     break;
                 }
             }
             let keys: Vec<String> = (0..keys).map(|n| format!("k{n}")).collect();
-            for keys in keys.chunks(AUDIT_KEYS) {
+            for keys in keys.chunks(AUDIT_BATCH_KEYS) {
                 let got = caller.get_many(keys, timeout_ms, ReadLevel::Linearizable).await;
-                if let Some(at) = got.iter().position(|got| !got && !rotten) {
-                    found.borrow_mut().push(format!("{} cannot be read though all is quiet", keys[at]));
+                if let Some(at) = got.iter().position(|got| !got && !corrupt) {
+                    task_violations.borrow_mut().push(format!("{} cannot be read though all is quiet", keys[at]));
                     break;
                 }
             }
             done.set(true);
         });
-        let late = exec.now_ns() + 3 * LIVE_MS * MS;
-        if !self.until(late, || finished.get()) && !cluster.watch.is_wrong() && !self.is_stopped() {
-            cluster.watch.wrong("the auditor never had its answers".to_owned());
+        let deadline_ns = exec.now_ns() + 3 * LIVENESS_TIMEOUT_MS * MS;
+        if !self.run_until(deadline_ns, || finished.get()) && !cluster.checker.has_violations() && !self.is_stopped() {
+            cluster.checker.report_violation("the auditor never had its answers".to_owned());
         }
-        wrong.borrow_mut().drain(..).for_each(|what| cluster.watch.wrong(what));
-        if !cluster.watch.is_wrong() && !self.is_stopped() {
-            self.agree();
+        violations.borrow_mut().drain(..).for_each(|message| cluster.checker.report_violation(message));
+        if !cluster.checker.has_violations() && !self.is_stopped() {
+            self.check_convergence();
         }
     }
 
     /// All replicas come to the same applied index, and there to the same state.
-    fn agree(&self) {
-        let (exec, watch, next_ns) = (&self.cluster.exec, &self.cluster.watch, Cell::new(0));
-        let late = exec.now_ns() + AGREE_NS;
-        let agreed = || {
+    fn check_convergence(&self) {
+        let (exec, checker, next_ns) = (&self.cluster.exec, &self.cluster.checker, Cell::new(0));
+        let deadline_ns = exec.now_ns() + CONVERGE_TIMEOUT_NS;
+        let converged = || {
             let due = exec.now_ns() >= next_ns.get();
             if due {
-                next_ns.set(exec.now_ns() + AGREE_LOOK_NS);
+                next_ns.set(exec.now_ns() + CONVERGE_POLL_NS);
             }
-            due && self.disagreement().is_none()
+            due && self.divergence().is_none()
         };
-        if !self.until(late, agreed) {
-            if !watch.is_wrong() && !self.is_stopped() {
-                let what = self.disagreement().unwrap_or_default();
-                watch.wrong(format!("replicas do not come to the same state: {what}"));
+        if !self.run_until(deadline_ns, converged) {
+            if !checker.has_violations() && !self.is_stopped() {
+                let message = self.divergence().unwrap_or_default();
+                checker.report_violation(format!("replicas do not come to the same state: {message}"));
             }
             return;
         }
         next_ns.set(0);
-        let small = || {
+        let wal_bounded = || {
             let due = exec.now_ns() >= next_ns.get();
             if due {
-                next_ns.set(exec.now_ns() + AGREE_LOOK_NS);
+                next_ns.set(exec.now_ns() + CONVERGE_POLL_NS);
             }
-            due && self.cluster.large_log().is_none()
+            due && self.cluster.oversized_wal().is_none()
         };
-        if !self.until(late, small) {
-            let what = self.cluster.large_log().filter(|_| !watch.is_wrong() && !self.is_stopped());
-            return what.into_iter().for_each(|what| watch.wrong(what));
+        if !self.run_until(deadline_ns, wal_bounded) {
+            let message = self.cluster.oversized_wal().filter(|_| !checker.has_violations() && !self.is_stopped());
+            return message.into_iter().for_each(|message| checker.report_violation(message));
         }
-        let left = self.digest(Some(late - REPAIR_LOOK_NS));
-        if !self.until(late, || left.get() == 0) && !watch.is_wrong() && !self.is_stopped() {
-            watch.wrong("the replicas' states cannot be read to their ends".to_owned());
+        let remaining = self.start_digests(Some(deadline_ns - REPAIR_POLL_NS));
+        if !self.run_until(deadline_ns, || remaining.get() == 0) && !checker.has_violations() && !self.is_stopped() {
+            checker.report_violation("the replicas' states cannot be read to their ends".to_owned());
         }
     }
 
     /// Begins to digest all replicas; gives how many are left. `quiet`: nothing fails now, so none may; but a tree that was
     /// found damaged before is being repaired, and has until then.
-    fn digest(&self, quiet: Option<u64>) -> Rc<Cell<usize>> {
+    fn start_digests(&self, repair_deadline_ns: Option<u64>) -> Rc<Cell<usize>> {
         let digests = self.cluster.digests();
-        let left = Rc::new(Cell::new(digests.len()));
+        let remaining = Rc::new(Cell::new(digests.len()));
         for (store, shard, digesting) in digests {
-            let (cluster, left) = (self.cluster.clone(), left.clone());
-            self.cluster.exec.spawn(self.world, async move {
-                let (exec, watch) = (&cluster.exec, &cluster.watch);
+            let (cluster, remaining) = (self.cluster.clone(), remaining.clone());
+            self.cluster.exec.spawn(self.harness_group, async move {
+                let (exec, checker) = (&cluster.exec, &cluster.checker);
                 let mut digest = digesting.await;
-                while digest.is_err() && quiet.is_some_and(|late| exec.now_ns() < late) {
-                    exec.sleep(REPAIR_LOOK_NS).await;
+                while digest.is_err() && repair_deadline_ns.is_some_and(|deadline_ns| exec.now_ns() < deadline_ns) {
+                    exec.sleep(REPAIR_POLL_NS).await;
                     let Some(digesting) = cluster.digest(store, shard) else { continue };
                     digest = digesting.await;
                 }
                 match digest {
-                    Ok(digest) => watch.digested(store, shard, digest),
-                    Err(error) if quiet.is_some() && !cluster.damage_of(store).any => {
-                        watch.wrong(format!("{store} {shard}: its state cannot be read: {error}"));
+                    Ok(digest) => checker.on_digest(store, shard, digest),
+                    Err(error) if repair_deadline_ns.is_some() && !cluster.corruption_of(store).any => {
+                        checker.report_violation(format!("{store} {shard}: its state cannot be read: {error}"));
                     }
                     Err(_) => {}
                 }
-                left.set(left.get() - 1);
+                remaining.set(remaining.get() - 1);
             });
         }
-        left
+        remaining
     }
 
-    fn disagreement(&self) -> Option<String> {
+    fn divergence(&self) -> Option<String> {
         let views = self.cluster.views();
         for shard in &self.cluster.map.shards {
             let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
-            let here: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
+            let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
             // Who is damaged may be out; who leads with damage may be unable to tell the others what they miss.
-            let damaged = |store: StoreId| self.cluster.damage_of(store).any;
-            if here.iter().any(|(id, s)| damaged(*id) && s.role == Role::Leader) {
+            let is_corrupt = |store: StoreId| self.cluster.corruption_of(store).any;
+            if replicas.iter().any(|(id, s)| is_corrupt(*id) && s.role == Role::Leader) {
                 continue;
             }
-            let here: Vec<_> = here.into_iter().filter(|(id, _)| !damaged(*id)).collect();
-            let expected = shard.replicas.iter().filter(|id| !damaged(**id)).count();
-            let applied: BTreeSet<u64> = here.iter().map(|(_, s)| s.applied).collect();
-            if here.len() != expected || applied.len() != 1 {
-                let text: Vec<String> = here
+            let replicas: Vec<_> = replicas.into_iter().filter(|(id, _)| !is_corrupt(*id)).collect();
+            let expected = shard.replicas.iter().filter(|id| !is_corrupt(**id)).count();
+            let applied: BTreeSet<u64> = replicas.iter().map(|(_, s)| s.applied).collect();
+            if replicas.len() != expected || applied.len() != 1 {
+                let text: Vec<String> = replicas
                     .iter()
                     .map(|(id, s)| format!("{id} {:?} t{} applied {}/{}", s.role, s.term, s.applied, s.last_index))
                     .collect();
@@ -330,28 +332,29 @@ impl Run {
         None
     }
 
-    fn judge(&self) -> Outcome {
+    fn build_outcome(&self) -> Outcome {
         let (cluster, plan) = (&self.cluster, &self.cluster.plan);
         let history = self.history.take();
-        let mut wrong = cluster.watch.take_wrong();
+        let mut violations = cluster.checker.take_violations();
         if !self.is_stopped() {
-            wrong.extend(lost_writes(&history));
-            wrong.extend(lincheck::check(&history).findings.iter().map(|finding| finding.to_string()));
+            violations.extend(lost_writes(&history));
+            violations.extend(lincheck::check(&history).findings.iter().map(|finding| finding.to_string()));
         }
         let acknowledged = |ops: &mut dyn Iterator<Item = &Op>| {
             ops.fold((0, 0), |(n, ok), op| (n + 1, ok + usize::from(op.outcome == lincheck::Outcome::Ok)))
         };
-        let events = if wrong.is_empty() { Vec::new() } else { report::last_events(cluster, &history, &wrong) };
+        let events =
+            if violations.is_empty() { Vec::new() } else { report::recent_events(cluster, &history, &violations) };
         Outcome {
             trace: cluster.exec.trace(),
-            wrong,
+            violations,
             operations: acknowledged(&mut history.iter()),
-            elections: cluster.watch.elections(),
-            faults: self.faults.caused(),
+            elections: cluster.checker.elections(),
+            faults: self.faults.injected(),
             load_ns: plan.load_ns,
-            in_load: acknowledged(&mut history.iter().filter(|op| op.call < plan.load_ns)),
-            clients: plan.load.clients,
-            counts: BTreeMap::new(),
+            load_operations: acknowledged(&mut history.iter().filter(|op| op.call < plan.load_ns)),
+            clients: plan.workload.clients,
+            counters: BTreeMap::new(),
             events,
             polls: cluster.exec.polls(),
             virtual_ns: cluster.exec.now_ns(),
@@ -361,7 +364,7 @@ impl Run {
 }
 
 /// Says how the stores are. No task does it: it must not disturb the run.
-fn tell(cluster: &Cluster) {
+fn log_status(cluster: &Cluster) {
     tracing::info!(target: "kvsim", "{} connections", cluster.net.connections());
     for (n, _) in cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_up()) {
         tracing::info!(target: "kvsim", "n{}: down", n + 1);

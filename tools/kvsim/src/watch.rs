@@ -18,79 +18,79 @@ mod tests;
 
 use crate::events::Events;
 use crate::exec::Executor;
-use applied::Applied;
+use applied::AppliedLog;
 use bytes::Bytes;
-use group::Group;
-use look::Look;
-use platter::{Platter, Platters};
+use group::RaftGroup;
+use look::ReplicaView;
+use platter::{DiskState, DiskStates};
 use ringkv_core::raft::{Raft, Role};
-use ringkv_session::Held;
-use ringkv_shard::config::{Budgets, StoreConfig, StoreView};
+use ringkv_session::QueueDepths;
+use ringkv_shard::config::{StoreConfig, StoreLimits, StoreView};
 use ringkv_shard::digest::Digest;
-use ringkv_shard::witness::Witness;
+use ringkv_shard::witness::StoreObserver;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::peer::PeerMessage;
-use states::States;
+use states::Digests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// One life of a store.
-pub type Life = (StoreId, u32);
+pub type StoreRun = (StoreId, u32);
 
 #[derive(Default)]
 struct State {
-    groups: BTreeMap<ShardId, Group>,
-    applied: BTreeMap<ShardId, Applied>,
+    groups: BTreeMap<ShardId, RaftGroup>,
+    applied: BTreeMap<ShardId, AppliedLog>,
     /// The last index that each replica applied in its present life.
-    reached: BTreeMap<(StoreId, ShardId), u64>,
-    platters: Platters,
-    states: States,
-    wrong: Vec<String>,
+    applied_index: BTreeMap<(StoreId, ShardId), u64>,
+    disk_states: DiskStates,
+    digests: Digests,
+    violations: Vec<String>,
 }
 
 /// Sees every step, every write that becomes durable and every promise that leaves a store.
-pub struct Watch {
+pub struct Checker {
     exec: Executor,
     events: Rc<Events>,
     state: RefCell<State>,
-    elected: RefCell<Option<Elected>>,
+    on_elected: RefCell<Option<ElectionCallback>>,
 }
 
 /// Hears who was elected to lead what.
-pub type Elected = Rc<dyn Fn(StoreId, ShardId)>;
+pub type ElectionCallback = Rc<dyn Fn(StoreId, ShardId)>;
 
-impl Watch {
+impl Checker {
     /// Has seen nothing. `events` hears of every new role.
-    pub fn new(exec: Executor, events: Rc<Events>) -> Watch {
-        Watch { exec, events, state: RefCell::default(), elected: RefCell::default() }
+    pub fn new(exec: Executor, events: Rc<Events>) -> Checker {
+        Checker { exec, events, state: RefCell::default(), on_elected: RefCell::default() }
     }
 
     /// From now on `elected` hears of every new leader.
-    pub fn when_elected(&self, elected: Elected) {
-        *self.elected.borrow_mut() = Some(elected);
+    pub fn set_election_callback(&self, elected: ElectionCallback) {
+        *self.on_elected.borrow_mut() = Some(elected);
     }
 
     /// Something is wrong.
-    pub fn wrong(&self, what: String) {
+    pub fn report_violation(&self, message: String) {
         let ms = self.exec.now_ns() / 1_000_000;
-        self.state.borrow_mut().wrong.push(format!("at {ms} ms: {what}"));
+        self.state.borrow_mut().violations.push(format!("at {ms} ms: {message}"));
     }
 
-    fn all_wrong(&self, found: Vec<String>) {
-        found.into_iter().for_each(|what| self.wrong(what));
+    fn report_violations(&self, violations: Vec<String>) {
+        violations.into_iter().for_each(|message| self.report_violation(message));
     }
 
     /// Whether something is wrong.
-    pub fn is_wrong(&self) -> bool {
-        !self.state.borrow().wrong.is_empty()
+    pub fn has_violations(&self) -> bool {
+        !self.state.borrow().violations.is_empty()
     }
 
     /// All that is wrong.
-    pub fn take_wrong(&self) -> Vec<String> {
-        std::mem::take(&mut self.state.borrow_mut().wrong)
+    pub fn take_violations(&self) -> Vec<String> {
+        std::mem::take(&mut self.state.borrow_mut().violations)
     }
 
     /// Elections that somebody won.
@@ -100,138 +100,139 @@ impl Watch {
 
     /// Index of the last entry that anybody applied.
     pub fn last_applied(&self, shard: ShardId) -> u64 {
-        self.state.borrow().applied.get(&shard).map_or(0, Applied::last)
+        self.state.borrow().applied.get(&shard).map_or(0, AppliedLog::last_index)
     }
 
     /// A store begins a life, on the disk that it had; `config` as it is given to it. Gives the eyes of this life.
-    pub fn begins(self: &Rc<Watch>, life: Life, config: &StoreConfig) -> Rc<dyn Witness> {
+    pub fn on_store_start(self: &Rc<Checker>, run: StoreRun, config: &StoreConfig) -> Rc<dyn StoreObserver> {
         let mut state = self.state.borrow_mut();
-        state.platters.entry(life.0).or_insert_with(|| Platter::new(config.log_identity())).begins();
-        state.reached.retain(|(store, _), _| *store != life.0);
-        Rc::new(Eyes { watch: self.clone(), life })
+        state.disk_states.entry(run.0).or_insert_with(|| DiskState::new(config.wal_identity())).on_store_start();
+        state.applied_index.retain(|(store, _), _| *store != run.0);
+        Rc::new(CheckerHook { checker: self.clone(), run })
     }
 
     /// A write to a file of a store's log is durable, as the disk tells.
-    pub fn durable(&self, store: StoreId, file: &str, offset: u64, bytes: &[u8]) {
-        if let Some(platter) = self.state.borrow_mut().platters.get_mut(&store) {
-            platter.wrote(file, offset, bytes);
+    pub fn on_wal_synced(&self, store: StoreId, file: &str, offset: u64, bytes: &[u8]) {
+        if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
+            disk_state.on_synced(file, offset, bytes);
         }
     }
 
     /// A store's log or manifest was damaged in silence, or wiped: from now on it is held to no promise about what is durable. Wrong
     /// data is wrong all the same.
-    pub fn log_damaged(&self, store: StoreId) {
-        if let Some(platter) = self.state.borrow_mut().platters.get_mut(&store) {
-            platter.damaged = true;
+    pub fn mark_wal_corrupt(&self, store: StoreId) {
+        if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
+            disk_state.corrupt = true;
         }
     }
 
     /// A store hands whole frames to the network, for another store.
-    pub fn says(&self, from: StoreId, to: StoreId, frames: &Bytes) {
-        let promises = wire::promises(frames);
+    pub fn on_send(&self, from: StoreId, to: StoreId, frames: &Bytes) {
+        let promises = wire::votes_and_acks(frames);
         if promises.is_empty() {
             return;
         }
         let state = self.state.borrow();
-        let judge = |message: &PeerMessage| {
-            let (platter, group) = (state.platters.get(&from)?, state.groups.get(&message.shard)?);
-            wire::judge(from, to, message, platter, group)
+        let check = |message: &PeerMessage| {
+            let (disk_state, group) = (state.disk_states.get(&from)?, state.groups.get(&message.shard)?);
+            wire::check_persisted(from, to, message, disk_state, group)
         };
-        let found: Vec<String> = promises.iter().filter_map(judge).collect();
+        let violations: Vec<String> = promises.iter().filter_map(check).collect();
         drop(state);
-        self.all_wrong(found);
+        self.report_violations(violations);
     }
 
     /// A replica's whole state came to this.
-    pub fn digested(&self, store: StoreId, shard: ShardId, digest: Digest) {
-        let found = self.state.borrow_mut().states.came_to(store, shard, digest);
-        found.into_iter().for_each(|what| self.wrong(what));
+    pub fn on_digest(&self, store: StoreId, shard: ShardId, digest: Digest) {
+        let found = self.state.borrow_mut().digests.check(store, shard, digest);
+        found.into_iter().for_each(|message| self.report_violation(message));
     }
 
     /// A client's session between two turns, of whose calls `asked` are waited for, in a cluster of so many stores.
-    pub fn session_glanced(&self, held: &Held, asked: usize, stores: usize) {
-        self.all_wrong(bounds::session_beyond(held, asked, stores));
+    pub fn check_session(&self, depths: &QueueDepths, pending: usize, stores: usize) {
+        self.report_violations(bounds::check_session_bounds(depths, pending, stores));
     }
 
     /// What is wrong with a log that takes so many bytes of its disk at rest.
-    pub fn log_at_rest(&self, store: StoreId, bytes: u64, budgets: &Budgets) -> Option<String> {
-        bounds::log_beyond(bytes, budgets).map(|what| format!("{store}: {what}"))
+    pub fn check_idle_wal(&self, store: StoreId, bytes: u64, limits: &StoreLimits) -> Option<String> {
+        bounds::check_wal_size(bytes, limits).map(|message| format!("{store}: {message}"))
     }
 
     /// A store between two turns; now and then is enough.
-    pub fn glanced(&self, life: Life, view: &StoreView, budgets: &Budgets) {
-        let mut found = self.state.borrow_mut().glanced(life, view);
-        found.extend(bounds::beyond(view, budgets));
-        self.all_wrong(found);
+    pub fn check_store(&self, run: StoreRun, view: &StoreView, limits: &StoreLimits) {
+        let mut violations = self.state.borrow_mut().check_store(run, view);
+        violations.extend(bounds::check_store_bounds(view, limits));
+        self.report_violations(violations);
     }
 }
 
 impl State {
-    fn group(&mut self, shard: ShardId) -> (&mut Group, &mut Platters) {
-        (self.groups.entry(shard).or_insert_with(|| Group::new(shard)), &mut self.platters)
+    fn group(&mut self, shard: ShardId) -> (&mut RaftGroup, &mut DiskStates) {
+        (self.groups.entry(shard).or_insert_with(|| RaftGroup::new(shard)), &mut self.disk_states)
     }
 
-    fn opened(&mut self, life: Life, shard: ShardId, look: &dyn Look) -> Vec<String> {
-        let (group, platters) = self.group(shard);
-        let mut wrong = Vec::new();
-        if let Some(platter) = platters.get_mut(&life.0) {
-            let found = platter.opened(shard, look, |index| group.committed(index));
-            wrong.extend(found.into_iter().map(|what| format!("Promises survive: {} {shard}: {what}", life.0)));
+    fn on_open(&mut self, run: StoreRun, shard: ShardId, view: &dyn ReplicaView) -> Vec<String> {
+        let (group, disk_states) = self.group(shard);
+        let mut violations = Vec::new();
+        if let Some(disk_state) = disk_states.get_mut(&run.0) {
+            let found = disk_state.on_open(shard, view, |index| group.committed_term(index));
+            violations
+                .extend(found.into_iter().map(|message| format!("Promises survive: {} {shard}: {message}", run.0)));
         }
-        wrong.extend(group.opened(life, look, platters));
-        let applied = look.seen().commit;
-        self.reached.insert((life.0, shard), applied);
-        wrong
+        violations.extend(group.on_open(run, view, disk_states));
+        let applied = view.summary().commit;
+        self.applied_index.insert((run.0, shard), applied);
+        violations
     }
 
-    fn applied(&mut self, store: StoreId, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
+    fn on_apply(&mut self, store: StoreId, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
         let (shard, index) = (entry.shard, entry.index);
-        let reached = self.reached.entry((store, shard)).or_default();
-        let again =
+        let reached = self.applied_index.entry((store, shard)).or_default();
+        let duplicate =
             (index <= *reached).then(|| format!("{store} applied {shard} index {index} again, after {reached}"));
         *reached = index;
-        let mut wrong = self.applied.entry(shard).or_default().applied(entry, results);
-        wrong.extend(again);
-        wrong
+        let mut violations = self.applied.entry(shard).or_default().on_apply(entry, results);
+        violations.extend(duplicate);
+        violations
     }
 }
 
 /// Looks on one life of a store.
-struct Eyes {
-    watch: Rc<Watch>,
-    life: Life,
+struct CheckerHook {
+    checker: Rc<Checker>,
+    run: StoreRun,
 }
 
-impl Witness for Eyes {
-    fn opened(&self, raft: &Raft) {
-        let found = self.watch.state.borrow_mut().opened(self.life, raft.shard(), raft);
-        self.watch.all_wrong(found);
+impl StoreObserver for CheckerHook {
+    fn on_open(&self, raft: &Raft) {
+        let found = self.checker.state.borrow_mut().on_open(self.run, raft.shard(), raft);
+        self.checker.report_violations(found);
     }
 
-    fn stepped(&self, raft: &Raft) {
-        let (found, turned) = {
-            let mut state = self.watch.state.borrow_mut();
-            let (group, platters) = state.group(raft.shard());
-            (group.stepped(self.life, raft, platters), group.turned.take())
+    fn on_step(&self, raft: &Raft) {
+        let (violations, role_change) = {
+            let mut state = self.checker.state.borrow_mut();
+            let (group, disk_states) = state.group(raft.shard());
+            (group.on_step(self.run, raft, disk_states), group.role_change.take())
         };
-        if let Some((role, term)) = turned {
-            self.watch.events.turned(self.life.0, raft.shard(), role, term);
-            if let (Role::Leader, Some(elected)) = (role, &*self.watch.elected.borrow()) {
-                elected(self.life.0, raft.shard());
+        if let Some((role, term)) = role_change {
+            self.checker.events.role_changed(self.run.0, raft.shard(), role, term);
+            if let (Role::Leader, Some(elected)) = (role, &*self.checker.on_elected.borrow()) {
+                elected(self.run.0, raft.shard());
             }
         }
-        self.watch.all_wrong(found);
+        self.checker.report_violations(violations);
     }
 
-    fn applied(&self, entry: &Entry, results: &[WriteResult]) {
-        self.watch.exec.note(entry.index << 32 | u64::from(entry.body_crc));
-        let found = self.watch.state.borrow_mut().applied(self.life.0, entry, results);
-        self.watch.all_wrong(found);
+    fn on_apply(&self, entry: &Entry, results: &[WriteResult]) {
+        self.checker.exec.add_to_trace(entry.index << 32 | u64::from(entry.body_crc));
+        let found = self.checker.state.borrow_mut().on_apply(self.run.0, entry, results);
+        self.checker.report_violations(found);
     }
 
-    fn flushed(&self, shard: ShardId, index: u64) {
-        if let Some(platter) = self.watch.state.borrow_mut().platters.get_mut(&self.life.0) {
-            platter.flushed(shard, index);
+    fn on_flush(&self, shard: ShardId, index: u64) {
+        if let Some(disk_state) = self.checker.state.borrow_mut().disk_states.get_mut(&self.run.0) {
+            disk_state.on_flush(shard, index);
         }
     }
 }

@@ -6,46 +6,46 @@
 use kvsim::plan::Options;
 use kvsim::sim::run;
 
-fn clean(seed: u64) {
-    clean_for(seed, 10);
+fn assert_passes(seed: u64) {
+    assert_passes_for(seed, 10);
 }
 
-fn clean_for(seed: u64, seconds: u64) {
+fn assert_passes_for(seed: u64, seconds: u64) {
     let options = Options { seconds: Some(seconds), ..Options::default() };
-    assert_eq!(run(seed, &options).wrong, Vec::<String>::new(), "seed {seed}");
+    assert_eq!(run(seed, &options).violations, Vec::<String>::new(), "seed {seed}");
 }
 
 /// A follower that held a snapshot's last entry, not yet applied, said that it had installed what it had applied: below the
 /// leader's floor. It was offered the same snapshot for ever.
 #[test]
-fn a_follower_that_holds_the_snapshots_last_entry_goes_on_behind_it() {
-    clean(1054);
+fn follower_with_the_snapshots_last_entry_resumes_replication() {
+    assert_passes(1054);
 }
 
 /// The log was poisoned while a snapshot was being installed: the store then raised its applied index past a Raft that had
 /// retired, and said that it had installed.
 #[test]
-fn a_store_that_failed_while_installing_acknowledges_nothing() {
-    clean(2119);
+fn failure_during_snapshot_install_sends_no_ack() {
+    assert_passes(2119);
 }
 
 /// The log was poisoned while a snapshot was being installed: the tree was new and the index old, and the digest of both was taken
 /// for a state. Nobody was served from it.
 #[test]
-fn a_store_that_failed_while_installing_is_not_digested() {
-    clean_for(2_002_682, 31);
+fn failure_during_snapshot_install_yields_no_digest() {
+    assert_passes_for(2_002_682, 31);
 }
 
 /// A follower was killed while it fetched a snapshot. Started again it knew of no offer, and its leader took it for a slow
 /// one: for 11 s it got neither entries nor tables.
 #[test]
-fn a_follower_that_starts_again_is_offered_its_snapshot_again() {
-    clean_for(200_018, 60);
+fn restarted_follower_is_offered_the_snapshot_again() {
+    assert_passes_for(200_018, 60);
 }
 
 /// A short write poisoned the log while it was cared for. The store, which had nothing to commit, did not say that it had failed, and
 /// so nobody started it again.
 #[test]
-fn a_quiet_store_says_at_once_that_its_log_is_poisoned() {
-    assert_eq!(run(9, &Options { tiny: true, ..Options::default() }).wrong, Vec::<String>::new());
+fn idle_store_reports_a_poisoned_wal_immediately() {
+    assert_eq!(run(9, &Options { tiny_limits: true, ..Options::default() }).violations, Vec::<String>::new());
 }

@@ -74,7 +74,7 @@ pub enum HistoryError {
 
 impl Op {
     /// What is wrong with it by itself.
-    fn fault(&self) -> Option<&'static str> {
+    fn validation_error(&self) -> Option<&'static str> {
         match (self.kind, self.outcome) {
             (Kind::Put, _) if self.value.is_none() => Some("a put without a value"),
             (Kind::Delete, _) if self.value.is_some() => Some("a delete with a value"),
@@ -96,17 +96,17 @@ impl Op {
 }
 
 /// Reads a whole history.
-pub fn read(from: impl BufRead) -> Result<Vec<Op>, HistoryError> {
+pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
     let mut ops = Vec::new();
-    for (number, line) in from.lines().enumerate() {
+    for (number, line) in reader.lines().enumerate() {
         let (line, number) = (line?, number + 1);
         if line.trim().is_empty() {
             continue;
         }
-        let wrong = |cause: String| HistoryError::Line { line: number, cause };
-        let op: Op = serde_json::from_str(&line).map_err(|e| wrong(e.to_string()))?;
-        if let Some(fault) = op.fault() {
-            return Err(wrong(fault.to_owned()));
+        let line_error = |cause: String| HistoryError::Line { line: number, cause };
+        let op: Op = serde_json::from_str(&line).map_err(|e| line_error(e.to_string()))?;
+        if let Some(fault) = op.validation_error() {
+            return Err(line_error(fault.to_owned()));
         }
         ops.push(op);
     }
@@ -114,10 +114,10 @@ pub fn read(from: impl BufRead) -> Result<Vec<Op>, HistoryError> {
 }
 
 /// Writes a history.
-pub fn write(ops: &[Op], mut to: impl Write) -> io::Result<()> {
+pub fn write(ops: &[Op], mut writer: impl Write) -> io::Result<()> {
     for op in ops {
-        serde_json::to_writer(&mut to, op)?;
-        to.write_all(b"\n")?;
+        serde_json::to_writer(&mut writer, op)?;
+        writer.write_all(b"\n")?;
     }
-    to.flush()
+    writer.flush()
 }

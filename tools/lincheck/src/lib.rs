@@ -41,4 +41,4 @@ mod versions;
 
 pub use check::{Finding, Report, check, check_with};
 pub use history::{HistoryError, Kind, Op, Outcome, read, write};
-pub use spoil::Spoil;
+pub use spoil::Mutation;

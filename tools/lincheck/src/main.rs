@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::Parser;
-use lincheck::{Op, Report, Spoil};
+use lincheck::{Mutation, Op, Report};
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
@@ -35,8 +35,8 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let mut worst = 0;
     for file in &args.files {
-        let judged = if args.canary { canaries(file) } else { judge(file, args.show, args.json) };
-        let code = match judged {
+        let result = if args.canary { check_canaries(file) } else { check_file(file, args.show, args.json) };
+        let code = match result {
             Ok(code) => code,
             Err(error) => {
                 eprintln!("lincheck: {error:#}");
@@ -59,26 +59,26 @@ fn read(file: &Path) -> anyhow::Result<Vec<Op>> {
 }
 
 /// Whether each way of spoiling the history is noticed.
-fn canaries(file: &Path) -> anyhow::Result<u8> {
+fn check_canaries(file: &Path) -> anyhow::Result<u8> {
     let (name, history) = (file.display(), read(file)?);
     let mut worst = 0;
-    for spoil in Spoil::ALL {
-        let (code, what) = match spoil.apply(&history).map(|spoilt| lincheck::check(&spoilt).is_wrong()) {
+    for mutation in Mutation::ALL {
+        let (code, verdict) = match mutation.apply(&history).map(|mutated| lincheck::check(&mutated).has_violation()) {
             Some(true) => (0, "rejected"),
             Some(false) => (1, "ACCEPTED"),
             None => (2, "no place for it"),
         };
-        println!("{name}: canary {spoil:?}: {what}");
+        println!("{name}: canary {mutation:?}: {verdict}");
         worst = if worst == 1 || code == 1 { 1 } else { worst.max(code) };
     }
     Ok(worst)
 }
 
-fn judge(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
+fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
     let history = read(file)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let report = lincheck::check(&history);
-    let (code, verdict) = match (report.is_ok(), report.is_wrong()) {
+    let (code, verdict) = match (report.is_ok(), report.has_violation()) {
         (true, _) => (0, "ok"),
         (false, true) => (1, "wrong"),
         (false, false) => (2, "undecided"),
@@ -92,16 +92,16 @@ fn judge(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
         println!("{line}");
         return Ok(code);
     }
-    tell(&file.display().to_string(), &report, show, begun.elapsed());
+    print_report(&file.display().to_string(), &report, show, started.elapsed());
     Ok(code)
 }
 
-fn tell(name: &str, report: &Report, show: usize, spent: Duration) {
+fn print_report(name: &str, report: &Report, show: usize, elapsed: Duration) {
     let (operations, keys) = (report.operations, report.keys);
     if report.is_ok() {
-        return println!("{name}: OK: {operations} operations on {keys} keys are linearizable ({spent:.1?})");
+        return println!("{name}: OK: {operations} operations on {keys} keys are linearizable ({elapsed:.1?})");
     }
-    println!("{name}: {} findings in {operations} operations on {keys} keys ({spent:.1?})", report.findings.len());
+    println!("{name}: {} findings in {operations} operations on {keys} keys ({elapsed:.1?})", report.findings.len());
     for finding in report.findings.iter().take(show) {
         print!("{finding}");
     }

@@ -24,23 +24,23 @@ pub(crate) enum Action {
 
 /// A required operation.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Item {
+pub(crate) struct RequiredOp {
     pub call: u64,
     pub ret: u64,
     pub action: Action,
     /// Writes are tried in this order first: the version when there is one.
-    pub hint: u64,
+    pub priority: u64,
 }
 
 /// One register's history.
 pub(crate) struct Problem {
-    pub required: Vec<Item>,
+    pub required: Vec<RequiredOp>,
     /// Optional writes: (value, call).
     pub optional: Vec<(ValueId, u64)>,
     /// Values are numbered below this.
-    pub values: usize,
+    pub value_count: usize,
     /// Whether the register may hold anything at first (else it is absent).
-    pub any_start: bool,
+    pub any_initial_value: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,8 @@ pub(crate) enum Verdict {
 }
 
 /// Decides `problem`, looking at no more than `steps` sets.
-pub(crate) fn decide(problem: &Problem, steps: u64) -> Verdict {
-    Search::new(problem).run(steps)
+pub(crate) fn decide(problem: &Problem, max_steps: u64) -> Verdict {
+    Search::new(problem).run(max_steps)
 }
 
 #[derive(Clone, Copy)]
@@ -68,13 +68,13 @@ enum Move {
     Assume(ValueId),
 }
 
-enum Done {
-    Lifted(usize),
+enum UndoEntry {
+    Linearized(usize),
     Optional(ValueId),
 }
 
 struct Frame {
-    mark: usize,
+    trail_len: usize,
     state: ValueId,
     moves: Vec<Move>,
     next: usize,
@@ -86,14 +86,14 @@ struct Search<'p> {
     next: Vec<u32>,
     prev: Vec<u32>,
     end: u32,
-    taken: Vec<u64>,
-    left: usize,
+    linearized: Vec<u64>,
+    remaining: usize,
     readers: Vec<u32>,
     writers: Vec<u32>,
     /// Per value: calls of its optional writes, ascending, and how many are used.
     optional: Vec<(Vec<u64>, usize)>,
-    trail: Vec<Done>,
-    seen: HashSet<Box<[u64]>>,
+    trail: Vec<UndoEntry>,
+    visited: HashSet<Box<[u64]>>,
 }
 
 impl<'p> Search<'p> {
@@ -117,54 +117,54 @@ impl<'p> Search<'p> {
         next[last as usize] = end;
         prev[end as usize] = last;
         // Two values beyond the history's own: "unread" and "anything".
-        let (mut readers, mut writers) = (vec![0; problem.values + 2], vec![0; problem.values + 2]);
+        let (mut readers, mut writers) = (vec![0; problem.value_count + 2], vec![0; problem.value_count + 2]);
         for item in &problem.required {
             match item.action {
                 Action::Write(v) => writers[v as usize] += 1,
                 Action::Read(v) => readers[v as usize] += 1,
             }
         }
-        let mut optional = vec![(Vec::new(), 0); problem.values];
+        let mut optional = vec![(Vec::new(), 0); problem.value_count];
         for &(v, call) in problem.optional.iter().filter(|(v, _)| readers[*v as usize] > 0) {
             writers[v as usize] += 1;
             optional[v as usize].0.push(call);
         }
         optional.iter_mut().for_each(|(calls, _)| calls.sort_unstable());
-        let taken = vec![0; n.div_ceil(64)];
-        let (trail, seen) = (Vec::new(), HashSet::new());
-        Search { problem, next, prev, end, taken, left: n, readers, writers, optional, trail, seen }
+        let linearized = vec![0; n.div_ceil(64)];
+        let (trail, visited) = (Vec::new(), HashSet::new());
+        Search { problem, next, prev, end, linearized, remaining: n, readers, writers, optional, trail, visited }
     }
 
     /// The value that nobody has yet to read.
-    fn unread(&self) -> ValueId {
-        self.problem.values as ValueId
+    fn unread_value(&self) -> ValueId {
+        self.problem.value_count as ValueId
     }
     /// Any value: only at the start.
-    fn anything(&self) -> ValueId {
-        self.problem.values as ValueId + 1
+    fn any_value(&self) -> ValueId {
+        self.problem.value_count as ValueId + 1
     }
 
-    fn run(mut self, steps: u64) -> Verdict {
+    fn run(mut self, max_steps: u64) -> Verdict {
         let mut stack: Vec<Frame> = Vec::new();
-        let mut state = if self.problem.any_start { self.anything() } else { ABSENT };
-        for _ in 0..steps {
-            self.settle(state);
-            if self.left == 0 {
+        let mut state = if self.problem.any_initial_value { self.any_value() } else { ABSENT };
+        for _ in 0..max_steps {
+            self.take_matching_reads(state);
+            if self.remaining == 0 {
                 return Verdict::Linearizable;
             }
-            if self.remember(state) {
+            if self.mark_visited(state) {
                 let moves = self.moves(state);
-                stack.push(Frame { mark: self.trail.len(), state, moves, next: 0 });
+                stack.push(Frame { trail_len: self.trail.len(), state, moves, next: 0 });
             }
             state = loop {
                 let Some(frame) = stack.last_mut() else { return Verdict::Violation };
-                self.undo(frame.mark);
+                self.undo(frame.trail_len);
                 let Some(&chosen) = frame.moves.get(frame.next) else {
                     stack.pop();
                     continue;
                 };
                 frame.next += 1;
-                if let Some(state) = self.play(chosen, frame.state) {
+                if let Some(state) = self.apply_move(chosen, frame.state) {
                     break state;
                 }
             };
@@ -194,7 +194,7 @@ impl<'p> Search<'p> {
     }
 
     /// Takes every read that fits (fact 1).
-    fn settle(&mut self, state: ValueId) {
+    fn take_matching_reads(&mut self, state: ValueId) {
         self.take_all(|_, action| matches!(action, Action::Read(v) if v == state));
     }
 
@@ -202,7 +202,7 @@ impl<'p> Search<'p> {
         loop {
             let found = self.available().find(|&i| wanted(self, self.problem.required[i].action));
             let Some(i) = found else { return };
-            self.lift(i);
+            self.linearize(i);
         }
     }
 
@@ -214,31 +214,31 @@ impl<'p> Search<'p> {
         for i in self.available() {
             let item = &self.problem.required[i];
             match item.action {
-                Action::Write(v) if self.readers[v as usize] > 0 => moves.push((item.hint, Move::Write(i))),
-                Action::Write(_) => unread = Some(unread.unwrap_or(u64::MAX).min(item.hint)),
+                Action::Write(v) if self.readers[v as usize] > 0 => moves.push((item.priority, Move::Write(i))),
+                Action::Write(_) => unread = Some(unread.unwrap_or(u64::MAX).min(item.priority)),
                 Action::Read(v) if !tried.contains(&v) => {
                     tried.push(v);
                     let (calls, used) = &self.optional[v as usize];
                     if calls.get(*used).is_some_and(|&call| call <= frontier) {
-                        moves.push((item.hint, Move::Optional(i)));
+                        moves.push((item.priority, Move::Optional(i)));
                     }
-                    if state == self.anything() {
+                    if state == self.any_value() {
                         moves.push((0, Move::Assume(v)));
                     }
                 }
                 Action::Read(_) => {}
             }
         }
-        moves.extend(unread.map(|hint| (hint, Move::Unread)));
+        moves.extend(unread.map(|priority| (priority, Move::Unread)));
         moves.sort_by_key(|m| m.0);
         moves.into_iter().map(|m| m.1).collect()
     }
 
     /// Makes a move; `None` when it cannot lead anywhere.
-    fn play(&mut self, chosen: Move, from: ValueId) -> Option<ValueId> {
+    fn apply_move(&mut self, chosen: Move, from: ValueId) -> Option<ValueId> {
         let to = match chosen {
             Move::Assume(v) => return Some(v),
-            Move::Unread => self.unread(),
+            Move::Unread => self.unread_value(),
             Move::Write(i) | Move::Optional(i) => match self.problem.required[i].action {
                 Action::Write(v) | Action::Read(v) => v,
             },
@@ -247,14 +247,14 @@ impl<'p> Search<'p> {
         if to != from && overwritten {
             return None; // fact 4
         }
-        self.absorb();
+        self.take_unread_writes();
         match chosen {
-            Move::Write(i) => self.lift(i),
+            Move::Write(i) => self.linearize(i),
             Move::Optional(i) => {
                 self.optional[to as usize].1 += 1;
                 self.writers[to as usize] -= 1;
-                self.trail.push(Done::Optional(to));
-                self.lift(i);
+                self.trail.push(UndoEntry::Optional(to));
+                self.linearize(i);
             }
             Move::Unread | Move::Assume(_) => {}
         }
@@ -262,20 +262,20 @@ impl<'p> Search<'p> {
     }
 
     /// Takes every available write that nobody has yet to read (fact 3).
-    fn absorb(&mut self) {
+    fn take_unread_writes(&mut self) {
         self.take_all(|s, action| matches!(action, Action::Write(v) if s.readers[v as usize] == 0));
     }
 
-    fn lift(&mut self, i: usize) {
+    fn linearize(&mut self, i: usize) {
         for node in [2 * i + 1, 2 * i + 2] {
             let (p, n) = (self.prev[node], self.next[node]);
             self.next[p as usize] = n;
             self.prev[n as usize] = p;
         }
         *self.counter(i) -= 1;
-        self.taken[i / 64] |= 1 << (i % 64);
-        self.left -= 1;
-        self.trail.push(Done::Lifted(i));
+        self.linearized[i / 64] |= 1 << (i % 64);
+        self.remaining -= 1;
+        self.trail.push(UndoEntry::Linearized(i));
     }
 
     fn counter(&mut self, i: usize) -> &mut u32 {
@@ -285,20 +285,20 @@ impl<'p> Search<'p> {
         }
     }
 
-    fn undo(&mut self, mark: usize) {
-        while self.trail.len() > mark {
+    fn undo(&mut self, trail_len: usize) {
+        while self.trail.len() > trail_len {
             match self.trail.pop() {
-                Some(Done::Lifted(i)) => {
+                Some(UndoEntry::Linearized(i)) => {
                     for node in [2 * i + 2, 2 * i + 1] {
                         let (p, n) = (self.prev[node], self.next[node]);
                         self.next[p as usize] = node as u32;
                         self.prev[n as usize] = node as u32;
                     }
                     *self.counter(i) += 1;
-                    self.taken[i / 64] &= !(1 << (i % 64));
-                    self.left += 1;
+                    self.linearized[i / 64] &= !(1 << (i % 64));
+                    self.remaining += 1;
                 }
-                Some(Done::Optional(v)) => {
+                Some(UndoEntry::Optional(v)) => {
                     self.optional[v as usize].1 -= 1;
                     self.writers[v as usize] += 1;
                 }
@@ -308,15 +308,15 @@ impl<'p> Search<'p> {
     }
 
     /// Whether this set with this value is new. The set is kept from its first gap on: what lies before is all taken.
-    fn remember(&mut self, state: ValueId) -> bool {
-        let first = self.taken.iter().position(|&w| w != u64::MAX).unwrap_or(self.taken.len());
-        let last = self.taken.iter().rposition(|&w| w != 0).map_or(first, |at| (at + 1).max(first));
+    fn mark_visited(&mut self, state: ValueId) -> bool {
+        let first = self.linearized.iter().position(|&w| w != u64::MAX).unwrap_or(self.linearized.len());
+        let last = self.linearized.iter().rposition(|&w| w != 0).map_or(first, |at| (at + 1).max(first));
         let mut key = Vec::with_capacity(last - first + 4);
         key.push(u64::from(state) << 32 | first as u64);
-        key.extend_from_slice(&self.taken[first..last]);
+        key.extend_from_slice(&self.linearized[first..last]);
         key.push(u64::MAX);
         let used = self.optional.iter().enumerate().filter(|(_, (_, used))| *used > 0);
         key.extend(used.map(|(v, (_, used))| (v as u64) << 32 | *used as u64));
-        self.seen.insert(key.into())
+        self.visited.insert(key.into())
     }
 }

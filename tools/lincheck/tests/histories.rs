@@ -6,11 +6,11 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-fn histories(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories").join(folder);
-    let mut files: Vec<PathBuf> = folder.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
+fn histories(dir: &str) -> Vec<PathBuf> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories").join(dir);
+    let mut files: Vec<PathBuf> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
-    assert!(files.len() >= 15, "{}: {} files", folder.display(), files.len());
+    assert!(files.len() >= 15, "{}: {} files", dir.display(), files.len());
     files
 }
 
@@ -22,7 +22,7 @@ fn read(file: &Path) -> Vec<lincheck::Op> {
 fn bad_histories_are_rejected() {
     for file in histories("bad") {
         let report = lincheck::check(&read(&file));
-        assert!(report.is_wrong(), "{} was accepted", file.display());
+        assert!(report.has_violation(), "{} was accepted", file.display());
     }
 }
 
@@ -36,7 +36,7 @@ fn good_histories_are_accepted() {
 }
 
 #[test]
-fn spoilt_histories_are_rejected() {
+fn mutated_histories_are_rejected() {
     let put = |client, value: &str, call, version| lincheck::Op {
         client,
         key: "k".to_owned(),
@@ -51,16 +51,16 @@ fn spoilt_histories_are_rejected() {
     let get = |value: &str, call, version| lincheck::Op { kind: lincheck::Kind::Get, ..put(9, value, call, version) };
     let good = [put(1, "a", 0, 1), get("a", 10, 1), put(2, "b", 20, 2), get("b", 30, 2), put(1, "c", 32, 3)];
     assert!(lincheck::check(&good).is_ok());
-    for spoil in lincheck::Spoil::ALL {
-        let spoilt = spoil.apply(&good).unwrap();
-        assert!(lincheck::check(&spoilt).is_wrong(), "{spoil:?} was accepted: {spoilt:?}");
+    for mutation in lincheck::Mutation::ALL {
+        let mutated = mutation.apply(&good).unwrap();
+        assert!(lincheck::check(&mutated).has_violation(), "{mutation:?} was accepted: {mutated:?}");
     }
-    assert_eq!(lincheck::Spoil::Stale.apply(&good[..2]), None, "there is nothing older to find");
+    assert_eq!(lincheck::Mutation::Stale.apply(&good[..2]), None, "there is nothing older to find");
 }
 
 /// Of 600 operations only those that contradict each other are shown.
 #[test]
-fn the_window_is_small() {
+fn counterexample_is_minimized() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories/bad/needle_in_many.jsonl");
     let report = lincheck::check(&read(&file));
     let [lincheck::Finding::NotLinearizable { window, .. }] = &report.findings[..] else {
@@ -71,7 +71,7 @@ fn the_window_is_small() {
 }
 
 #[test]
-fn broken_lines_are_named() {
+fn parse_errors_report_the_line_number() {
     for (text, line) in [
         ("{\"client\":1}", 1),
         ("\n\nnonsense", 3),

@@ -3,15 +3,15 @@
 use std::fmt;
 
 use crate::functions::functions;
-use crate::modules::{reached, test_ranges};
+use crate::modules::{reachable_files, test_ranges};
 use crate::tree::{File, Tree};
 
 /// Folders whose assertions are counted.
-const ASSERTED: [&str; 2] = ["storage/src/", "server/core/src/"];
+const ASSERTION_DIRS: [&str; 2] = ["storage/src/", "server/core/src/"];
 
 /// What the tree looks like.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Figures {
+pub struct Metrics {
     /// Rust files.
     pub files: usize,
     /// Lines in them.
@@ -19,24 +19,24 @@ pub struct Figures {
     /// Lines of the median file.
     pub file_lines_median: usize,
     /// The longest file and its lines.
-    pub file_longest: (String, usize),
+    pub longest_file: (String, usize),
     /// Lines of the median function.
     pub function_lines_median: usize,
     /// Per folder: assertions, and lines, tests left out.
     pub assertions: Vec<(String, usize, usize)>,
 }
 
-impl Figures {
+impl Metrics {
     /// Measures `tree`.
-    pub fn of(tree: &Tree) -> Figures {
-        let files: Vec<&File> = tree.rust().collect();
+    pub fn of(tree: &Tree) -> Metrics {
+        let files: Vec<&File> = tree.rust_files().collect();
         let longest = files.iter().max_by_key(|file| file.lines());
-        let reached = reached(tree);
-        let assertions = ASSERTED.map(|folder| {
-            let product =
+        let reached = reachable_files(tree);
+        let assertions = ASSERTION_DIRS.map(|folder| {
+            let production =
                 files.iter().filter(|file| file.path.starts_with(folder) && reached.get(&file.path) == Some(&false));
             let (mut assertions, mut lines) = (0, 0);
-            for file in product {
+            for file in production {
                 let code = without_tests(file);
                 assertions += ["assert!", "assert_eq!", "assert_ne!"]
                     .map(|word| code.matches(word).count())
@@ -46,11 +46,11 @@ impl Figures {
             }
             (folder.trim_end_matches("/src/").to_owned(), assertions, lines)
         });
-        Figures {
+        Metrics {
             files: files.len(),
             lines: files.iter().map(|file| file.lines()).sum(),
             file_lines_median: median(files.iter().map(|file| file.lines()).collect()),
-            file_longest: longest.map(|file| (file.path.clone(), file.lines())).unwrap_or_default(),
+            longest_file: longest.map(|file| (file.path.clone(), file.lines())).unwrap_or_default(),
             function_lines_median: median(files.iter().flat_map(|file| functions(file)).map(|f| f.lines).collect()),
             assertions: assertions.to_vec(),
         }
@@ -69,9 +69,9 @@ fn median(mut values: Vec<usize>) -> usize {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (path, lines) = &self.file_longest;
+        let (path, lines) = &self.longest_file;
         writeln!(
             f,
             "{} Rust files, {} lines; median file {} lines, longest {lines} ({path}); median function {} lines",
@@ -90,10 +90,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assertions_of_tests_do_not_count() {
+    fn assertions_in_tests_are_not_counted() {
         let text =
             "fn f() { assert!(x); debug_assert_eq!(a, b); }\n#[cfg(test)]\nmod tests { fn t() { assert!(y); } }\n";
-        let figures = Figures::of(&Tree::of(&[("storage/Cargo.toml", ""), ("storage/src/lib.rs", text)]));
-        assert_eq!(figures.assertions.first(), Some(&("storage".to_owned(), 2, 1)));
+        let metrics = Metrics::of(&Tree::from_files(&[("storage/Cargo.toml", ""), ("storage/src/lib.rs", text)]));
+        assert_eq!(metrics.assertions.first(), Some(&("storage".to_owned(), 2, 1)));
     }
 }

@@ -36,14 +36,14 @@ pub fn functions(file: &File) -> Vec<Function> {
 
 /// End of the body in `after` (the text behind `fn `), or `None` for a signature alone.
 fn body_end(after: &str) -> Option<usize> {
-    let mut round = 0i32;
+    let mut depth = 0i32;
     let mut open = None;
     for (at, byte) in after.bytes().enumerate() {
         match byte {
-            b'(' | b'[' => round += 1,
-            b')' | b']' => round -= 1,
-            b';' if round == 0 => return None,
-            b'{' if round == 0 => {
+            b'(' | b'[' => depth += 1,
+            b')' | b']' => depth -= 1,
+            b';' if depth == 0 => return None,
+            b'{' if depth == 0 => {
                 open = Some(at);
                 break;
             }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_counted_from_fn_to_brace() {
+    fn function_length_spans_fn_to_closing_brace() {
         let file = File::new("a.rs", "trait T {\n  fn a();\n  fn b(x: [u8; 2]) -> u8\n  {\n  1 }\n}\nlet f: fn(u8);\n");
         assert_eq!(functions(&file), vec![Function { name: "b".into(), offset: 22, lines: 3 }]);
     }

@@ -13,7 +13,7 @@ mod paths;
 mod rules;
 mod tree;
 
-pub use figures::Figures;
+pub use figures::Metrics;
 pub use tree::{File, Tree};
 
 use std::fmt;
@@ -26,24 +26,24 @@ pub struct Finding {
     /// The line, from 1; 0 when the whole file is meant.
     pub line: usize,
     /// What is wrong, and what to do instead.
-    pub what: String,
+    pub message: String,
 }
 
 impl Finding {
-    pub(crate) fn new(file: &File, offset: usize, what: impl Into<String>) -> Finding {
-        Finding { path: file.path.clone(), line: file.line_of(offset), what: what.into() }
+    pub(crate) fn new(file: &File, offset: usize, message: impl Into<String>) -> Finding {
+        Finding { path: file.path.clone(), line: file.line_of(offset), message: message.into() }
     }
 
-    pub(crate) fn whole(path: &str, what: impl Into<String>) -> Finding {
-        Finding { path: path.to_owned(), line: 0, what: what.into() }
+    pub(crate) fn for_file(path: &str, message: impl Into<String>) -> Finding {
+        Finding { path: path.to_owned(), line: 0, message: message.into() }
     }
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
-            0 => write!(f, "{}: {}", self.path, self.what),
-            line => write!(f, "{}:{}: {}", self.path, line, self.what),
+            0 => write!(f, "{}: {}", self.path, self.message),
+            line => write!(f, "{}:{}: {}", self.path, line, self.message),
         }
     }
 }

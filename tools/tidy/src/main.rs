@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tidy::{Figures, Tree};
+use tidy::{Metrics, Tree};
 
 fn main() -> ExitCode {
     let here = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
     for finding in &findings {
         println!("{finding}");
     }
-    print!("{}", Figures::of(&tree));
+    print!("{}", Metrics::of(&tree));
     println!("tidy: {} broken rules", findings.len());
     if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -6,10 +6,10 @@ pub fn code(text: &str) -> String {
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let previous = out.chars().next_back();
-        let blank = skipped(rest, previous);
+        let blank = non_code_len(rest, previous);
         if blank > 0 {
-            let (gone, after) = rest.split_at(blank);
-            out.extend(gone.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }));
+            let (masked, after) = rest.split_at(blank);
+            out.extend(masked.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }));
             rest = after;
         } else {
             out.push(first);
@@ -21,24 +21,24 @@ pub fn code(text: &str) -> String {
 }
 
 /// Bytes at the start of `rest` that are a comment or a literal, 0 when it starts with code.
-fn skipped(rest: &str, previous: Option<char>) -> usize {
+fn non_code_len(rest: &str, previous: Option<char>) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());
     }
     if rest.starts_with("/*") {
-        return block_comment(rest);
+        return block_comment_len(rest);
     }
     if rest.starts_with('"') {
-        return string(rest);
+        return string_len(rest);
     }
     if rest.starts_with('\'') {
-        return character(rest);
+        return char_literal_len(rest);
     }
     let in_word = previous.is_some_and(|c| c.is_alphanumeric() || c == '_');
-    if !in_word { raw_string(rest) } else { 0 }
+    if !in_word { raw_string_len(rest) } else { 0 }
 }
 
-fn block_comment(rest: &str) -> usize {
+fn block_comment_len(rest: &str) -> usize {
     let bytes = rest.as_bytes();
     let (mut depth, mut at) = (0, 0);
     while at < bytes.len() {
@@ -55,7 +55,7 @@ fn block_comment(rest: &str) -> usize {
 }
 
 /// Length of the string literal that opens `rest` with its quotes.
-fn string(rest: &str) -> usize {
+fn string_len(rest: &str) -> usize {
     let mut escaped = false;
     for (at, byte) in rest.bytes().enumerate().skip(1) {
         match byte {
@@ -69,7 +69,7 @@ fn string(rest: &str) -> usize {
 }
 
 /// Length of the character literal that opens `rest`; 0 for a lifetime.
-fn character(rest: &str) -> usize {
+fn char_literal_len(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match (chars.next(), chars.next()) {
         (Some((_, '\\')), Some((at, escaped))) => {
@@ -82,7 +82,7 @@ fn character(rest: &str) -> usize {
 }
 
 /// Length of the raw string (`r"`, `br#"`, ..) that opens `rest`; 0 when none does.
-fn raw_string(rest: &str) -> usize {
+fn raw_string_len(rest: &str) -> usize {
     let prefix = if rest.starts_with('r') {
         1
     } else if rest.starts_with("br") || rest.starts_with("cr") {
@@ -104,7 +104,7 @@ mod tests {
     use super::code;
 
     #[test]
-    fn what_is_not_code_is_blanked_in_place() {
+    fn comments_and_literals_are_blanked_in_place() {
         assert_eq!(code("a // b {\nc"), "a       \nc");
         assert_eq!(code("a /* b /* c */ d */ e"), "a                   e");
         assert_eq!(code(r#"f("x \" {", 1)"#), "f(        , 1)");

@@ -7,38 +7,38 @@ use crate::tree::{File, Tree};
 
 /// One `mod name;` in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Declared {
+struct ModDecl {
     /// The file it means, without `.rs`, relative to the folder of the file's own modules.
     path: String,
     /// What `#[path = ".."]` says, relative to the folder of the file.
     override_path: Option<String>,
     /// Declared under `#[cfg(test)]`.
-    test: bool,
+    test_only: bool,
 }
 
 /// Every Rust file that some crate compiles, with whether only tests do.
-pub fn reached(tree: &Tree) -> BTreeMap<String, bool> {
-    let mut reached = BTreeMap::new();
-    let mut todo: Vec<(String, bool)> = tree.rust().filter_map(|file| root(tree, &file.path)).collect();
+pub fn reachable_files(tree: &Tree) -> BTreeMap<String, bool> {
+    let mut reachable = BTreeMap::new();
+    let mut todo: Vec<(String, bool)> = tree.rust_files().filter_map(|file| crate_root(tree, &file.path)).collect();
     while let Some((path, test)) = todo.pop() {
         let Some(file) = tree.get(&path) else { continue };
-        match reached.get(&path) {
+        match reachable.get(&path) {
             Some(false) => continue,
             Some(true) if test => continue,
-            _ => reached.insert(path.clone(), test),
+            _ => reachable.insert(path.clone(), test),
         };
-        for declared in declarations(file) {
-            let test = test || declared.test;
-            for candidate in candidates(&path, &declared) {
+        for decl in declarations(file) {
+            let test = test || decl.test_only;
+            for candidate in candidates(&path, &decl) {
                 todo.push((candidate, test));
             }
         }
     }
-    reached
+    reachable
 }
 
 /// Whether the file at `path` is the root of a crate, and if so whether of a test.
-fn root(tree: &Tree, path: &str) -> Option<(String, bool)> {
+fn crate_root(tree: &Tree, path: &str) -> Option<(String, bool)> {
     let parts: Vec<&str> = path.split('/').collect();
     let has_manifest = |depth: usize| {
         let folder = parts.get(..depth).unwrap_or_default().join("/");
@@ -62,16 +62,16 @@ fn root(tree: &Tree, path: &str) -> Option<(String, bool)> {
 }
 
 /// Files that a declaration in the file at `path` can mean.
-fn candidates(path: &str, declared: &Declared) -> Vec<String> {
+fn candidates(path: &str, decl: &ModDecl) -> Vec<String> {
     let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-    if let Some(own) = &declared.override_path {
-        return vec![resolved(folder, own)];
+    if let Some(relative) = &decl.override_path {
+        return vec![resolve_path(folder, relative)];
     }
     let stem = name.trim_end_matches(".rs");
     let is_root = matches!(stem, "lib" | "main" | "mod" | "build")
         || ["/src/bin", "/tests", "/benches", "/examples"].iter().any(|end| folder.ends_with(end));
     let base = if is_root { folder.to_owned() } else { join(folder, stem) };
-    vec![join(&base, &format!("{}.rs", declared.path)), join(&base, &format!("{}/mod.rs", declared.path))]
+    vec![join(&base, &format!("{}.rs", decl.path)), join(&base, &format!("{}/mod.rs", decl.path))]
 }
 
 fn join(folder: &str, name: &str) -> String {
@@ -79,9 +79,9 @@ fn join(folder: &str, name: &str) -> String {
 }
 
 /// `own` seen from `folder`, with its `..` taken.
-fn resolved(folder: &str, own: &str) -> String {
+fn resolve_path(folder: &str, relative: &str) -> String {
     let mut parts: Vec<&str> = folder.split('/').collect();
-    for part in own.split('/') {
+    for part in relative.split('/') {
         match part {
             ".." => drop(parts.pop()),
             "." => {}
@@ -92,13 +92,13 @@ fn resolved(folder: &str, own: &str) -> String {
 }
 
 /// The `mod name;` declarations of a file, those inside `mod name { .. }` blocks too.
-fn declarations(file: &File) -> Vec<Declared> {
+fn declarations(file: &File) -> Vec<ModDecl> {
     let mut found = Vec::new();
     collect(file, 0, file.code.len(), "", false, &mut found);
     found
 }
 
-fn collect(file: &File, from: usize, to: usize, outer: &str, test: bool, found: &mut Vec<Declared>) {
+fn collect(file: &File, from: usize, to: usize, outer: &str, test_only: bool, found: &mut Vec<ModDecl>) {
     let code = file.code.as_str();
     let mut at = from;
     while let Some(offset) = code.get(at..to).and_then(|rest| rest.find("mod ")).map(|found| at + found) {
@@ -108,17 +108,17 @@ fn collect(file: &File, from: usize, to: usize, outer: &str, test: bool, found: 
         }
         let after = code.get(at..to).unwrap_or_default();
         let name: String = after.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-        let behind = at + name.len();
-        let next = code.get(behind..to).unwrap_or_default();
+        let name_end = at + name.len();
+        let next = code.get(name_end..to).unwrap_or_default();
         let attributes = attributes_before(file, offset);
-        let test = test || attributes.contains("cfg(test)") || attributes.contains("cfg(all(test");
+        let test_only = test_only || attributes.contains("cfg(test)") || attributes.contains("cfg(all(test");
         let path = join(outer, &name);
         match next.trim_start().chars().next() {
-            Some(';') => found.push(Declared { path, override_path: path_attribute(attributes), test }),
+            Some(';') => found.push(ModDecl { path, override_path: path_attribute(attributes), test_only }),
             Some('{') => {
-                let open = behind + next.find('{').unwrap_or_default();
+                let open = name_end + next.find('{').unwrap_or_default();
                 let end = closing_brace(code, open).unwrap_or(to);
-                collect(file, open + 1, end, &path, test, found);
+                collect(file, open + 1, end, &path, test_only, found);
                 at = end;
             }
             _ => {}
@@ -157,8 +157,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_are_followed() {
-        let tree = Tree::of(&[
+    fn mod_declarations_are_followed() {
+        let tree = Tree::from_files(&[
             ("a/Cargo.toml", ""),
             ("a/src/lib.rs", "mod b;\nmod inner { mod c; }\n#[cfg(test)]\nmod t;\n#[path = \"odd.rs\"]\nmod d;"),
             ("a/src/b.rs", "pub mod deep;"),
@@ -174,8 +174,8 @@ mod tests {
             ("a/tests/big/near.rs", ""),
             ("a/tests/odd/mod.rs", ""),
         ]);
-        let reached = reached(&tree);
-        let test_only: Vec<&str> = reached.iter().filter(|(_, test)| **test).map(|(path, _)| path.as_str()).collect();
+        let reachable = reachable_files(&tree);
+        let test_only: Vec<&str> = reachable.iter().filter(|(_, test)| **test).map(|(path, _)| path.as_str()).collect();
         let expected = [
             "a/src/t.rs",
             "a/src/t/deeper.rs",
@@ -186,7 +186,7 @@ mod tests {
             "a/tests/odd/mod.rs",
         ];
         assert_eq!(test_only, expected);
-        assert!(!reached.contains_key("a/src/dead.rs"));
-        assert_eq!(reached.len(), 12);
+        assert!(!reachable.contains_key("a/src/dead.rs"));
+        assert_eq!(reachable.len(), 12);
     }
 }

@@ -4,14 +4,14 @@ use crate::functions::is_word_byte;
 
 /// One path with the offset at which it (or its `use`) begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
+pub struct PathRef {
     /// Segments joined with `::`.
     pub path: String,
     /// Byte offset.
     pub offset: usize,
 }
 
-impl Named {
+impl PathRef {
     /// Whether this path is `prefix` or lies below it.
     pub fn is_under(&self, prefix: &str) -> bool {
         self.path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -19,7 +19,7 @@ impl Named {
 }
 
 /// Every path named in masked code.
-pub fn paths(code: &str) -> Vec<Named> {
+pub fn paths(code: &str) -> Vec<PathRef> {
     let mut found = Vec::new();
     let mut at = 0;
     while let Some(word) = next_word(code, at) {
@@ -29,7 +29,7 @@ pub fn paths(code: &str) -> Vec<Named> {
             let rest = code.get(at..).unwrap_or_default();
             let end = rest.find(';').unwrap_or(rest.len());
             let tree = rest.get(..end).unwrap_or_default();
-            expand("", tree, &mut |path| found.push(Named { path, offset: word.start }));
+            expand("", tree, &mut |path| found.push(PathRef { path, offset: word.start }));
             at += end;
             continue;
         }
@@ -42,7 +42,7 @@ pub fn paths(code: &str) -> Vec<Named> {
         }
         let continues = code.get(..word.start).is_some_and(|before| before.ends_with("::"));
         if path.contains("::") && !continues {
-            found.push(Named { path, offset: word.start });
+            found.push(PathRef { path, offset: word.start });
         }
     }
     found
@@ -60,21 +60,21 @@ fn next_word(code: &str, from: usize) -> Option<std::ops::Range<usize>> {
 fn expand(prefix: &str, tree: &str, found: &mut impl FnMut(String)) {
     for branch in branches(tree) {
         let branch = branch.trim().trim_start_matches("::");
-        let plain = branch.split(" as ").next().unwrap_or_default();
+        let unaliased = branch.split(" as ").next().unwrap_or_default();
         match branch.split_once('{') {
             Some((head, inner)) => {
                 let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
                 let head = head.trim().trim_end_matches("::");
-                expand(&joined(prefix, head), inner, found);
+                expand(&join_path(prefix, head), inner, found);
             }
-            None if plain.trim() == "self" => found(prefix.to_owned()),
-            None if !plain.trim().is_empty() => found(joined(prefix, plain.trim().trim_end_matches("::*"))),
+            None if unaliased.trim() == "self" => found(prefix.to_owned()),
+            None if !unaliased.trim().is_empty() => found(join_path(prefix, unaliased.trim().trim_end_matches("::*"))),
             None => {}
         }
     }
 }
 
-fn joined(prefix: &str, head: &str) -> String {
+fn join_path(prefix: &str, head: &str) -> String {
     match (prefix, head) {
         ("", head) => head.to_owned(),
         (prefix, "") => prefix.to_owned(),
@@ -106,10 +106,10 @@ mod tests {
     use super::paths;
 
     #[test]
-    fn use_trees_and_inline_paths_are_named_whole() {
+    fn use_trees_and_inline_paths_are_expanded() {
         let code =
             "use std::{fs, time::{self, Instant as I}};\nuse a::*;\nfn f() { tokio::spawn(x); y.b(crate::net::z()) }";
-        let names: Vec<String> = paths(code).into_iter().map(|named| named.path).collect();
+        let names: Vec<String> = paths(code).into_iter().map(|path_ref| path_ref.path).collect();
         assert_eq!(names, ["std::fs", "std::time", "std::time::Instant", "a", "tokio::spawn", "crate::net::z"]);
     }
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::mask;
 
 /// Folders that hold no source of ours.
-const SKIPPED: [&str; 2] = ["target", ".git"];
+const SKIPPED_DIRS: [&str; 2] = ["target", ".git"];
 /// Ends of names that are read; everything else is data.
-const TEXT: [&str; 8] = ["rs", "toml", "md", "sh", "yml", "txt", "tsv", "lock"];
+const TEXT_EXTENSIONS: [&str; 8] = ["rs", "toml", "md", "sh", "yml", "txt", "tsv", "lock"];
 
 /// One text file.
 #[derive(Debug, Clone)]
@@ -66,7 +66,7 @@ impl Tree {
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 let path = folder.join(&name);
                 if entry.file_type()?.is_dir() {
-                    if !SKIPPED.contains(&name.as_str()) {
+                    if !SKIPPED_DIRS.contains(&name.as_str()) {
                         folders.push(path);
                     }
                 } else if is_text(&path) {
@@ -80,14 +80,14 @@ impl Tree {
     }
 
     /// A tree from memory, as the canaries use it.
-    pub fn of(files: &[(&str, &str)]) -> Tree {
+    pub fn from_files(files: &[(&str, &str)]) -> Tree {
         let mut files: Vec<File> = files.iter().map(|(path, text)| File::new(*path, *text)).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
         Tree { files }
     }
 
     /// The Rust files.
-    pub fn rust(&self) -> impl Iterator<Item = &File> {
+    pub fn rust_files(&self) -> impl Iterator<Item = &File> {
         self.files.iter().filter(|file| file.is_rust())
     }
 
@@ -99,6 +99,6 @@ impl Tree {
 
 fn is_text(path: &Path) -> bool {
     let extension = path.extension().and_then(|extension| extension.to_str());
-    extension.is_some_and(|extension| TEXT.contains(&extension))
+    extension.is_some_and(|extension| TEXT_EXTENSIONS.contains(&extension))
         || path.parent().is_some_and(|folder| folder == Path::new(".ci"))
 }

@@ -1,7 +1,7 @@
 //! What clients and stores say to each other (PROTOCOL.md §6.1, §6.2, §6.3).
 
 use crate::codec::{Put, Reader, WireError};
-use crate::entry::{Operations, limit, zeros};
+use crate::entry::{Operations, check_limit, check_zeros};
 use crate::ids::{Generation, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits;
 use crate::status::Status;
@@ -65,9 +65,9 @@ impl WriteRequest {
     pub fn decode(body: Bytes) -> Result<WriteRequest, WireError> {
         let mut r = Reader::new(body);
         let header = RequestHeader::decode(&mut r)?;
-        r.zeros(10)?;
-        let body = r.rest();
-        limit("entry body bytes", body.len(), limits::ENTRY_BODY_BYTES_MAX)?;
+        r.expect_zeros(10)?;
+        let body = r.into_remaining();
+        check_limit("entry body bytes", body.len(), limits::ENTRY_BODY_BYTES_MAX)?;
         Ok(WriteRequest { header, body })
     }
 }
@@ -106,12 +106,12 @@ const KEY_HEADER_BYTES: usize = 6;
 
 /// The first key of `bytes`, and what is behind it.
 fn split_key(bytes: &[u8]) -> Result<(KeyspaceId, &[u8], &[u8]), WireError> {
-    let short = |wanted| WireError::Short { wanted, left: bytes.len() };
+    let short = |wanted| WireError::Truncated { wanted, left: bytes.len() };
     let (header, rest) = bytes.split_first_chunk::<KEY_HEADER_BYTES>().ok_or_else(|| short(KEY_HEADER_BYTES))?;
     let [a, b, c, d, low, high] = *header;
     let len = usize::from(u16::from_le_bytes([low, high]));
     if len == 0 {
-        return Err(WireError::Value { what: "key bytes", got: 0 });
+        return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
     }
     let (key, rest) = rest.split_at_checked(len).ok_or_else(|| short(KEY_HEADER_BYTES + len))?;
     Ok((KeyspaceId(u32::from_le_bytes([a, b, c, d])), key, rest))
@@ -126,9 +126,9 @@ impl ReadKeys {
     }
 
     /// Takes `count` keys off the front of `bytes`.
-    fn checked(bytes: &mut Bytes, count: usize) -> Result<ReadKeys, WireError> {
+    fn decode(bytes: &mut Bytes, count: usize) -> Result<ReadKeys, WireError> {
         if count == 0 {
-            return Err(WireError::Value { what: "keys", got: 0 });
+            return Err(WireError::InvalidValue { what: "keys", got: 0 });
         }
         let mut left = &bytes[..];
         for _ in 0..count {
@@ -167,16 +167,16 @@ fn put_key((keyspace, key): (KeyspaceId, &[u8]), out: &mut Vec<u8>) {
 impl ReadRequest {
     /// Appends this part: a read is one or more of them, one behind the other, each of another shard.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        ReadRequest::encode_each(&self.header, self.level, self.keys.iter(), out);
+        ReadRequest::encode_from_iter(&self.header, self.level, self.keys.iter(), out);
     }
     /// The same, from keys that live elsewhere.
-    pub fn encode_each<'k>(
+    pub fn encode_from_iter<'k>(
         header: &RequestHeader,
         level: ReadLevel,
         keys: impl ExactSizeIterator<Item = (KeyspaceId, &'k [u8])>,
         out: &mut Vec<u8>,
     ) {
-        let mut part = PartWriter::begin(out);
+        let mut part = ReadPartWriter::begin(out);
         keys.for_each(|(keyspace, key)| part.add(keyspace, key));
         part.end(header, level);
     }
@@ -189,15 +189,15 @@ impl ReadRequest {
             let level = match r.u8()? {
                 1 => ReadLevel::Linearizable,
                 2 => ReadLevel::ReadIndex,
-                got => return Err(WireError::Value { what: "read level", got: u64::from(got) }),
+                got => return Err(WireError::InvalidValue { what: "read level", got: u64::from(got) }),
             };
-            r.zeros(1)?;
+            r.expect_zeros(1)?;
             let count = r.u32()? as usize;
-            r.zeros(4)?;
+            r.expect_zeros(4)?;
             keys += count;
-            limit("keys", keys, limits::OPERATIONS_MAX)?;
-            body = r.rest();
-            parts.push(ReadRequest { header, level, keys: ReadKeys::checked(&mut body, count)? });
+            check_limit("keys", keys, limits::OPERATIONS_MAX)?;
+            body = r.into_remaining();
+            parts.push(ReadRequest { header, level, keys: ReadKeys::decode(&mut body, count)? });
             if body.is_empty() {
                 return Ok(parts);
             }
@@ -210,18 +210,18 @@ const PART_HEADER_BYTES: usize = 32;
 
 /// Writes a part of a read whose keys come one by one: what its header says of them is known at the end.
 #[derive(Debug)]
-pub struct PartWriter<'o> {
+pub struct ReadPartWriter<'o> {
     out: &'o mut Vec<u8>,
     start: usize,
     keys: usize,
 }
 
-impl<'o> PartWriter<'o> {
+impl<'o> ReadPartWriter<'o> {
     /// Leaves room for the header.
-    pub fn begin(out: &'o mut Vec<u8>) -> PartWriter<'o> {
+    pub fn begin(out: &'o mut Vec<u8>) -> ReadPartWriter<'o> {
         let start = out.len();
         out.put(&[0; PART_HEADER_BYTES]);
-        PartWriter { out, start, keys: 0 }
+        ReadPartWriter { out, start, keys: 0 }
     }
     /// Appends a key.
     pub fn add(&mut self, keyspace: KeyspaceId, key: &[u8]) {
@@ -234,7 +234,7 @@ impl<'o> PartWriter<'o> {
     }
     /// Writes the header. A part without keys leaves nothing behind.
     pub fn end(self, header: &RequestHeader, level: ReadLevel) {
-        let PartWriter { out, start, keys } = self;
+        let ReadPartWriter { out, start, keys } = self;
         assert!(keys <= limits::OPERATIONS_MAX, "{keys} keys");
         if keys == 0 {
             return out.truncate(start);
@@ -334,11 +334,11 @@ pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &
 pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>), WireError> {
     let mut r = Reader::new(body);
     let (header, items) = StatusHeader::decode(&mut r)?;
-    limit("items", items, limits::OPERATIONS_MAX)?;
-    let mut results = Vec::with_capacity(items.min(r.left() / 16));
+    check_limit("items", items, limits::OPERATIONS_MAX)?;
+    let mut results = Vec::with_capacity(items.min(r.remaining() / 16));
     for _ in 0..items {
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
-        r.zeros(7)?;
+        r.expect_zeros(7)?;
         results.push(WriteResult { status, version: r.u64()? });
     }
     r.finish()?;
@@ -358,16 +358,16 @@ pub enum ReadResult {
     /// There is none.
     Absent,
     /// The reply would have grown beyond a message: ask for this key again.
-    AskAgain,
+    Retry,
     /// A block with this key could not be read or failed its checksum.
     Unreadable,
 }
 
 /// Version and value of what was found, where a reply has it at a place told by [`ReadResults::places`]; none when nothing was.
 #[inline]
-pub fn found_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
+pub fn value_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
     let bytes = reply.get(at..)?;
-    match result_head(bytes) {
+    match decode_result_header(bytes) {
         Ok((ReadStatus::Found, version, value_bytes)) => {
             Some((version, bytes.get(RESULT_HEADER_BYTES..RESULT_HEADER_BYTES + value_bytes)?))
         }
@@ -381,7 +381,7 @@ pub fn found_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
 pub enum ReadStatus {
     Found,
     Absent,
-    AskAgain,
+    Retry,
     Unreadable,
 }
 
@@ -390,7 +390,7 @@ pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
     match result {
         ReadResult::Found { value, version } => put_found(*version, value, out),
         ReadResult::Absent => put_item(1, 0, &[], out),
-        ReadResult::AskAgain => put_item(2, 0, &[], out),
+        ReadResult::Retry => put_item(2, 0, &[], out),
         ReadResult::Unreadable => put_item(3, 0, &[], out),
     }
 }
@@ -415,9 +415,9 @@ fn put_item(status: u8, version: u64, value: &[u8], out: &mut Vec<u8>) {
 pub struct ReadResults {
     reply: Bytes,
     /// Where the first begins.
-    from: usize,
+    start: usize,
     count: usize,
-    ask_again: usize,
+    retry_count: usize,
 }
 
 /// What stands before each value.
@@ -425,36 +425,36 @@ pub const RESULT_HEADER_BYTES: usize = 16;
 
 /// Status, version and length of the value of the first result of `bytes`.
 #[inline]
-fn result_head(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireError> {
-    let short = |wanted| WireError::Short { wanted, left: bytes.len() };
+fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireError> {
+    let short = |wanted| WireError::Truncated { wanted, left: bytes.len() };
     let head = bytes.first_chunk::<RESULT_HEADER_BYTES>().ok_or_else(|| short(RESULT_HEADER_BYTES))?;
     let [status, a, b, c, d, e, f, g, version @ ..] = *head;
-    zeros(&[a, b, c])?;
+    check_zeros(&[a, b, c])?;
     let (value_bytes, version) = (u32::from_le_bytes([d, e, f, g]) as usize, u64::from_le_bytes(version));
     let status = match status {
         0 if bytes.len() - RESULT_HEADER_BYTES < value_bytes => return Err(short(RESULT_HEADER_BYTES + value_bytes)),
         1..=3 if (value_bytes, version) != (0, 0) => {
-            return Err(WireError::Value { what: "value bytes of what was not found", got: value_bytes as u64 });
+            return Err(WireError::InvalidValue { what: "value bytes of what was not found", got: value_bytes as u64 });
         }
         0 => ReadStatus::Found,
         1 => ReadStatus::Absent,
-        2 => ReadStatus::AskAgain,
+        2 => ReadStatus::Retry,
         3 => ReadStatus::Unreadable,
-        got => return Err(WireError::Value { what: "read status", got: u64::from(got) }),
+        got => return Err(WireError::InvalidValue { what: "read status", got: u64::from(got) }),
     };
     Ok((status, version, value_bytes))
 }
 
 impl ReadResults {
     /// Those that begin at `from`, and where they end.
-    fn checked(reply: &Bytes, from: usize, count: usize) -> Result<(ReadResults, usize), WireError> {
-        let (mut at, mut ask_again) = (from, 0);
+    fn decode(reply: &Bytes, start: usize, count: usize) -> Result<(ReadResults, usize), WireError> {
+        let (mut at, mut retry_count) = (start, 0);
         for _ in 0..count {
-            let (status, _, value_bytes) = result_head(&reply[at..])?;
-            ask_again += usize::from(status == ReadStatus::AskAgain);
+            let (status, _, value_bytes) = decode_result_header(&reply[at..])?;
+            retry_count += usize::from(status == ReadStatus::Retry);
             at += RESULT_HEADER_BYTES + value_bytes;
         }
-        Ok((ReadResults { reply: reply.clone(), from, count, ask_again }, at))
+        Ok((ReadResults { reply: reply.clone(), start, count, retry_count }, at))
     }
 
     /// How many: none in a refusal.
@@ -464,8 +464,8 @@ impl ReadResults {
     }
 
     /// How many are [`ReadResult::AskAgain`].
-    pub fn ask_again(&self) -> usize {
-        self.ask_again
+    pub fn retry_count(&self) -> usize {
+        self.retry_count
     }
 
     /// The reply in which they stand.
@@ -475,9 +475,9 @@ impl ReadResults {
 
     /// What each is and where it stands in the reply, in the request's order.
     #[inline]
-    pub fn places(&self) -> impl ExactSizeIterator<Item = (ReadStatus, usize)> {
-        let mut next = self.from;
-        (0..self.count).map(move |_| match result_head(&self.reply[next..]) {
+    pub fn offsets(&self) -> impl ExactSizeIterator<Item = (ReadStatus, usize)> {
+        let mut next = self.start;
+        (0..self.count).map(move |_| match decode_result_header(&self.reply[next..]) {
             Ok((status, _, value_bytes)) => {
                 let at = next;
                 next = at + RESULT_HEADER_BYTES + value_bytes;
@@ -489,9 +489,9 @@ impl ReadResults {
 
     /// Each, in the request's order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = ReadResult> {
-        self.places().map(|(status, at)| match (status, found_at(&self.reply, at)) {
+        self.offsets().map(|(status, at)| match (status, value_at(&self.reply, at)) {
             (_, Some((version, value))) => ReadResult::Found { value: self.reply.slice_ref(value), version },
-            (ReadStatus::AskAgain, _) => ReadResult::AskAgain,
+            (ReadStatus::Retry, _) => ReadResult::Retry,
             (ReadStatus::Unreadable, _) => ReadResult::Unreadable,
             (ReadStatus::Absent | ReadStatus::Found, _) => ReadResult::Absent,
         })
@@ -505,12 +505,12 @@ pub fn decode_read_reply(reply: Bytes) -> Result<Vec<(StatusHeader, ReadResults)
     loop {
         let (header, items) = StatusHeader::decode(&mut r)?;
         all += items.max(1);
-        limit("items", all, limits::OPERATIONS_MAX)?;
-        let from = reply.len() - r.left();
-        let (results, end) = ReadResults::checked(&reply, from, items)?;
+        check_limit("items", all, limits::OPERATIONS_MAX)?;
+        let from = reply.len() - r.remaining();
+        let (results, end) = ReadResults::decode(&reply, from, items)?;
         parts.push((header, results));
         r.skip(end - from)?;
-        if r.left() == 0 {
+        if r.remaining() == 0 {
             return Ok(parts);
         }
     }

@@ -26,7 +26,7 @@ pub struct Configuration {
 
 impl Configuration {
     /// A configuration of these voters, incarnations not yet known.
-    pub fn of_voters(stores: &[StoreId]) -> Configuration {
+    pub fn from_voters(stores: &[StoreId]) -> Configuration {
         let voters = stores.iter().map(|&store| Replica { store, incarnation: Incarnation(0) }).collect();
         Configuration { voters, learners: Vec::new(), outgoing: Vec::new() }
     }
@@ -49,12 +49,12 @@ impl Configuration {
     pub fn decode(bytes: Bytes) -> Result<Configuration, WireError> {
         let mut r = Reader::new(bytes);
         let counts = [r.u16()?, r.u16()?, r.u16()?];
-        r.zeros(2)?;
+        r.expect_zeros(2)?;
         let mut lists = [Vec::new(), Vec::new(), Vec::new()];
         for (list, count) in lists.iter_mut().zip(counts) {
             for _ in 0..count {
                 let store = StoreId { node: NodeId(r.u32()?), store: r.u16()? };
-                r.zeros(2)?;
+                r.expect_zeros(2)?;
                 list.push(Replica { store, incarnation: Incarnation(r.u64()?) });
             }
         }

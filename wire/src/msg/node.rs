@@ -30,7 +30,7 @@ pub fn encode_map_reply(header: &StatusHeader, map: Option<&ClusterMap>, out: &m
 pub fn decode_map_reply(body: Bytes) -> Result<(StatusHeader, Option<ClusterMap>), WireError> {
     let mut r = Reader::new(body);
     let (header, _) = StatusHeader::decode(&mut r)?;
-    let rest = r.rest();
+    let rest = r.into_remaining();
     let map = if rest.is_empty() { None } else { Some(ClusterMap::decode(rest)?) };
     Ok((header, map))
 }
@@ -45,7 +45,7 @@ pub fn encode_status_reply(header: &StatusHeader, json: &str, out: &mut Vec<u8>)
 pub fn decode_status_reply(body: Bytes) -> Result<(StatusHeader, String), WireError> {
     let mut r = Reader::new(body);
     let (header, _) = StatusHeader::decode(&mut r)?;
-    let text = r.rest();
+    let text = r.into_remaining();
     let json = String::from_utf8(text.to_vec());
-    Ok((header, json.map_err(|_| WireError::Value { what: "status text", got: text.len() as u64 })?))
+    Ok((header, json.map_err(|_| WireError::InvalidValue { what: "status text", got: text.len() as u64 })?))
 }

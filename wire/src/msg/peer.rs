@@ -101,7 +101,7 @@ impl PeerMessage {
     /// Appends the message.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
-        let (kind, flag, round) = self.body.tags();
+        let (kind, flag, round) = self.body.header_fields();
         out.put_u32(self.shard.0);
         out.put_u32(self.generation.0);
         out.put_u64(self.term);
@@ -128,7 +128,7 @@ impl PeerMessage {
     pub fn decode_all(body: Bytes) -> Result<Vec<PeerMessage>, WireError> {
         let mut r = Reader::new(body);
         let mut messages = Vec::new();
-        while r.left() > 0 {
+        while r.remaining() > 0 {
             messages.push(PeerMessage::decode(&mut r)?);
         }
         Ok(messages)
@@ -137,19 +137,19 @@ impl PeerMessage {
     fn decode(r: &mut Reader) -> Result<PeerMessage, WireError> {
         let (shard, generation, term) = (ShardId(r.u32()?), Generation(r.u32()?), r.u64()?);
         let (kind, flags) = (r.u8()?, r.u8()?);
-        r.zeros(2)?;
+        r.expect_zeros(2)?;
         let bytes = r.u32()? as usize;
         let round = r.u64()?;
         if flags > 1 {
-            return Err(WireError::Value { what: "peer flags", got: u64::from(flags) });
+            return Err(WireError::InvalidValue { what: "peer flags", got: u64::from(flags) });
         }
         let mut body = Reader::new(r.take(bytes)?);
         let message =
             PeerMessage { shard, generation, term, body: PeerBody::decode(kind, flags == 1, round, &mut body)? };
         body.finish()?;
-        let (_, flag, kept) = message.body.tags();
+        let (_, flag, kept) = message.body.header_fields();
         if (flag, kept) != (flags == 1, round) {
-            return Err(WireError::Value {
+            return Err(WireError::InvalidValue {
                 what: "flag or round of a peer message that has none",
                 got: u64::from(kind),
             });
@@ -159,7 +159,7 @@ impl PeerMessage {
 }
 
 impl PeerBody {
-    fn tags(&self) -> (u8, bool, u64) {
+    fn header_fields(&self) -> (u8, bool, u64) {
         match *self {
             PeerBody::PreVote { transfer, .. } => (1, transfer, 0),
             PeerBody::PreVoteReply { granted } => (2, granted, 0),
@@ -207,9 +207,9 @@ impl PeerBody {
             5 => {
                 let (prev_index, prev_term, commit) = (r.u64()?, r.u64()?, r.u64()?);
                 let count = r.u32()? as usize;
-                r.zeros(4)?;
-                if count > r.left() / ENTRY_HEADER_BYTES {
-                    return Err(WireError::Value { what: "entries", got: count as u64 });
+                r.expect_zeros(4)?;
+                if count > r.remaining() / ENTRY_HEADER_BYTES {
+                    return Err(WireError::InvalidValue { what: "entries", got: count as u64 });
                 }
                 let entries = (0..count).map(|_| Entry::decode(r)).collect::<Result<_, _>>()?;
                 PeerBody::Append { round, prev_index, prev_term, commit, entries }
@@ -218,7 +218,7 @@ impl PeerBody {
             7 => PeerBody::Heartbeat { round, commit: r.u64()? },
             8 => PeerBody::HeartbeatReply { round, follows: flag, wall_ms: r.u64()? },
             9 => PeerBody::TimeoutNow,
-            got => return Err(WireError::Value { what: "peer message", got: u64::from(got) }),
+            got => return Err(WireError::InvalidValue { what: "peer message", got: u64::from(got) }),
         })
     }
 }

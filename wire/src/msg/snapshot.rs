@@ -2,13 +2,13 @@
 //! follower.
 
 use crate::codec::{Put, Reader, WireError};
-use crate::entry::limit;
+use crate::entry::check_limit;
 use crate::ids::{Generation, ShardId};
 use crate::msg::config::Configuration;
 use bytes::Bytes;
 
 /// Most bytes of a table asked for at once.
-pub const PIECE_BYTES_MAX: usize = 128 << 10;
+pub const CHUNK_BYTES_MAX: usize = 128 << 10;
 /// Most tables in one snapshot.
 pub const TABLES_MAX: usize = 1 << 16;
 
@@ -64,7 +64,7 @@ pub enum SnapshotBody {
         bytes: u32,
     },
     /// A piece.
-    Piece {
+    Chunk {
         /// Of this table.
         table: [u8; 16],
         /// From here.
@@ -73,14 +73,14 @@ pub enum SnapshotBody {
         bytes: Bytes,
     },
     /// It is no longer held, or there is nothing to offer.
-    Gone,
+    Unavailable,
     /// It is installed.
     Installed {
         /// Up to here. 0: it is not, and its pieces will not be asked for again.
         index: u64,
     },
     /// This replica's tree is damaged: offer yours. The snapshot id is the asker's own, echoed when there is nothing.
-    Want {
+    RepairRequest {
         /// The tables must reach at least to this index.
         index: u64,
     },
@@ -92,10 +92,10 @@ impl SnapshotMessage {
         let kind: u32 = match self.body {
             SnapshotBody::Offer { .. } => 1,
             SnapshotBody::Fetch { .. } => 2,
-            SnapshotBody::Piece { .. } => 3,
-            SnapshotBody::Gone => 4,
+            SnapshotBody::Chunk { .. } => 3,
+            SnapshotBody::Unavailable => 4,
             SnapshotBody::Installed { .. } => 5,
-            SnapshotBody::Want { .. } => 6,
+            SnapshotBody::RepairRequest { .. } => 6,
         };
         out.put_u32(kind);
         out.put_u32(self.shard.0);
@@ -121,13 +121,13 @@ impl SnapshotMessage {
                 out.put_u64(*offset);
                 out.put_u32(*bytes);
             }
-            SnapshotBody::Piece { table, offset, bytes } => {
+            SnapshotBody::Chunk { table, offset, bytes } => {
                 out.put(table);
                 out.put_u64(*offset);
                 out.put(bytes);
             }
-            SnapshotBody::Gone => {}
-            SnapshotBody::Installed { index } | SnapshotBody::Want { index } => out.put_u64(*index),
+            SnapshotBody::Unavailable => {}
+            SnapshotBody::Installed { index } | SnapshotBody::RepairRequest { index } => out.put_u64(*index),
         }
     }
 
@@ -145,19 +145,19 @@ impl SnapshotMessage {
             }
             3 => {
                 let (table, offset) = (r.layout()?, r.u64()?);
-                let bytes = r.rest();
-                limit("piece bytes", bytes.len(), PIECE_BYTES_MAX)?;
+                let bytes = r.into_remaining();
+                check_limit("piece bytes", bytes.len(), CHUNK_BYTES_MAX)?;
                 return Ok(SnapshotMessage {
                     shard,
                     generation,
                     snapshot,
-                    body: SnapshotBody::Piece { table, offset, bytes },
+                    body: SnapshotBody::Chunk { table, offset, bytes },
                 });
             }
-            4 => SnapshotBody::Gone,
+            4 => SnapshotBody::Unavailable,
             5 => SnapshotBody::Installed { index: r.u64()? },
-            6 => SnapshotBody::Want { index: r.u64()? },
-            got => return Err(WireError::Value { what: "snapshot message", got: u64::from(got) }),
+            6 => SnapshotBody::RepairRequest { index: r.u64()? },
+            got => return Err(WireError::InvalidValue { what: "snapshot message", got: u64::from(got) }),
         };
         r.finish()?;
         Ok(SnapshotMessage { shard, generation, snapshot, body })
@@ -169,7 +169,7 @@ fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
     let config_bytes = r.u32()? as usize;
     let config = Configuration::decode(r.take(config_bytes)?)?;
     let count = r.count("tables", 24)?;
-    limit("tables", count, TABLES_MAX)?;
+    check_limit("tables", count, TABLES_MAX)?;
     let mut tables = Vec::with_capacity(count);
     for _ in 0..count {
         tables.push(OfferedTable { id: r.layout()?, bytes: r.u64()? });

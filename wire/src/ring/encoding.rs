@@ -8,10 +8,10 @@ use bytes::Bytes;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 const ADDRESS_BYTES: usize = 20;
-const NODE_BYTES_LEAST: usize = 12 + ADDRESS_BYTES;
-const KEYSPACE_BYTES_LEAST: usize = 8;
+const NODE_BYTES_MIN: usize = 12 + ADDRESS_BYTES;
+const KEYSPACE_BYTES_MIN: usize = 8;
 const POOL_BYTES: usize = 4;
-const SHARD_BYTES_LEAST: usize = 16;
+const SHARD_BYTES_MIN: usize = 16;
 
 impl ClusterMap {
     /// Appends the map. The scope and flow of IPv6 addresses are not carried.
@@ -79,62 +79,62 @@ impl ClusterMap {
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
         let (cluster, epoch) = (ClusterId(r.layout()?), r.u64()?);
-        let nodes = list(&mut r, "nodes", NODE_BYTES_LEAST, decode_node)?;
-        let keyspaces = list(&mut r, "keyspaces", KEYSPACE_BYTES_LEAST, decode_keyspace)?;
-        let pools = list(&mut r, "pools", POOL_BYTES, decode_pool)?;
-        let shards = list(&mut r, "shards", SHARD_BYTES_LEAST, decode_shard)?;
+        let nodes = decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?;
+        let keyspaces = decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?;
+        let pools = decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?;
+        let shards = decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?;
         r.finish()?;
         let map = ClusterMap { cluster, epoch, nodes, keyspaces, pools, shards };
-        map.check()?;
+        map.validate()?;
         Ok(map)
     }
 
-    fn check(&self) -> Result<(), WireError> {
-        let ensure = |holds: bool, what: &'static str, got: u64| {
-            if holds { Ok(()) } else { Err(WireError::Value { what, got }) }
+    fn validate(&self) -> Result<(), WireError> {
+        let ensure = |condition: bool, what: &'static str, got: u64| {
+            if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
         };
         ensure(self.nodes.is_sorted_by(|a, b| a.id < b.id), "order of nodes", 0)?;
         ensure(self.keyspaces.is_sorted_by(|a, b| a.id < b.id), "order of keyspaces", 0)?;
         ensure(self.pools.is_sorted_by(|a, b| a.id < b.id), "order of pools", 0)?;
-        let place = |s: &ShardInfo| (s.id.pool(), s.start);
-        ensure(self.shards.is_sorted_by(|a, b| place(a) < place(b)), "order of shards", 0)?;
+        let sort_key = |s: &ShardInfo| (s.id.pool(), s.start);
+        ensure(self.shards.is_sorted_by(|a, b| sort_key(a) < sort_key(b)), "order of shards", 0)?;
         for keyspace in &self.keyspaces {
             let known = self.pools.binary_search_by_key(&keyspace.pool, |p| p.id).is_ok();
             ensure(known, "pool of a keyspace", u64::from(keyspace.pool))?;
         }
         for pool in &self.pools {
             let first = self.shards.partition_point(|s| s.id.pool() < pool.id);
-            let whole = self.shards.get(first).is_some_and(|s| s.id.pool() == pool.id && s.start.0 == 0);
-            ensure(whole, "first shard of pool", u64::from(pool.id))?;
+            let starts_at_zero = self.shards.get(first).is_some_and(|s| s.id.pool() == pool.id && s.start.0 == 0);
+            ensure(starts_at_zero, "first shard of pool", u64::from(pool.id))?;
         }
         for shard in &self.shards {
             let known = self.pools.binary_search_by_key(&shard.id.pool(), |p| p.id).is_ok();
             ensure(known, "pool of a shard", u64::from(shard.id.0))?;
             for (at, replica) in shard.replicas.iter().enumerate() {
                 ensure(self.address(*replica).is_some(), "node of a replica", u64::from(replica.node.0))?;
-                let twice = shard.replicas.iter().take(at).any(|r| r.node == replica.node);
-                ensure(!twice, "second replica on node", u64::from(replica.node.0))?;
+                let duplicate = shard.replicas.iter().take(at).any(|r| r.node == replica.node);
+                ensure(!duplicate, "second replica on node", u64::from(replica.node.0))?;
             }
         }
         Ok(())
     }
 }
 
-fn list<T>(
+fn decode_list<T>(
     r: &mut Reader,
     what: &'static str,
-    least_bytes: usize,
-    one: impl Fn(&mut Reader) -> Result<T, WireError>,
+    min_bytes: usize,
+    decode_item: impl Fn(&mut Reader) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
-    let count = r.count(what, least_bytes)?;
-    (0..count).map(|_| one(r)).collect()
+    let count = r.count(what, min_bytes)?;
+    (0..count).map(|_| decode_item(r)).collect()
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
     let (id, weight, stores) = (NodeId(r.u32()?), r.u16()?, r.u16()?);
     let rack_bytes = r.u32()? as usize;
-    crate::entry::limit("rack bytes", rack_bytes, 255)?;
-    let rack = text("rack", r.take(rack_bytes)?)?;
+    crate::entry::check_limit("rack bytes", rack_bytes, 255)?;
+    let rack = decode_string("rack", r.take(rack_bytes)?)?;
     let address = decode_address(r)?;
     let stores = (0..stores).map(|_| decode_address(r)).collect::<Result<_, _>>()?;
     Ok(NodeInfo { id, address, weight, rack, stores })
@@ -147,15 +147,15 @@ fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
         (1, 0) => Routing::Whole,
         (2, delimiter) => Routing::Prefix(delimiter),
         (3, 0) => Routing::HashTag,
-        _ => return Err(WireError::Value { what: "routing", got: u64::from(routing) }),
+        _ => return Err(WireError::InvalidValue { what: "routing", got: u64::from(routing) }),
     };
-    Ok(KeyspaceInfo { id, pool, routing, name: text("keyspace name", r.take(name_bytes)?)? })
+    Ok(KeyspaceInfo { id, pool, routing, name: decode_string("keyspace name", r.take(name_bytes)?)? })
 }
 
 fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {
     let pool = PoolInfo { id: r.u8()?, replicas: r.u8()?, shard_bits: r.u8()? };
-    r.zeros(1)?;
-    crate::entry::limit("shard bits", usize::from(pool.shard_bits), 24)?;
+    r.expect_zeros(1)?;
+    crate::entry::check_limit("shard bits", usize::from(pool.shard_bits), 24)?;
     Ok(pool)
 }
 
@@ -165,7 +165,7 @@ fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
     let mut replicas = Vec::with_capacity(count);
     for _ in 0..count {
         replicas.push(StoreId { node: NodeId(r.u32()?), store: r.u16()? });
-        r.zeros(2)?;
+        r.expect_zeros(2)?;
     }
     Ok(ShardInfo { id, generation, start, replicas })
 }
@@ -189,20 +189,20 @@ fn put_address(address: &SocketAddr, out: &mut Vec<u8>) {
 
 fn decode_address(r: &mut Reader) -> Result<SocketAddr, WireError> {
     let family = r.u8()?;
-    r.zeros(1)?;
+    r.expect_zeros(1)?;
     let port = r.u16()?;
     let ip = match family {
         4 => {
             let ip = IpAddr::V4(Ipv4Addr::from(r.layout::<[u8; 4]>()?));
-            r.zeros(12)?;
+            r.expect_zeros(12)?;
             ip
         }
         6 => IpAddr::V6(Ipv6Addr::from(r.layout::<[u8; 16]>()?)),
-        got => return Err(WireError::Value { what: "address family", got: u64::from(got) }),
+        got => return Err(WireError::InvalidValue { what: "address family", got: u64::from(got) }),
     };
     Ok(SocketAddr::new(ip, port))
 }
 
-fn text(what: &'static str, bytes: Bytes) -> Result<String, WireError> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::Value { what, got: bytes.len() as u64 })
+fn decode_string(what: &'static str, bytes: Bytes) -> Result<String, WireError> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::InvalidValue { what, got: bytes.len() as u64 })
 }

@@ -17,7 +17,7 @@ pub enum Routing {
 
 impl Routing {
     /// The part of `key` that is hashed.
-    pub fn part<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+    pub fn routing_key<'k>(&self, key: &'k [u8]) -> &'k [u8] {
         let until = |from: &'k [u8], byte: u8| from.iter().position(|&b| b == byte).map(|at| &from[..at]);
         match *self {
             Routing::Whole => key,
@@ -34,20 +34,20 @@ impl Routing {
 #[inline]
 pub fn key_hash(keyspace: KeyspaceId, part: &[u8]) -> u64 {
     match part.len() {
-        8..=12 => in_registers(keyspace, part, of_9_to_16),
-        16..=28 => in_registers(keyspace, part, of_17_to_32),
+        8..=12 => hash_in_registers(keyspace, part, xxh3_9_to_16),
+        16..=28 => hash_in_registers(keyspace, part, xxh3_17_to_32),
         _ => None,
     }
-    .unwrap_or_else(|| hash_of_piece(keyspace, part))
+    .unwrap_or_else(|| hash_buffered(keyspace, part))
 }
 
-fn hash_of_piece(keyspace: KeyspaceId, part: &[u8]) -> u64 {
+fn hash_buffered(keyspace: KeyspaceId, part: &[u8]) -> u64 {
     // One piece is hashed several times faster than two.
-    let mut piece = [0; 128];
-    if let Some(room) = piece.get_mut(4..4 + part.len()) {
-        room.copy_from_slice(part);
-        piece[..4].copy_from_slice(&keyspace.0.to_le_bytes());
-        return xxh3_64(&piece[..4 + part.len()]);
+    let mut buffer = [0; 128];
+    if let Some(dest) = buffer.get_mut(4..4 + part.len()) {
+        dest.copy_from_slice(part);
+        buffer[..4].copy_from_slice(&keyspace.0.to_le_bytes());
+        return xxh3_64(&buffer[..4 + part.len()]);
     }
     let mut hasher = Xxh3::new();
     hasher.update(&keyspace.0.to_le_bytes());
@@ -69,42 +69,42 @@ const SECRET: [u64; 7] = [
 /// Hashes what is of a usual length without putting it together in memory: bytes that are stored and read again at another width are
 /// waited for, which takes longer than the hash.
 #[inline]
-fn in_registers(keyspace: KeyspaceId, part: &[u8], hash: impl Fn(u64, &[u8]) -> Option<u64>) -> Option<u64> {
+fn hash_in_registers(keyspace: KeyspaceId, part: &[u8], hash: impl Fn(u64, &[u8]) -> Option<u64>) -> Option<u64> {
     let first = u64::from(u32::from_le_bytes(*part.first_chunk()?));
     hash(u64::from(keyspace.0) | first << 32, part)
 }
 
 /// XXH3 of 9 to 16 bytes: the first eight, and what ends with the part.
 #[inline]
-fn of_9_to_16(first: u64, part: &[u8]) -> Option<u64> {
+fn xxh3_9_to_16(first: u64, part: &[u8]) -> Option<u64> {
     let last = u64::from_le_bytes(*part.last_chunk()?);
     let (low, high) = (first ^ SECRET[3] ^ SECRET[4], last ^ SECRET[5] ^ SECRET[6]);
     let bytes = part.len() as u64 + 4;
-    Some(scattered(bytes.wrapping_add(low.swap_bytes()).wrapping_add(high).wrapping_add(folded(low, high))))
+    Some(avalanche(bytes.wrapping_add(low.swap_bytes()).wrapping_add(high).wrapping_add(mul_fold64(low, high))))
 }
 
 /// XXH3 of 17 to 32 bytes: the first eight, and what ends with the part.
 #[inline]
-fn of_17_to_32(first: u64, part: &[u8]) -> Option<u64> {
+fn xxh3_17_to_32(first: u64, part: &[u8]) -> Option<u64> {
     let second = u64::from_le_bytes(*part.get(4..)?.first_chunk()?);
     let (words, _) = part.last_chunk::<16>()?.as_chunks::<8>();
     let [low, high] = [words[0], words[1]].map(u64::from_le_bytes);
     let bytes = part.len() as u64 + 4;
-    let front = folded(first ^ SECRET[0], second ^ SECRET[1]);
-    let back = folded(low ^ SECRET[2], high ^ SECRET[3]);
-    Some(scattered(bytes.wrapping_mul(0x9e37_79b1_85eb_ca87).wrapping_add(front).wrapping_add(back)))
+    let front = mul_fold64(first ^ SECRET[0], second ^ SECRET[1]);
+    let back = mul_fold64(low ^ SECRET[2], high ^ SECRET[3]);
+    Some(avalanche(bytes.wrapping_mul(0x9e37_79b1_85eb_ca87).wrapping_add(front).wrapping_add(back)))
 }
 
 /// Both halves of a product.
 #[inline]
-fn folded(a: u64, b: u64) -> u64 {
+fn mul_fold64(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     product as u64 ^ (product >> 64) as u64
 }
 
 /// Lets each bit move all others.
 #[inline]
-fn scattered(hash: u64) -> u64 {
+fn avalanche(hash: u64) -> u64 {
     let hash = (hash ^ hash >> 37).wrapping_mul(0x1656_6791_9e37_79f9);
     hash ^ hash >> 32
 }
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_vectors_of_protocol_md() {
+    fn hashes_match_the_golden_vectors_in_protocol_md() {
         let page = include_str!("../../PROTOCOL.md");
         for (keyspace, key) in [(1, ""), (1, "a"), (1, "key=10"), (2, "key=10"), (1, "0123456789abcdef")] {
             let hash = key_hash(KeyspaceId(keyspace), key.as_bytes());
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn short_and_long_parts_are_hashed_alike() {
+    fn fast_paths_match_xxh3_at_every_length() {
         for (keyspace, len) in (0..=300).flat_map(|len| [(7_u32, len), (0xfedc_ba98, len)]) {
             let part: Vec<u8> = (0..len).map(|i| (i * 151) as u8 ^ keyspace as u8).collect();
             let whole = [keyspace.to_le_bytes().as_slice(), &part].concat();
@@ -138,12 +138,12 @@ mod tests {
     }
 
     #[test]
-    fn routed_parts() {
-        assert_eq!(Routing::Whole.part(b"a/b"), b"a/b");
-        assert_eq!(Routing::Prefix(b'/').part(b"a/b/c"), b"a");
-        assert_eq!(Routing::Prefix(b'/').part(b"abc"), b"abc");
-        assert_eq!(Routing::HashTag.part(b"x{tag}y"), b"tag");
-        assert_eq!(Routing::HashTag.part(b"x{}y"), b"x{}y");
-        assert_eq!(Routing::HashTag.part(b"x{open"), b"x{open");
+    fn routing_selects_the_hashed_part_of_a_key() {
+        assert_eq!(Routing::Whole.routing_key(b"a/b"), b"a/b");
+        assert_eq!(Routing::Prefix(b'/').routing_key(b"a/b/c"), b"a");
+        assert_eq!(Routing::Prefix(b'/').routing_key(b"abc"), b"abc");
+        assert_eq!(Routing::HashTag.routing_key(b"x{tag}y"), b"tag");
+        assert_eq!(Routing::HashTag.routing_key(b"x{}y"), b"x{}y");
+        assert_eq!(Routing::HashTag.routing_key(b"x{open"), b"x{open");
     }
 }

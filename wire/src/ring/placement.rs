@@ -34,19 +34,19 @@ impl Ring {
     }
 
     /// Clockwise from `from` (a token at `from` counts): the index of each node, once.
-    pub fn walk(&self, from: Position) -> impl Iterator<Item = usize> + '_ {
+    pub fn successors(&self, from: Position) -> impl Iterator<Item = usize> + '_ {
         let start = self.tokens.partition_point(|t| t.0 < from);
-        let (before, behind) = self.tokens.split_at(start);
+        let (before, after) = self.tokens.split_at(start);
         let mut seen = vec![false; self.nodes];
-        let indices = behind.iter().chain(before).map(|t| t.2);
+        let indices = after.iter().chain(before).map(|t| t.2);
         indices.filter(move |&node| !std::mem::replace(&mut seen[node], true))
     }
 
     /// The first node of [`Ring::walk`] that is admitted, without its memory of nodes seen.
-    pub fn first(&self, from: Position, admits: impl Fn(usize) -> bool) -> Option<usize> {
+    pub fn first_successor(&self, from: Position, accept: impl Fn(usize) -> bool) -> Option<usize> {
         let start = self.tokens.partition_point(|t| t.0 < from);
-        let (before, behind) = self.tokens.split_at(start);
-        behind.iter().chain(before).map(|t| t.2).find(|&node| admits(node))
+        let (before, after) = self.tokens.split_at(start);
+        after.iter().chain(before).map(|t| t.2).find(|&node| accept(node))
     }
 
     /// Every virtual node, clockwise from 0: its token, and the index of its node. It takes the keys behind the token
@@ -64,15 +64,15 @@ fn virtual_nodes(node: &NodeInfo) -> u32 {
 }
 
 /// First position of arc number `arc` of a pool of 2^`shard_bits` shards.
-pub fn arc_start(arc: u32, shard_bits: u8) -> Position {
-    Position(u32::try_from(u64::from(arc) << (32 - u32::from(shard_bits))).unwrap_or(0))
+pub fn range_start(range: u32, shard_bits: u8) -> Position {
+    Position(u32::try_from(u64::from(range) << (32 - u32::from(shard_bits))).unwrap_or(0))
 }
 
 /// The replicas of each of the pool's shards, by arc number; the first of each is its preferred leader.
 ///
 /// `pool.replicas` distinct nodes each (fewer when there are not so many), in distinct racks where there are enough. In
 /// proportion to weight, nodes, stores of one node, and leaders of stores differ by at most one.
-pub fn table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
+pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     assert!(pool.shard_bits <= 24, "a pool has at most 2^24 shards");
     let shards = 1usize << pool.shard_bits;
     let usable = nodes.iter().filter(|n| virtual_nodes(n) > 0).count();
@@ -82,12 +82,13 @@ pub fn table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     }
     let racks = Racks::new(nodes, replicas);
     let ring = Ring::new(nodes);
-    let mut chosen: Vec<Vec<usize>> =
-        (0..shards).map(|arc| propose(&ring, &racks, arc_start(arc as u32, pool.shard_bits), replicas)).collect();
+    let mut chosen: Vec<Vec<usize>> = (0..shards)
+        .map(|range| initial_replicas(&ring, &racks, range_start(range as u32, pool.shard_bits), replicas))
+        .collect();
     let quota = quotas(nodes, &racks, shards, replicas);
-    even_out(&mut chosen, &ring, &racks, &quota, pool.shard_bits);
-    let mut table = seat(&chosen, nodes);
-    spread_leaders(&mut table);
+    balance_to_quotas(&mut chosen, &ring, &racks, &quota, pool.shard_bits);
+    let mut table = assign_stores(&chosen, nodes);
+    balance_leaders(&mut table);
     table
 }
 
@@ -95,7 +96,7 @@ pub fn table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
 struct Racks {
     of_node: Vec<usize>,
     count: usize,
-    most: usize,
+    max_per_rack: usize,
 }
 
 impl Racks {
@@ -104,31 +105,31 @@ impl Racks {
         let mut sizes: Vec<usize> = Vec::new();
         let mut of_node = Vec::new();
         for node in nodes {
-            let fresh = sizes.len();
-            let rack = if node.rack.is_empty() { fresh } else { *names.entry(&node.rack).or_insert(fresh) };
-            if rack == fresh {
+            let next_rack = sizes.len();
+            let rack = if node.rack.is_empty() { next_rack } else { *names.entry(&node.rack).or_insert(next_rack) };
+            if rack == next_rack {
                 sizes.push(0);
             }
             sizes[rack] += usize::from(virtual_nodes(node) > 0);
             of_node.push(rack);
         }
-        let room = |most: usize| sizes.iter().map(|&size| size.min(most)).sum::<usize>();
-        let most = (1..=replicas).find(|&most| room(most) >= replicas).unwrap_or(replicas);
-        Racks { of_node, count: sizes.len(), most }
+        let capacity = |max_per_rack: usize| sizes.iter().map(|&size| size.min(max_per_rack)).sum::<usize>();
+        let max_per_rack = (1..=replicas).find(|&max_per_rack| capacity(max_per_rack) >= replicas).unwrap_or(replicas);
+        Racks { of_node, count: sizes.len(), max_per_rack }
     }
 
     /// Whether `add` may join `shard` once `gone` has left it.
-    fn admit(&self, shard: &[usize], gone: Option<usize>, add: usize) -> bool {
+    fn allows(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
         let rack = self.of_node[add];
-        let there = shard.iter().filter(|&&n| Some(n) != gone && self.of_node[n] == rack).count();
-        !shard.contains(&add) && there < self.most
+        let in_rack = shard.iter().filter(|&&n| Some(n) != removed && self.of_node[n] == rack).count();
+        !shard.contains(&add) && in_rack < self.max_per_rack
     }
 }
 
-fn propose(ring: &Ring, racks: &Racks, from: Position, replicas: usize) -> Vec<usize> {
+fn initial_replicas(ring: &Ring, racks: &Racks, from: Position, replicas: usize) -> Vec<usize> {
     let mut chosen = Vec::with_capacity(replicas);
-    for node in ring.walk(from) {
-        if chosen.len() < replicas && racks.admit(&chosen, None, node) {
+    for node in ring.successors(from) {
+        if chosen.len() < replicas && racks.allows(&chosen, None, node) {
             chosen.push(node);
         }
     }
@@ -143,7 +144,9 @@ fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> 
     let mut in_rack = vec![0usize; racks.count];
     for _ in 0..shards * replicas {
         let open = |n: &usize| {
-            virtual_nodes(&nodes[*n]) > 0 && quota[*n] < shards && in_rack[racks.of_node[*n]] < shards * racks.most
+            virtual_nodes(&nodes[*n]) > 0
+                && quota[*n] < shards
+                && in_rack[racks.of_node[*n]] < shards * racks.max_per_rack
         };
         // (2a + 1) / weight, compared without division; ties go to the lower index.
         let next = (0..nodes.len()).filter(open).min_by(|&a, &b| {
@@ -159,22 +162,22 @@ fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> 
 }
 
 /// Moves replicas from nodes above their quota to nodes below it.
-fn even_out(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quota: &[usize], shard_bits: u8) {
+fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quota: &[usize], shard_bits: u8) {
     let mut load = vec![0usize; quota.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
     for over in 0..quota.len() {
         // First what the ring would do: on to the next node clockwise that has room. Third choices move before first ones.
-        for place in (0..chosen.first().map_or(0, Vec::len)).rev() {
-            for (arc, shard) in chosen.iter_mut().enumerate() {
+        for slot in (0..chosen.first().map_or(0, Vec::len)).rev() {
+            for (range, shard) in chosen.iter_mut().enumerate() {
                 if load[over] <= quota[over] {
                     break;
                 }
-                if shard[place] != over {
+                if shard[slot] != over {
                     continue;
                 }
-                let fits = |&n: &usize| load[n] < quota[n] && racks.admit(shard, Some(over), n);
-                if let Some(to) = ring.walk(arc_start(arc as u32, shard_bits)).find(fits) {
-                    shard[place] = to;
+                let fits = |&n: &usize| load[n] < quota[n] && racks.allows(shard, Some(over), n);
+                if let Some(to) = ring.successors(range_start(range as u32, shard_bits)).find(fits) {
+                    shard[slot] = to;
                     load[over] -= 1;
                     load[to] += 1;
                 }
@@ -183,17 +186,17 @@ fn even_out(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quota: &[usiz
         while load[over] > quota[over] {
             let edges = |from: usize| {
                 let mut to = Vec::new();
-                for (arc, shard) in chosen.iter().enumerate().filter(|(_, s)| s.contains(&from)) {
-                    to.extend((0..quota.len()).filter(|&n| racks.admit(shard, Some(from), n)).map(|n| (n, arc)));
+                for (range, shard) in chosen.iter().enumerate().filter(|(_, s)| s.contains(&from)) {
+                    to.extend((0..quota.len()).filter(|&n| racks.allows(shard, Some(from), n)).map(|n| (n, range)));
                 }
                 to
             };
-            let Some(path) = shortest(quota.len(), over, edges, |n| load[n] < quota[n]) else {
+            let Some(path) = shortest_path(quota.len(), over, edges, |n| load[n] < quota[n]) else {
                 unreachable!("the quotas are a feasible flow")
             };
-            for &(from, to, arc) in &path {
-                let place = chosen[arc].iter().position(|&n| n == from);
-                chosen[arc][place.unwrap_or(0)] = to;
+            for &(from, to, range) in &path {
+                let slot = chosen[range].iter().position(|&n| n == from);
+                chosen[range][slot.unwrap_or(0)] = to;
                 load[from] -= 1;
                 load[to] += 1;
             }
@@ -203,27 +206,27 @@ fn even_out(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quota: &[usiz
 }
 
 /// Breadth-first search: the steps (from, to, by way of which arc) from `start` to the nearest goal.
-fn shortest(
+fn shortest_path(
     size: usize,
     start: usize,
     edges: impl Fn(usize) -> Vec<(usize, usize)>,
     goal: impl Fn(usize) -> bool,
 ) -> Option<Vec<(usize, usize, usize)>> {
-    let mut came: Vec<Option<(usize, usize)>> = vec![None; size];
+    let mut parent: Vec<Option<(usize, usize)>> = vec![None; size];
     let mut queue = VecDeque::from([start]);
     while let Some(from) = queue.pop_front() {
-        for (to, arc) in edges(from) {
-            if to == start || came[to].is_some() {
+        for (to, range) in edges(from) {
+            if to == start || parent[to].is_some() {
                 continue;
             }
-            came[to] = Some((from, arc));
+            parent[to] = Some((from, range));
             if !goal(to) {
                 queue.push_back(to);
                 continue;
             }
             let (mut path, mut at) = (Vec::new(), to);
-            while let (true, Some((from, arc))) = (at != start, came[at]) {
-                path.push((from, at, arc));
+            while let (true, Some((from, range))) = (at != start, parent[at]) {
+                path.push((from, at, range));
                 at = from;
             }
             return Some(path);
@@ -233,66 +236,64 @@ fn shortest(
 }
 
 /// Gives each replica a store of its node: the one its hash names, or the next with room.
-fn seat(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>> {
+fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>> {
     let mut load = vec![0usize; nodes.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
     let mut taken: Vec<Vec<usize>> = nodes.iter().map(|n| vec![0; n.stores.len()]).collect();
-    let mut seat_one = |arc: usize, node: usize| {
+    let mut assign_one = |range: usize, node: usize| {
         let stores = taken[node].len();
         let (each, extra) = (load[node] / stores, load[node] % stores);
         let above = taken[node].iter().filter(|&&t| t > each).count();
-        let first = key_hash(crate::ids::KeyspaceId(nodes[node].id.0), &(arc as u64).to_le_bytes()) as usize % stores;
-        let room = |s: &usize| taken[node][*s] < each || (taken[node][*s] == each && above < extra);
-        let Some(store) = (first..stores).chain(0..first).find(room) else {
+        let first = key_hash(crate::ids::KeyspaceId(nodes[node].id.0), &(range as u64).to_le_bytes()) as usize % stores;
+        let has_capacity = |s: &usize| taken[node][*s] < each || (taken[node][*s] == each && above < extra);
+        let Some(store) = (first..stores).chain(0..first).find(has_capacity) else {
             unreachable!("the stores have room for their node's load")
         };
         taken[node][store] += 1;
         StoreId { node: nodes[node].id, store: store as u16 }
     };
-    let of_shard = |(arc, shard): (usize, &Vec<usize>)| shard.iter().map(|&node| seat_one(arc, node)).collect();
+    let of_shard = |(range, shard): (usize, &Vec<usize>)| shard.iter().map(|&node| assign_one(range, node)).collect();
     chosen.iter().enumerate().map(of_shard).collect()
 }
 
 /// Puts a leader first in each shard, so that a store leads a `1 / replicas` of its replicas, give or take one.
-fn spread_leaders(table: &mut [Vec<StoreId>]) {
+fn balance_leaders(table: &mut [Vec<StoreId>]) {
     let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
     table.iter().flatten().for_each(|&store| *load.entry(store).or_default() += 1);
     let stores: Vec<StoreId> = load.keys().copied().collect();
     let index: BTreeMap<StoreId, usize> = stores.iter().enumerate().map(|(i, &s)| (s, i)).collect();
     let replicas = table.first().map_or(1, Vec::len);
-    let least: Vec<usize> = load.values().map(|l| l / replicas).collect();
-    let most: Vec<usize> = load.values().map(|l| l.div_ceil(replicas)).collect();
+    let min: Vec<usize> = load.values().map(|l| l / replicas).collect();
+    let max: Vec<usize> = load.values().map(|l| l.div_ceil(replicas)).collect();
     let mut leads = vec![0usize; stores.len()];
     let mut led: Vec<Vec<usize>> = vec![Vec::new(); stores.len()];
-    for (arc, shard) in table.iter().enumerate() {
+    for (range, shard) in table.iter().enumerate() {
         leads[index[&shard[0]]] += 1;
-        led[index[&shard[0]]].push(arc);
+        led[index[&shard[0]]].push(range);
     }
     // First nobody above its most, then nobody below its least: both have a solution, every store leading load / replicas.
-    for goal_is_least in [false, true] {
+    for goal_is_min in [false, true] {
         for start in 0..stores.len() {
             loop {
-                let done = if goal_is_least {
-                    leads.iter().zip(&least).all(|(l, m)| l >= m)
-                } else {
-                    leads[start] <= most[start]
-                };
-                if done || (goal_is_least && leads[start] <= least[start]) {
+                let done =
+                    if goal_is_min { leads.iter().zip(&min).all(|(l, m)| l >= m) } else { leads[start] <= max[start] };
+                if done || (goal_is_min && leads[start] <= min[start]) {
                     break;
                 }
                 let edges = |from: usize| {
-                    let arcs = led[from].iter();
-                    arcs.flat_map(|&arc| table[arc].iter().skip(1).map(move |s| (arc, s)))
-                        .map(|(arc, s)| (index[s], arc))
+                    let ranges = led[from].iter();
+                    ranges
+                        .flat_map(|&range| table[range].iter().skip(1).map(move |s| (range, s)))
+                        .map(|(range, s)| (index[s], range))
                         .collect()
                 };
-                let goal = |s: usize| if goal_is_least { leads[s] < least[s] } else { leads[s] < most[s] };
-                let Some(path) = shortest(stores.len(), start, edges, goal) else { break };
-                for (from, to, arc) in path {
-                    let place = table[arc].iter().position(|&s| s == stores[to]).unwrap_or(0);
-                    table[arc].swap(0, place);
-                    led[from].retain(|&a| a != arc);
-                    led[to].push(arc);
+                let goal = |s: usize| if goal_is_min { leads[s] < min[s] } else { leads[s] < max[s] };
+                let Some(path) = shortest_path(stores.len(), start, edges, goal) else { break };
+                for (from, to, range) in path {
+                    let slot = table[range].iter().position(|&s| s == stores[to]).unwrap_or(0);
+                    table[range].swap(0, slot);
+                    led[from].retain(|&a| a != range);
+                    led[to].push(range);
                     leads[from] -= 1;
                     leads[to] += 1;
                 }

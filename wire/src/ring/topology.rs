@@ -80,24 +80,24 @@ pub struct ShardInfo {
 
 /// A map's arcs side by side: finds the shards of keys without a look at the map.
 #[derive(Clone, Debug, Default)]
-pub struct Finder {
+pub struct ShardLocator {
     /// With the places of its pool's shards.
     keyspaces: Vec<(KeyspaceId, Routing, Range<usize>)>,
     /// Of every shard.
     starts: Vec<u32>,
 }
 
-impl Finder {
+impl ShardLocator {
     /// The place in the map's `shards` of the shard that holds `key`, when the keyspace exists.
     pub fn find(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<usize> {
-        let (_, routing, arcs) = self.keyspaces.iter().find(|(id, ..)| *id == keyspace)?;
-        let at = position(key_hash(keyspace, routing.part(key))).0;
-        let starts = self.starts.get(arcs.clone())?;
+        let (_, routing, ranges) = self.keyspaces.iter().find(|(id, ..)| *id == keyspace)?;
+        let at = position(key_hash(keyspace, routing.routing_key(key))).0;
+        let starts = self.starts.get(ranges.clone())?;
         // Arcs begin as equal parts of the ring: then the first guess is right, and costs no search.
         let guess = ((u64::from(at) * starts.len() as u64) >> 32) as usize;
-        let is_guess = *starts.get(guess)? <= at && starts.get(guess + 1).is_none_or(|&next| at < next);
-        let behind = if is_guess { guess + 1 } else { starts.partition_point(|&start| start <= at) };
-        Some(arcs.start + behind.checked_sub(1)?)
+        let guess_is_right = *starts.get(guess)? <= at && starts.get(guess + 1).is_none_or(|&next| at < next);
+        let after = if guess_is_right { guess + 1 } else { starts.partition_point(|&start| start <= at) };
+        Some(ranges.start + after.checked_sub(1)?)
     }
 }
 
@@ -124,11 +124,11 @@ impl ClusterMap {
         assert!(keyspaces.iter().all(|k| pools.iter().any(|p| p.id == k.pool)), "a keyspace without a pool");
         let mut shards = Vec::new();
         for pool in &pools {
-            for (arc, replicas) in placement::table(&nodes, pool).into_iter().enumerate() {
+            for (range, replicas) in placement::shard_table(&nodes, pool).into_iter().enumerate() {
                 shards.push(ShardInfo {
-                    id: ShardId::new(pool.id, arc as u32),
+                    id: ShardId::new(pool.id, range as u32),
                     generation: Generation(1),
-                    start: placement::arc_start(arc as u32, pool.shard_bits),
+                    start: placement::range_start(range as u32, pool.shard_bits),
                     replicas,
                 });
             }
@@ -144,25 +144,25 @@ impl ClusterMap {
     /// The shard that holds `key`, when the keyspace exists.
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let info = self.keyspaces.iter().find(|k| k.id == keyspace)?;
-        let at = position(key_hash(keyspace, info.routing.part(key)));
+        let at = position(key_hash(keyspace, info.routing.routing_key(key)));
         let end = self.shards.partition_point(|s| (s.id.pool(), s.start) <= (info.pool, at));
         self.shards.get(end.checked_sub(1)?).filter(|s| s.id.pool() == info.pool)
     }
 
     /// For who looks for many keys.
-    pub fn finder(&self) -> Finder {
-        let arcs = |pool: u8| {
+    pub fn shard_locator(&self) -> ShardLocator {
+        let ranges = |pool: u8| {
             let first = self.shards.partition_point(|shard| shard.id.pool() < pool);
             first..self.shards.partition_point(|shard| shard.id.pool() <= pool)
         };
-        Finder {
-            keyspaces: self.keyspaces.iter().map(|info| (info.id, info.routing, arcs(info.pool))).collect(),
+        ShardLocator {
+            keyspaces: self.keyspaces.iter().map(|info| (info.id, info.routing, ranges(info.pool))).collect(),
             starts: self.shards.iter().map(|shard| shard.start.0).collect(),
         }
     }
 
     /// The last position of each shard's arc, for the shard at this place in `shards`.
-    pub fn arc_end(&self, index: usize) -> Position {
+    pub fn range_end(&self, index: usize) -> Position {
         let next = self.shards.get(index + 1).zip(self.shards.get(index)).filter(|(n, s)| n.id.pool() == s.id.pool());
         Position(next.map_or(u32::MAX, |(next, _)| next.start.0 - 1))
     }

@@ -7,7 +7,7 @@ use ::bytes::Bytes;
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind};
-use ringkv_wire::hello::{Answer, Hello, Link, Role};
+use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::*;
 use ringkv_wire::msg::client::*;
 use ringkv_wire::msg::config::{Configuration, Replica};
@@ -24,9 +24,9 @@ pub struct Sample {
     /// As PROTOCOL.md says.
     pub golden: Vec<u8>,
     /// As our encoder says.
-    pub ours: Vec<u8>,
+    pub encoded: Vec<u8>,
     /// Decodes, and encodes what came out.
-    pub again: fn(Bytes) -> Result<Vec<u8>, WireError>,
+    pub round_trip: fn(Bytes) -> Result<Vec<u8>, WireError>,
     /// No byte can change unnoticed.
     pub checksummed: bool,
 }
@@ -67,7 +67,7 @@ fn operations() -> Operations {
         value: Bytes::new(),
         ..put.clone()
     };
-    Operations { client: ClientId(series(0xa0)), floor: 6, ops: vec![put, delete] }
+    Operations { client: ClientId(series(0xa0)), first_open_seq: 6, ops: vec![put, delete] }
 }
 
 fn status(status: Status, level: u8, leader: Option<StoreId>) -> StatusHeader {
@@ -142,10 +142,10 @@ fn connection() -> Vec<Sample> {
         versions: (1, 1),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
-        answer: Answer::Welcome,
+        status: HandshakeStatus::Accepted,
         link: Link::Bulk,
         from: StoreId::new(7, 3),
-        wanted: StoreId::new(9, 2),
+        target: StoreId::new(9, 2),
         incarnation: Incarnation(0x1122_3344_5566_7788),
         client: ClientId(series(0xa0)),
         epoch: 5,
@@ -166,8 +166,8 @@ fn connection() -> Vec<Sample> {
         Sample {
             name: "hello",
             golden: hex(bytes::HELLO),
-            ours: hello.encode().to_vec(),
-            again: |b| {
+            encoded: hello.encode().to_vec(),
+            round_trip: |b| {
                 let bytes = Reader::new(b).layout()?;
                 Ok(Hello::decode(&bytes)?.encode().to_vec())
             },
@@ -176,11 +176,11 @@ fn connection() -> Vec<Sample> {
         Sample {
             name: "frame",
             golden: hex(bytes::FRAME),
-            ours: encoded(|out| frame::encode(Kind::Read, 0x42, b"hello", out)),
-            again: |b| {
+            encoded: encoded(|out| frame::encode(Kind::Read, 0x42, b"hello", out)),
+            round_trip: |b| {
                 let mut decoder = Decoder::new(1 << 20);
                 decoder.feed(&b);
-                let short = WireError::Short { wanted: 0, left: b.len() };
+                let short = WireError::Truncated { wanted: 0, left: b.len() };
                 let message = decoder.next()?.ok_or(short)?;
                 Ok(encoded(|out| frame::encode(message.kind, message.id, &message.body, out)))
             },
@@ -189,8 +189,8 @@ fn connection() -> Vec<Sample> {
         Sample {
             name: "entry",
             golden: [hex(bytes::ENTRY_HEADER), hex(bytes::OPERATIONS)].concat(),
-            ours: encoded(|out| entry.encode(out)),
-            again: |b| {
+            encoded: encoded(|out| entry.encode(out)),
+            round_trip: |b| {
                 let mut r = Reader::new(b);
                 let entry = Entry::decode(&mut r)?;
                 r.finish()?;
@@ -198,27 +198,32 @@ fn connection() -> Vec<Sample> {
             },
             checksummed: true,
         },
-        plain("operations", bytes::OPERATIONS, encoded(|out| operations().encode(out)), |b| {
+        unchecksummed("operations", bytes::OPERATIONS, encoded(|out| operations().encode(out)), |b| {
             let operations = Operations::decode(b)?;
             Ok(encoded(|out| operations.encode(out)))
         }),
-        plain("configuration", bytes::CONFIGURATION, encoded(|out| configuration().encode(out)), |b| {
+        unchecksummed("configuration", bytes::CONFIGURATION, encoded(|out| configuration().encode(out)), |b| {
             let configuration = Configuration::decode(b)?;
             Ok(encoded(|out| configuration.encode(out)))
         }),
     ]
 }
 
-fn plain(name: &'static str, golden: &str, ours: Vec<u8>, again: fn(Bytes) -> Result<Vec<u8>, WireError>) -> Sample {
-    Sample { name, golden: hex(golden), ours, again, checksummed: false }
+fn unchecksummed(
+    name: &'static str,
+    golden: &str,
+    encoded: Vec<u8>,
+    round_trip: fn(Bytes) -> Result<Vec<u8>, WireError>,
+) -> Sample {
+    Sample { name, golden: hex(golden), encoded, round_trip, checksummed: false }
 }
 
 fn client() -> Vec<Sample> {
     let write = [hex(bytes::WRITE_HEADER), hex(bytes::OPERATIONS)].concat();
     let leader = Some(StoreId::new(2, 1));
     let results =
-        [WriteResult { status: Status::Ok, version: 77 }, WriteResult { status: Status::BelowFloor, version: 0 }];
-    let write_again = |b: Bytes| {
+        [WriteResult { status: Status::Ok, version: 77 }, WriteResult { status: Status::StaleSequence, version: 0 }];
+    let write_round_trip = |b: Bytes| {
         let (header, results) = decode_write_reply(b)?;
         Ok(encoded(|out| encode_write_reply(&header, &results, out)))
     };
@@ -226,31 +231,31 @@ fn client() -> Vec<Sample> {
         Sample {
             name: "write",
             golden: write,
-            ours: encoded(|out| WriteRequest::encode(&header(1), &operations(), out)),
-            again: |b| {
+            encoded: encoded(|out| WriteRequest::encode(&header(1), &operations(), out)),
+            round_trip: |b| {
                 let request = WriteRequest::decode(b)?;
                 let ops = Operations::decode(request.body)?;
                 Ok(encoded(|out| WriteRequest::encode(&request.header, &ops, out)))
             },
             checksummed: false,
         },
-        plain(
+        unchecksummed(
             "write reply",
             bytes::WRITE_REPLY,
             encoded(|out| encode_write_reply(&status(Status::Ok, 0, leader), &results, out)),
-            write_again,
+            write_round_trip,
         ),
-        plain(
+        unchecksummed(
             "refusal",
-            bytes::REFUSAL,
+            bytes::REJECTION,
             encoded(|out| encode_write_reply(&status(Status::NotLeader, 0, None), &[], out)),
-            write_again,
+            write_round_trip,
         ),
-        plain("map request", bytes::MAP_REQUEST, encoded(|out| node::encode_map_request(4, out)), |b| {
+        unchecksummed("map request", bytes::MAP_REQUEST, encoded(|out| node::encode_map_request(4, out)), |b| {
             let epoch = node::decode_map_request(b)?;
             Ok(encoded(|out| node::encode_map_request(epoch, out)))
         }),
-        plain("map", bytes::MAP, encoded(|out| map().encode(out)), |b| {
+        unchecksummed("map", bytes::MAP, encoded(|out| map().encode(out)), |b| {
             let map = ClusterMap::decode(b)?;
             Ok(encoded(|out| map.encode(out)))
         }),
@@ -270,13 +275,13 @@ fn reads() -> Vec<Sample> {
     ];
     let leader = Some(StoreId::new(2, 1));
     let found = ReadResult::Found { value: Bytes::from_static(b"10"), version: 9 };
-    let results_of_read = [found, ReadResult::Absent, ReadResult::AskAgain, ReadResult::Unreadable];
+    let results_of_read = [found, ReadResult::Absent, ReadResult::Retry, ReadResult::Unreadable];
     vec![
-        plain("read", bytes::READ, reads.concat(), |b| {
+        unchecksummed("read", bytes::READ, reads.concat(), |b| {
             let parts = ReadRequest::decode_all(b)?;
             Ok(encoded(|out| parts.iter().for_each(|part| part.encode(out))))
         }),
-        plain(
+        unchecksummed(
             "read reply",
             bytes::READ_REPLY,
             [
@@ -334,7 +339,7 @@ fn peer() -> Vec<Sample> {
     ];
     let sample = |(name, golden, body)| {
         let message = PeerMessage { shard: SHARD, generation: GENERATION, term: 3, body };
-        plain(name, golden, encoded(|out| message.encode(out)), |b| {
+        unchecksummed(name, golden, encoded(|out| message.encode(out)), |b| {
             let messages = PeerMessage::decode_all(b)?;
             Ok(encoded(|out| messages.iter().for_each(|m| m.encode(out))))
         })
@@ -356,18 +361,18 @@ fn snapshot() -> Vec<Sample> {
         },
         tables: vec![OfferedTable { id: table, bytes: 4096 }],
     };
-    let piece = Bytes::from_static(b"piece");
+    let chunk = Bytes::from_static(b"piece");
     let messages = [
         ("offer", bytes::OFFER, offer),
         ("fetch", bytes::FETCH, SnapshotBody::Fetch { table, offset: 131_072, bytes: 65_536 }),
-        ("piece", bytes::PIECE, SnapshotBody::Piece { table, offset: 131_072, bytes: piece }),
-        ("gone", bytes::GONE, SnapshotBody::Gone),
+        ("piece", bytes::CHUNK, SnapshotBody::Chunk { table, offset: 131_072, bytes: chunk }),
+        ("gone", bytes::UNAVAILABLE, SnapshotBody::Unavailable),
         ("installed", bytes::INSTALLED, SnapshotBody::Installed { index: 99 }),
-        ("want", bytes::WANT, SnapshotBody::Want { index: 99 }),
+        ("want", bytes::REPAIR_REQUEST, SnapshotBody::RepairRequest { index: 99 }),
     ];
     let sample = |(name, golden, body)| {
         let message = SnapshotMessage { shard: SHARD, generation: GENERATION, snapshot: 0x55, body };
-        plain(name, golden, encoded(|out| message.encode(out)), |b| {
+        unchecksummed(name, golden, encoded(|out| message.encode(out)), |b| {
             let message = SnapshotMessage::decode(b)?;
             Ok(encoded(|out| message.encode(out)))
         })

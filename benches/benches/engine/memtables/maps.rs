@@ -20,7 +20,7 @@ impl Candidate for BTreeMap<Vec<u8>, Entry> {
         let (_, value) = BTreeMap::get(self, &key[..]).expect("it was put");
         copy(&[], value, out);
     }
-    fn walk(&self, out: &mut Vec<u8>) -> usize {
+    fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {
@@ -37,7 +37,7 @@ impl Candidate for BTreeMap<Key, Entry> {
         let (_, value) = BTreeMap::get(self, key).expect("it was put");
         copy(&[], value, out);
     }
-    fn walk(&self, out: &mut Vec<u8>) -> usize {
+    fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {
@@ -55,7 +55,7 @@ impl Candidate for blart::TreeMap<Key, Entry> {
         let (_, value) = blart::TreeMap::get(self, key).expect("it was put");
         copy(&[], value, out);
     }
-    fn walk(&self, out: &mut Vec<u8>) -> usize {
+    fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {

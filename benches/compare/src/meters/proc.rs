@@ -23,8 +23,8 @@ impl Usage {
         let io = fs::read_to_string("/proc/self/io").unwrap_or_default();
         Usage {
             cpu: Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32),
-            write_bytes: number_behind(&io, "write_bytes:").unwrap_or_default(),
-            read_bytes: number_behind(&io, "read_bytes:").unwrap_or_default(),
+            write_bytes: parse_field(&io, "write_bytes:").unwrap_or_default(),
+            read_bytes: parse_field(&io, "read_bytes:").unwrap_or_default(),
         }
     }
 }
@@ -53,10 +53,10 @@ pub fn anonymous_bytes() -> u64 {
 
 fn status_bytes(name: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    number_behind(&status, name).unwrap_or_default() * 1024
+    parse_field(&status, name).unwrap_or_default() * 1024
 }
 
-fn number_behind(text: &str, name: &str) -> Option<u64> {
+fn parse_field(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
 }
@@ -66,15 +66,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_found_behind_their_names() {
+    fn proc_fields_are_parsed() {
         let text = "cancelled_write_bytes: 3\nwrite_bytes: 4096\nVmHWM:\t  2048 kB\n";
-        assert_eq!(number_behind(text, "write_bytes:"), Some(4096));
-        assert_eq!(number_behind(text, "VmHWM:"), Some(2048));
-        assert_eq!(number_behind(text, "read_bytes:"), None);
+        assert_eq!(parse_field(text, "write_bytes:"), Some(4096));
+        assert_eq!(parse_field(text, "VmHWM:"), Some(2048));
+        assert_eq!(parse_field(text, "read_bytes:"), None);
     }
 
     #[test]
-    fn this_process_uses_memory_and_time() {
+    fn process_reports_memory_and_cpu_time() {
         assert!(peak_rss_bytes() > anonymous_bytes() && anonymous_bytes() > 0);
         assert!(Usage::now().cpu > Duration::ZERO);
     }

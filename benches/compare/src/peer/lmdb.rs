@@ -3,11 +3,11 @@
 //! the machine may not (and where it dies, LMDB may lose all, a log only its end). A batch of the synced row is a
 //! transaction with LMDB's own settings, flushed when it is committed.
 
-use super::{Counted, Peer};
+use super::{KvEngine, WriteCounters};
 use crate::data::Key;
-use crate::error::Failed;
-use crate::row::Row;
-use crate::turn::Turn;
+use crate::error::EngineError;
+use crate::row::Workload;
+use crate::turn::Trial;
 use heed::types::Bytes;
 use heed::{CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions, RoTxn, WithoutTls};
 use std::ops::Bound;
@@ -16,27 +16,27 @@ struct Lmdb {
     env: Env<WithoutTls>,
     entries: Database<'static, Bytes, Bytes>,
     /// What reads see: begun by the first after a write, so that each sees what was written before it.
-    reading: Option<RoTxn<'static, WithoutTls>>,
+    read_txn: Option<RoTxn<'static, WithoutTls>>,
 }
 
 /// Opens it; its cache is the page cache, and cannot be bounded.
-pub fn open(turn: &Turn) -> Result<Box<dyn Peer>, Failed> {
+pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>, EngineError> {
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
-    options.map_size(map_bytes(turn.live_bytes()));
-    let flags = match turn.row {
-        Row::Synced => EnvFlags::empty(),
+    options.map_size(map_bytes(trial.live_bytes()));
+    let flags = match trial.row {
+        Workload::Synced => EnvFlags::empty(),
         // What its manual says of random reads of more than there is memory for.
-        Row::GetDisk => EnvFlags::NO_READ_AHEAD,
+        Workload::GetDisk => EnvFlags::NO_READ_AHEAD,
         _ => EnvFlags::NO_SYNC | EnvFlags::WRITE_MAP,
     };
     // SAFETY: the flags give up durability and what protects the file from stray writes of this process; the file is
     // made, used and deleted by this program alone, and nobody else opens it while it is mapped.
-    let env = unsafe { options.flags(flags).open(&turn.dir) }?;
-    let entries = env.create_databases_and_commit(env.write_txn()?, |maker, writing| {
-        maker.create_database(writing, None).map(CommitOrAbort::<_, ()>::Commit)
+    let env = unsafe { options.flags(flags).open(&trial.dir) }?;
+    let entries = env.create_databases_and_commit(env.write_txn()?, |creator, txn| {
+        creator.create_database(txn, None).map(CommitOrAbort::<_, ()>::Commit)
     })?;
     let entries = entries.unwrap_commit();
-    Ok(Box::new(Lmdb { env, entries, reading: None }))
+    Ok(Box::new(Lmdb { env, entries, read_txn: None }))
 }
 
 /// Room enough, in whole pages: pages half full, old ones beside new ones.
@@ -47,57 +47,57 @@ fn map_bytes(live_bytes: u64) -> usize {
 fn reading<'a>(
     env: &Env<WithoutTls>,
     slot: &'a mut Option<RoTxn<'static, WithoutTls>>,
-) -> Result<&'a RoTxn<'static, WithoutTls>, Failed> {
-    let begun = match slot.take() {
-        Some(begun) => begun,
+) -> Result<&'a RoTxn<'static, WithoutTls>, EngineError> {
+    let txn = match slot.take() {
+        Some(txn) => txn,
         None => env.clone().static_read_txn()?,
     };
-    Ok(slot.insert(begun))
+    Ok(slot.insert(txn))
 }
 
-impl Peer for Lmdb {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Failed> {
-        self.reading = None;
-        let mut writing = self.env.write_txn()?;
-        self.entries.put(&mut writing, key, value)?;
-        Ok(writing.commit()?)
+impl KvEngine for Lmdb {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        self.read_txn = None;
+        let mut txn = self.env.write_txn()?;
+        self.entries.put(&mut txn, key, value)?;
+        Ok(txn.commit()?)
     }
 
-    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), Failed> {
-        self.reading = None;
-        let mut writing = self.env.write_txn()?;
+    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), EngineError> {
+        self.read_txn = None;
+        let mut txn = self.env.write_txn()?;
         for (key, value) in entries {
-            self.entries.put(&mut writing, key, value)?;
+            self.entries.put(&mut txn, key, value)?;
         }
-        Ok(writing.commit()?)
+        Ok(txn.commit()?)
     }
 
-    fn get(&mut self, key: &[u8], found: &mut dyn FnMut(&[u8])) -> Result<(), Failed> {
-        let reading = reading(&self.env, &mut self.reading)?;
+    fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError> {
+        let reading = reading(&self.env, &mut self.read_txn)?;
         if let Some(value) = self.entries.get(reading, key)? {
-            found(value);
+            on_value(value);
         }
         Ok(())
     }
 
-    fn scan(&mut self, from: &[u8], most: usize, seen: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), Failed> {
-        let reading = reading(&self.env, &mut self.reading)?;
+    fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError> {
+        let reading = reading(&self.env, &mut self.read_txn)?;
         let range = (Bound::Included(from), Bound::Unbounded);
-        for entry in self.entries.range(reading, &range)?.take(most) {
+        for entry in self.entries.range(reading, &range)?.take(limit) {
             let (key, value) = entry?;
-            seen(key, value);
+            on_entry(key, value);
         }
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), Failed> {
+    fn flush(&mut self) -> Result<(), EngineError> {
         Ok(self.env.force_sync()?)
     }
 
-    fn close(self: Box<Self>) -> Result<Counted, Failed> {
-        let Lmdb { env, entries: _, reading } = *self;
-        drop(reading);
+    fn close(self: Box<Self>) -> Result<WriteCounters, EngineError> {
+        let Lmdb { env, entries: _, read_txn } = *self;
+        drop(read_txn);
         env.prepare_for_closing().wait();
-        Ok(Counted::default())
+        Ok(WriteCounters::default())
     }
 }

@@ -1,9 +1,9 @@
 //! No engine: what the harness itself costs a call. It takes nothing and has one entry, which it shows for every key.
 
-use super::{Counted, Peer};
-use crate::data::{Key, present};
-use crate::error::Failed;
-use crate::turn::Turn;
+use super::{KvEngine, WriteCounters};
+use crate::data::{Key, present_key};
+use crate::error::EngineError;
+use crate::turn::Trial;
 use std::hint::black_box;
 
 struct Null {
@@ -12,42 +12,42 @@ struct Null {
 }
 
 /// Opens nothing.
-pub fn open(turn: &Turn) -> Box<dyn Peer> {
-    Box::new(Null { key: present(0), value: turn.values().of(0, 0).to_vec() })
+pub fn open(trial: &Trial) -> Box<dyn KvEngine> {
+    Box::new(Null { key: present_key(0), value: trial.values().get(0, 0).to_vec() })
 }
 
-impl Peer for Null {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Failed> {
+impl KvEngine for Null {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         black_box((key, value));
         Ok(())
     }
 
-    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), Failed> {
+    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), EngineError> {
         black_box(entries);
         Ok(())
     }
 
-    fn get(&mut self, key: &[u8], found: &mut dyn FnMut(&[u8])) -> Result<(), Failed> {
+    fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError> {
         black_box(key);
-        found(&self.value);
+        on_value(&self.value);
         Ok(())
     }
 
-    fn scan(&mut self, from: &[u8], most: usize, seen: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), Failed> {
+    fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError> {
         black_box(from);
-        (0..most).for_each(|_| seen(&self.key, &self.value));
+        (0..limit).for_each(|_| on_entry(&self.key, &self.value));
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), Failed> {
+    fn flush(&mut self) -> Result<(), EngineError> {
         Ok(())
     }
 
-    fn close(self: Box<Self>) -> Result<Counted, Failed> {
-        Ok(Counted::default())
+    fn close(self: Box<Self>) -> Result<WriteCounters, EngineError> {
+        Ok(WriteCounters::default())
     }
 
-    fn remembers(&self) -> bool {
+    fn stores_data(&self) -> bool {
         false
     }
 }

@@ -1,26 +1,26 @@
 //! Charts: for each figure a picture, in it for each row a bar an engine.
 
-use super::number::{short, times};
+use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
 use crate::error::Error;
 use crate::figures::{METRICS, Metric, Spread};
 use crate::peer::Engine;
-use crate::row::Row;
+use crate::row::Workload;
 use std::path::Path;
 use svg::Document;
 use svg::node::element::{Group, Line, Rectangle, Style, Text};
 
 const WIDTH: f64 = 960.0;
 /// Height of the title above all rows.
-const HEAD: f64 = 104.0;
+const HEADER_HEIGHT: f64 = 104.0;
 /// Height of a row's own title, of a bar with the gap below it, of the gap below a row.
-const TITLE: f64 = 26.0;
-const STEP: f64 = 24.0;
-const BAR: f64 = 18.0;
+const TITLE_HEIGHT: f64 = 26.0;
+const BAR_PITCH: f64 = 24.0;
+const BAR_HEIGHT: f64 = 18.0;
 const GAP: f64 = 18.0;
 /// Where bars begin, and how long the longest is: behind it stands what it shows.
 const LEFT: f64 = 110.0;
-const LONGEST: f64 = 560.0;
+const BAR_WIDTH_MAX: f64 = 560.0;
 /// Colours that are told apart by most eyes (Okabe and Ito 2008): an engine has the same in every chart.
 const COLOURS: [(Engine, &str); 4] =
     [(Engine::Ringkv, "#0072B2"), (Engine::Fjall, "#D55E00"), (Engine::Lmdb, "#009E73"), (Engine::Rocksdb, "#CC79A7")];
@@ -38,40 +38,41 @@ text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans',
 pub fn write(report: &Report, conditions: &str, dir: &Path) -> Result<(), Error> {
     std::fs::create_dir_all(dir).map_err(Error::file("make", dir))?;
     for metric in &METRICS {
-        if let Some(picture) = picture(report, metric, conditions) {
+        if let Some(document) = chart(report, metric, conditions) {
             let path = dir.join(format!("{}.svg", metric.key));
-            svg::save(&path, &picture).map_err(Error::file("write", &path))?;
+            svg::save(&path, &document).map_err(Error::file("write", &path))?;
         }
     }
     Ok(())
 }
 
 /// The bars of one row.
-struct Bars {
-    row: Row,
+struct BarGroup {
+    workload: Workload,
     bars: Vec<(Engine, Spread)>,
 }
 
-impl Bars {
+impl BarGroup {
     fn height(&self) -> f64 {
-        TITLE + self.bars.len() as f64 * STEP + GAP
+        TITLE_HEIGHT + self.bars.len() as f64 * BAR_PITCH + GAP
     }
 }
 
-fn picture(report: &Report, metric: &Metric, conditions: &str) -> Option<Document> {
+fn chart(report: &Report, metric: &Metric, conditions: &str) -> Option<Document> {
     // Beside nothing all bars are short.
     let mut engines = report.engines();
     engines.retain(|engine| *engine != Engine::Null);
-    let of_row = |row: Row| {
-        let bar = |engine: &Engine| Some((*engine, report.spread(row, *engine, metric)?));
-        Bars { row, bars: engines.iter().filter_map(bar).collect() }
+    let group_of = |workload: Workload| {
+        let bar = |engine: &Engine| Some((*engine, report.spread(workload, *engine, metric)?));
+        BarGroup { workload, bars: engines.iter().filter_map(bar).collect() }
     };
-    let rows: Vec<Bars> = report.rows().into_iter().map(of_row).filter(|row| !row.bars.is_empty()).collect();
-    let first = *engines.first().filter(|_| !rows.is_empty())?;
-    let height = HEAD + rows.iter().map(Bars::height).sum::<f64>();
-    let better = if metric.more_is_better { "longer is better" } else { "shorter is better" };
+    let groups: Vec<BarGroup> =
+        report.workloads().into_iter().map(group_of).filter(|workload| !workload.bars.is_empty()).collect();
+    let first = *engines.first().filter(|_| !groups.is_empty())?;
+    let height = HEADER_HEIGHT + groups.iter().map(BarGroup::height).sum::<f64>();
+    let better = if metric.higher_is_better { "longer is better" } else { "shorter is better" };
     let title = format!("{}: {better}", metric.name);
-    let below = format!("bars: medians; lines: from the least to the greatest of all runs; ratios: {first} over each");
+    let legend = format!("bars: medians; lines: from the least to the greatest of all runs; ratios: {first} over each");
     let mut document = Document::new()
         .set("viewBox", (0, 0, WIDTH, height))
         .set("width", WIDTH)
@@ -80,48 +81,49 @@ fn picture(report: &Report, metric: &Metric, conditions: &str) -> Option<Documen
         .add(Rectangle::new().set("width", WIDTH).set("height", height).set("fill", "#fff"))
         .add(text(24.0, 34.0, &title).set("class", "head"))
         .add(text(24.0, 56.0, conditions).set("class", "sub"))
-        .add(text(24.0, 76.0, &below).set("class", "sub"));
-    let mut down = HEAD;
-    for row in &rows {
-        document = document.add(draw(row, first).set("transform", format!("translate(0 {down})")));
-        down += row.height();
+        .add(text(24.0, 76.0, &legend).set("class", "sub"));
+    let mut y = HEADER_HEIGHT;
+    for workload in &groups {
+        document = document.add(draw(workload, first).set("transform", format!("translate(0 {y})")));
+        y += workload.height();
     }
     Some(document)
 }
 
-fn draw(row: &Bars, first: Engine) -> Group {
-    let longest = row.bars.iter().map(|(_, spread)| spread.most).fold(f64::MIN_POSITIVE, f64::max);
-    let place = |value: f64| (LEFT + value / longest * LONGEST).round();
-    let of_first = row.bars.iter().find(|(engine, _)| *engine == first).map(|(_, spread)| *spread);
-    let mut group = Group::new().add(text(24.0, 14.0, row.row.title()).set("class", "title"));
-    for (at, (engine, spread)) in row.bars.iter().enumerate() {
-        let top = TITLE + at as f64 * STEP;
-        let middle = top + BAR / 2.0;
-        let (end, least, most) = (place(spread.median), place(spread.least), place(spread.most));
-        let bar = Rectangle::new().set("x", LEFT).set("y", top).set("width", (end - LEFT).max(1.0)).set("height", BAR);
+fn draw(bar_group: &BarGroup, first: Engine) -> Group {
+    let longest = bar_group.bars.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
+    let x_of = |value: f64| (LEFT + value / longest * BAR_WIDTH_MAX).round();
+    let baseline = bar_group.bars.iter().find(|(engine, _)| *engine == first).map(|(_, spread)| *spread);
+    let mut group = Group::new().add(text(24.0, 14.0, bar_group.workload.title()).set("class", "title"));
+    for (at, (engine, spread)) in bar_group.bars.iter().enumerate() {
+        let top = TITLE_HEIGHT + at as f64 * BAR_PITCH;
+        let middle = top + BAR_HEIGHT / 2.0;
+        let (end, min, max) = (x_of(spread.median), x_of(spread.min), x_of(spread.max));
+        let bar =
+            Rectangle::new().set("x", LEFT).set("y", top).set("width", (end - LEFT).max(1.0)).set("height", BAR_HEIGHT);
         group = group
             .add(text(LEFT - 10.0, middle + 4.5, engine.name()).set("text-anchor", "end"))
             .add(bar.set("fill", colour(*engine)).set("rx", 2));
-        if most - least >= 2.0 {
-            group = group.add(line((least, middle), (most, middle)).set("class", "spread"));
+        if max - min >= 2.0 {
+            group = group.add(line((min, middle), (max, middle)).set("class", "spread"));
         }
-        let after = end.max(most) + 10.0;
-        group = group.add(text(after, middle + 4.5, &short(spread.median)));
-        if let Some(ratio) = ratio(of_first, Some(*spread)).filter(|_| *engine != first) {
-            let words = format!("{first}/{engine} {}", times(ratio));
-            group = group.add(text(after + 64.0, middle + 4.5, &words).set("class", "ratio"));
+        let after = end.max(max) + 10.0;
+        group = group.add(text(after, middle + 4.5, &format_short(spread.median)));
+        if let Some(ratio) = ratio(baseline, Some(*spread)).filter(|_| *engine != first) {
+            let label = format!("{first}/{engine} {}", format_ratio(ratio));
+            group = group.add(text(after + 64.0, middle + 4.5, &label).set("class", "ratio"));
         }
     }
-    let bottom = TITLE + row.bars.len() as f64 * STEP - (STEP - BAR) + 2.0;
-    group.add(line((LEFT, TITLE - 2.0), (LEFT, bottom)).set("class", "axis"))
+    let bottom = TITLE_HEIGHT + bar_group.bars.len() as f64 * BAR_PITCH - (BAR_PITCH - BAR_HEIGHT) + 2.0;
+    group.add(line((LEFT, TITLE_HEIGHT - 2.0), (LEFT, bottom)).set("class", "axis"))
 }
 
 fn colour(engine: Engine) -> &'static str {
     COLOURS.iter().find(|(of, _)| *of == engine).map_or("#444444", |(_, colour)| colour)
 }
 
-fn text(x: f64, y: f64, what: &str) -> Text {
-    Text::new(what).set("x", x).set("y", y)
+fn text(x: f64, y: f64, content: &str) -> Text {
+    Text::new(content).set("x", x).set("y", y)
 }
 
 fn line(from: (f64, f64), to: (f64, f64)) -> Line {
@@ -131,14 +133,14 @@ fn line(from: (f64, f64), to: (f64, f64)) -> Line {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::tests::figures;
+    use crate::figures::tests::sample_metrics;
 
     #[test]
-    fn a_figure_that_there_is_has_a_chart() {
+    fn only_metrics_with_data_get_a_chart() {
         let mut report = Report::default();
-        report.add(figures(Engine::Fjall, Row::LoadRandom, 1.0));
-        report.add(figures(Engine::Lmdb, Row::LoadRandom, 0.5));
-        report.add(figures(Engine::Null, Row::LoadRandom, 0.001));
+        report.add(sample_metrics(Engine::Fjall, Workload::LoadRandom, 1.0));
+        report.add(sample_metrics(Engine::Lmdb, Workload::LoadRandom, 0.5));
+        report.add(sample_metrics(Engine::Null, Workload::LoadRandom, 0.001));
         let dir = tempfile::tempdir().unwrap();
         write(&report, "1,000 entries", dir.path()).unwrap();
         let rate = std::fs::read_to_string(dir.path().join("rate.svg")).unwrap();

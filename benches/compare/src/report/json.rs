@@ -1,8 +1,8 @@
 //! One line of JSON a turn: its figures, its run, and on what it was measured.
 
 use crate::error::Error;
-use crate::figures::Figures;
-use crate::turn::Turn;
+use crate::figures::TrialMetrics;
+use crate::turn::Trial;
 use serde_json::{Map, Value, json};
 use std::fs::{self, File};
 use std::io::Write;
@@ -10,31 +10,31 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A file that lines are appended to.
-pub struct Lines {
+pub struct JsonLines {
     path: PathBuf,
     file: File,
     host: Map<String, Value>,
 }
 
-impl Lines {
+impl JsonLines {
     /// Opens it; `dir` is where engines work.
-    pub fn open(path: &Path, dir: &Path) -> Result<Lines, Error> {
+    pub fn open(path: &Path, dir: &Path) -> Result<JsonLines, Error> {
         let file = File::options().create(true).append(true).open(path).map_err(Error::file("open", path))?;
-        Ok(Lines { path: path.to_owned(), file, host: host(dir) })
+        Ok(JsonLines { path: path.to_owned(), file, host: host(dir) })
     }
 
     /// Appends a turn.
-    pub fn add(&mut self, run: u64, turn: &Turn, figures: &Figures) -> Result<(), Error> {
+    pub fn add(&mut self, run: u64, trial: &Trial, metrics: &TrialMetrics) -> Result<(), Error> {
         let mut line = json!({
             "run": run,
-            "entries": turn.entries,
-            "compression": turn.compression,
-            "write_buffer_bytes": turn.write_buffer_bytes,
-            "cache_bytes": turn.cache_bytes,
+            "entries": trial.entries,
+            "compression": trial.compression,
+            "write_buffer_bytes": trial.write_buffer_bytes,
+            "cache_bytes": trial.cache_bytes,
         });
-        let figures = serde_json::to_value(figures).expect("it is made of what JSON has");
-        if let (Value::Object(line), Value::Object(figures)) = (&mut line, figures) {
-            line.extend(figures);
+        let metrics = serde_json::to_value(metrics).expect("it is made of what JSON has");
+        if let (Value::Object(line), Value::Object(metrics)) = (&mut line, metrics) {
+            line.extend(metrics);
             line.extend(self.host.clone());
         }
         writeln!(self.file, "{line}").map_err(Error::file("write", &self.path))
@@ -44,26 +44,26 @@ impl Lines {
 /// Date, commit, processor, kernel, file system.
 fn host(dir: &Path) -> Map<String, Value> {
     let facts = json!({
-        "date": said_by("date", &["-u", "+%F"]),
-        "commit": commit(),
+        "date": command_output("date", &["-u", "+%F"]),
+        "commit": git_commit(),
         "cpu": cpu_model(),
         "cpus": std::thread::available_parallelism().map_or(1, usize::from),
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim(),
-        "file_system": said_by("stat", &["-f", "-c", "%T", &dir.to_string_lossy()]),
+        "file_system": command_output("stat", &["-f", "-c", "%T", &dir.to_string_lossy()]),
     });
     facts.as_object().cloned().unwrap_or_default()
 }
 
 /// The commit in short, with a plus when files differ from it.
-fn commit() -> String {
+fn git_commit() -> String {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-    let changed = said_by("git", &["-C", root, "status", "--porcelain"]);
+    let changed = command_output("git", &["-C", root, "status", "--porcelain"]);
     let plus = if changed.is_empty() { "" } else { "+" };
-    said_by("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
+    command_output("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
 }
 
 /// What a program prints, trimmed; nothing when it cannot be run.
-fn said_by(program: &str, arguments: &[&str]) -> String {
+fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

@@ -1,41 +1,41 @@
 //! A table a row: figures down, engines across, beside each the ratio of the first to it.
 
-use super::number::{short, times};
+use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
 use crate::figures::Spread;
 use crate::peer::Engine;
-use crate::row::Row;
+use crate::row::Workload;
 use comfy_table::{CellAlignment, Table, TableStyle};
 
 /// All rows.
 pub fn tables(report: &Report) -> String {
-    report.rows().into_iter().map(|row| format!("{}\n\n", table(report, row))).collect()
+    report.workloads().into_iter().map(|workload| format!("{}\n\n", table(report, workload))).collect()
 }
 
-fn table(report: &Report, row: Row) -> Table {
+fn table(report: &Report, workload: Workload) -> Table {
     let engines = report.engines();
-    let has_ratio = |place: usize| place > 0 && engines.get(place) != Some(&Engine::Null);
-    let mut head = vec![row.title().to_owned()];
-    for (place, engine) in engines.iter().enumerate() {
-        head.push(engine.name().to_owned());
-        if let Some(first) = engines.first().filter(|_| has_ratio(place)) {
-            head.push(format!("{first}/{engine}"));
+    let has_ratio = |index: usize| index > 0 && engines.get(index) != Some(&Engine::Null);
+    let mut header = vec![workload.title().to_owned()];
+    for (index, engine) in engines.iter().enumerate() {
+        header.push(engine.name().to_owned());
+        if let Some(first) = engines.first().filter(|_| has_ratio(index)) {
+            header.push(format!("{first}/{engine}"));
         }
     }
     let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(head);
-    for (metric, spreads) in report.metrics(row) {
+    table.load_style(TableStyle::new()).set_header(header);
+    for (metric, spreads) in report.metrics(workload) {
         let name = match metric.key {
-            "rate" | "rate-settled" => metric.name.replace("1/s", row.counts()),
-            "p50" => metric.name.replace("p50", &format!("{}: p50", row.call())),
+            "rate" | "rate-settled" => metric.name.replace("1/s", workload.rate_unit()),
+            "p50" => metric.name.replace("p50", &format!("{}: p50", workload.call_label())),
             _ => metric.name.to_owned(),
         };
         let mut cells = vec![name];
         let first = spreads.first().copied().flatten();
-        for (place, spread) in spreads.into_iter().enumerate() {
-            cells.push(spread.map_or_else(String::new, shown));
-            if has_ratio(place) {
-                cells.push(ratio(first, spread).map_or_else(String::new, times));
+        for (index, spread) in spreads.into_iter().enumerate() {
+            cells.push(spread.map_or_else(String::new, format_spread));
+            if has_ratio(index) {
+                cells.push(ratio(first, spread).map_or_else(String::new, format_ratio));
             }
         }
         table.add_row(cells);
@@ -45,22 +45,22 @@ fn table(report: &Report, row: Row) -> Table {
 }
 
 /// The median, and from where to where runs went when that can be seen.
-fn shown(spread: Spread) -> String {
-    let [median, least, most] = [spread.median, spread.least, spread.most].map(short);
-    if least == most { median } else { format!("{median} [{least}..{most}]") }
+fn format_spread(spread: Spread) -> String {
+    let [median, min, max] = [spread.median, spread.min, spread.max].map(format_short);
+    if min == max { median } else { format!("{median} [{min}..{max}]") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::tests::figures;
+    use crate::figures::tests::sample_metrics;
 
     fn report() -> Report {
         let mut report = Report::default();
         for seconds in [0.5, 0.4, 1.0] {
-            report.add(figures(Engine::Rocksdb, Row::LoadRandom, 2.0 * seconds));
-            report.add(figures(Engine::Fjall, Row::LoadRandom, seconds));
-            report.add(figures(Engine::Null, Row::LoadRandom, 0.1));
+            report.add(sample_metrics(Engine::Rocksdb, Workload::LoadRandom, 2.0 * seconds));
+            report.add(sample_metrics(Engine::Fjall, Workload::LoadRandom, seconds));
+            report.add(sample_metrics(Engine::Null, Workload::LoadRandom, 0.1));
         }
         report
     }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_stand_beside_their_ratios() {
+    fn table_shows_medians_and_ratios() {
         let text = tables(&report());
         assert_eq!(
             line(&text, "put, random"),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_row_has_not_is_not_told() {
+    fn missing_metrics_are_omitted() {
         assert!(!tables(&report()).contains("read from disk"));
         assert_eq!(tables(&Report::default()), "");
     }

@@ -1,12 +1,12 @@
 //! The work of each row, call by call, and the look whether its answers were right.
 
-use super::Turn;
-use crate::data::{Key, Permutation, Random, USER_BYTES, VALUE_BYTES, Values, absent, number_of, present};
-use crate::error::{Error, Failed};
+use super::Trial;
+use crate::data::{Key, Permutation, Rng, USER_BYTES, VALUE_BYTES, Values, absent_key, key_number, present_key};
+use crate::error::{EngineError, Error};
 use crate::figures::Latencies;
-use crate::meters::{forget_pages, histogram};
-use crate::peer::Peer;
-use crate::row::{Row, STEADY_PER_MS};
+use crate::meters::{evict_page_cache, histogram};
+use crate::peer::KvEngine;
+use crate::row::{STEADY_PER_MS, Workload};
 use hdrhistogram::Histogram;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,38 +14,38 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Puts in a synced batch.
-pub const BATCH: u64 = 128;
+pub const BATCH_ENTRIES: u64 = 128;
 /// Entries of a scan.
-const SCANNED: u64 = 100;
+const SCAN_ENTRIES: u64 = 100;
 /// Keys that are looked at when writes are done.
-const CHECKED: u64 = 1000;
+const VERIFY_KEYS: u64 = 1000;
 /// How often an engine is asked whether it is busy.
-const ASK_EVERY: Duration = Duration::from_millis(2);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// From disk, pages that reads have brought are dropped whenever one in so many entries may have been touched.
-const FORGET_EVERY: u64 = 500;
+const EVICT_DIVISOR: u64 = 500;
 
 /// The clock of calls: one reading each, the end of one being the start of the next.
-pub struct Laps {
+pub struct CallTimer {
     /// Calls so far, for the progress.
     pub done: Arc<AtomicU64>,
     histogram: Histogram<u64>,
-    begun: Instant,
+    started: Instant,
     last: Instant,
     paused: Duration,
     calls: u64,
 }
 
-impl Laps {
-    fn new() -> Laps {
+impl CallTimer {
+    fn new() -> CallTimer {
         let now = Instant::now();
         let done = Arc::new(AtomicU64::new(0));
-        Laps { done, histogram: histogram(), begun: now, last: now, paused: Duration::ZERO, calls: 0 }
+        CallTimer { done, histogram: histogram(), started: now, last: now, paused: Duration::ZERO, calls: 0 }
     }
 
     /// From here on it counts.
-    pub fn begin(&mut self) {
-        self.begun = Instant::now();
-        self.last = self.begun;
+    pub fn start(&mut self) {
+        self.started = Instant::now();
+        self.last = self.started;
     }
 
     fn lap(&mut self) {
@@ -71,7 +71,7 @@ impl Laps {
 
     /// From the beginning to the end of the last call.
     pub fn elapsed(&self) -> Duration {
-        self.last - self.begun - self.paused
+        self.last - self.started - self.paused
     }
 
     /// How many.
@@ -88,248 +88,248 @@ impl Laps {
 }
 
 /// An engine at work.
-pub struct Work<'a> {
-    turn: &'a Turn,
+pub struct Runner<'a> {
+    trial: &'a Trial,
     values: &'a Values,
     /// Who works.
-    pub peer: Box<dyn Peer>,
+    pub db: Box<dyn KvEngine>,
     /// How fast.
-    pub laps: Laps,
+    pub timer: CallTimer,
     /// The pass that wrote each key last, where that differs from key to key.
     passes: Vec<u8>,
 }
 
 /// Bytes that a row's puts bring.
-pub fn user_bytes(turn: &Turn) -> u64 {
-    let puts = match turn.row {
-        Row::LoadRandom | Row::LoadSequential | Row::Synced => turn.entries,
-        Row::Overwrite | Row::Steady => turn.entries * turn.passes,
-        Row::Mixed => turn.gets / 2,
+pub fn user_bytes(trial: &Trial) -> u64 {
+    let puts = match trial.row {
+        Workload::LoadRandom | Workload::LoadSequential | Workload::Synced => trial.entries,
+        Workload::Overwrite | Workload::Steady => trial.entries * trial.passes,
+        Workload::Mixed => trial.gets / 2,
         _ => 0,
     };
     puts * USER_BYTES
 }
 
-impl<'a> Work<'a> {
+impl<'a> Runner<'a> {
     /// Nothing is done yet.
-    pub fn new(turn: &'a Turn, values: &'a Values, peer: Box<dyn Peer>) -> Work<'a> {
-        Work { turn, values, peer, laps: Laps::new(), passes: Vec::new() }
+    pub fn new(trial: &'a Trial, values: &'a Values, db: Box<dyn KvEngine>) -> Runner<'a> {
+        Runner { trial, values, db, timer: CallTimer::new(), passes: Vec::new() }
     }
 
     /// What comes before the clock starts: what is overwritten is loaded, what is read is in the caches that it may be in.
     pub fn prepare(&mut self) -> Result<(), Error> {
-        let entries = self.turn.entries;
-        match self.turn.row {
-            Row::Overwrite | Row::Steady => {
+        let entries = self.trial.entries;
+        match self.trial.row {
+            Workload::Overwrite | Workload::Steady => {
                 let order = Permutation::new(entries, 0);
-                (0..entries).try_for_each(|place| self.put(order.at(place), 0))?;
-                self.settle()?;
+                (0..entries).try_for_each(|index| self.put(order.at(index), 0))?;
+                self.wait_for_compaction()?;
             }
-            Row::GetCached => (0..entries).try_for_each(|number| self.get_right(number, 0))?,
-            Row::GetMissing | Row::Scan | Row::Mixed if self.peer.remembers() => self.read_through()?,
+            Workload::GetCached => (0..entries).try_for_each(|number| self.get_and_verify(number, 0))?,
+            Workload::GetMissing | Workload::Scan | Workload::Mixed if self.db.stores_data() => self.scan_all()?,
             _ => {}
         }
-        if self.turn.row == Row::Mixed {
+        if self.trial.row == Workload::Mixed {
             self.passes = vec![0; entries as usize];
         }
         Ok(())
     }
 
     /// Reads all entries once, and counts them.
-    fn read_through(&mut self) -> Result<(), Error> {
+    fn scan_all(&mut self) -> Result<(), Error> {
         let mut count = 0;
-        let result = self.peer.scan(&present(0), usize::MAX, &mut |_, _| count += 1);
-        self.engine(result, "scanning all entries")?;
-        self.right(count == self.turn.entries, || format!("{count} entries of {}", self.turn.entries))
+        let result = self.db.scan(&present_key(0), usize::MAX, &mut |_, _| count += 1);
+        self.with_context(result, "scanning all entries")?;
+        self.ensure(count == self.trial.entries, || format!("{count} entries of {}", self.trial.entries))
     }
 
     /// The calls that count.
-    pub fn timed(&mut self) -> Result<(), Error> {
-        let (entries, calls) = (self.turn.entries, self.turn.calls());
-        match self.turn.row {
-            Row::LoadRandom => self.load(|order, place| order.at(place)),
-            Row::LoadSequential => self.load(|_, place| place),
-            Row::Synced => self.synced(),
-            Row::Overwrite => self.overwrite(),
-            Row::Steady => self.steady(),
-            Row::Mixed => self.mixed(),
-            Row::Scan => self.scans(),
-            Row::GetDisk => self.gets_from_disk(),
-            Row::GetCached => {
-                let mut random = Random::new(2);
+    pub fn run_timed(&mut self) -> Result<(), Error> {
+        let (entries, calls) = (self.trial.entries, self.trial.calls());
+        match self.trial.row {
+            Workload::LoadRandom => self.load(|order, index| order.at(index)),
+            Workload::LoadSequential => self.load(|_, index| index),
+            Workload::Synced => self.synced(),
+            Workload::Overwrite => self.overwrite(),
+            Workload::Steady => self.steady(),
+            Workload::Mixed => self.mixed(),
+            Workload::Scan => self.scans(),
+            Workload::GetDisk => self.gets_from_disk(),
+            Workload::GetCached => {
+                let mut rng = Rng::new(2);
                 (0..calls).try_for_each(|_| {
-                    self.get_right(random.below(entries), 0)?;
-                    self.laps.lap();
+                    self.get_and_verify(rng.below(entries), 0)?;
+                    self.timer.lap();
                     Ok(())
                 })
             }
-            Row::GetMissing => {
-                let mut random = Random::new(3);
-                (0..calls).try_for_each(|_| self.get_missing(random.below(entries)))
+            Workload::GetMissing => {
+                let mut rng = Rng::new(3);
+                (0..calls).try_for_each(|_| self.get_missing(rng.below(entries)))
             }
         }
     }
 
     fn load(&mut self, number: impl Fn(&Permutation, u64) -> u64) -> Result<(), Error> {
-        let order = Permutation::new(self.turn.entries, 1);
-        for place in 0..self.turn.entries {
-            self.put(number(&order, place), 0)?;
-            self.laps.lap();
+        let order = Permutation::new(self.trial.entries, 1);
+        for index in 0..self.trial.entries {
+            self.put(number(&order, index), 0)?;
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn overwrite(&mut self) -> Result<(), Error> {
-        for pass in 1..=self.turn.passes {
-            let order = Permutation::new(self.turn.entries, pass);
-            for place in 0..self.turn.entries {
-                self.put(order.at(place), pass)?;
-                self.laps.lap();
+        for pass in 1..=self.trial.passes {
+            let order = Permutation::new(self.trial.entries, pass);
+            for index in 0..self.trial.entries {
+                self.put(order.at(index), pass)?;
+                self.timer.lap();
             }
         }
         Ok(())
     }
 
     fn steady(&mut self) -> Result<(), Error> {
-        let order = Permutation::new(self.turn.entries, 1);
-        for place in 0..self.turn.entries {
-            self.laps.wait_for(self.laps.begun + Duration::from_millis(place / STEADY_PER_MS));
-            self.put(order.at(place), 1)?;
-            self.laps.lap();
+        let order = Permutation::new(self.trial.entries, 1);
+        for index in 0..self.trial.entries {
+            self.timer.wait_for(self.timer.started + Duration::from_millis(index / STEADY_PER_MS));
+            self.put(order.at(index), 1)?;
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn synced(&mut self) -> Result<(), Error> {
-        let entries = self.turn.entries;
+        let entries = self.trial.entries;
         let order = Permutation::new(entries, 1);
-        let mut batch: Vec<(Key, &[u8])> = Vec::with_capacity(BATCH as usize);
-        for first in (0..entries).step_by(BATCH as usize) {
-            let numbers = (first..entries.min(first + BATCH)).map(|place| order.at(place));
+        let mut batch: Vec<(Key, &[u8])> = Vec::with_capacity(BATCH_ENTRIES as usize);
+        for first in (0..entries).step_by(BATCH_ENTRIES as usize) {
+            let numbers = (first..entries.min(first + BATCH_ENTRIES)).map(|index| order.at(index));
             batch.clear();
-            batch.extend(numbers.map(|number| (present(number), self.values.of(number, 0))));
-            let result = self.peer.put_synced(&batch);
-            self.engine(result, "putting a synced batch")?;
-            self.laps.lap();
+            batch.extend(numbers.map(|number| (present_key(number), self.values.get(number, 0))));
+            let result = self.db.put_synced(&batch);
+            self.with_context(result, "putting a synced batch")?;
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn mixed(&mut self) -> Result<(), Error> {
-        let mut random = Random::new(4);
-        for _ in 0..self.turn.calls() {
-            let number = random.below(self.turn.entries);
-            let coin = random.next() & 1;
+        let mut rng = Rng::new(4);
+        for _ in 0..self.trial.calls() {
+            let number = rng.below(self.trial.entries);
+            let coin = rng.next() & 1;
             if coin == 0 {
                 let pass = self.passes[number as usize];
-                self.get_right(number, pass.into())?;
+                self.get_and_verify(number, pass.into())?;
             } else {
                 self.passes[number as usize] = 1;
                 self.put(number, 1)?;
             }
-            self.laps.lap();
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn scans(&mut self) -> Result<(), Error> {
-        let most = SCANNED.min(self.turn.entries);
-        let mut random = Random::new(5);
-        for _ in 0..self.turn.calls() {
-            let first = random.below(self.turn.entries - most + 1);
+        let limit = SCAN_ENTRIES.min(self.trial.entries);
+        let mut rng = Rng::new(5);
+        for _ in 0..self.trial.calls() {
+            let first = rng.below(self.trial.entries - limit + 1);
             let (mut count, mut in_order, mut bytes) = (0, true, 0);
-            let result = self.peer.scan(&present(first), most as usize, &mut |key, value| {
-                in_order &= number_of(key) == Some(first + count);
+            let result = self.db.scan(&present_key(first), limit as usize, &mut |key, value| {
+                in_order &= key_number(key) == Some(first + count);
                 bytes += value.len() as u64;
                 count += 1;
             });
-            self.engine(result, "scanning")?;
-            let all = in_order && (count, bytes) == (most, most * (VALUE_BYTES as u64));
-            self.right(all, || format!("a scan from key {first} gave {count} entries, {bytes} bytes"))?;
-            self.laps.lap();
+            self.with_context(result, "scanning")?;
+            let all = in_order && (count, bytes) == (limit, limit * (VALUE_BYTES as u64));
+            self.ensure(all, || format!("a scan from key {first} gave {count} entries, {bytes} bytes"))?;
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn gets_from_disk(&mut self) -> Result<(), Error> {
-        let entries = self.turn.entries;
-        let each = (entries / FORGET_EVERY).max(1);
-        let mut random = Random::new(6);
-        for call in 0..self.turn.calls() {
-            if call > 0 && call % each == 0 {
-                forget_pages(&self.turn.dir)?;
-                self.laps.resume();
+        let entries = self.trial.entries;
+        let evict_interval = (entries / EVICT_DIVISOR).max(1);
+        let mut rng = Rng::new(6);
+        for call in 0..self.trial.calls() {
+            if call > 0 && call % evict_interval == 0 {
+                evict_page_cache(&self.trial.dir)?;
+                self.timer.resume();
             }
-            self.get_right(random.below(entries), 0)?;
-            self.laps.lap();
+            self.get_and_verify(rng.below(entries), 0)?;
+            self.timer.lap();
         }
         Ok(())
     }
 
     fn put(&mut self, number: u64, pass: u64) -> Result<(), Error> {
-        let result = self.peer.put(&present(number), self.values.of(number, pass));
-        self.engine(result, "putting an entry")
+        let result = self.db.put(&present_key(number), self.values.get(number, pass));
+        self.with_context(result, "putting an entry")
     }
 
     /// Gets what must be there.
-    fn get_right(&mut self, number: u64, pass: u64) -> Result<(), Error> {
-        let wanted = self.values.of(number, pass);
-        let mut is_right = false;
-        let result = self.peer.get(&present(number), &mut |value| is_right = value == wanted);
-        self.engine(result, "getting an entry")?;
-        self.right(is_right, || format!("key {number} has not the value of pass {pass}"))
+    fn get_and_verify(&mut self, number: u64, pass: u64) -> Result<(), Error> {
+        let expected = self.values.get(number, pass);
+        let mut is_correct = false;
+        let result = self.db.get(&present_key(number), &mut |value| is_correct = value == expected);
+        self.with_context(result, "getting an entry")?;
+        self.ensure(is_correct, || format!("key {number} has not the value of pass {pass}"))
     }
 
     fn get_missing(&mut self, number: u64) -> Result<(), Error> {
-        let mut is_there = false;
-        let result = self.peer.get(&absent(number), &mut |_| is_there = true);
-        self.engine(result, "getting an entry")?;
-        self.right(!is_there, || format!("the key behind key {number} is there, and was never put"))?;
-        self.laps.lap();
+        let mut exists = false;
+        let result = self.db.get(&absent_key(number), &mut |_| exists = true);
+        self.with_context(result, "getting an entry")?;
+        self.ensure(!exists, || format!("the key behind key {number} is there, and was never put"))?;
+        self.timer.lap();
         Ok(())
     }
 
     /// Flushes, and waits until nothing is compacted any more: tells when that began.
-    pub fn settle(&mut self) -> Result<Instant, Error> {
-        let result = self.peer.flush();
-        self.engine(result, "flushing")?;
-        let mut quiet = Instant::now();
-        while quiet.elapsed() < self.peer.quiet() {
-            thread::sleep(ASK_EVERY);
-            let busy = self.peer.is_busy();
-            if self.engine(busy, "telling whether it compacts")? {
-                quiet = Instant::now();
+    pub fn wait_for_compaction(&mut self) -> Result<Instant, Error> {
+        let result = self.db.flush();
+        self.with_context(result, "flushing")?;
+        let mut idle_since = Instant::now();
+        while idle_since.elapsed() < self.db.quiet_period() {
+            thread::sleep(BUSY_POLL_INTERVAL);
+            let busy = self.db.is_busy();
+            if self.with_context(busy, "telling whether it compacts")? {
+                idle_since = Instant::now();
             }
         }
-        Ok(quiet)
+        Ok(idle_since)
     }
 
     /// Looks whether what was written is there.
-    pub fn check(&mut self) -> Result<(), Error> {
-        if self.turn.row.only_reads() {
+    pub fn verify(&mut self) -> Result<(), Error> {
+        if self.trial.row.is_read_only() {
             return Ok(());
         }
-        let mut random = Random::new(7);
-        for _ in 0..CHECKED {
-            let number = random.below(self.turn.entries);
-            let pass = match self.turn.row {
-                Row::Overwrite | Row::Steady => self.turn.passes,
-                Row::Mixed => self.passes[number as usize].into(),
+        let mut rng = Rng::new(7);
+        for _ in 0..VERIFY_KEYS {
+            let number = rng.below(self.trial.entries);
+            let pass = match self.trial.row {
+                Workload::Overwrite | Workload::Steady => self.trial.passes,
+                Workload::Mixed => self.passes[number as usize].into(),
                 _ => 0,
             };
-            self.get_right(number, pass)?;
+            self.get_and_verify(number, pass)?;
         }
-        if self.peer.remembers() { self.read_through() } else { Ok(()) }
+        if self.db.stores_data() { self.scan_all() } else { Ok(()) }
     }
 
-    fn engine<T>(&self, result: Result<T, Failed>, doing: &'static str) -> Result<T, Error> {
-        result.map_err(Error::engine(self.turn.engine, doing))
+    fn with_context<T>(&self, result: Result<T, EngineError>, doing: &'static str) -> Result<T, Error> {
+        result.map_err(Error::engine(self.trial.engine, doing))
     }
 
-    fn right(&self, is_right: bool, what: impl FnOnce() -> String) -> Result<(), Error> {
-        if is_right || !self.peer.remembers() {
+    fn ensure(&self, is_correct: bool, describe: impl FnOnce() -> String) -> Result<(), Error> {
+        if is_correct || !self.db.stores_data() {
             return Ok(());
         }
-        Err(Error::Wrong { engine: self.turn.engine, row: self.turn.row, what: what() })
+        Err(Error::WrongResult { engine: self.trial.engine, row: self.trial.row, what: describe() })
     }
 }

@@ -10,54 +10,54 @@ use crate::conns::{Conn, ConnKey};
 use ringkv_wire::ids::{Now, StoreId};
 
 /// A connection is crowded with such a part of its window's bytes under way: 1 MiB as a rule, a millisecond at 10 Gbit/s.
-const CROWDED_PART: usize = 16;
+const SATURATION_DIVISOR: usize = 16;
 /// Further connections are kept for so long after one would last have been crowded, ns.
-const KEPT_NS: u64 = 10_000_000_000;
+const EXTRA_CONN_IDLE_NS: u64 = 10_000_000_000;
 /// One that could not be made is tried again no sooner, ns.
-const AGAIN_NS: u64 = 1_000_000_000;
+const GROW_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl Session {
     /// Which connection to a shard's target takes the next request of a lane; none: it waits for its answers on another one.
-    pub(super) fn spread(&mut self, now: Now, s: usize, write: bool, first: ConnKey) -> Option<ConnKey> {
+    pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, write: bool, primary: ConnKey) -> Option<ConnKey> {
         let store = self.shards[s].target;
-        if self.is_crowded(store, self.conns.open_to(store)) {
-            self.widen(now, store);
+        if self.is_saturated(store, self.conns.open_to(store)) {
+            self.grow_pool(now, store);
         }
-        if self.conns.stores.get(&store).is_none_or(|reach| reach.further.is_empty()) {
-            return Some(first);
+        if self.conns.stores.get(&store).is_none_or(|reach| reach.extra.is_empty()) {
+            return Some(primary);
         }
-        if write { self.for_writes(now, s, first) } else { self.for_reads(now, store).or(Some(first)) }
+        if write { self.conn_for_writes(now, s, primary) } else { self.conn_for_reads(now, store).or(Some(primary)) }
     }
 
     /// Whether what is under way on these connections of a store is too much for one.
-    fn is_crowded<'c>(&self, store: StoreId, conns: impl IntoIterator<Item = (ConnKey, &'c Conn)>) -> bool {
+    fn is_saturated<'c>(&self, store: StoreId, conns: impl IntoIterator<Item = (ConnKey, &'c Conn)>) -> bool {
         let (mut requests, mut bytes) = (0, 0);
         for (_, conn) in conns {
             requests += conn.requests;
             bytes += self.conns.load_bytes(store, conn);
         }
-        requests >= self.config.window_requests || bytes > self.config.window_bytes / CROWDED_PART
+        requests >= self.config.window_requests || bytes > self.config.window_bytes / SATURATION_DIVISOR
     }
 
     /// Keeps a store's further connections, and makes those that are missing.
-    fn widen(&mut self, now: Now, store: StoreId) {
+    fn grow_pool(&mut self, now: Now, store: StoreId) {
         let Some(reach) = self.conns.stores.get_mut(&store) else { return };
-        reach.wide_until_ns = now.boot_ns + KEPT_NS;
-        if now.boot_ns < reach.widen_from_ns {
+        reach.keep_extra_until_ns = now.boot_ns + EXTRA_CONN_IDLE_NS;
+        if now.boot_ns < reach.next_grow_ns {
             return;
         }
-        reach.widen_from_ns = now.boot_ns + AGAIN_NS;
-        for _ in reach.further.len() + 1..self.config.connections {
+        reach.next_grow_ns = now.boot_ns + GROW_INTERVAL_NS;
+        for _ in reach.extra.len() + 1..self.config.connections {
             let Some(key) = self.connect(now, store) else { return };
-            self.conns.stores.entry(store).or_default().further.push(key);
-            self.stats.further_connects += 1;
+            self.conns.stores.entry(store).or_default().extra.push(key);
+            self.stats.extra_connects += 1;
         }
     }
 
     /// The first that is not crowded, so that reads of many shards still are one request; else the least crowded.
-    fn for_reads(&self, now: Now, store: StoreId) -> Option<ConnKey> {
-        self.conns.stores.get(&store).filter(|reach| now.boot_ns < reach.wide_until_ns)?;
-        let free = self.conns.open_to(store).find(|&one| !self.is_crowded(store, [one]));
+    fn conn_for_reads(&self, now: Now, store: StoreId) -> Option<ConnKey> {
+        self.conns.stores.get(&store).filter(|reach| now.boot_ns < reach.keep_extra_until_ns)?;
+        let free = self.conns.open_to(store).find(|&one| !self.is_saturated(store, [one]));
         let load = |(_, conn): &(ConnKey, &Conn)| {
             (conn.requests >= self.config.window_requests, self.conns.load_bytes(store, conn))
         };
@@ -65,37 +65,37 @@ impl Session {
     }
 
     /// A further connection for each shard in turn, and it stays there while they are needed.
-    fn for_writes(&mut self, now: Now, s: usize, first: ConnKey) -> Option<ConnKey> {
+    fn conn_for_writes(&mut self, now: Now, s: usize, primary: ConnKey) -> Option<ConnKey> {
         let shard = &self.shards[s];
         let reach = self.conns.stores.get_mut(&shard.target)?;
-        let is_needed = now.boot_ns < reach.wide_until_ns;
-        let own = shard.writes_conn.filter(|key| *key == first || reach.further.contains(key));
+        let is_needed = now.boot_ns < reach.keep_extra_until_ns;
+        let own = shard.writes_conn.filter(|key| *key == primary || reach.extra.contains(key));
         // Not before all have come: the first of them would get every shard.
         let is_open = |key| self.conns.table.get(key).is_some_and(|conn| conn.open);
-        let moves = if own.is_none_or(|key| key == first) {
-            is_needed && reach.further.iter().all(is_open)
+        let moves = if own.is_none_or(|key| key == primary) {
+            is_needed && reach.extra.iter().all(is_open)
         } else {
             !is_needed
         };
         if !moves {
-            return own.or(Some(first));
+            return own.or(Some(primary));
         }
         if own.is_some() && shard.writes.in_flight > 0 {
             return None;
         }
         if !is_needed {
-            return Some(first);
+            return Some(primary);
         }
         // The next shard gets the next one.
-        reach.turn = (reach.turn + 1) % reach.further.len();
-        self.shards[s].writes_conn = Some(reach.further[reach.turn]);
+        reach.round_robin = (reach.round_robin + 1) % reach.extra.len();
+        self.shards[s].writes_conn = Some(reach.extra[reach.round_robin]);
         self.shards[s].writes_conn
     }
 
     /// Closes further connections that are no longer needed and have nothing under way.
-    pub(super) fn narrow(&mut self, now: Now) {
-        let spare = self.conns.spare().filter(|&(_, until_ns)| until_ns <= now.boot_ns);
-        for (key, _) in spare.collect::<Vec<_>>() {
+    pub(super) fn shrink_pool(&mut self, now: Now) {
+        let idle = self.conns.idle_extra().filter(|&(_, until_ns)| until_ns <= now.boot_ns);
+        for (key, _) in idle.collect::<Vec<_>>() {
             self.conns.remove(key);
             self.out.close.push(key);
         }

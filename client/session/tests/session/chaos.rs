@@ -3,7 +3,7 @@
 
 use crate::world::*;
 use bytes::Bytes;
-use ringkv_session::{Ask, CallId, Completion, Outcome, Status, StoreId};
+use ringkv_session::{CallId, Command, Completion, Outcome, Status, StoreId};
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::ShardId;
@@ -13,34 +13,35 @@ use std::collections::BTreeMap;
 
 /// What the groups of stores agree on: the shards' state machines, as if consensus were perfect.
 #[derive(Default)]
-struct Group {
+struct ShardModel {
     leader: StoreId,
     /// Log time is the world's wall clock plus this, ms.
-    ahead_ms: i64,
-    floor: u64,
+    clock_offset_ms: i64,
+    first_open_seq: u64,
     /// Outcomes by sequence, with their expiry.
     outcomes: BTreeMap<u64, (u64, WriteResult)>,
     index: u64,
 }
 
-impl Group {
+impl ShardModel {
     fn log_time_ms(&self, w: &World) -> u64 {
-        w.now.wall_ms.saturating_add_signed(self.ahead_ms)
+        w.now.wall_ms.saturating_add_signed(self.clock_offset_ms)
     }
 
     /// PROTOCOL.md §8, for one client.
     fn apply(
         &mut self,
         log_time_ms: u64,
-        floor: u64,
+        first_open_seq: u64,
         op: &Operation,
         applied: &mut BTreeMap<Bytes, u32>,
     ) -> WriteResult {
-        self.outcomes.retain(|&seq, (expiry_ms, _)| seq >= floor.max(self.floor) && *expiry_ms > log_time_ms);
-        self.floor = self.floor.max(floor);
+        self.outcomes
+            .retain(|&seq, (expiry_ms, _)| seq >= first_open_seq.max(self.first_open_seq) && *expiry_ms > log_time_ms);
+        self.first_open_seq = self.first_open_seq.max(first_open_seq);
         let refuse = |status| WriteResult { status, version: 0 };
-        if op.seq < self.floor {
-            return refuse(Status::BelowFloor);
+        if op.seq < self.first_open_seq {
+            return refuse(Status::StaleSequence);
         }
         if op.expiry_ms <= log_time_ms || op.expiry_ms > log_time_ms + limits::EXPIRY_WINDOW_MS {
             return refuse(Status::ExpiryWindow);
@@ -58,20 +59,20 @@ impl Group {
 
 enum Event {
     /// A request reaches its store.
-    Arrive(Asked),
+    Arrive(SentRequest),
     /// A proposal commits, whoever still waits for it; answered when `Some`.
-    Commit(ShardId, u64, Vec<Operation>, Option<Asked>),
+    Commit(ShardId, u64, Vec<Operation>, Option<SentRequest>),
 }
 
 struct Chaos {
     w: World,
-    dice: u64,
-    groups: BTreeMap<ShardId, Group>,
+    rng: u64,
+    groups: BTreeMap<ShardId, ShardModel>,
     /// Times a value was applied; values are unique.
     applied: BTreeMap<Bytes, u32>,
     events: BTreeMap<(u64, u64), Event>,
     waiting: BTreeMap<CallId, (u64, Vec<Bytes>)>,
-    told: BTreeMap<Bytes, Outcome>,
+    reported: BTreeMap<Bytes, Outcome>,
     trace: u64,
     serial: u64,
 }
@@ -82,69 +83,71 @@ impl Chaos {
         let mut chaos = Chaos {
             groups: BTreeMap::new(),
             w,
-            dice: seed,
+            rng: seed,
             applied: BTreeMap::new(),
             events: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             trace: 0,
             serial: 0,
         };
         for shard in chaos.w.map.shards.clone() {
-            let ahead_ms = chaos.roll(200_000) as i64 - 100_000;
-            chaos.groups.insert(shard.id, Group { leader: shard.replicas[0], ahead_ms, ..Group::default() });
+            let clock_offset_ms = chaos.random_below(200_000) as i64 - 100_000;
+            chaos
+                .groups
+                .insert(shard.id, ShardModel { leader: shard.replicas[0], clock_offset_ms, ..ShardModel::default() });
         }
         chaos
     }
 
-    fn roll(&mut self, below: u64) -> u64 {
-        self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.dice;
+    fn random_below(&mut self, below: u64) -> u64 {
+        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (z ^ (z >> 31)) % below
     }
 
-    fn later(&mut self, ms: u64, event: Event) {
+    fn schedule(&mut self, ms: u64, event: Event) {
         self.serial += 1;
         self.events.insert((self.w.now.boot_ns + ms * 1_000_000, self.serial), event);
     }
 
-    fn mark(&mut self, what: u64) {
-        self.trace = (self.trace ^ what).wrapping_mul(0x0100_0000_01b3);
+    fn add_to_trace(&mut self, value: u64) {
+        self.trace = (self.trace ^ value).wrapping_mul(0x0100_0000_01b3);
     }
 
     fn step(&mut self, faults: bool) {
-        let ms = 1 + self.roll(15);
+        let ms = 1 + self.random_below(15);
         self.w.now.boot_ns += ms * 1_000_000;
         self.w.now.wall_ms += ms;
         while let Some(entry) = self.events.first_entry().filter(|e| e.key().0 <= self.w.now.boot_ns) {
             match entry.remove() {
-                Event::Arrive(asked) => self.arrive(asked, faults),
-                Event::Commit(shard, floor, ops, asked) => self.commit(shard, floor, &ops, asked),
+                Event::Arrive(request) => self.on_request(request, faults),
+                Event::Commit(shard, first_open_seq, ops, request) => self.commit(shard, first_open_seq, &ops, request),
             }
         }
         if faults {
             self.submit();
-            self.disturb();
+            self.inject_fault();
         }
-        self.w.turn();
-        for asked in std::mem::take(&mut self.w.asked) {
-            self.mark(asked.id ^ asked.body.len() as u64);
+        self.w.poll();
+        for request in std::mem::take(&mut self.w.requests) {
+            self.add_to_trace(request.id ^ request.body.len() as u64);
             // Some requests take long; what a store has read it handles though the connection is gone.
-            let ms = if faults && self.roll(20) == 0 { self.roll(3_000) } else { self.roll(5) };
-            self.later(ms, Event::Arrive(asked));
+            let ms = if faults && self.random_below(20) == 0 { self.random_below(3_000) } else { self.random_below(5) };
+            self.schedule(ms, Event::Arrive(request));
         }
-        self.settle();
+        self.collect_outcomes();
     }
 
     fn submit(&mut self) {
-        for _ in 0..self.roll(3) {
-            let count = if self.roll(4) == 0 { 1 + self.roll(30) } else { 1 };
+        for _ in 0..self.random_below(3) {
+            let count = if self.random_below(4) == 0 { 1 + self.random_below(30) } else { 1 };
             let pairs: Vec<(Bytes, Bytes)> = (0..count)
                 .map(|_| {
                     self.serial += 1;
-                    (bytes(&format!("k{}", self.roll(100))), bytes(&format!("v{}", self.serial)))
+                    (bytes(&format!("k{}", self.random_below(100))), bytes(&format!("v{}", self.serial)))
                 })
                 .collect();
             self.put_many(pairs);
@@ -153,103 +156,107 @@ impl Chaos {
 
     fn put_many(&mut self, pairs: Vec<(Bytes, Bytes)>) {
         let values = pairs.iter().map(|(_, v)| v.clone()).collect();
-        let id = self.w.submit(Ask::PutMany { keyspace: KEYSPACE, pairs });
+        let id = self.w.submit(Command::PutMany { keyspace: KEYSPACE, pairs });
         self.waiting.insert(id, (self.w.now.boot_ns, values));
     }
 
-    fn disturb(&mut self) {
-        let store = StoreId::new(1 + self.roll(3) as u32, self.roll(2) as u16);
-        match self.roll(400) {
+    fn inject_fault(&mut self) {
+        let store = StoreId::new(1 + self.random_below(3) as u32, self.random_below(2) as u16);
+        match self.random_below(400) {
             0..=3 => drop(self.w.down.insert(store)),
-            4..=5 => drop(self.w.mute.insert(store)),
+            4..=5 => drop(self.w.unresponsive.insert(store)),
             6..=20 => {
                 self.w.down.remove(&store);
-                self.w.mute.remove(&store);
+                self.w.unresponsive.remove(&store);
             }
             21..=26 => {
                 let cut: Vec<_> = self.w.open.iter().filter(|(_, o)| o.0 == store).map(|(&k, _)| k).collect();
-                cut.into_iter().for_each(|key| self.w.cut(key));
+                cut.into_iter().for_each(|key| self.w.disconnect(key));
             }
             27..=34 => {
                 let shards: Vec<ShardId> = self.groups.keys().copied().collect();
-                let shard = shards[self.roll(shards.len() as u64) as usize];
+                let shard = shards[self.random_below(shards.len() as u64) as usize];
                 let replicas = self.w.map.shard(shard).expect("a shard").replicas.clone();
-                let leader = replicas[self.roll(3) as usize];
+                let leader = replicas[self.random_below(3) as usize];
                 self.groups.get_mut(&shard).expect("a group").leader = leader;
             }
             35 => {
                 // A clock that was wrong is set right, or the other way round. Log time never goes back.
-                let jump = self.roll(90_000) as i64;
-                self.groups.values_mut().for_each(|g| g.ahead_ms += jump);
+                let jump = self.random_below(90_000) as i64;
+                self.groups.values_mut().for_each(|g| g.clock_offset_ms += jump);
             }
             _ => {}
         }
     }
 
     /// A store handles a request.
-    fn arrive(&mut self, asked: Asked, faults: bool) {
-        if asked.kind != Kind::Write || (faults && self.w.mute.contains(&asked.store)) {
+    fn on_request(&mut self, request: SentRequest, faults: bool) {
+        if request.kind != Kind::Write || (faults && self.w.unresponsive.contains(&request.store)) {
             return;
         }
-        let (header, operations) = asked.write();
+        let (header, operations) = request.write();
         for op in &operations.ops {
-            assert!(op.seq >= operations.floor && op.kind == OpKind::Put);
+            assert!(op.seq >= operations.first_open_seq && op.kind == OpKind::Put);
         }
         let leader = self.groups[&header.shard].leader;
-        if asked.store != leader {
-            let hint = (self.roll(3) > 0).then_some(leader);
-            return self.refuse(&asked, header.shard, Status::NotLeader, hint);
+        if request.store != leader {
+            let hint = (self.random_below(3) > 0).then_some(leader);
+            return self.reject(&request, header.shard, Status::NotLeader, hint);
         }
-        let refusals =
+        let rejections =
             [Status::Busy, Status::DiskFull, Status::StoreFailed, Status::Starting, Status::Expired, Status::TooLarge];
-        let (fate, which) = (if faults { self.roll(100) } else { 99 }, self.roll(refusals.len() as u64) as usize);
+        let (fate, which) =
+            (if faults { self.random_below(100) } else { 99 }, self.random_below(rejections.len() as u64) as usize);
         match fate {
-            0..=4 => self.refuse(&asked, header.shard, refusals[which], None),
+            0..=4 => self.reject(&request, header.shard, rejections[which], None),
             // Proposed, and never heard of again; or committed late, with the connection gone or the answer "unknown".
             5..=8 => {}
             9..=14 => {
-                let ms = self.roll(3_000);
-                self.later(ms, Event::Commit(header.shard, operations.floor, operations.ops, None));
-                if self.roll(2) == 0 {
-                    self.refuse(&asked, header.shard, Status::Unknown, None);
+                let ms = self.random_below(3_000);
+                self.schedule(ms, Event::Commit(header.shard, operations.first_open_seq, operations.ops, None));
+                if self.random_below(2) == 0 {
+                    self.reject(&request, header.shard, Status::Unknown, None);
                 }
             }
             _ => {
-                let ms = self.roll(8);
-                self.later(ms, Event::Commit(header.shard, operations.floor, operations.ops, Some(asked)));
+                let ms = self.random_below(8);
+                self.schedule(
+                    ms,
+                    Event::Commit(header.shard, operations.first_open_seq, operations.ops, Some(request)),
+                );
             }
         }
     }
 
-    fn commit(&mut self, shard: ShardId, floor: u64, ops: &[Operation], asked: Option<Asked>) {
+    fn commit(&mut self, shard: ShardId, first_open_seq: u64, ops: &[Operation], request: Option<SentRequest>) {
         let group = self.groups.get_mut(&shard).expect("a group");
         let log_time_ms = group.log_time_ms(&self.w);
         let results: Vec<WriteResult> =
-            ops.iter().map(|op| group.apply(log_time_ms, floor, op, &mut self.applied)).collect();
-        let Some(asked) = asked.filter(|a| self.w.open.contains_key(&a.conn)) else { return };
+            ops.iter().map(|op| group.apply(log_time_ms, first_open_seq, op, &mut self.applied)).collect();
+        let Some(request) = request.filter(|a| self.w.open.contains_key(&a.conn)) else { return };
         let mut body = Vec::new();
         let header = StatusHeader { shard, log_time_ms, ..self.w.header(Status::Ok) };
         encode_write_reply(&header, &results, &mut body);
-        self.w.answer(&asked, Kind::WriteReply, &body);
+        self.w.reply(&request, Kind::WriteReply, &body);
     }
 
-    fn refuse(&mut self, asked: &Asked, shard: ShardId, status: Status, leader: Option<StoreId>) {
+    fn reject(&mut self, request: &SentRequest, shard: ShardId, status: Status, leader: Option<StoreId>) {
         let log_time_ms = if status == Status::NotLeader { 0 } else { self.groups[&shard].log_time_ms(&self.w) };
         let mut body = Vec::new();
         StatusHeader { shard, leader, log_time_ms, ..self.w.header(status) }.encode(0, &mut body);
-        self.w.answer(asked, Kind::Refused, &body);
+        self.w.reply(request, Kind::Refused, &body);
     }
 
     /// Notes what calls were told.
-    fn settle(&mut self) {
+    fn collect_outcomes(&mut self) {
         for (id, completion) in std::mem::take(&mut self.w.done) {
-            let Completion::WrittenMany(results) = completion else { panic!("only writes were made") };
+            let Completion::WriteMany(results) = completion else { panic!("only writes were made") };
             let (_, values) = self.waiting.remove(&id).expect("a call is done once");
             assert_eq!(values.len(), results.len());
             for (value, result) in values.into_iter().zip(results) {
                 let outcome = result.map_or_else(|e| e.outcome(), |_| Outcome::Applied);
-                self.mark(outcome as u64 + 1);
-                self.told.insert(value, outcome);
+                self.add_to_trace(outcome as u64 + 1);
+                self.reported.insert(value, outcome);
             }
         }
         let now_ns = self.w.now.boot_ns;
@@ -264,13 +271,13 @@ fn run(seed: u64, window_bytes: usize) -> (u64, [usize; 3], u64) {
         chaos.step(true);
     }
     chaos.w.down.clear();
-    chaos.w.mute.clear();
+    chaos.w.unresponsive.clear();
     for _ in 0..1_000 {
         chaos.step(false);
     }
     assert!(chaos.waiting.is_empty(), "every call is done");
     let mut counts = [0; 3];
-    for (value, outcome) in &chaos.told {
+    for (value, outcome) in &chaos.reported {
         let applied = chaos.applied.get(value).copied().unwrap_or(0);
         counts[*outcome as usize] += 1;
         match outcome {
@@ -282,17 +289,17 @@ fn run(seed: u64, window_bytes: usize) -> (u64, [usize; 3], u64) {
     // When all is well again, calls succeed at once.
     chaos.put_many(vec![(bytes("after"), bytes("all"))]);
     (0..100).for_each(|_| chaos.step(false));
-    assert_eq!(chaos.told.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: alive after the faults");
-    (chaos.trace, counts, chaos.w.session.stats().further_connects)
+    assert_eq!(chaos.reported.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: alive after the faults");
+    (chaos.trace, counts, chaos.w.session.stats().extra_connects)
 }
 
 #[test]
-fn what_calls_are_told_is_true() {
+fn reported_outcomes_match_applied_writes() {
     let mut all = [0; 3];
     for seed in 0..8 {
-        let (trace, counts, further) = run(seed, 16 << 20);
+        let (trace, counts, extra) = run(seed, 16 << 20);
         if seed == 0 {
-            assert_eq!(run(seed, 16 << 20), (trace, counts, further), "seed {seed}: the same seed, another trace");
+            assert_eq!(run(seed, 16 << 20), (trace, counts, extra), "seed {seed}: the same seed, another trace");
         }
         all.iter_mut().zip(counts).for_each(|(a, c)| *a += c);
     }
@@ -302,10 +309,10 @@ fn what_calls_are_told_is_true() {
 }
 
 #[test]
-fn so_it_is_over_further_connections() {
+fn reported_outcomes_hold_with_extra_connections() {
     for seed in 0..8 {
-        let (_, [applied, not_applied, unknown], further) = run(seed, 2 << 10);
-        assert!(further > 6 * 3, "seed {seed}: {further}, none of the six stores' was made again");
+        let (_, [applied, not_applied, unknown], extra) = run(seed, 2 << 10);
+        assert!(extra > 6 * 3, "seed {seed}: {extra}, none of the six stores' was made again");
         assert!(applied > not_applied + unknown, "seed {seed}: most succeed");
     }
 }

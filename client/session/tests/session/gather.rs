@@ -5,86 +5,86 @@ use ringkv_session::Status;
 use ringkv_wire::msg::client::ReadResult;
 
 /// A moment later so many calls about one key come. Gives what is sent then.
-fn call(w: &mut World, write: bool, calls: usize) -> Option<Asked> {
+fn call(w: &mut World, write: bool, calls: usize) -> Option<SentRequest> {
     w.now.boot_ns += 10_000;
     for _ in 0..calls {
         let _call = if write { w.put("key", "v") } else { w.get("key") };
     }
-    w.turn();
-    w.asked.pop_front()
+    w.poll();
+    w.requests.pop_front()
 }
 
-fn keys(write: bool, asked: &Asked) -> usize {
-    if write { asked.write().1.ops.len() } else { asked.read().keys.len() }
+fn keys(write: bool, request: &SentRequest) -> usize {
+    if write { request.write().1.ops.len() } else { request.read().keys.len() }
 }
 
-fn answer(w: &mut World, write: bool, asked: &Asked) {
+fn reply(w: &mut World, write: bool, request: &SentRequest) {
     match write {
-        true => w.answer_write(asked, &vec![Status::Ok; keys(write, asked)]),
-        false => w.answer_read(asked, &vec![ReadResult::Absent; keys(write, asked)]),
+        true => w.reply_write(request, &vec![Status::Ok; keys(write, request)]),
+        false => w.reply_read(request, &vec![ReadResult::Absent; keys(write, request)]),
     }
 }
 
 #[test]
-fn behind_many_keys_others_gather_until_the_newest_request_is_answered() {
+fn keys_coalesce_until_the_newest_request_completes() {
     for write in [false, true] {
         let w = &mut World::ready();
         let _slow = call(w, write, 20).expect("nothing is before it");
         let newest = call(w, write, 64).expect("so many are worth a request");
         assert!((0..5).all(|_| call(w, write, 1).is_none()));
         assert!(call(w, !write, 1).is_some(), "reads and writes do not wait for each other");
-        answer(w, write, &newest);
-        assert_eq!(call(w, write, 0).map(|asked| keys(write, &asked)), Some(5));
+        reply(w, write, &newest);
+        assert_eq!(call(w, write, 0).map(|request| keys(write, &request)), Some(5));
     }
 }
 
 #[test]
-fn a_few_callers_wait_for_nobody_however_long_they_go_on() {
+fn light_load_is_never_delayed() {
     for write in [false, true] {
         let w = &mut World::ready();
         let mut before = call(w, write, 3).expect("nothing is before it");
         for _ in 0..20 {
-            let asked = call(w, write, 3).expect("at once");
-            answer(w, write, &std::mem::replace(&mut before, asked));
+            let request = call(w, write, 3).expect("at once");
+            reply(w, write, &std::mem::replace(&mut before, request));
         }
     }
 }
 
 #[test]
-fn nobody_waits_long_behind_a_slow_request() {
-    for (write, most_ms) in [(false, 1), (true, 2)] {
+fn coalescing_delay_is_bounded() {
+    for (write, max_ms) in [(false, 1), (true, 2)] {
         let w = &mut World::ready();
         call(w, write, 20).expect("nothing is before it");
         assert!(call(w, write, 1).is_none());
-        w.pass(most_ms);
-        assert_eq!(keys(write, &w.ask()), 1);
+        w.advance_ms(max_ms);
+        assert_eq!(keys(write, &w.next_request()), 1);
     }
 }
 
 #[test]
-fn keys_of_a_quiet_shard_leave_with_those_of_a_busy_one() {
-    let first_asked = |key: &str| {
+fn quiet_shard_keys_are_sent_with_a_busy_shard() {
+    let route_of = |key: &str| {
         let w = &mut World::ready();
         w.get(key);
-        w.turn();
-        let asked = w.ask();
-        (key.to_owned(), asked.store, asked.read().header.shard)
+        w.poll();
+        let request = w.next_request();
+        (key.to_owned(), request.store, request.read().header.shard)
     };
-    let places: Vec<_> = (0..40).map(|n| first_asked(&n.to_string())).collect();
-    let mut pairs = places.iter().flat_map(|one| places.iter().map(move |other| (one, other)));
+    let routes: Vec<_> = (0..40).map(|n| route_of(&n.to_string())).collect();
+    let mut pairs = routes.iter().flat_map(|one| routes.iter().map(move |other| (one, other)));
     let (busy, quiet) =
         pairs.find(|(one, other)| one.1 == other.1 && one.2 != other.2).expect("eight shards, six stores");
-    for (write, turns) in [false, true].into_iter().flat_map(|write| (0..8).map(move |turns| (write, turns))) {
+    for (write, polls) in [false, true].into_iter().flat_map(|write| (0..8).map(move |polls| (write, polls))) {
         let w = &mut World::ready();
         // Which shard is looked at first is chance.
-        (0..turns).for_each(|_| w.turn());
+        (0..polls).for_each(|_| w.poll());
         for (key, calls, requests) in [(&busy.0, 20, 1), (&quiet.0, 1, 1), (&busy.0, 64, 3)] {
             w.now.boot_ns += 10_000;
             for _ in 0..calls {
                 let _call = if write { w.put(key, "v") } else { w.get(key) };
             }
-            w.turn();
-            assert_eq!(w.asked.len(), requests, "write {write}, after {turns} turns");
+            w.poll();
+            assert_eq!(w.requests.len(), requests, "write {write}, after {polls} turns");
         }
     }
 }

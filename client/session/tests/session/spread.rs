@@ -2,7 +2,7 @@
 
 use crate::world::*;
 use ringkv_session::{ConnKey, Status, StoreId};
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A window of which one long value is more than a sixteenth.
@@ -12,7 +12,7 @@ fn world() -> World {
     World::ready_with(|config| config.window_bytes = WINDOW_BYTES)
 }
 
-fn long() -> String {
+fn large_value() -> String {
     "v".repeat(WINDOW_BYTES / 8)
 }
 
@@ -20,95 +20,95 @@ fn conns(w: &World, store: StoreId) -> Vec<ConnKey> {
     w.open.iter().filter(|(_, open)| open.0 == store).map(|(&key, _)| key).collect()
 }
 
-fn put(w: &mut World, key: &str, value: &str) -> Option<Asked> {
+fn put(w: &mut World, key: &str, value: &str) -> Option<SentRequest> {
     w.put(key, value);
-    w.turn();
-    w.asked.pop_front()
+    w.poll();
+    w.requests.pop_front()
 }
 
-fn get(w: &mut World, key: &str) -> Asked {
+fn get(w: &mut World, key: &str) -> SentRequest {
     w.get(key);
-    w.turn();
-    w.ask()
+    w.poll();
+    w.next_request()
 }
 
 /// Crowds the connection to the key's leader with two writes, which it gives.
-fn crowd(w: &mut World, key: &str) -> [Asked; 2] {
-    [put(w, key, &long()).expect("at once"), put(w, key, &long()).expect("no other way is open yet")]
+fn saturate(w: &mut World, key: &str) -> [SentRequest; 2] {
+    [put(w, key, &large_value()).expect("at once"), put(w, key, &large_value()).expect("no other way is open yet")]
 }
 
-fn acknowledge(w: &mut World, asked: &[Asked]) {
-    asked.iter().for_each(|asked| w.answer_write(asked, &[Status::Ok]));
-    w.turn();
+fn acknowledge(w: &mut World, request: &[SentRequest]) {
+    request.iter().for_each(|request| w.reply_write(request, &[Status::Ok]));
+    w.poll();
 }
 
 #[test]
-fn short_calls_have_one_connection() {
+fn small_calls_use_one_connection() {
     let w = &mut world();
     for _ in 0..50 {
         let (write, read) = (put(w, "key", "v").expect("at once"), get(w, "key"));
-        w.answer_read(&read, &[found("v", 1)]);
+        w.reply_read(&read, &[found("v", 1)]);
         acknowledge(w, &[write]);
     }
-    assert_eq!((conns(w, w.leader("key")).len(), w.session.stats().further_connects), (1, 0));
+    assert_eq!((conns(w, w.leader("key")).len(), w.session.stats().extra_connects), (1, 0));
 }
 
 #[test]
-fn a_read_does_not_wait_behind_long_writes() {
+fn read_bypasses_large_writes() {
     let w = &mut world();
-    let before = crowd(w, "key");
+    let before = saturate(w, "key");
     assert_eq!(conns(w, before[0].store).len(), 4);
     let read = get(w, "key");
     assert_ne!(read.conn, before[0].conn);
-    w.answer_read(&read, &[found("v", 1)]);
+    w.reply_read(&read, &[found("v", 1)]);
     acknowledge(w, &before);
-    let write = put(w, "key", &long()).expect("at once");
+    let write = put(w, "key", &large_value()).expect("at once");
     assert_ne!(write.conn, before[0].conn, "writes leave the first connection");
     assert_eq!(get(w, "key").conn, before[0].conn);
 }
 
 #[test]
-fn reads_with_long_answers_are_spread() {
+fn reads_with_large_replies_use_several_connections() {
     let w = &mut world();
     for _ in 0..8 {
         let read = get(w, "key");
-        w.answer_read(&read, &[found(&long(), 1)]);
+        w.reply_read(&read, &[found(&large_value(), 1)]);
     }
     assert_eq!(conns(w, w.leader("key")).len(), 1, "one at a time crowd nobody");
-    let taken: BTreeSet<ConnKey> = (0..4).map(|_| get(w, "key").conn).collect();
-    assert_eq!(taken.len(), 3, "the second one left before the others had come");
+    let used: BTreeSet<ConnKey> = (0..4).map(|_| get(w, "key").conn).collect();
+    assert_eq!(used.len(), 3, "the second one left before the others had come");
 }
 
 #[test]
-fn a_full_window_of_requests_holds_nobody_up() {
+fn full_request_window_opens_extra_connections() {
     let w = &mut World::ready_with(|config| config.window_requests = 1);
     let write = put(w, "key", "v").expect("at once");
     assert_ne!(get(w, "key").conn, write.conn);
 }
 
 #[test]
-fn writes_of_a_shard_never_travel_on_two_connections() {
+fn shard_writes_are_never_in_flight_on_two_connections() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.attempt_timeout_ms) = (WINDOW_BYTES, 60_000));
-    let before = crowd(w, "key");
+    let before = saturate(w, "key");
     assert!(put(w, "key", "v").is_none(), "it would overtake them");
     acknowledge(w, &before[..1]);
-    assert!(w.asked.is_empty());
+    assert!(w.requests.is_empty());
     acknowledge(w, &before[1..]);
-    let moved = w.ask();
+    let moved = w.next_request();
     assert_ne!(moved.conn, before[0].conn);
     let next = put(w, "key", "v").expect("at once");
     assert_eq!(next.conn, moved.conn);
 
     // Nor on the way back.
-    w.pass(10_001);
+    w.advance_ms(10_001);
     assert_eq!(conns(w, moved.store), [before[0].conn, moved.conn], "what is under way keeps its connection");
     assert!(put(w, "key", "v").is_none());
     acknowledge(w, &[moved, next]);
-    assert_eq!(w.ask().conn, before[0].conn);
+    assert_eq!(w.next_request().conn, before[0].conn);
 }
 
 #[test]
-fn shards_get_connections_in_turn() {
+fn shards_are_assigned_connections_round_robin() {
     let w = &mut world();
     let mut keys = BTreeMap::<StoreId, BTreeMap<_, String>>::new();
     for key in (0..100).map(|n| n.to_string()) {
@@ -117,99 +117,100 @@ fn shards_get_connections_in_turn() {
     }
     let keys: Vec<String> =
         keys.into_values().find(|of| of.len() == 2).expect("eight shards, six stores").into_values().collect();
-    let before = crowd(w, &keys[0]);
+    let before = saturate(w, &keys[0]);
     acknowledge(w, &before);
-    let mut taken: BTreeSet<ConnKey> = keys.iter().map(|key| put(w, key, "v").expect("at once").conn).collect();
-    taken.insert(before[0].conn);
-    assert_eq!(taken.len(), 3);
+    let mut used: BTreeSet<ConnKey> = keys.iter().map(|key| put(w, key, "v").expect("at once").conn).collect();
+    used.insert(before[0].conn);
+    assert_eq!(used.len(), 3);
 }
 
 #[test]
-fn they_are_closed_when_one_has_been_enough_for_a_while() {
+fn idle_extra_connections_are_closed() {
     let w = &mut world();
-    let before = crowd(w, "key");
+    let before = saturate(w, "key");
     acknowledge(w, &before);
-    w.pass(9_000);
+    w.advance_ms(9_000);
     assert_eq!(conns(w, before[0].store).len(), 4);
-    w.pass(1_001);
+    w.advance_ms(1_001);
     assert_eq!(conns(w, before[0].store), [before[0].conn]);
     assert_eq!((get(w, "key").conn, w.session.stats().lost), (before[0].conn, 0));
 }
 
 #[test]
-fn a_store_that_takes_no_more_connections_is_still_asked() {
+fn primary_is_used_when_extra_connects_fail() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.attempt_timeout_ms) = (WINDOW_BYTES, 60_000));
-    let first = put(w, "key", &long()).expect("at once");
+    let first = put(w, "key", &large_value()).expect("at once");
     w.down.insert(first.store);
     for _ in 0..2 {
-        assert_eq!(put(w, "key", "v").map(|asked| asked.conn), Some(first.conn));
+        assert_eq!(put(w, "key", "v").map(|request| request.conn), Some(first.conn));
     }
     let stats = w.session.stats();
-    assert_eq!((stats.further_connects, stats.lost, stats.map_refetches), (3, 0, 0), "tried once");
+    assert_eq!((stats.extra_connects, stats.lost, stats.map_refetches), (3, 0, 0), "tried once");
     w.down.clear();
-    w.pass(1_001);
+    w.advance_ms(1_001);
     get(w, "key");
     assert_eq!(conns(w, first.store).len(), 4);
 }
 
 #[test]
-fn with_one_connection_of_a_store_all_are_lost() {
+fn losing_one_connection_closes_the_whole_pool() {
     for which in [0, 2] {
         let w = &mut world();
-        let before = crowd(w, "key");
+        let before = saturate(w, "key");
         get(w, "key");
-        w.cut(conns(w, before[0].store)[which]);
-        w.turn();
+        w.disconnect(conns(w, before[0].store)[which]);
+        w.poll();
         assert_eq!((conns(w, before[0].store), w.session.stats().lost), (Vec::new(), 3));
-        w.pass(200);
-        assert!(w.asked.len() >= 2 && w.asked.iter().all(|asked| asked.store != before[0].store));
+        w.advance_ms(200);
+        assert!(w.requests.len() >= 2 && w.requests.iter().all(|request| request.store != before[0].store));
     }
 }
 
 #[test]
-fn a_write_without_an_answer_does_not_end_the_reads_of_its_store() {
+fn write_timeout_keeps_a_responsive_pool_open() {
     let w = &mut world();
-    let before = crowd(w, "key");
+    let before = saturate(w, "key");
     acknowledge(w, &before);
     let unanswered = put(w, "key", "v").expect("at once");
-    w.pass(500);
+    w.advance_ms(500);
     let read = get(w, "key");
-    w.answer_read(&read, &[found("v", 1)]);
-    w.pass(600);
+    w.reply_read(&read, &[found("v", 1)]);
+    w.advance_ms(600);
     assert_eq!((conns(w, unanswered.store).len(), w.session.stats().lost), (4, 1));
 }
 
 #[test]
-fn writes_stay_until_all_further_connections_have_come() {
+fn writes_stay_on_primary_until_the_pool_is_connected() {
     let w = &mut world();
-    let first = put(w, "key", &long()).expect("at once");
-    w.mute.insert(first.store);
-    let second = put(w, "key", &long()).expect("at once");
+    let first = put(w, "key", &large_value()).expect("at once");
+    w.unresponsive.insert(first.store);
+    let second = put(w, "key", &large_value()).expect("at once");
     // Connections are numbered in turn.
     let newest = w.open.keys().chain(&w.closed).max().expect("some").0;
-    let welcome = Hello { answer: Answer::Welcome, cluster: w.map.cluster, ..Hello::client(CLIENT, first.store) };
+    let welcome =
+        Hello { status: HandshakeStatus::Accepted, cluster: w.map.cluster, ..Hello::client(CLIENT, first.store) };
     w.session.opened(w.now, ConnKey(newest + 1), &welcome);
-    assert_eq!(put(w, "key", "v").map(|asked| asked.conn), Some(second.conn));
+    assert_eq!(put(w, "key", "v").map(|request| request.conn), Some(second.conn));
 }
 
 #[test]
-fn of_crowded_connections_a_read_takes_the_least() {
+fn read_picks_the_least_loaded_connection() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.connections) = (WINDOW_BYTES, 2));
-    let before = crowd(w, "key");
-    let lesser = get(w, &same_shard_and_long(w, "key"));
+    let before = saturate(w, "key");
+    let lesser = get(w, &long_key_in_same_shard(w, "key"));
     assert_ne!(lesser.conn, before[0].conn);
     assert_eq!(get(w, "key").conn, lesser.conn);
 }
 
 /// A key that crowds a connection by itself, less than two long values do.
-fn same_shard_and_long(w: &World, key: &str) -> String {
+fn long_key_in_same_shard(w: &World, key: &str) -> String {
     let shard = |key: &str| w.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").id;
-    (0..).map(|n| format!("{}{n}", long())).find(|long| shard(long) == shard(key)).expect("some key")
+    (0..).map(|n| format!("{}{n}", large_value())).find(|long| shard(long) == shard(key)).expect("some key")
 }
 
 #[test]
-fn one_is_all_that_may_be_allowed() {
+fn connection_limit_of_one_is_respected() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.connections) = (WINDOW_BYTES, 1));
-    let before = crowd(w, "key");
-    assert_eq!((get(w, "key").conn, w.session.stats().further_connects), (before[0].conn, 0));
+    let before = saturate(w, "key");
+    assert_eq!((get(w, "key").conn, w.session.stats().extra_connects), (before[0].conn, 0));
 }

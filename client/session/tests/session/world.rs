@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use ringkv_session::{
-    Actions, Ask, Call, CallId, ClientId, Completion, ConnKey, Error, KeyspaceId, NodeId, Now, Session, SessionConfig,
-    StoreId, Value, Written,
+    Actions, Call, CallId, ClientId, Command, Completion, ConnKey, Error, KeyspaceId, NodeId, Now, Session,
+    SessionConfig, StoreId, Value, WriteAck,
 };
 use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClusterId, Generation, ShardId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
@@ -23,7 +23,7 @@ pub const CLIENT: ClientId = ClientId([9; 16]);
 
 /// A request as a store sees it; of a read the part of one shard.
 #[derive(Debug)]
-pub struct Asked {
+pub struct SentRequest {
     pub conn: ConnKey,
     pub store: StoreId,
     pub id: u64,
@@ -31,7 +31,7 @@ pub struct Asked {
     pub body: Bytes,
 }
 
-impl Asked {
+impl SentRequest {
     pub fn write(&self) -> (RequestHeader, Operations) {
         assert_eq!(self.kind, Kind::Write);
         let request = WriteRequest::decode(self.body.clone()).expect("a write");
@@ -55,15 +55,15 @@ pub struct World {
     pub now: Now,
     pub map: ClusterMap,
     pub open: BTreeMap<ConnKey, (StoreId, Decoder)>,
-    pub asked: VecDeque<Asked>,
+    pub requests: VecDeque<SentRequest>,
     pub done: BTreeMap<CallId, Completion>,
     pub closed: Vec<ConnKey>,
     /// Stores that refuse connections.
     pub down: BTreeSet<StoreId>,
     /// Stores whose connects are never answered.
-    pub mute: BTreeSet<StoreId>,
+    pub unresponsive: BTreeSet<StoreId>,
     /// Requests for the map are answered without the test.
-    pub maps_answered: bool,
+    pub auto_map_replies: bool,
     random: u64,
 }
 
@@ -93,12 +93,12 @@ impl World {
             now,
             map,
             open: BTreeMap::new(),
-            asked: VecDeque::new(),
+            requests: VecDeque::new(),
             done: BTreeMap::new(),
             closed: Vec::new(),
             down: BTreeSet::new(),
-            mute: BTreeSet::new(),
-            maps_answered: false,
+            unresponsive: BTreeSet::new(),
+            auto_map_replies: false,
             random: 0,
         }
     }
@@ -110,37 +110,37 @@ impl World {
 
     pub fn ready_with(change: impl FnOnce(&mut SessionConfig)) -> World {
         let mut world = World::new(change);
-        world.turn();
-        let asked = world.ask();
-        assert_eq!(asked.kind, Kind::Map);
-        world.answer_map(&asked);
-        world.turn();
+        world.poll();
+        let request = world.next_request();
+        assert_eq!(request.kind, Kind::Map);
+        world.reply_map(&request);
+        world.poll();
         assert!(world.session.map().is_some());
-        world.maps_answered = true;
+        world.auto_map_replies = true;
         world
     }
 
     /// Turns until there is nothing more to do now. Connects are answered at once.
-    pub fn turn(&mut self) {
+    pub fn poll(&mut self) {
         for _ in 0..20 {
             let mut actions = Actions::default();
             self.random += 1;
-            self.session.turn(self.now, self.random, &mut actions);
+            self.session.poll(self.now, self.random, &mut actions);
             let mut idle = actions.connect.is_empty();
             for (key, address, hello) in actions.connect {
                 self.connect(key, address, hello);
             }
             for (key, bytes) in actions.send {
-                self.take(key, &bytes);
+                self.receive(key, &bytes);
             }
             for key in actions.close {
                 self.open.remove(&key);
                 self.closed.push(key);
             }
             self.done.extend(actions.done);
-            while let Some(at) = self.asked.iter().position(|a| self.maps_answered && a.kind == Kind::Map) {
-                let asked = self.asked.remove(at).expect("just found");
-                self.answer_map(&asked);
+            while let Some(at) = self.requests.iter().position(|a| self.auto_map_replies && a.kind == Kind::Map) {
+                let request = self.requests.remove(at).expect("just found");
+                self.reply_map(&request);
                 idle = false;
             }
             if idle {
@@ -157,7 +157,7 @@ impl World {
         });
         let store = store.expect("an address of the map");
         assert_eq!(hello.client, CLIENT);
-        if self.mute.contains(&store) {
+        if self.unresponsive.contains(&store) {
             return;
         }
         if self.down.contains(&store) {
@@ -166,58 +166,64 @@ impl World {
         }
         self.open.insert(key, (store, Decoder::new(limits::MESSAGE_BYTES_MAX)));
         let is_ours = [ClusterId::default(), self.map.cluster].contains(&hello.cluster);
-        let answer = if is_ours { Answer::Welcome } else { Answer::WrongCluster };
-        let welcome = Hello { answer, from: store, cluster: self.map.cluster, ..hello };
-        self.session.opened(self.now, key, &welcome);
+        let status = if is_ours { HandshakeStatus::Accepted } else { HandshakeStatus::WrongCluster };
+        let reply = Hello { status, from: store, cluster: self.map.cluster, ..hello };
+        self.session.opened(self.now, key, &reply);
     }
 
-    fn take(&mut self, key: ConnKey, bytes: &[u8]) {
+    fn receive(&mut self, key: ConnKey, bytes: &[u8]) {
         let (store, decoder) = self.open.get_mut(&key).expect("bytes only on open connections");
         decoder.feed(bytes);
         while let Some(Message { kind, id, body }) = decoder.next().expect("the session speaks the protocol") {
             let parts = match kind {
-                Kind::Read => parts_of(body),
+                Kind::Read => split_by_shard(body),
                 _ => vec![body],
             };
-            self.asked.extend(parts.into_iter().map(|body| Asked { conn: key, store: *store, id, kind, body }));
+            self.requests.extend(parts.into_iter().map(|body| SentRequest {
+                conn: key,
+                store: *store,
+                id,
+                kind,
+                body,
+            }));
         }
     }
 
     /// The next request; there must be one.
-    pub fn ask(&mut self) -> Asked {
-        self.asked.pop_front().expect("a request")
+    pub fn next_request(&mut self) -> SentRequest {
+        self.requests.pop_front().expect("a request")
     }
 
     /// Goes on to when the session wants to be turned, at most `ms`.
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance_ms(&mut self, ms: u64) {
         let end = self.now.boot_ns + ms * 1_000_000;
         loop {
             let due = self.session.next_deadline_ns();
             if due > end {
                 break;
             }
-            self.at(due.max(self.now.boot_ns));
-            self.turn();
+            self.set_time(due.max(self.now.boot_ns));
+            self.poll();
             assert!(self.session.next_deadline_ns() > self.now.boot_ns, "a turn that leaves work behind");
         }
-        self.at(end);
+        self.set_time(end);
     }
 
-    fn at(&mut self, boot_ns: u64) {
+    fn set_time(&mut self, boot_ns: u64) {
         self.now.wall_ms += (boot_ns - self.now.boot_ns) / 1_000_000;
         self.now.boot_ns = boot_ns;
     }
 
-    pub fn submit(&mut self, ask: Ask) -> CallId {
-        self.session.submit(self.now, Call::new(ask))
+    pub fn submit(&mut self, command: Command) -> CallId {
+        self.session.submit(self.now, Call::new(command))
     }
 
     pub fn put(&mut self, key: &str, value: &str) -> CallId {
-        self.submit(Ask::Put { keyspace: KEYSPACE, key: bytes(key), value: bytes(value) })
+        self.submit(Command::Put { keyspace: KEYSPACE, key: bytes(key), value: bytes(value) })
     }
 
     pub fn get(&mut self, key: &str) -> CallId {
-        self.submit(Ask::Get { keyspace: KEYSPACE, key: bytes(key) })
+        self.submit(Command::Get { keyspace: KEYSPACE, key: bytes(key) })
     }
 
     pub fn header(&self, status: Status) -> StatusHeader {
@@ -234,20 +240,20 @@ impl World {
         }
     }
 
-    pub fn answer(&mut self, asked: &Asked, kind: Kind, body: &[u8]) {
+    pub fn reply(&mut self, request: &SentRequest, kind: Kind, body: &[u8]) {
         let mut out = Vec::new();
-        frame::encode(kind, asked.id, body, &mut out);
-        self.session.received(self.now, asked.conn, out.into());
+        frame::encode(kind, request.id, body, &mut out);
+        self.session.received(self.now, request.conn, out.into());
     }
 
-    pub fn answer_map(&mut self, asked: &Asked) {
+    pub fn reply_map(&mut self, request: &SentRequest) {
         let mut body = Vec::new();
         node::encode_map_reply(&self.header(Status::Ok), Some(&self.map), &mut body);
-        self.answer(asked, Kind::MapReply, &body);
+        self.reply(request, Kind::MapReply, &body);
     }
 
     /// One status for each operation, versions from 100 on.
-    pub fn answer_write(&mut self, asked: &Asked, statuses: &[Status]) {
+    pub fn reply_write(&mut self, request: &SentRequest, statuses: &[Status]) {
         let result = |(i, &status): (usize, &Status)| {
             let version = if status == Status::Ok { 100 + i as u64 } else { 0 };
             WriteResult { status, version }
@@ -255,31 +261,31 @@ impl World {
         let results: Vec<WriteResult> = statuses.iter().enumerate().map(result).collect();
         let mut body = Vec::new();
         encode_write_reply(&self.header(Status::Ok), &results, &mut body);
-        self.answer(asked, Kind::WriteReply, &body);
+        self.reply(request, Kind::WriteReply, &body);
     }
 
-    pub fn answer_read(&mut self, asked: &Asked, results: &[ReadResult]) {
-        let body = self.part_of_answer(asked, results);
-        self.answer(asked, Kind::ReadReply, &body);
+    pub fn reply_read(&mut self, request: &SentRequest, results: &[ReadResult]) {
+        let body = self.encode_read_part(request, results);
+        self.reply(request, Kind::ReadReply, &body);
     }
 
-    pub fn part_of_answer(&self, asked: &Asked, results: &[ReadResult]) -> Vec<u8> {
+    pub fn encode_read_part(&self, request: &SentRequest, results: &[ReadResult]) -> Vec<u8> {
         let mut body = Vec::new();
-        StatusHeader { shard: asked.shard(), ..self.header(Status::Ok) }.encode(results.len() as u32, &mut body);
+        StatusHeader { shard: request.shard(), ..self.header(Status::Ok) }.encode(results.len() as u32, &mut body);
         results.iter().for_each(|r| put_read_result(r, &mut body));
         body
     }
 
     /// Refuses a request; of a read the part of one shard.
-    pub fn refuse(&mut self, asked: &Asked, status: Status, leader: Option<StoreId>) {
-        let kind = if asked.kind == Kind::Read { Kind::ReadReply } else { Kind::Refused };
+    pub fn reject(&mut self, request: &SentRequest, status: Status, leader: Option<StoreId>) {
+        let kind = if request.kind == Kind::Read { Kind::ReadReply } else { Kind::Refused };
         let mut body = Vec::new();
-        StatusHeader { shard: asked.shard(), leader, ..self.header(status) }.encode(0, &mut body);
-        self.answer(asked, kind, &body);
+        StatusHeader { shard: request.shard(), leader, ..self.header(status) }.encode(0, &mut body);
+        self.reply(request, kind, &body);
     }
 
     /// The connection breaks.
-    pub fn cut(&mut self, conn: ConnKey) {
+    pub fn disconnect(&mut self, conn: ConnKey) {
         self.open.remove(&conn);
         self.session.closed(self.now, conn);
     }
@@ -293,24 +299,24 @@ impl World {
         self.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").replicas.clone()
     }
 
-    pub fn written(&mut self, call: CallId) -> Result<Written, Error> {
+    pub fn write_result(&mut self, call: CallId) -> Result<WriteAck, Error> {
         match self.done.remove(&call) {
-            Some(Completion::Written(result)) => result,
+            Some(Completion::Write(result)) => result,
             other => panic!("no write done: {other:?}"),
         }
     }
 
-    pub fn got(&mut self, call: CallId) -> Result<Option<Value>, Error> {
+    pub fn get_result(&mut self, call: CallId) -> Result<Option<Value>, Error> {
         match self.done.remove(&call) {
-            Some(Completion::Got(result)) => result,
+            Some(Completion::Get(result)) => result,
             other => panic!("no read done: {other:?}"),
         }
     }
 }
 
 /// The parts of a read, each as a read of its own.
-fn parts_of(body: Bytes) -> Vec<Bytes> {
-    let alone = |part: ReadRequest| {
+fn split_by_shard(body: Bytes) -> Vec<Bytes> {
+    let encode_part = |part: ReadRequest| {
         let mut body = Vec::new();
         part.encode(&mut body);
         Bytes::from(body)
@@ -318,7 +324,7 @@ fn parts_of(body: Bytes) -> Vec<Bytes> {
     let parts = ReadRequest::decode_all(body).expect("a read");
     let shards: BTreeSet<ShardId> = parts.iter().map(|part| part.header.shard).collect();
     assert_eq!(shards.len(), parts.len(), "answers name the shard alone");
-    parts.into_iter().map(alone).collect()
+    parts.into_iter().map(encode_part).collect()
 }
 
 pub fn bytes(text: &str) -> Bytes {

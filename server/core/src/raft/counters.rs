@@ -8,17 +8,17 @@ pub struct RaftCounters {
     /// Candidacies that ended by a timeout: votes were split, or too few voters were there.
     pub elections_timed_out: u64,
     /// Pre-votes refused to others (thesis §9.6): somebody could not hear a leader that lives, or lacked entries.
-    pub pre_votes_refused: u64,
+    pub pre_votes_rejected: u64,
     /// Leaderships that this replica was asked to take over and stood for (thesis §3.10).
-    pub transfers_taken: u64,
+    pub leader_transfers_received: u64,
     /// Times that a conflicting tail of the log was cut off: another leader's entries that never were committed.
-    pub tails_truncated: u64,
+    pub log_conflicts_truncated: u64,
     /// Leaderships given up because no majority answered any more.
     pub quorums_lost: u64,
     /// Questions for reads that were answered by the lease.
     pub reads_by_lease: u64,
     /// Questions for reads that were answered by a round of heartbeats.
-    pub reads_by_round: u64,
+    pub reads_by_read_index: u64,
     /// Questions for reads that the lease would have answered, had it not expired.
     pub leases_expired: u64,
 }
@@ -29,23 +29,23 @@ impl RaftCounters {
         let RaftCounters {
             elections_won,
             elections_timed_out,
-            pre_votes_refused,
-            transfers_taken,
-            tails_truncated,
+            pre_votes_rejected,
+            leader_transfers_received,
+            log_conflicts_truncated,
             quorums_lost,
             reads_by_lease,
-            reads_by_round,
+            reads_by_read_index,
             leases_expired,
         } = *self;
         [
             ("elections_won", elections_won),
             ("elections_timed_out", elections_timed_out),
-            ("pre_votes_refused", pre_votes_refused),
-            ("transfers_taken", transfers_taken),
-            ("tails_truncated", tails_truncated),
+            ("pre_votes_refused", pre_votes_rejected),
+            ("transfers_taken", leader_transfers_received),
+            ("tails_truncated", log_conflicts_truncated),
             ("quorums_lost", quorums_lost),
             ("reads_by_lease", reads_by_lease),
-            ("reads_by_round", reads_by_round),
+            ("reads_by_round", reads_by_read_index),
             ("leases_expired", leases_expired),
         ]
     }

@@ -9,7 +9,7 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// An append, taken apart.
-pub(super) struct Append {
+pub(super) struct AppendRequest {
     pub round: u64,
     pub prev_index: u64,
     pub prev_term: u64,
@@ -24,10 +24,10 @@ impl Raft {
             return false;
         }
         if term > self.term || self.role != Role::Follower {
-            self.follow(term, Some(from), out);
+            self.become_follower(term, Some(from), out);
         }
         self.leader = Some(from);
-        (self.timer.heard_ns, self.timer.lost) = (Some(self.now.boot_ns), 0);
+        (self.timer.leader_contact_ns, self.timer.timeouts) = (Some(self.now.boot_ns), 0);
         self.reset_timer();
         true
     }
@@ -43,22 +43,22 @@ impl Raft {
         self.send(from, PeerBody::HeartbeatReply { round, follows, wall_ms: self.now.wall_ms }, out);
     }
 
-    pub(super) fn on_append(&mut self, from: StoreId, term: u64, append: Append, out: &mut Effects) {
+    pub(super) fn on_append(&mut self, from: StoreId, term: u64, append: AppendRequest, out: &mut Effects) {
         if term < self.term {
             let hint = (self.log.last_index(), self.log.last_term());
             // Its round is the old term's: a leader of this one may have sent a round of the same number.
             return self.send(from, self.reject(0, hint), out);
         }
-        if !self.well_formed(term, &append) || !self.accept_leader(from, term, out) {
+        if !self.is_well_formed(term, &append) || !self.accept_leader(from, term, out) {
             return;
         }
-        let Append { round, prev_index, prev_term, commit, entries } = append;
+        let AppendRequest { round, prev_index, prev_term, commit, entries } = append;
         if prev_index >= self.commit && self.log.term_at(prev_index) != Some(prev_term) {
-            let hint = self.log.agree_at_most(prev_index, prev_term);
+            let hint = self.log.find_conflict_by_term(prev_index, prev_term);
             return self.send(from, self.reject(round, hint), out);
         }
         let last_new = prev_index + entries.len() as u64;
-        if !self.take_entries(entries, out) {
+        if !self.append_entries(entries, out) {
             return;
         }
         self.advance_commit(commit.min(last_new), out);
@@ -72,7 +72,7 @@ impl Raft {
         PeerBody::AppendReply { round, accepted: false, index, term, wall_ms: self.now.wall_ms }
     }
 
-    fn well_formed(&self, term: u64, append: &Append) -> bool {
+    fn is_well_formed(&self, term: u64, append: &AppendRequest) -> bool {
         let mut prev = (append.prev_index, append.prev_term, 0);
         append.prev_index <= INDEX_MAX
             && append.prev_term <= term
@@ -89,7 +89,7 @@ impl Raft {
 
     /// Appends what is new, cutting off what conflicts. False, and nothing changed, when that would cut what is committed,
     /// or terms or log time would go back.
-    fn take_entries(&mut self, entries: Vec<Entry>, out: &mut Effects) -> bool {
+    fn append_entries(&mut self, entries: Vec<Entry>, out: &mut Effects) -> bool {
         let conflicts = |entry: &&Entry| self.log.term_at(entry.index).is_some_and(|term| term != entry.term);
         // Below the floor terms are not known; what is there is committed.
         let Some(first_new) = entries.iter().position(|e| e.index > self.log.last_index() || conflicts(&e)) else {
@@ -112,9 +112,9 @@ impl Raft {
             return;
         }
         assert!(from > self.commit, "what is committed is never cut off");
-        self.counters.tails_truncated += 1;
-        self.uncommitted -= self.log.truncate(from);
-        self.tickets.truncated(from - 1);
+        self.counters.log_conflicts_truncated += 1;
+        self.uncommitted_bytes -= self.log.truncate(from);
+        self.unstable.on_truncated(from - 1);
         while self.configs.len() > 1 && self.configs.back().is_some_and(|config| config.0 >= from) {
             self.configs.pop_back();
         }
@@ -126,8 +126,8 @@ impl Raft {
         while self.commit < index {
             let Some(entry) = self.log.get(self.commit + 1).cloned() else { break };
             self.commit = entry.index;
-            self.uncommitted -= entry.encoded_bytes();
-            let tokens = &mut self.lead.tokens;
+            self.uncommitted_bytes -= entry.encoded_bytes();
+            let tokens = &mut self.leader_state.proposals;
             let own = tokens.front().is_some_and(|own| own.0 == entry.index);
             let token = if own { tokens.pop_front().map_or(0, |own| own.1) } else { 0 };
             out.apply.push(Committed { entry, token });
@@ -138,7 +138,7 @@ impl Raft {
         self.trim_log();
     }
 
-    pub(super) fn on_installed(
+    pub(super) fn on_snapshot_installed(
         &mut self,
         at: (u64, u64),
         log_time_ms: u64,
@@ -151,31 +151,31 @@ impl Raft {
         }
         if self.role == Role::Leader {
             // A leader that lacks what is committed is one of an older term, soon to be deposed.
-            self.follow(self.term, None, out);
+            self.become_follower(self.term, None, out);
         }
         // The log on disk begins anew behind the snapshot. What follows on its last entry may have been acknowledged: it is
         // kept (Raft §7) and written again. Anything else contradicts what is committed.
-        let follows = self.log.term_at(index) == Some(term);
-        let kept = if follows { self.log.slice(index + 1, usize::MAX) } else { Vec::new() };
+        let matches_log = self.log.term_at(index) == Some(term);
+        let kept = if matches_log { self.log.slice(index + 1, usize::MAX) } else { Vec::new() };
         self.log = Log::new(at, log_time_ms);
-        self.tickets.truncated(index);
-        self.tickets.installed(index);
+        self.unstable.on_truncated(index);
+        self.unstable.on_snapshot_installed(index);
         self.configs = std::collections::VecDeque::from([config]);
         self.commit = index;
-        self.uncommitted = 0;
+        self.uncommitted_bytes = 0;
         if term > self.term {
             // Also the votes go that were counted in an older term.
-            self.follow(term, None, out);
+            self.become_follower(term, None, out);
         }
         for entry in kept {
             self.push_entry(entry, out);
         }
     }
 
-    pub(super) fn on_reclaimed(&mut self, index: u64) {
-        let index = index.min(self.commit).min(self.tickets.durable_index());
-        if index > self.log.floor().0 {
-            self.log.reclaim(index);
+    pub(super) fn on_log_compacted(&mut self, index: u64) {
+        let index = index.min(self.commit).min(self.unstable.durable_index());
+        if index > self.log.compacted().0 {
+            self.log.compact_to(index);
         }
     }
 }

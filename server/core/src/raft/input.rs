@@ -8,7 +8,7 @@ use ringkv_wire::msg::peer::PeerBody;
 
 /// Who this replica is and how it begins.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct InitialState {
     /// This replica's store.
     pub me: StoreId,
     /// The group.
@@ -20,9 +20,9 @@ pub struct Restored {
     /// Vote as last persisted.
     pub vote: Option<StoreId>,
     /// The log begins behind this index.
-    pub floor_index: u64,
+    pub compacted_index: u64,
     /// The floor's term.
-    pub floor_term: u64,
+    pub compacted_term: u64,
     /// Index and content of the configuration at or below the floor.
     pub config: (u64, Configuration),
     /// Everything up to this index is in the tree; redo begins behind it. At least the floor.
@@ -69,7 +69,7 @@ pub enum Input {
     /// Everything to persist up to this ticket is durable.
     Persisted {
         /// The ticket.
-        ticket: u64,
+        persist_seq: u64,
     },
     /// Entries of a [`crate::effects::Fetch`], possibly none when the log no longer holds them.
     Fetched {
@@ -79,7 +79,7 @@ pub enum Input {
         entries: Vec<Entry>,
     },
     /// The log was reclaimed up to and including this index (at most the applied one).
-    Reclaimed {
+    LogCompacted {
         /// The new floor.
         index: u64,
     },
@@ -93,7 +93,7 @@ pub enum Input {
     },
     /// This replica's tree was replaced by a snapshot that [`crate::raft::Raft::needs_snapshot`] asked for, durably. In the
     /// same turn, before this step's effects, the log is told to begin behind it and to forget all older entries.
-    Installed {
+    SnapshotInstalled {
         /// Everything up to here is in the tree.
         index: u64,
         /// Its term.
@@ -104,30 +104,30 @@ pub enum Input {
         config: (u64, Configuration),
     },
     /// Hand leadership to this voter, or to the most advanced one.
-    Transfer {
+    TransferLeader {
         /// To whom.
         to: Option<StoreId>,
     },
     /// This store may not lead or vote any more: its log is poisoned, or it shuts down.
-    Retire,
+    Stop,
 }
 
 /// The configuration that an entry carries.
-pub(super) fn configuration(entry: &Entry) -> Option<Configuration> {
+pub(super) fn decode_configuration(entry: &Entry) -> Option<Configuration> {
     (entry.kind == EntryKind::Configuration).then(|| Configuration::decode(entry.body.clone()).ok()).flatten()
 }
 
-impl Restored {
+impl InitialState {
     /// Whether it can be: no gap, terms and log that fit, readable configurations.
-    pub(super) fn is_sound(&self) -> bool {
-        let mut last = (self.floor_index, self.floor_term);
-        let chained = self.entries.iter().all(|entry| {
+    pub(super) fn is_consistent(&self) -> bool {
+        let mut last = (self.compacted_index, self.compacted_term);
+        let contiguous = self.entries.iter().all(|entry| {
             let (index, term) = last;
             last = (entry.index, entry.term);
             entry.index == index + 1
                 && entry.term >= term
-                && (entry.kind != EntryKind::Configuration || configuration(entry).is_some())
+                && (entry.kind != EntryKind::Configuration || decode_configuration(entry).is_some())
         });
-        chained && self.applied <= last.0
+        contiguous && self.applied <= last.0
     }
 }

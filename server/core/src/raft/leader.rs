@@ -1,8 +1,8 @@
 //! Leading: proposing, feeding followers, counting what they hold (Raft §5.3, §5.4.2).
 
-use super::peer::{APPEND_BYTES, Peer};
-use super::{MS, PeerState, Raft, Role, quorum};
-use crate::effects::{Effects, Fetch, Outgoing, Persist, Refusal};
+use super::peer::{APPEND_BYTES_MAX, Progress};
+use super::{MS, ProgressState, Raft, Role, quorum};
+use crate::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use bytes::Bytes;
 use ringkv_wire::entry::{ENTRY_HEADER_BYTES, Entry, EntryKind};
 use ringkv_wire::ids::StoreId;
@@ -13,17 +13,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Encoded bytes of entries behind the commit index; beyond it new proposals are refused. Without a majority they stay for as long as that takes,
 /// and a store's log of the usual size takes so many along into its next segment.
-const UNCOMMITTED_BYTES: usize = 8 << 20;
+const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
 /// A failed snapshot is tried again after this.
-const SNAPSHOT_AGAIN_NS: u64 = 1_000 * MS;
+const SNAPSHOT_RETRY_NS: u64 = 1_000 * MS;
 /// A snapshot of which nothing is heard is asked about after this.
-const SNAPSHOT_SILENT_NS: u64 = 10_000 * MS;
+const SNAPSHOT_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Entries asked of the log are asked for again after this.
-const FETCH_AGAIN_NS: u64 = 2_000 * MS;
+const FETCH_RETRY_NS: u64 = 2_000 * MS;
 /// A leader whose tick came later than this was asleep.
-const ASLEEP_NS: u64 = 100 * MS;
+const LATE_TICK_NS: u64 = 100 * MS;
 /// A follower silent for this long is not worth reading the log or shipping tables for.
-const ABSENT_NS: u64 = 1_000 * MS;
+const PEER_INACTIVE_NS: u64 = 1_000 * MS;
 
 /// A read that waits.
 #[derive(Debug)]
@@ -37,77 +37,88 @@ pub(super) struct PendingRead {
 
 /// To whom leadership is being handed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Transfer {
+pub(super) struct LeaderTransfer {
     pub to: StoreId,
     pub deadline_ns: u64,
     /// TimeoutNow was sent.
-    pub told: bool,
+    pub timeout_now_sent: bool,
 }
 
 /// What only a leader knows; gone when it steps down.
 #[derive(Debug, Default)]
-pub(super) struct Leading {
+pub(super) struct LeaderState {
     /// Index of the first entry of the own term.
     pub term_start: u64,
     pub since_ns: u64,
-    pub peers: BTreeMap<StoreId, Peer>,
+    pub peers: BTreeMap<StoreId, Progress>,
     /// (index, token) of own proposals that are not committed, in order.
-    pub tokens: VecDeque<(u64, u64)>,
+    pub proposals: VecDeque<(u64, u64)>,
     /// The newest round.
     pub round: u64,
     /// (round, boot ns of its sending) of rounds that no majority has answered.
-    pub sent: VecDeque<(u64, u64)>,
+    pub sent_rounds: VecDeque<(u64, u64)>,
     /// The newest round that a majority has answered.
-    pub confirmed: u64,
+    pub confirmed_round: u64,
     /// The newest round that covers reads.
     pub read_round: u64,
     /// In order of round and of index.
     pub reads: VecDeque<PendingRead>,
     pub lease_until_ns: u64,
     /// TimeoutNow was sent: no lease any more in this term.
-    pub lease_dropped: bool,
+    pub lease_revoked: bool,
     pub heartbeat_due_ns: u64,
     /// Not to be deposed for want of answers before this, boot ns.
-    pub check_from_ns: u64,
-    pub transfer: Option<Transfer>,
+    pub check_quorum_from_ns: u64,
+    pub transfer: Option<LeaderTransfer>,
 }
 
-impl Leading {
-    pub fn new(term_start: u64, now_ns: u64) -> Leading {
-        Leading { term_start, since_ns: now_ns, ..Leading::default() }
+impl LeaderState {
+    pub fn new(term_start: u64, now_ns: u64) -> LeaderState {
+        LeaderState { term_start, since_ns: now_ns, ..LeaderState::default() }
     }
 }
 
 impl Raft {
     pub(super) fn on_propose(&mut self, kind: EntryKind, body: Bytes, body_crc: u32, token: u64, out: &mut Effects) {
-        let hint = self.lead.transfer.map_or(self.leader, |transfer| Some(transfer.to));
-        if self.role != Role::Leader || self.lead.transfer.is_some() {
-            return out.refused.push((token, Refusal::NotLeader { hint }));
+        let hint = self.leader_state.transfer.map_or(self.leader, |transfer| Some(transfer.to));
+        if self.role != Role::Leader || self.leader_state.transfer.is_some() {
+            return out.rejected.push((token, Rejection::NotLeader { hint }));
         }
         let bytes = ENTRY_HEADER_BYTES + body.len();
         // Half of the room is enough for the largest: others, who need less, would always be before it.
-        let full = self.uncommitted + bytes.min(UNCOMMITTED_BYTES / 2) > UNCOMMITTED_BYTES;
-        if full || self.stalled() || body.len() > ENTRY_BODY_BYTES_MAX || !self.may_configure(kind, &body) {
-            return out.refused.push((token, Refusal::Busy));
+        let full = self.uncommitted_bytes + bytes.min(UNCOMMITTED_BYTES_MAX / 2) > UNCOMMITTED_BYTES_MAX;
+        if full
+            || self.is_disk_stalled()
+            || body.len() > ENTRY_BODY_BYTES_MAX
+            || !self.is_config_change_allowed(kind, &body)
+        {
+            return out.rejected.push((token, Rejection::Busy));
         }
-        self.append_own(kind, body, body_crc, token, out);
-        self.feed_all(out);
+        self.append_as_leader(kind, body, body_crc, token, out);
+        self.broadcast_append(out);
     }
 
     /// One configuration change at a time, and only one that can be read.
-    fn may_configure(&self, kind: EntryKind, body: &Bytes) -> bool {
+    fn is_config_change_allowed(&self, kind: EntryKind, body: &Bytes) -> bool {
         kind != EntryKind::Configuration
-            || (self.active().0 <= self.commit
+            || (self.active_config().0 <= self.commit
                 && Configuration::decode(body.clone()).is_ok_and(|config| !config.voters.is_empty()))
     }
 
-    pub(super) fn append_own(&mut self, kind: EntryKind, body: Bytes, body_crc: u32, token: u64, out: &mut Effects) {
+    pub(super) fn append_as_leader(
+        &mut self,
+        kind: EntryKind,
+        body: Bytes,
+        body_crc: u32,
+        token: u64,
+        out: &mut Effects,
+    ) {
         let index = self.log.last_index() + 1;
         let stamp = self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
         let log_time_ms = stamp.max(self.log.log_time_ms());
         let (shard, generation, term) = (self.shard, self.generation, self.term);
         if token != 0 {
-            self.lead.tokens.push_back((index, token));
+            self.leader_state.proposals.push_back((index, token));
         }
         self.push_entry(Entry { shard, generation, term, index, log_time_ms, kind, body, body_crc }, out);
     }
@@ -120,7 +131,7 @@ impl Raft {
             self.configs.push_back((entry.index, config));
             self.sync_peers();
         }
-        self.uncommitted += entry.encoded_bytes();
+        self.uncommitted_bytes += entry.encoded_bytes();
         out.persist.push(Persist::Entry(entry.clone()));
         self.log.push(entry);
     }
@@ -130,56 +141,56 @@ impl Raft {
         if self.role != Role::Leader {
             return;
         }
-        let members = quorum::members(&self.active().1);
-        self.lead.peers.retain(|store, _| members.contains(store));
+        let members = quorum::members(&self.active_config().1);
+        self.leader_state.peers.retain(|store, _| members.contains(store));
         let (next, now) = (self.log.last_index() + 1, self.now.boot_ns);
         for store in members.into_iter().filter(|&store| store != self.me) {
-            self.lead.peers.entry(store).or_insert_with(|| Peer::new(next, now));
+            self.leader_state.peers.entry(store).or_insert_with(|| Progress::new(next, now));
         }
     }
 
     /// Lends a peer out together with the rest of the replica.
-    pub(super) fn with_peer(&mut self, store: StoreId, run: impl FnOnce(&Raft, &mut Peer)) {
-        if let Some(mut peer) = self.lead.peers.remove(&store) {
+    pub(super) fn with_peer(&mut self, store: StoreId, run: impl FnOnce(&Raft, &mut Progress)) {
+        if let Some(mut peer) = self.leader_state.peers.remove(&store) {
             run(self, &mut peer);
-            self.lead.peers.insert(store, peer);
+            self.leader_state.peers.insert(store, peer);
         }
     }
 
-    pub(super) fn feed_all(&mut self, out: &mut Effects) {
-        let mut peers = std::mem::take(&mut self.lead.peers);
+    pub(super) fn broadcast_append(&mut self, out: &mut Effects) {
+        let mut peers = std::mem::take(&mut self.leader_state.peers);
         for (&to, peer) in &mut peers {
-            self.feed(to, peer, false, out);
+            self.replicate_to(to, peer, false, out);
         }
-        self.lead.peers = peers;
+        self.leader_state.peers = peers;
     }
 
     /// Sends a follower what it lacks and has room for. `ask`: an empty append when there is nothing to send.
-    pub(super) fn feed(&self, to: StoreId, peer: &mut Peer, ask: bool, out: &mut Effects) {
-        if self.stalled() || peer.state == PeerState::Snapshot || peer.paused {
+    pub(super) fn replicate_to(&self, to: StoreId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
+        if self.is_disk_stalled() || peer.state == ProgressState::Snapshot || peer.paused {
             return;
         }
-        if peer.next <= self.log.floor().0 {
-            return self.want_snapshot(to, peer, out);
+        if peer.next <= self.log.compacted().0 {
+            return self.request_snapshot(to, peer, out);
         }
-        if peer.state == PeerState::Probe {
-            return self.feed_probe(to, peer, ask, out);
+        if peer.state == ProgressState::Probe {
+            return self.send_probe(to, peer, send_if_empty, out);
         }
-        self.join_open(to, peer, out);
+        self.extend_open_append(to, peer, out);
         let last = self.log.last_index();
-        while peer.next <= last && peer.has_room() && !peer.better_waits(last + 1 - peer.next) {
+        while peer.next <= last && peer.has_capacity() && !peer.should_batch(last + 1 - peer.next) {
             if peer.next < self.log.first_in_memory() {
-                return self.want_entries(to, peer, out);
+                return self.request_fetch(to, peer, out);
             }
-            peer.state = PeerState::Replicate;
-            let entries = self.log.slice(peer.next, APPEND_BYTES);
+            peer.state = ProgressState::Replicate;
+            let entries = self.log.slice(peer.next, APPEND_BYTES_MAX);
             self.send_append(to, peer, entries, out);
         }
     }
 
-    fn feed_probe(&self, to: StoreId, peer: &mut Peer, ask: bool, out: &mut Effects) {
-        let entries = self.log.slice(peer.next, APPEND_BYTES);
-        if entries.is_empty() && !ask && peer.next > self.log.last_index() {
+    fn send_probe(&self, to: StoreId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
+        let entries = self.log.slice(peer.next, APPEND_BYTES_MAX);
+        if entries.is_empty() && !send_if_empty && peer.next > self.log.last_index() {
             return;
         }
         let next = peer.next;
@@ -187,103 +198,103 @@ impl Raft {
         // It counts as sent only once it is answered.
         peer.next = next;
         peer.paused = true;
-        peer.moved_ns = self.now.boot_ns;
+        peer.last_progress_ns = self.now.boot_ns;
     }
 
     /// Appends within one turn share a message: what follows on the newest one joins it while it is still in the effects.
-    fn join_open(&self, to: StoreId, peer: &mut Peer, out: &mut Effects) {
-        let (at, bytes) = peer.open;
-        let room = APPEND_BYTES.saturating_sub(bytes);
+    fn extend_open_append(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+        let (at, bytes) = peer.open_append;
+        let capacity = APPEND_BYTES_MAX.saturating_sub(bytes);
         let Some((receiver, Outgoing { term, body })) = out.send.get_mut(at) else { return };
         let PeerBody::Append { prev_index, entries, .. } = body else { return };
-        let follows = *prev_index + entries.len() as u64 + 1 == peer.next && !entries.is_empty();
-        if *receiver != to || *term != self.term || !follows {
+        let contiguous = *prev_index + entries.len() as u64 + 1 == peer.next && !entries.is_empty();
+        if *receiver != to || *term != self.term || !contiguous {
             return;
         }
-        for entry in self.log.slice(peer.next, room) {
-            if entry.encoded_bytes() > APPEND_BYTES.saturating_sub(peer.open.1) {
+        for entry in self.log.slice(peer.next, capacity) {
+            if entry.encoded_bytes() > APPEND_BYTES_MAX.saturating_sub(peer.open_append.1) {
                 break;
             }
-            peer.open.1 += entry.encoded_bytes();
-            peer.grew(entry.index, entry.encoded_bytes());
+            peer.open_append.1 += entry.encoded_bytes();
+            peer.extend_last_sent(entry.index, entry.encoded_bytes());
             entries.push(entry);
         }
     }
 
     /// Sends `entries` (consecutive, from `peer.next`), or none: the question whether the logs match before `peer.next`.
-    pub(super) fn send_append(&self, to: StoreId, peer: &mut Peer, entries: Vec<Entry>, out: &mut Effects) {
+    pub(super) fn send_append(&self, to: StoreId, peer: &mut Progress, entries: Vec<Entry>, out: &mut Effects) {
         let prev_index = peer.next - 1;
         let Some(prev_term) = self.log.term_at(prev_index) else { return };
         if let Some(last) = entries.last() {
             let bytes = entries.iter().map(Entry::encoded_bytes).sum();
-            peer.open = (out.send.len(), bytes);
+            peer.open_append = (out.send.len(), bytes);
             if peer.next == peer.matched + 1 {
-                peer.moved_ns = self.now.boot_ns;
+                peer.last_progress_ns = self.now.boot_ns;
             }
-            peer.sent(last.index, bytes);
+            peer.on_sent(last.index, bytes);
         }
-        let (round, commit) = (self.lead.round, self.commit);
+        let (round, commit) = (self.leader_state.round, self.commit);
         self.send(to, PeerBody::Append { round, prev_index, prev_term, commit, entries }, out);
     }
 
-    fn absent(&self, peer: &Peer) -> bool {
-        self.now.boot_ns > peer.heard_ns.saturating_add(ABSENT_NS)
+    fn is_inactive(&self, peer: &Progress) -> bool {
+        self.now.boot_ns > peer.last_contact_ns.saturating_add(PEER_INACTIVE_NS)
     }
 
-    fn want_entries(&self, to: StoreId, peer: &mut Peer, out: &mut Effects) {
+    fn request_fetch(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
         let now = self.now.boot_ns;
-        let asked = peer.fetching_ns.is_some_and(|since| now < since.saturating_add(FETCH_AGAIN_NS));
-        if asked || self.absent(peer) {
+        let fetch_pending = peer.fetch_started_ns.is_some_and(|since| now < since.saturating_add(FETCH_RETRY_NS));
+        if fetch_pending || self.is_inactive(peer) {
             return;
         }
-        peer.state = PeerState::Fetch;
-        peer.fetching_ns = Some(now);
-        out.fetch.push(Fetch { to, from: peer.next, max_bytes: APPEND_BYTES });
+        peer.state = ProgressState::Fetch;
+        peer.fetch_started_ns = Some(now);
+        out.fetch.push(Fetch { to, from: peer.next, max_bytes: APPEND_BYTES_MAX });
     }
 
-    fn want_snapshot(&self, to: StoreId, peer: &mut Peer, out: &mut Effects) {
-        if self.absent(peer) {
+    fn request_snapshot(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+        if self.is_inactive(peer) {
             return;
         }
-        peer.become_(PeerState::Snapshot);
-        peer.retry_ns = self.now.boot_ns.saturating_add(SNAPSHOT_SILENT_NS);
+        peer.reset_state(ProgressState::Snapshot);
+        peer.snapshot_retry_ns = self.now.boot_ns.saturating_add(SNAPSHOT_TIMEOUT_NS);
         out.snapshot.push(to);
     }
 
     pub(super) fn on_fetched(&mut self, to: StoreId, mut entries: Vec<Entry>, out: &mut Effects) {
         self.with_peer(to, |raft, peer| {
-            if peer.state != PeerState::Fetch || peer.fetching_ns.take().is_none() {
+            if peer.state != ProgressState::Fetch || peer.fetch_started_ns.take().is_none() {
                 return;
             }
             if entries.is_empty() {
-                return raft.want_snapshot(to, peer, out);
+                return raft.request_snapshot(to, peer, out);
             }
             let from = peer.next;
             let fits = |(at, entry): (u64, &Entry)| {
                 entry.index == from + at && raft.log.term_at(entry.index) == Some(entry.term)
             };
-            let good = (0..).zip(&entries).take_while(|&pair| fits(pair)).count();
-            entries.truncate(good);
+            let valid = (0..).zip(&entries).take_while(|&pair| fits(pair)).count();
+            entries.truncate(valid);
             if !entries.is_empty() {
                 raft.send_append(to, peer, entries, out);
             }
-            raft.feed(to, peer, false, out);
+            raft.replicate_to(to, peer, false, out);
         });
     }
 
     pub(super) fn on_snapshot_done(&mut self, to: StoreId, index: u64, out: &mut Effects) {
         let last = self.log.last_index();
         self.with_peer(to, |raft, peer| {
-            if peer.state != PeerState::Snapshot {
+            if peer.state != ProgressState::Snapshot {
                 return;
             }
             if index == 0 || index > last {
-                peer.retry_ns = raft.now.boot_ns.saturating_add(SNAPSHOT_AGAIN_NS);
+                peer.snapshot_retry_ns = raft.now.boot_ns.saturating_add(SNAPSHOT_RETRY_NS);
                 return;
             }
-            peer.become_(PeerState::Probe);
+            peer.reset_state(ProgressState::Probe);
             peer.next = peer.next.max(index + 1);
-            raft.feed(to, peer, true, out);
+            raft.replicate_to(to, peer, true, out);
         });
     }
 
@@ -292,97 +303,100 @@ impl Raft {
         from: StoreId,
         term: u64,
         round: u64,
-        verdict: Result<u64, (u64, u64)>,
+        result: Result<u64, (u64, u64)>,
         out: &mut Effects,
     ) {
         if term > self.term {
-            return self.follow(term, None, out);
+            return self.become_follower(term, None, out);
         }
-        if self.role != Role::Leader || term < self.term || !self.lead.peers.contains_key(&from) {
+        if self.role != Role::Leader || term < self.term || !self.leader_state.peers.contains_key(&from) {
             return;
         }
-        self.answered(from, round, out);
-        self.with_peer(from, |raft, peer| match verdict {
-            Ok(index) => raft.accepted(from, peer, index, out),
-            Err((index, term)) => raft.rejected(from, peer, index, term, out),
+        self.on_round_ack(from, round, out);
+        self.with_peer(from, |raft, peer| match result {
+            Ok(index) => raft.on_append_accepted(from, peer, index, out),
+            Err((index, term)) => raft.on_append_rejected(from, peer, index, term, out),
         });
         self.maybe_commit(out);
-        self.maybe_time_out(out);
+        self.maybe_send_timeout_now(out);
     }
 
-    fn accepted(&self, from: StoreId, peer: &mut Peer, index: u64, out: &mut Effects) {
+    fn on_append_accepted(&self, from: StoreId, peer: &mut Progress, index: u64, out: &mut Effects) {
         if index > self.log.last_index() {
             return;
         }
-        peer.acknowledged(index, self.now.boot_ns);
-        let caught_up = peer.state == PeerState::Snapshot && peer.matched >= self.log.floor().0;
-        if peer.state == PeerState::Probe || caught_up {
-            peer.become_(PeerState::Replicate);
+        peer.on_ack(index, self.now.boot_ns);
+        let caught_up = peer.state == ProgressState::Snapshot && peer.matched >= self.log.compacted().0;
+        if peer.state == ProgressState::Probe || caught_up {
+            peer.reset_state(ProgressState::Replicate);
             peer.next = peer.matched + 1;
         }
-        self.feed(from, peer, false, out);
+        self.replicate_to(from, peer, false, out);
     }
 
-    fn rejected(&self, from: StoreId, peer: &mut Peer, index: u64, term: u64, out: &mut Effects) {
+    fn on_append_rejected(&self, from: StoreId, peer: &mut Progress, index: u64, term: u64, out: &mut Effects) {
         // A follower never gives up what it acknowledged, so a hint below that is an old one.
-        if index < peer.matched || peer.state == PeerState::Snapshot {
+        if index < peer.matched || peer.state == ProgressState::Snapshot {
             return;
         }
-        let floor = self.log.floor();
-        let next = if index <= floor.0 && (index, term) != floor {
+        let compacted = self.log.compacted();
+        let next = if index <= compacted.0 && (index, term) != compacted {
             // At or below the floor, and not what the floor holds: only a snapshot helps.
-            index.min(floor.0)
+            index.min(compacted.0)
         } else {
-            self.log.agree_at_most(index, term).0 + 1
+            self.log.find_conflict_by_term(index, term).0 + 1
         };
         let next = next.max(peer.matched + 1).min(self.log.last_index() + 1);
-        if peer.state == PeerState::Probe && next >= peer.next {
+        if peer.state == ProgressState::Probe && next >= peer.next {
             // One of several refusals of the same thing.
             return;
         }
-        peer.become_(PeerState::Probe);
+        peer.reset_state(ProgressState::Probe);
         peer.next = next;
-        self.feed(from, peer, true, out);
+        self.replicate_to(from, peer, true, out);
     }
 
     /// Commits what a majority holds durably; only an entry of the own term by counting (Raft §5.4.2).
     pub(super) fn maybe_commit(&mut self, out: &mut Effects) {
-        let (me, durable) = (self.me, self.tickets.durable_index());
-        let holds = |store: StoreId| {
-            if store == me { durable } else { self.lead.peers.get(&store).map_or(0, |peer| peer.matched) }
+        let (me, durable) = (self.me, self.unstable.durable_index());
+        let match_index = |store: StoreId| {
+            if store == me { durable } else { self.leader_state.peers.get(&store).map_or(0, |peer| peer.matched) }
         };
-        let index = quorum::reached(&self.active().1, holds);
+        let index = quorum::quorum_value(&self.active_config().1, match_index);
         if index > self.commit && self.log.term_at(index) == Some(self.term) {
             self.advance_commit(index, out);
-            self.grant_reads(out);
+            self.release_confirmed_reads(out);
         }
     }
 
     pub(super) fn tick_leader(&mut self, late_ns: u64, out: &mut Effects) {
         let now = self.now.boot_ns;
-        if late_ns > ASLEEP_NS {
+        if late_ns > LATE_TICK_NS {
             // This core slept: let the answers that wait in the sockets speak first.
-            self.lead.check_from_ns = self.lead.check_from_ns.max(now.saturating_add(self.timer.base_ns()));
+            self.leader_state.check_quorum_from_ns =
+                self.leader_state.check_quorum_from_ns.max(now.saturating_add(self.timer.base_timeout_ns()));
         }
-        if now >= self.lead.check_from_ns && now > self.heard_majority_ns().saturating_add(2 * self.timer.base_ns()) {
+        if now >= self.leader_state.check_quorum_from_ns
+            && now > self.quorum_contact_ns().saturating_add(2 * self.timer.base_timeout_ns())
+        {
             self.counters.quorums_lost += 1;
-            return self.follow(self.term, None, out);
+            return self.become_follower(self.term, None, out);
         }
         self.tick_transfer(out);
-        if self.role == Role::Leader && now >= self.lead.heartbeat_due_ns {
-            self.start_round(out);
+        if self.role == Role::Leader && now >= self.leader_state.heartbeat_due_ns {
+            self.broadcast_heartbeat(out);
         }
     }
 
     /// When a majority was last heard, boot ns.
-    pub(super) fn heard_majority_ns(&self) -> u64 {
-        let heard = |store: StoreId| {
+    pub(super) fn quorum_contact_ns(&self) -> u64 {
+        let last_contact = |store: StoreId| {
             if store == self.me {
                 self.now.boot_ns
             } else {
-                self.lead.peers.get(&store).map_or(0, |peer| peer.heard_ns)
+                self.leader_state.peers.get(&store).map_or(0, |peer| peer.last_contact_ns)
             }
         };
-        quorum::reached(&self.active().1, heard)
+        quorum::quorum_value(&self.active_config().1, last_contact)
     }
 }

@@ -5,18 +5,18 @@ use std::collections::VecDeque;
 
 /// Entries kept in memory for followers that are a little behind, encoded bytes. What is not yet applied and durable is
 /// kept beyond it.
-pub(super) const MEMORY_BYTES: usize = 4 << 20;
+pub(super) const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The same while nobody is known to lack them: for who may lead next. More would only push all that comes in through memory that no
 /// cache of the processor holds, with megabytes for each shard.
-const SPARE_BYTES: usize = 128 << 10;
+const REPLICATED_CACHE_BYTES_MAX: usize = 128 << 10;
 
 /// The log behind `floor`.
 #[derive(Debug)]
 pub(super) struct Log {
     /// Index and term behind which the log on disk begins.
-    floor: (u64, u64),
+    compacted: (u64, u64),
     /// (first index, term) of each run of equal terms, covering floor + 1 ..= last.
-    runs: VecDeque<(u64, u64)>,
+    term_runs: VecDeque<(u64, u64)>,
     /// The newest entries without a gap, up to the last.
     entries: VecDeque<Entry>,
     last: u64,
@@ -27,19 +27,19 @@ pub(super) struct Log {
 
 impl Log {
     /// An empty log behind `floor` (index, term), whose entry was stamped `log_time_ms`.
-    pub fn new(floor: (u64, u64), log_time_ms: u64) -> Log {
+    pub fn new(compacted: (u64, u64), log_time_ms: u64) -> Log {
         Log {
-            floor,
-            runs: VecDeque::new(),
+            compacted,
+            term_runs: VecDeque::new(),
             entries: VecDeque::new(),
-            last: floor.0,
+            last: compacted.0,
             bytes: 0,
             trimmed_log_time_ms: log_time_ms,
         }
     }
 
-    pub fn floor(&self) -> (u64, u64) {
-        self.floor
+    pub fn compacted(&self) -> (u64, u64) {
+        self.compacted
     }
 
     pub fn last_index(&self) -> u64 {
@@ -47,7 +47,7 @@ impl Log {
     }
 
     pub fn last_term(&self) -> u64 {
-        self.runs.back().map_or(self.floor.1, |run| run.1)
+        self.term_runs.back().map_or(self.compacted.1, |run| run.1)
     }
 
     /// Encoded bytes in memory.
@@ -72,24 +72,24 @@ impl Log {
 
     /// The term at `index`: known from the floor to the last entry.
     pub fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.floor.0 {
-            return Some(self.floor.1);
+        if index == self.compacted.0 {
+            return Some(self.compacted.1);
         }
-        if index < self.floor.0 || index > self.last {
+        if index < self.compacted.0 || index > self.last {
             return None;
         }
-        let behind = self.runs.partition_point(|run| run.0 <= index);
-        self.runs.get(behind.checked_sub(1)?).map(|run| run.1)
+        let after = self.term_runs.partition_point(|run| run.0 <= index);
+        self.term_runs.get(after.checked_sub(1)?).map(|run| run.1)
     }
 
     /// The greatest index at or below `index` whose term is at most `term`, with its term: where two logs may still agree,
     /// found by runs instead of by steps (Raft §5.3, the accelerated back-off). The floor at the least.
-    pub fn agree_at_most(&self, index: u64, term: u64) -> (u64, u64) {
+    pub fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
         let mut index = index.min(self.last);
-        if index <= self.floor.0 {
-            return self.floor;
+        if index <= self.compacted.0 {
+            return self.compacted;
         }
-        for run in self.runs.iter().rev() {
+        for run in self.term_runs.iter().rev() {
             if run.0 > index {
                 continue;
             }
@@ -98,7 +98,7 @@ impl Log {
             }
             index = run.0 - 1;
         }
-        self.floor
+        self.compacted
     }
 
     /// An entry in memory.
@@ -111,8 +111,8 @@ impl Log {
     pub fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.last + 1, "a log has no gaps");
         assert!(entry.term >= self.last_term(), "terms never go back in a log");
-        if self.runs.back().is_none_or(|run| run.1 != entry.term) {
-            self.runs.push_back((entry.index, entry.term));
+        if self.term_runs.back().is_none_or(|run| run.1 != entry.term) {
+            self.term_runs.push_back((entry.index, entry.term));
         }
         self.last = entry.index;
         self.bytes += entry.encoded_bytes();
@@ -128,8 +128,8 @@ impl Log {
             self.bytes -= entry.encoded_bytes();
             self.last = entry.index - 1;
         }
-        while self.runs.back().is_some_and(|run| run.0 > self.last) {
-            self.runs.pop_back();
+        while self.term_runs.back().is_some_and(|run| run.0 > self.last) {
+            self.term_runs.pop_back();
         }
         before - self.bytes
     }
@@ -150,38 +150,39 @@ impl Log {
     }
 
     /// Encoded bytes of the entries behind `index` that are in memory.
-    pub fn bytes_behind(&self, index: u64) -> usize {
+    pub fn bytes_after(&self, index: u64) -> usize {
         self.entries.iter().rev().take_while(|entry| entry.index > index).map(Entry::encoded_bytes).sum()
     }
 
     /// Forgets the content of old entries at or below `up_to` (applied and durable) while memory is over its budget. Nobody
     /// waits for those up to `spare`.
-    pub fn trim(&mut self, up_to: u64, spare: u64) {
-        let budget = |entry: &Entry| if entry.index <= spare { SPARE_BYTES } else { MEMORY_BYTES };
+    pub fn trim(&mut self, up_to: u64, replicated: u64) {
+        let budget =
+            |entry: &Entry| if entry.index <= replicated { REPLICATED_CACHE_BYTES_MAX } else { CACHE_BYTES_MAX };
         while self.entries.front().is_some_and(|entry| entry.index <= up_to && self.bytes > budget(entry)) {
-            self.forget_first();
+            self.evict_first();
         }
     }
 
     /// The log on disk now begins behind `index`.
-    pub fn reclaim(&mut self, index: u64) {
+    pub fn compact_to(&mut self, index: u64) {
         let Some(term) = self.term_at(index) else { return };
-        self.floor = (index, term);
+        self.compacted = (index, term);
         while self.entries.front().is_some_and(|entry| entry.index <= index) {
-            self.forget_first();
+            self.evict_first();
         }
-        while self.runs.get(1).is_some_and(|next| next.0 <= index + 1) {
-            self.runs.pop_front();
+        while self.term_runs.get(1).is_some_and(|next| next.0 <= index + 1) {
+            self.term_runs.pop_front();
         }
-        if let Some(first) = self.runs.front_mut() {
+        if let Some(first) = self.term_runs.front_mut() {
             first.0 = first.0.max(index + 1);
         }
         if self.last == index {
-            self.runs.clear();
+            self.term_runs.clear();
         }
     }
 
-    fn forget_first(&mut self) {
+    fn evict_first(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             self.bytes -= entry.encoded_bytes();
             self.trimmed_log_time_ms = entry.log_time_ms;
@@ -195,10 +196,10 @@ mod tests {
     use ringkv_wire::entry::EntryKind;
     use ringkv_wire::ids::{Generation, ShardId};
 
-    fn log_of(floor: (u64, u64), terms: &[u64]) -> Log {
-        let mut log = Log::new(floor, 5);
+    fn log_of(compacted: (u64, u64), terms: &[u64]) -> Log {
+        let mut log = Log::new(compacted, 5);
         for (i, &term) in terms.iter().enumerate() {
-            let index = floor.0 + 1 + i as u64;
+            let index = compacted.0 + 1 + i as u64;
             log.push(entry(index, term, 0));
         }
         log
@@ -211,37 +212,37 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_known_by_runs() {
+    fn terms_are_stored_as_runs() {
         let log = log_of((3, 1), &[1, 1, 2, 4, 4]);
         let terms: Vec<_> = (2..=9).map(|i| log.term_at(i)).collect();
         assert_eq!(terms, [None, Some(1), Some(1), Some(1), Some(2), Some(4), Some(4), None]);
-        assert_eq!(log.runs.len(), 3);
+        assert_eq!(log.term_runs.len(), 3);
     }
 
     #[test]
-    fn back_off_skips_whole_terms() {
+    fn conflict_search_skips_whole_terms() {
         let log = log_of((0, 0), &[1, 1, 1, 5, 5, 5, 7]);
-        assert_eq!(log.agree_at_most(100, 9), (7, 7));
-        assert_eq!(log.agree_at_most(6, 4), (3, 1));
-        assert_eq!(log.agree_at_most(2, 4), (2, 1));
-        assert_eq!(log.agree_at_most(2, 0), (0, 0));
+        assert_eq!(log.find_conflict_by_term(100, 9), (7, 7));
+        assert_eq!(log.find_conflict_by_term(6, 4), (3, 1));
+        assert_eq!(log.find_conflict_by_term(2, 4), (2, 1));
+        assert_eq!(log.find_conflict_by_term(2, 0), (0, 0));
     }
 
     #[test]
-    fn truncate_and_reclaim_keep_runs_and_bytes() {
+    fn truncate_and_compact_update_term_runs_and_bytes() {
         let mut log = log_of((0, 0), &[1, 1, 2, 2, 3]);
         assert_eq!(log.truncate(4), 96);
         assert_eq!((log.last_index(), log.last_term(), log.log_time_ms()), (3, 2, 30));
-        log.reclaim(2);
-        assert_eq!((log.floor(), log.first_in_memory(), log.term_at(3)), ((2, 1), 3, Some(2)));
-        log.reclaim(3);
+        log.compact_to(2);
+        assert_eq!((log.compacted(), log.first_in_memory(), log.term_at(3)), ((2, 1), 3, Some(2)));
+        log.compact_to(3);
         assert_eq!((log.last_index(), log.last_term(), log.log_time_ms(), log.bytes()), (3, 2, 30, 0));
         log.push(entry(4, 2, 0));
         assert_eq!(log.term_at(4), Some(2));
     }
 
     #[test]
-    fn little_is_kept_of_what_no_follower_lacks() {
+    fn fully_replicated_entries_get_a_small_cache_budget() {
         let mut log = Log::new((0, 0), 0);
         (1..=50).for_each(|index| log.push(entry(index, 1, 60 << 10)));
         log.trim(50, 20);
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn trim_forgets_bodies_but_not_terms() {
+    fn trim_evicts_entries_but_keeps_terms() {
         let mut log = Log::new((0, 0), 0);
         for index in 1..=10 {
             log.push(entry(index, index / 3, 1 << 20));
@@ -261,7 +262,7 @@ mod tests {
         log.trim(4, 0);
         assert_eq!(log.first_in_memory(), 5, "what is not applied stays, whatever the budget");
         log.trim(10, 0);
-        assert!(log.bytes() <= MEMORY_BYTES);
+        assert!(log.bytes() <= CACHE_BYTES_MAX);
         assert_eq!((log.term_at(2), log.log_time_ms()), (Some(0), 100));
         assert_eq!(log.slice(9, 1).len(), 1, "one entry at least");
         assert!(log.slice(2, 1 << 30).is_empty());

@@ -1,23 +1,23 @@
 //! How a leader feeds one follower (Raft §5.3; etcd-io/raft tracker).
 
-use super::PeerState;
+use super::ProgressState;
 use std::collections::VecDeque;
 
 /// Entries of one append, encoded bytes, unless a single one is larger.
-pub(super) const APPEND_BYTES: usize = 128 << 10;
+pub(super) const APPEND_BYTES_MAX: usize = 128 << 10;
 /// Appends on their way to one follower.
-const INFLIGHT_MESSAGES: usize = 64;
+const IN_FLIGHT_MESSAGES_MAX: usize = 64;
 /// Bytes on their way to one follower.
-const INFLIGHT_BYTES: usize = 4 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// With this many appends on their way a new one waits until it is worth it, or an answer comes.
-const INFLIGHT_BUSY: usize = 4;
+const BATCH_FROM_IN_FLIGHT: usize = 4;
 /// Entries that are worth an append even then.
-const WORTH_ENTRIES: u64 = 256;
+const BATCH_ENTRIES_MIN: u64 = 256;
 
 /// A follower, as its leader sees it in this term.
 #[derive(Debug)]
-pub(super) struct Peer {
-    pub state: PeerState,
+pub(super) struct Progress {
+    pub state: ProgressState,
     /// Its log is durable and equal to the leader's up to here.
     pub matched: u64,
     /// The next index to send.
@@ -25,85 +25,85 @@ pub(super) struct Peer {
     /// In `Probe`: an append is on its way; the next heartbeat answer lets another one go.
     pub paused: bool,
     /// (last index, bytes) of the appends on their way.
-    inflight: VecDeque<(u64, usize)>,
-    inflight_bytes: usize,
+    in_flight: VecDeque<(u64, usize)>,
+    in_flight_bytes: usize,
     /// The greatest round it answered.
-    pub answered_round: u64,
+    pub acked_round: u64,
     /// When it last answered, boot ns.
-    pub heard_ns: u64,
+    pub last_contact_ns: u64,
     /// When `matched` last rose or it was last asked again, boot ns.
-    pub moved_ns: u64,
+    pub last_progress_ns: u64,
     /// When entries were last asked of the log for it and have not come, boot ns.
-    pub fetching_ns: Option<u64>,
+    pub fetch_started_ns: Option<u64>,
     /// In `Snapshot`: when to look again, boot ns.
-    pub retry_ns: u64,
+    pub snapshot_retry_ns: u64,
     /// Where in the present effects its newest append stands, and the bytes of its entries: more may join it.
-    pub open: (usize, usize),
+    pub open_append: (usize, usize),
 }
 
-impl Peer {
-    pub fn new(next: u64, now_ns: u64) -> Peer {
-        Peer {
-            state: PeerState::Probe,
+impl Progress {
+    pub fn new(next: u64, now_ns: u64) -> Progress {
+        Progress {
+            state: ProgressState::Probe,
             matched: 0,
             next,
             paused: false,
-            inflight: VecDeque::new(),
-            inflight_bytes: 0,
-            answered_round: 0,
-            heard_ns: now_ns,
-            moved_ns: now_ns,
-            fetching_ns: None,
-            retry_ns: 0,
-            open: (usize::MAX, 0),
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            acked_round: 0,
+            last_contact_ns: now_ns,
+            last_progress_ns: now_ns,
+            fetch_started_ns: None,
+            snapshot_retry_ns: 0,
+            open_append: (usize::MAX, 0),
         }
     }
 
     /// Whether another append may be on its way.
-    pub fn has_room(&self) -> bool {
-        self.inflight.len() < INFLIGHT_MESSAGES && self.inflight_bytes < INFLIGHT_BYTES
+    pub fn has_capacity(&self) -> bool {
+        self.in_flight.len() < IN_FLIGHT_MESSAGES_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
     }
 
     /// Whether `unsent` entries should rather wait for company.
-    pub fn better_waits(&self, unsent: u64) -> bool {
-        self.inflight.len() >= INFLIGHT_BUSY && unsent < WORTH_ENTRIES
+    pub fn should_batch(&self, unsent: u64) -> bool {
+        self.in_flight.len() >= BATCH_FROM_IN_FLIGHT && unsent < BATCH_ENTRIES_MIN
     }
 
     /// An append up to `last` is on its way.
-    pub fn sent(&mut self, last: u64, bytes: usize) {
-        self.inflight.push_back((last, bytes));
-        self.inflight_bytes += bytes;
+    pub fn on_sent(&mut self, last: u64, bytes: usize) {
+        self.in_flight.push_back((last, bytes));
+        self.in_flight_bytes += bytes;
         self.next = last + 1;
     }
 
     /// The newest append on its way grew.
-    pub fn grew(&mut self, last: u64, bytes: usize) {
-        if let Some(newest) = self.inflight.back_mut() {
+    pub fn extend_last_sent(&mut self, last: u64, bytes: usize) {
+        if let Some(newest) = self.in_flight.back_mut() {
             *newest = (last, newest.1 + bytes);
-            self.inflight_bytes += bytes;
+            self.in_flight_bytes += bytes;
         }
         self.next = last + 1;
     }
 
     /// It has everything up to `index`.
-    pub fn acknowledged(&mut self, index: u64, now_ns: u64) {
+    pub fn on_ack(&mut self, index: u64, now_ns: u64) {
         if index > self.matched {
             self.matched = index;
-            self.moved_ns = now_ns;
+            self.last_progress_ns = now_ns;
         }
         self.next = self.next.max(self.matched + 1);
-        while self.inflight.front().is_some_and(|sent| sent.0 <= index) {
-            self.inflight_bytes -= self.inflight.pop_front().map_or(0, |sent| sent.1);
+        while self.in_flight.front().is_some_and(|sent| sent.0 <= index) {
+            self.in_flight_bytes -= self.in_flight.pop_front().map_or(0, |sent| sent.1);
         }
     }
 
     /// Changes how it is fed; what was on its way no longer counts.
-    pub fn become_(&mut self, state: PeerState) {
+    pub fn reset_state(&mut self, state: ProgressState) {
         self.state = state;
         self.paused = false;
-        self.fetching_ns = None;
-        self.inflight.clear();
-        self.inflight_bytes = 0;
-        self.open = (usize::MAX, 0);
+        self.fetch_started_ns = None;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
+        self.open_append = (usize::MAX, 0);
     }
 }

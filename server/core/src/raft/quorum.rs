@@ -4,19 +4,19 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::config::{Configuration, Replica};
 use smallvec::SmallVec;
 
-fn halves(config: &Configuration) -> impl Iterator<Item = &[Replica]> {
+fn voter_sets(config: &Configuration) -> impl Iterator<Item = &[Replica]> {
     let outgoing = Some(config.outgoing.as_slice()).filter(|outgoing| !outgoing.is_empty());
     [Some(config.voters.as_slice()), outgoing].into_iter().flatten()
 }
 
 /// Whether `store` votes.
-pub(super) fn votes(config: &Configuration, store: StoreId) -> bool {
-    halves(config).flatten().any(|replica| replica.store == store)
+pub(super) fn is_voter(config: &Configuration, store: StoreId) -> bool {
+    voter_sets(config).flatten().any(|replica| replica.store == store)
 }
 
 /// Every voter once, in order.
 pub(super) fn voters(config: &Configuration) -> Vec<StoreId> {
-    let mut stores: Vec<_> = halves(config).flatten().map(|replica| replica.store).collect();
+    let mut stores: Vec<_> = voter_sets(config).flatten().map(|replica| replica.store).collect();
     stores.sort_unstable();
     stores.dedup();
     stores
@@ -24,7 +24,7 @@ pub(super) fn voters(config: &Configuration) -> Vec<StoreId> {
 
 /// Whether `store` votes or learns.
 pub(super) fn is_member(config: &Configuration, store: StoreId) -> bool {
-    votes(config, store) || config.learners.iter().any(|replica| replica.store == store)
+    is_voter(config, store) || config.learners.iter().any(|replica| replica.store == store)
 }
 
 /// Voters and learners, each once, in order.
@@ -37,22 +37,22 @@ pub(super) fn members(config: &Configuration) -> Vec<StoreId> {
 }
 
 /// Whether those for whom `yes` holds are a majority.
-pub(super) fn majority(config: &Configuration, yes: impl Fn(StoreId) -> bool) -> bool {
+pub(super) fn has_majority(config: &Configuration, granted: impl Fn(StoreId) -> bool) -> bool {
     !config.voters.is_empty()
-        && halves(config).all(|half| half.iter().filter(|replica| yes(replica.store)).count() > half.len() / 2)
+        && voter_sets(config).all(|set| set.iter().filter(|replica| granted(replica.store)).count() > set.len() / 2)
 }
 
 /// The greatest value that a majority has reached; 0 when nobody votes.
-pub(super) fn reached(config: &Configuration, value: impl Fn(StoreId) -> u64) -> u64 {
+pub(super) fn quorum_value(config: &Configuration, value: impl Fn(StoreId) -> u64) -> u64 {
     if config.voters.is_empty() {
         return 0;
     }
-    let of = |half: &[Replica]| {
-        let mut values: SmallVec<[u64; 8]> = half.iter().map(|replica| value(replica.store)).collect();
+    let of = |set: &[Replica]| {
+        let mut values: SmallVec<[u64; 8]> = set.iter().map(|replica| value(replica.store)).collect();
         values.sort_unstable();
         values[(values.len() - 1) / 2]
     };
-    halves(config).map(of).min().unwrap_or(0)
+    voter_sets(config).map(of).min().unwrap_or(0)
 }
 
 /// The lower median of the values known, once they are a majority's; in a joint configuration the lesser of both.
@@ -60,16 +60,16 @@ pub(super) fn lower_median(config: &Configuration, value: impl Fn(StoreId) -> Op
     if config.voters.is_empty() {
         return None;
     }
-    let mut least = u64::MAX;
-    for half in halves(config) {
-        let mut values: SmallVec<[u64; 8]> = half.iter().filter_map(|replica| value(replica.store)).collect();
-        if values.len() <= half.len() / 2 {
+    let mut min = u64::MAX;
+    for set in voter_sets(config) {
+        let mut values: SmallVec<[u64; 8]> = set.iter().filter_map(|replica| value(replica.store)).collect();
+        if values.len() <= set.len() / 2 {
             return None;
         }
         values.sort_unstable();
-        least = least.min(values[(values.len() - 1) / 2]);
+        min = min.min(values[(values.len() - 1) / 2]);
     }
-    Some(least)
+    Some(min)
 }
 
 #[cfg(test)]
@@ -79,29 +79,29 @@ mod tests {
     fn config(voters: &[u32], outgoing: &[u32]) -> Configuration {
         let of = |nodes: &[u32]| {
             let stores: Vec<_> = nodes.iter().map(|&n| StoreId::new(n, 0)).collect();
-            Configuration::of_voters(&stores).voters
+            Configuration::from_voters(&stores).voters
         };
         Configuration { voters: of(voters), learners: Vec::new(), outgoing: of(outgoing) }
     }
 
     #[test]
-    fn a_majority_has_reached_the_value() {
+    fn quorum_value_is_the_highest_value_a_majority_reached() {
         let value = |store: StoreId| u64::from(store.node.0) * 10;
-        assert_eq!(reached(&config(&[1], &[]), value), 10);
-        assert_eq!(reached(&config(&[1, 2], &[]), value), 10);
-        assert_eq!(reached(&config(&[1, 2, 3], &[]), value), 20);
-        assert_eq!(reached(&config(&[1, 2, 3, 4], &[]), value), 20);
-        assert_eq!(reached(&config(&[1, 2, 3, 4, 5], &[]), value), 30);
-        assert_eq!(reached(&config(&[], &[]), value), 0);
+        assert_eq!(quorum_value(&config(&[1], &[]), value), 10);
+        assert_eq!(quorum_value(&config(&[1, 2], &[]), value), 10);
+        assert_eq!(quorum_value(&config(&[1, 2, 3], &[]), value), 20);
+        assert_eq!(quorum_value(&config(&[1, 2, 3, 4], &[]), value), 20);
+        assert_eq!(quorum_value(&config(&[1, 2, 3, 4, 5], &[]), value), 30);
+        assert_eq!(quorum_value(&config(&[], &[]), value), 0);
     }
 
     #[test]
     fn joint_configurations_need_both_majorities() {
         let joint = config(&[4, 5, 6], &[1, 2, 3]);
-        assert_eq!(reached(&joint, |store| u64::from(store.node.0)), 2);
-        assert!(!majority(&joint, |store| store.node.0 >= 3));
-        assert!(majority(&joint, |store| (2..=5).contains(&store.node.0)));
-        assert!(!majority(&config(&[], &[1]), |_| true), "nobody votes, nobody wins");
+        assert_eq!(quorum_value(&joint, |store| u64::from(store.node.0)), 2);
+        assert!(!has_majority(&joint, |store| store.node.0 >= 3));
+        assert!(has_majority(&joint, |store| (2..=5).contains(&store.node.0)));
+        assert!(!has_majority(&config(&[], &[1]), |_| true), "nobody votes, nobody wins");
         assert_eq!(voters(&config(&[1, 2], &[2, 3])).len(), 3);
     }
 }

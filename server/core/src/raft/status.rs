@@ -19,7 +19,7 @@ pub enum Role {
 
 /// How a leader feeds a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PeerState {
+pub enum ProgressState {
     /// One append at a time, until the logs meet.
     #[default]
     Probe,
@@ -37,13 +37,13 @@ pub struct PeerStatus {
     /// The follower.
     pub store: StoreId,
     /// How it is fed.
-    pub state: PeerState,
+    pub state: ProgressState,
     /// Its log is durable and equal to the leader's up to this index.
     pub matched: u64,
     /// The next index to send.
     pub next: u64,
     /// Boot ns of its last answer in this term; 0: none.
-    pub heard_ns: u64,
+    pub last_contact_ns: u64,
 }
 
 /// A replica, for display.
@@ -52,7 +52,7 @@ pub struct RaftStatus {
     /// What it is.
     pub role: Role,
     /// It may not vote, lead or acknowledge any more.
-    pub retired: bool,
+    pub stopped: bool,
     /// Current term.
     pub term: u64,
     /// Who leads, when known.
@@ -64,7 +64,7 @@ pub struct RaftStatus {
     /// Index of the last entry that is durable here.
     pub durable_index: u64,
     /// The log begins behind this index.
-    pub floor_index: u64,
+    pub compacted_index: u64,
     /// Index of the active configuration.
     pub config_index: u64,
     /// Log time last stamped or seen, ms.
@@ -78,7 +78,7 @@ pub struct RaftStatus {
     /// Encoded bytes of entries held in memory.
     pub memory_bytes: usize,
     /// Reads that wait for a round.
-    pub reads_waiting: usize,
+    pub pending_reads: usize,
     /// To whom leadership is being handed.
     pub transfer_to: Option<StoreId>,
     /// The followers, when leading.
@@ -88,30 +88,30 @@ pub struct RaftStatus {
 impl Raft {
     /// Everything, for display.
     pub fn status(&self) -> RaftStatus {
-        let peers = self.lead.peers.iter().map(|(&store, peer)| PeerStatus {
+        let peers = self.leader_state.peers.iter().map(|(&store, peer)| PeerStatus {
             store,
             state: peer.state,
             matched: peer.matched,
             next: peer.next,
-            heard_ns: peer.heard_ns,
+            last_contact_ns: peer.last_contact_ns,
         });
         RaftStatus {
             role: self.role,
-            retired: self.retired,
+            stopped: self.stopped,
             term: self.term,
             leader: self.leader,
             commit: self.commit,
             last_index: self.log.last_index(),
-            durable_index: self.tickets.durable_index(),
-            floor_index: self.log.floor().0,
-            config_index: self.active().0,
+            durable_index: self.unstable.durable_index(),
+            compacted_index: self.log.compacted().0,
+            config_index: self.active_config().0,
             log_time_ms: self.log.log_time_ms(),
-            lease_until_ns: self.lead.lease_until_ns,
-            leader_since_ns: self.lead.since_ns,
-            uncommitted_bytes: self.uncommitted,
+            lease_until_ns: self.leader_state.lease_until_ns,
+            leader_since_ns: self.leader_state.since_ns,
+            uncommitted_bytes: self.uncommitted_bytes,
             memory_bytes: self.log.bytes(),
-            reads_waiting: self.lead.reads.len(),
-            transfer_to: self.lead.transfer.map(|transfer| transfer.to),
+            pending_reads: self.leader_state.reads.len(),
+            transfer_to: self.leader_state.transfer.map(|transfer| transfer.to),
             peers: peers.collect(),
         }
     }

@@ -1,7 +1,7 @@
 //! Handing leadership over (Raft thesis §3.10). The lease is dropped before TimeoutNow is sent, and never taken again in
 //! that term.
 
-use super::leader::Transfer;
+use super::leader::LeaderTransfer;
 use super::{Raft, Role, quorum};
 use crate::effects::Effects;
 use ringkv_wire::ids::StoreId;
@@ -9,55 +9,57 @@ use ringkv_wire::msg::peer::PeerBody;
 
 impl Raft {
     pub(super) fn on_transfer(&mut self, to: Option<StoreId>, out: &mut Effects) {
-        if self.role != Role::Leader || self.lead.transfer.is_some() {
+        if self.role != Role::Leader || self.leader_state.transfer.is_some() {
             return;
         }
-        let config = &self.active().1;
+        let config = &self.active_config().1;
         let best = || {
-            let voting = self.lead.peers.iter().filter(|(store, _)| quorum::votes(config, **store));
-            voting.max_by_key(|(_, peer)| (peer.matched, peer.heard_ns)).map(|(&store, _)| store)
+            let voting = self.leader_state.peers.iter().filter(|(store, _)| quorum::is_voter(config, **store));
+            voting.max_by_key(|(_, peer)| (peer.matched, peer.last_contact_ns)).map(|(&store, _)| store)
         };
         let Some(to) = to.or_else(best) else { return };
-        if to == self.me || !quorum::votes(config, to) {
+        if to == self.me || !quorum::is_voter(config, to) {
             return;
         }
-        let deadline_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_ns());
-        self.lead.transfer = Some(Transfer { to, deadline_ns, told: false });
-        self.maybe_time_out(out);
+        let deadline_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns());
+        self.leader_state.transfer = Some(LeaderTransfer { to, deadline_ns, timeout_now_sent: false });
+        self.maybe_send_timeout_now(out);
     }
 
     /// Tells the receiver to stand, once it holds the whole log.
-    pub(super) fn maybe_time_out(&mut self, out: &mut Effects) {
+    pub(super) fn maybe_send_timeout_now(&mut self, out: &mut Effects) {
         let last = self.log.last_index();
-        let Some(transfer) = self.lead.transfer.as_mut().filter(|transfer| !transfer.told) else { return };
+        let Some(transfer) = self.leader_state.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent) else {
+            return;
+        };
         let to = transfer.to;
-        if self.lead.peers.get(&to).is_none_or(|peer| peer.matched < last) {
+        if self.leader_state.peers.get(&to).is_none_or(|peer| peer.matched < last) {
             return;
         }
-        transfer.told = true;
-        self.lead.lease_dropped = true;
-        self.lead.lease_until_ns = 0;
+        transfer.timeout_now_sent = true;
+        self.leader_state.lease_revoked = true;
+        self.leader_state.lease_until_ns = 0;
         self.send(to, PeerBody::TimeoutNow, out);
     }
 
     pub(super) fn tick_transfer(&mut self, out: &mut Effects) {
-        let Some(transfer) = self.lead.transfer else { return };
+        let Some(transfer) = self.leader_state.transfer else { return };
         if self.now.boot_ns < transfer.deadline_ns {
             return;
         }
-        self.lead.transfer = None;
-        if transfer.told {
+        self.leader_state.transfer = None;
+        if transfer.timeout_now_sent {
             // The lease of this term is gone for good: a new term brings a new one.
-            self.resign(out);
+            self.step_down(out);
             self.campaign(true, out);
         }
     }
 
     pub(super) fn on_timeout_now(&mut self, from: StoreId, term: u64, out: &mut Effects) {
-        let starting = self.now.boot_ns < self.timer.started_ns.saturating_add(super::election::ELECTION_NS);
-        let asked = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
-        if asked && !starting && !self.stalled() && quorum::votes(&self.active().1, self.me) {
-            self.counters.transfers_taken += 1;
+        let starting = self.now.boot_ns < self.timer.started_ns.saturating_add(super::election::ELECTION_TIMEOUT_NS);
+        let from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
+        if from_leader && !starting && !self.is_disk_stalled() && quorum::is_voter(&self.active_config().1, self.me) {
+            self.counters.leader_transfers_received += 1;
             self.campaign(true, out);
         }
     }

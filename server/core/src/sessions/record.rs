@@ -19,7 +19,7 @@ pub(super) struct Outcome {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
     /// The lowest sequence that may still be asked about.
-    pub floor: u64,
+    pub first_open_seq: u64,
     /// The highest expiry of any operation accepted.
     pub highest_expiry_ms: u64,
     /// By sequence.
@@ -29,8 +29,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub fn new(floor: u64, highest_expiry_ms: u64) -> Record {
-        Record { floor, highest_expiry_ms, ..Record::default() }
+    pub fn new(first_open_seq: u64, highest_expiry_ms: u64) -> Record {
+        Record { first_open_seq, highest_expiry_ms, ..Record::default() }
     }
 
     pub fn bytes(&self) -> usize {
@@ -38,7 +38,7 @@ impl Record {
     }
 
     #[inline]
-    fn place(&self, seq: u64) -> usize {
+    fn position(&self, seq: u64) -> usize {
         // Nearly always at the end: clients count upwards.
         if self.outcomes.back().is_none_or(|last| last.seq < seq) {
             return self.outcomes.len();
@@ -47,7 +47,7 @@ impl Record {
     }
 
     pub fn get(&self, seq: u64) -> Option<&Outcome> {
-        self.outcomes.get(self.place(seq)).filter(|outcome| outcome.seq == seq)
+        self.outcomes.get(self.position(seq)).filter(|outcome| outcome.seq == seq)
     }
 
     pub fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
@@ -57,29 +57,29 @@ impl Record {
     /// Records an outcome; gives the memory it took.
     pub fn insert(&mut self, outcome: Outcome) -> usize {
         self.highest_expiry_ms = self.highest_expiry_ms.max(outcome.expiry_ms);
-        let place = self.place(outcome.seq);
-        if place == self.outcomes.len() {
+        let position = self.position(outcome.seq);
+        if position == self.outcomes.len() {
             self.outcomes.push_back(outcome);
             return OUTCOME_BYTES;
         }
-        match self.outcomes.get_mut(place).filter(|known| known.seq == outcome.seq) {
+        match self.outcomes.get_mut(position).filter(|existing| existing.seq == outcome.seq) {
             Some(expired) => {
                 *expired = outcome;
                 0
             }
             None => {
-                self.outcomes.insert(place, outcome);
+                self.outcomes.insert(position, outcome);
                 OUTCOME_BYTES
             }
         }
     }
 
     /// Gives the memory that became free.
-    pub fn raise_floor(&mut self, floor: u64) -> usize {
-        self.floor = self.floor.max(floor);
-        let passed = self.outcomes.iter().take_while(|outcome| outcome.seq < self.floor).count();
-        self.outcomes.drain(..passed);
-        passed * OUTCOME_BYTES
+    pub fn advance_first_open_seq(&mut self, first_open_seq: u64) -> usize {
+        self.first_open_seq = self.first_open_seq.max(first_open_seq);
+        let removed = self.outcomes.iter().take_while(|outcome| outcome.seq < self.first_open_seq).count();
+        self.outcomes.drain(..removed);
+        removed * OUTCOME_BYTES
     }
 
     /// Gives the memory that became free.

@@ -40,7 +40,7 @@ struct World {
     nodes: Vec<Replica>,
     stopped: BTreeSet<usize>,
     queue: Vec<(StoreId, StoreId, Outgoing)>,
-    cuts: BTreeSet<(u32, u32)>,
+    cut_links: BTreeSet<(u32, u32)>,
     token: u64,
     lines: Vec<String>,
     /// Messages and writes are not shown.
@@ -93,20 +93,20 @@ impl World {
             ["deliver", on] => self.deliver(Some(link(on))),
             ["drop", on] => self.queue.retain(|(from, to, _)| (from.node.0, to.node.0) != link(on)),
             ["cut", on] => self.cut(on),
-            ["heal"] => self.cuts.clear(),
+            ["heal"] => self.cut_links.clear(),
             ["persist", _] => self.persist(at(1)),
             ["persist", _, "all"] => (0..self.nodes[at(1)].queue.len()).for_each(|_| self.persist(at(1))),
-            ["settle"] => self.quietly(|world| world.settle()),
+            ["settle"] => self.quietly(|world| world.run_until_idle()),
             ["propose", _, "big", bytes, times] => {
                 for _ in 0..number(times.trim_start_matches('x')) {
                     self.propose(at(1), EntryKind::Operations, vec![7; number(bytes) as usize]);
                 }
             }
-            ["propose", _, what] => self.propose(at(1), EntryKind::Operations, what.as_bytes().to_vec()),
+            ["propose", _, payload] => self.propose(at(1), EntryKind::Operations, payload.as_bytes().to_vec()),
             ["configure", _, "voters", voters, rest @ ..] => {
-                let mut config = Configuration::of_voters(&stores(voters));
+                let mut config = Configuration::from_voters(&stores(voters));
                 if let ["outgoing", outgoing] = rest {
-                    config.outgoing = Configuration::of_voters(&stores(outgoing)).voters;
+                    config.outgoing = Configuration::from_voters(&stores(outgoing)).voters;
                 }
                 let mut body = Vec::new();
                 config.encode(&mut body);
@@ -119,9 +119,9 @@ impl World {
             }
             ["transfer", _, rest @ ..] => {
                 let to = rest.first().map(|n| StoreId::new(number(n) as u32, 0));
-                self.step(at(1), Input::Transfer { to });
+                self.step(at(1), Input::TransferLeader { to });
             }
-            ["retire", _] => self.step(at(1), Input::Retire),
+            ["retire", _] => self.step(at(1), Input::Stop),
             ["tick", _] => self.step(at(1), Input::Tick),
             ["crash", _, rest @ ..] => self.nodes[at(1)].crash(rest.get(1).map_or(0, |n| number(n) as usize)),
             ["restart", _] => {
@@ -131,9 +131,9 @@ impl World {
             ["stop", _] => _ = self.stopped.insert(at(1)),
             ["cont", _] => _ = self.stopped.remove(&at(1)),
             ["flush", _] => self.nodes[at(1)].flush_tree(),
-            ["reclaim", _, index] => self.reclaim(at(1), number(index)),
+            ["reclaim", _, index] => self.compact_log(at(1), number(index)),
             ["fetched", _, to, rest @ ..] => self.fetched(at(1), number(to) as u32, rest.is_empty()),
-            ["ship", on] => self.ship(link(on)),
+            ["ship", on] => self.transfer_snapshot(link(on)),
             ["shipped", on, "failed"] => {
                 let (from, to) = link(on);
                 self.step(from as usize - 1, Input::SnapshotDone { to: StoreId::new(to, 0), index: 0 });
@@ -157,8 +157,8 @@ impl World {
 
     fn boot(&mut self, voters: u32, learners: u32) {
         let stores = |range: std::ops::RangeInclusive<u32>| range.map(|n| StoreId::new(n, 0)).collect::<Vec<_>>();
-        let mut config = Configuration::of_voters(&stores(1..=voters));
-        config.learners = Configuration::of_voters(&stores(voters + 1..=voters + learners)).voters;
+        let mut config = Configuration::from_voters(&stores(1..=voters));
+        config.learners = Configuration::from_voters(&stores(voters + 1..=voters + learners)).voters;
         for store in stores(1..=voters + learners) {
             self.wall_offset.push(0);
             self.nodes.push(Replica::new(store, config.clone()));
@@ -187,14 +187,14 @@ impl World {
             self.lines.push(format!("{} {before} -> {after}", show::node(me)));
         }
         if self.quiet {
-            show::answers(show::node(me), &out, &mut self.lines);
+            show::client_results(show::node(me), &out, &mut self.lines);
         } else {
             show::events(me, &out, &mut self.lines);
             let send = out.send.iter().map(|(to, m)| show::message(me, *to, m));
             let after = out.after_persist.iter().map(|(to, m)| show::message(me, *to, m) + ", once durable");
             self.lines.extend(send.chain(after));
         }
-        node.take(&mut out);
+        node.take_effects(&mut out);
         self.queue.extend(out.send.into_iter().map(|(to, message)| (me, to, message)));
     }
 
@@ -206,17 +206,17 @@ impl World {
 
     fn cut(&mut self, on: &str) {
         if on.contains("->") {
-            _ = self.cuts.insert(link(on));
+            _ = self.cut_links.insert(link(on));
             return;
         }
         let me = number(on) as u32;
         for other in 1..=self.nodes.len() as u32 {
-            self.cuts.extend([(me, other), (other, me)]);
+            self.cut_links.extend([(me, other), (other, me)]);
         }
     }
 
     fn deliver(&mut self, on: Option<(u32, u32)>) {
-        let (cuts, stopped) = (self.cuts.clone(), self.stopped.clone());
+        let (cuts, stopped) = (self.cut_links.clone(), self.stopped.clone());
         let chosen = |from: &StoreId, to: &StoreId| {
             on.is_none_or(|on| on == (from.node.0, to.node.0)) && !stopped.contains(&(to.node.0 as usize - 1))
         };
@@ -231,12 +231,12 @@ impl World {
 
     fn persist(&mut self, i: usize) {
         let me = self.nodes[i].me;
-        let Some((ticket, after)) = self.nodes[i].flush_one() else { return };
+        let Some((persist_seq, after)) = self.nodes[i].sync_one() else { return };
         self.queue.extend(after.into_iter().map(|(to, message)| (me, to, message)));
-        self.step(i, Input::Persisted { ticket });
+        self.step(i, Input::Persisted { persist_seq });
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..1_000 {
             let running: Vec<usize> = (0..self.nodes.len()).filter(|i| !self.stopped.contains(i)).collect();
             let busy = running.iter().any(|&i| !self.nodes[i].queue.is_empty());
@@ -258,11 +258,11 @@ impl World {
     fn advance(&mut self, ms: u64) {
         let until = self.now_ns + ms * MS;
         self.quietly(|world| {
-            world.settle();
+            world.run_until_idle();
             while let Some((due, i)) = world.next_due().filter(|(due, _)| *due <= until) {
                 world.now_ns = world.now_ns.max(due);
                 world.step(i, Input::Tick);
-                world.settle();
+                world.run_until_idle();
             }
         });
         self.now_ns = until;
@@ -275,12 +275,12 @@ impl World {
         self.step(i, Input::Tick);
     }
 
-    fn reclaim(&mut self, i: usize, index: u64) {
+    fn compact_log(&mut self, i: usize, index: u64) {
         let node = &mut self.nodes[i];
         let term = node.disk.get(index).expect("it is durable").term;
-        node.disk.raise_floor(index, term);
-        node.believed.raise_floor(index, term);
-        self.step(i, Input::Reclaimed { index });
+        node.disk.compact_to(index, term);
+        node.logical.compact_to(index, term);
+        self.step(i, Input::LogCompacted { index });
     }
 
     fn fetched(&mut self, i: usize, to: u32, found: bool) {
@@ -293,7 +293,7 @@ impl World {
     }
 
     /// The follower installs the leader's tree, and the leader hears of it.
-    fn ship(&mut self, (from, to): (u32, u32)) {
+    fn transfer_snapshot(&mut self, (from, to): (u32, u32)) {
         let (leader, i) = (from as usize - 1, to as usize - 1);
         self.nodes[leader].flush_tree();
         let disk = &self.nodes[leader].disk;
@@ -315,7 +315,7 @@ impl World {
             let s = raft.status();
             let lease = if raft.has_lease(Now { boot_ns: self.now_ns, wall_ms: 0 }) { ", lease" } else { "" };
             let (last, durable, commit) = (s.last_index, s.durable_index, s.commit);
-            let (me, vote) = (show::node(node.me), show::maybe(raft.hard_state().1));
+            let (me, vote) = (show::node(node.me), show::optional_node(raft.hard_state().1));
             self.lines.push(format!(
                 "{me} {} vote {vote} last {last} durable {durable} commit {commit}{lease}",
                 show::role(raft)
@@ -329,8 +329,13 @@ impl World {
 
     fn log(&mut self, i: usize) {
         let node = &self.nodes[i];
-        let believed: Vec<_> = node.believed.entries.iter().map(show::entry).collect();
-        let (floor, durable) = (node.believed.floor, node.disk.last_index());
-        self.lines.push(format!("behind {}@{}: {}; on disk to {durable}", floor.0, floor.1, believed.join(", ")));
+        let logical: Vec<_> = node.logical.entries.iter().map(show::entry).collect();
+        let (compacted, durable) = (node.logical.compacted, node.disk.last_index());
+        self.lines.push(format!(
+            "behind {}@{}: {}; on disk to {durable}",
+            compacted.0,
+            compacted.1,
+            logical.join(", ")
+        ));
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_core::effects::Effects;
-use ringkv_core::raft::{Input, Raft, Restored, Role};
+use ringkv_core::raft::{InitialState, Input, Raft, Role};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -14,16 +14,16 @@ fn store(n: u32) -> StoreId {
 }
 
 /// A replica at its very beginning, the first of these.
-fn fresh(voters: &[StoreId]) -> Restored {
-    Restored {
+fn initial_state(voters: &[StoreId]) -> InitialState {
+    InitialState {
         me: store(1),
         shard: ShardId(1),
         generation: Generation(1),
         term: 0,
         vote: None,
-        floor_index: 0,
-        floor_term: 0,
-        config: (0, Configuration::of_voters(voters)),
+        compacted_index: 0,
+        compacted_term: 0,
+        config: (0, Configuration::from_voters(voters)),
         applied: 0,
         log_time_ms: 0,
         entries: Vec::new(),
@@ -42,7 +42,7 @@ fn kind() -> impl Strategy<Value = EntryKind> {
 fn body() -> impl Strategy<Value = Bytes> {
     let config = |voters: &[u32]| {
         let mut out = Vec::new();
-        Configuration::of_voters(&voters.iter().map(|&n| store(n)).collect::<Vec<_>>()).encode(&mut out);
+        Configuration::from_voters(&voters.iter().map(|&n| store(n)).collect::<Vec<_>>()).encode(&mut out);
         Bytes::from(out)
     };
     prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(b"value")), Just(config(&[1, 2, 3, 4])), Just(config(&[])),]
@@ -118,16 +118,16 @@ fn input() -> BoxedStrategy<Input> {
         }),
         2 => (kind(), body(), 1..100u64).prop_map(|(kind, body, token)| Input::Propose { kind, body, body_crc: 0, token }),
         1 => (1..100u64, any::<bool>()).prop_map(|(token, read_index)| Input::Read { token, read_index }),
-        4 => number().prop_map(|ticket| Input::Persisted { ticket }),
+        4 => number().prop_map(|persist_seq| Input::Persisted { persist_seq }),
         1 => (1..5u32, entries()).prop_map(|(to, entries)| Input::Fetched { to: store(to), entries }),
-        1 => number().prop_map(|index| Input::Reclaimed { index }),
+        1 => number().prop_map(|index| Input::LogCompacted { index }),
         1 => (1..5u32, number()).prop_map(|(to, index)| Input::SnapshotDone { to: store(to), index }),
-        1 => prop::option::of(1..5u32).prop_map(|to| Input::Transfer { to: to.map(store) }),
-        1 => (number(), number(), number()).prop_map(|(index, term, log_time_ms)| Input::Installed {
+        1 => prop::option::of(1..5u32).prop_map(|to| Input::TransferLeader { to: to.map(store) }),
+        1 => (number(), number(), number()).prop_map(|(index, term, log_time_ms)| Input::SnapshotInstalled {
             index: index.min(1 << 60),
             term: term.min(1 << 60),
             log_time_ms,
-            config: (index.min(1 << 60), Configuration::of_voters(&[store(1), store(2), store(3)])),
+            config: (index.min(1 << 60), Configuration::from_voters(&[store(1), store(2), store(3)])),
         }),
     ]
     .boxed()
@@ -136,14 +136,14 @@ fn input() -> BoxedStrategy<Input> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn nothing_panics(inputs in prop::collection::vec((input(), 0..200u64, any::<u64>()), 0..120), alone in any::<bool>()) {
-        let voters: Vec<_> = if alone { vec![store(1)] } else { vec![store(1), store(2), store(3)] };
+    fn arbitrary_inputs_never_panic(inputs in prop::collection::vec((input(), 0..200u64, any::<u64>()), 0..120), single_voter in any::<bool>()) {
+        let voters: Vec<_> = if single_voter { vec![store(1)] } else { vec![store(1), store(2), store(3)] };
         let mut boot_ns = 1_000_000_000;
-        let mut raft = Raft::new(fresh(&voters), Now { boot_ns, wall_ms: 0 }, 0);
+        let mut raft = Raft::new(initial_state(&voters), Now { boot_ns, wall_ms: 0 }, 0);
         let (mut applied, mut term, mut log_time_ms) = (0, 0, Some(0));
         for (input, ms, random) in inputs {
             boot_ns += ms * 1_000_000;
-            let installed = if let Input::Installed { index, .. } = &input { *index } else { 0 };
+            let installed = if let Input::SnapshotInstalled { index, .. } = &input { *index } else { 0 };
             let mut out = Effects::default();
             raft.step(Now { boot_ns, wall_ms: random }, random, input, &mut out);
             prop_assert!(raft.term() >= term);
@@ -167,15 +167,15 @@ proptest! {
 /// Found by `nothing_panics`: the votes of the older term, the own among them, were still counted, and one unasked-for answer in
 /// the snapshot's term made a leader whose vote in that term was nowhere.
 #[test]
-fn a_snapshot_of_a_later_term_ends_a_candidacy() {
+fn snapshot_of_a_later_term_ends_a_candidacy() {
     let voters = [store(1), store(2), store(3)];
     let mut now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(fresh(&voters), now, 0), Effects::default());
-    let installed = |index, term| Input::Installed {
+    let (mut raft, mut out) = (Raft::new(initial_state(&voters), now, 0), Effects::default());
+    let installed = |index, term| Input::SnapshotInstalled {
         index,
         term,
         log_time_ms: 0,
-        config: (index, Configuration::of_voters(&voters)),
+        config: (index, Configuration::from_voters(&voters)),
     };
     let from_second = |term, body| Input::Message { from: store(2), term, body };
     for _ in 0..100 {
@@ -185,7 +185,7 @@ fn a_snapshot_of_a_later_term_ends_a_candidacy() {
     assert_eq!(raft.role(), Role::PreCandidate);
     raft.step(now, 0, from_second(raft.term() + 1, PeerBody::PreVoteReply { granted: true }), &mut out);
     assert_eq!((raft.role(), raft.term()), (Role::Candidate, 1));
-    raft.step(now, 0, Input::Persisted { ticket: out.ticket }, &mut out);
+    raft.step(now, 0, Input::Persisted { persist_seq: out.persist_seq }, &mut out);
     raft.step(now, 0, installed(2, 6), &mut out);
     assert_eq!((raft.role(), raft.term()), (Role::Follower, 6));
     raft.step(now, 0, from_second(6, PeerBody::VoteReply { granted: true }), &mut out);
@@ -195,24 +195,24 @@ fn a_snapshot_of_a_later_term_ends_a_candidacy() {
 /// A leader of term 1 is one again in term 3, where a round has the same number: whoever refuses the old append has not answered that one,
 /// and no lease may begin with it.
 #[test]
-fn a_round_of_an_older_term_is_not_answered() {
+fn round_of_an_older_term_is_not_acknowledged() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(fresh(&[store(1), store(2), store(3)]), now, 0), Effects::default());
+    let (mut raft, mut out) = (Raft::new(initial_state(&[store(1), store(2), store(3)]), now, 0), Effects::default());
     let from_second = |term, body| Input::Message { from: store(2), term, body };
     raft.step(now, 0, from_second(3, PeerBody::Heartbeat { round: 1, commit: 0 }), &mut out);
     out.send.clear();
     let old = PeerBody::Append { round: 5, prev_index: 0, prev_term: 0, commit: 0, entries: Vec::new() };
     raft.step(now, 0, from_second(1, old), &mut out);
-    let [(_, answer)] = &out.send[..] else { panic!("one answer, not {:?}", out.send) };
-    assert!(matches!(answer.body, PeerBody::AppendReply { round: 0, accepted: false, .. }), "{answer:?}");
-    assert_eq!(answer.term, 3);
+    let [(_, reply)] = &out.send[..] else { panic!("one answer, not {:?}", out.send) };
+    assert!(matches!(reply.body, PeerBody::AppendReply { round: 0, accepted: false, .. }), "{reply:?}");
+    assert_eq!(reply.term, 3);
 }
 
 /// Else what expired for one replica would live again for another.
 #[test]
-fn log_time_that_goes_back_is_refused() {
+fn append_with_decreasing_log_time_is_rejected() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(fresh(&[store(1), store(2), store(3)]), now, 0), Effects::default());
+    let (mut raft, mut out) = (Raft::new(initial_state(&[store(1), store(2), store(3)]), now, 0), Effects::default());
     for (index, log_time_ms, last) in [(1, 10, 1), (2, 9, 1), (2, 10, 2)] {
         let entries = vec![entry(index, 1, log_time_ms, EntryKind::Empty, Bytes::new())];
         let prev_term = u64::from(index > 1);
@@ -224,17 +224,17 @@ fn log_time_that_goes_back_is_refused() {
 
 /// The own vote and another's each take 200 ms to be durable: more than the first election timeouts allow.
 #[test]
-fn slow_disks_have_a_leader_in_the_end() {
+fn slow_disks_eventually_elect_a_leader() {
     let (mut now, voters) = (Now { boot_ns: 1_000_000_000, wall_ms: 0 }, [store(1), store(2), store(3)]);
-    let mut raft = Raft::new(fresh(&voters), now, 0);
-    let mut coming: Vec<(u64, Input)> = Vec::new();
+    let mut raft = Raft::new(initial_state(&voters), now, 0);
+    let mut scheduled: Vec<(u64, Input)> = Vec::new();
     for _ in 0..500 {
         now.boot_ns += 10_000_000;
-        let (there, later) = coming.into_iter().partition(|(at_ns, _)| *at_ns <= now.boot_ns);
-        coming = later;
-        let there: Vec<(u64, Input)> = there;
+        let (due, later) = scheduled.into_iter().partition(|(at_ns, _)| *at_ns <= now.boot_ns);
+        scheduled = later;
+        let due: Vec<(u64, Input)> = due;
         let mut out = Effects::default();
-        for input in there.into_iter().map(|(_, input)| input).chain([Input::Tick]) {
+        for input in due.into_iter().map(|(_, input)| input).chain([Input::Tick]) {
             raft.step(now, now.boot_ns, input, &mut out);
         }
         if raft.role() == Role::Leader {
@@ -242,15 +242,15 @@ fn slow_disks_have_a_leader_in_the_end() {
         }
         let slow_ns = now.boot_ns + 200_000_000;
         if !out.persist.is_empty() {
-            coming.push((slow_ns, Input::Persisted { ticket: out.ticket }));
+            scheduled.push((slow_ns, Input::Persisted { persist_seq: out.persist_seq }));
         }
-        for (from, asked) in out.send.into_iter().chain(out.after_persist) {
-            let (at_ns, body) = match asked.body {
+        for (from, request) in out.send.into_iter().chain(out.after_persist) {
+            let (at_ns, body) = match request.body {
                 PeerBody::PreVote { .. } => (0, PeerBody::PreVoteReply { granted: true }),
                 PeerBody::Vote { .. } => (slow_ns + 200_000_000, PeerBody::VoteReply { granted: true }),
                 _ => continue,
             };
-            coming.push((at_ns, Input::Message { from, term: asked.term, body }));
+            scheduled.push((at_ns, Input::Message { from, term: request.term, body }));
         }
     }
     panic!("no leader after 5 s");

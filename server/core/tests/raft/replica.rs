@@ -1,7 +1,7 @@
 //! One replica on a disk that tells written from durable: what the tests of Raft drive by hand or by chance.
 
 use ringkv_core::effects::{Effects, Outgoing, Persist};
-use ringkv_core::raft::{Input, Raft, Restored};
+use ringkv_core::raft::{InitialState, Input, Raft};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -15,7 +15,7 @@ pub const SHARD: ShardId = ShardId(1);
 pub struct Disk {
     pub term: u64,
     pub vote: Option<StoreId>,
-    pub floor: (u64, u64),
+    pub compacted: (u64, u64),
     pub entries: Vec<Entry>,
     /// Index, term and log time up to which the tree is durable.
     pub flushed: (u64, u64, u64),
@@ -25,11 +25,11 @@ pub struct Disk {
 
 impl Disk {
     pub fn last_index(&self) -> u64 {
-        self.floor.0 + self.entries.len() as u64
+        self.compacted.0 + self.entries.len() as u64
     }
 
     pub fn get(&self, index: u64) -> Option<&Entry> {
-        self.entries.get(usize::try_from(index.checked_sub(self.floor.0 + 1)?).ok()?)
+        self.entries.get(usize::try_from(index.checked_sub(self.compacted.0 + 1)?).ok()?)
     }
 
     pub fn write(&mut self, write: &Write) {
@@ -37,27 +37,27 @@ impl Disk {
             Write::Records(records) => records.iter().for_each(|record| match record {
                 Persist::HardState { term, vote } => (self.term, self.vote) = (*term, *vote),
                 Persist::Entry(entry) => {
-                    assert!(entry.index > self.floor.0 && entry.index <= self.last_index() + 1, "a gap on disk");
-                    self.entries.truncate((entry.index - self.floor.0 - 1) as usize);
+                    assert!(entry.index > self.compacted.0 && entry.index <= self.last_index() + 1, "a gap on disk");
+                    self.entries.truncate((entry.index - self.compacted.0 - 1) as usize);
                     self.entries.push(entry.clone());
                 }
             }),
             // A new beginning: what was there before is void (FORMAT.md §1.3).
-            Write::Floor { index, term } => (self.floor, self.entries) = ((*index, *term), Vec::new()),
+            Write::Reset { index, term } => (self.compacted, self.entries) = ((*index, *term), Vec::new()),
         }
     }
 
     /// The log begins behind (index, term); entries that do not follow on it go.
-    pub fn raise_floor(&mut self, index: u64, term: u64) {
-        if index <= self.floor.0 {
+    pub fn compact_to(&mut self, index: u64, term: u64) {
+        if index <= self.compacted.0 {
             return;
         }
         if self.get(index).is_some_and(|entry| entry.term == term) {
-            self.entries.drain(..(index - self.floor.0) as usize);
+            self.entries.drain(..(index - self.compacted.0) as usize);
         } else {
             self.entries.clear();
         }
-        self.floor = (index, term);
+        self.compacted = (index, term);
     }
 }
 
@@ -65,15 +65,15 @@ impl Disk {
 #[derive(Clone, Debug)]
 pub enum Write {
     Records(Vec<Persist>),
-    Floor { index: u64, term: u64 },
+    Reset { index: u64, term: u64 },
 }
 
 /// One write, and what may leave once it is durable.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    pub ticket: u64,
+    pub persist_seq: u64,
     pub write: Write,
-    pub after: Vec<(StoreId, Outgoing)>,
+    pub after_persist: Vec<(StoreId, Outgoing)>,
 }
 
 /// One replica, running or crashed.
@@ -84,21 +84,21 @@ pub struct Replica {
     /// Written, not yet durable, in order.
     pub queue: VecDeque<Batch>,
     /// The newest ticket that is durable in this life.
-    pub durable: u64,
+    pub durable_seq: u64,
     /// Index, term, log time of what was applied in this life, and the configuration there.
     pub applied: (u64, u64, u64),
     pub config: (u64, Configuration),
     /// The log as the running replica believes it to be: disk and everything on its way.
-    pub believed: Disk,
+    pub logical: Disk,
 }
 
 impl Replica {
     pub fn new(me: StoreId, config: Configuration) -> Replica {
         let config = (0, config);
-        let (floor, flushed) = ((0, 0), (0, 0, 0));
-        let disk = Disk { term: 0, vote: None, floor, entries: Vec::new(), flushed, config: config.clone() };
-        let believed = disk.clone();
-        Replica { me, disk, raft: None, queue: VecDeque::new(), durable: 0, applied: flushed, config, believed }
+        let (compacted, flushed) = ((0, 0), (0, 0, 0));
+        let disk = Disk { term: 0, vote: None, compacted, entries: Vec::new(), flushed, config: config.clone() };
+        let logical = disk.clone();
+        Replica { me, disk, raft: None, queue: VecDeque::new(), durable_seq: 0, applied: flushed, config, logical }
     }
 
     /// Starts from the disk.
@@ -107,28 +107,28 @@ impl Replica {
         let (index, term, log_time_ms) = self.disk.flushed;
         // A tree ahead of the log: the snapshot's floor was not logged yet.
         if index > self.disk.last_index() || self.disk.get(index).is_some_and(|entry| entry.term != term) {
-            self.disk.raise_floor(index, term);
+            self.disk.compact_to(index, term);
         }
         self.queue.clear();
-        self.durable = 0;
+        self.durable_seq = 0;
         self.applied = self.disk.flushed;
         self.config = self.disk.config.clone();
-        self.believed = self.disk.clone();
+        self.logical = self.disk.clone();
         let disk = &self.disk;
-        let restored = Restored {
+        let initial = InitialState {
             me: self.me,
             shard: SHARD,
             generation: Generation(1),
             term: disk.term,
             vote: disk.vote,
-            floor_index: disk.floor.0,
-            floor_term: disk.floor.1,
+            compacted_index: disk.compacted.0,
+            compacted_term: disk.compacted.1,
             config: disk.config.clone(),
             applied: index,
             log_time_ms,
             entries: disk.entries.clone(),
         };
-        self.raft = Some(Raft::new(restored, now, random));
+        self.raft = Some(Raft::new(initial, now, random));
     }
 
     /// Dies; of what was on its way the first `kept` batches reached the disk after all.
@@ -144,12 +144,12 @@ impl Replica {
         let mut out = Effects::default();
         let Some(raft) = &mut self.raft else { return out };
         raft.step(now, random, input, &mut out);
-        self.take(&mut out);
+        self.take_effects(&mut out);
         out
     }
 
     /// Takes what is to be persisted and what was applied out of effects.
-    pub fn take(&mut self, out: &mut Effects) {
+    pub fn take_effects(&mut self, out: &mut Effects) {
         for committed in &out.apply {
             let entry = &committed.entry;
             assert_eq!(entry.index, self.applied.0 + 1, "applied in order, once");
@@ -161,22 +161,22 @@ impl Replica {
         }
         if !out.persist.is_empty() {
             let write = Write::Records(out.persist.clone());
-            self.believed.write(&write);
-            self.queue.push_back(Batch { ticket: out.ticket, write, after: Vec::new() });
+            self.logical.write(&write);
+            self.queue.push_back(Batch { persist_seq: out.persist_seq, write, after_persist: Vec::new() });
         }
         if let Some(last) = self.queue.back_mut() {
-            last.after.append(&mut out.after_persist);
+            last.after_persist.append(&mut out.after_persist);
         } else {
             out.send.append(&mut out.after_persist);
         }
     }
 
     /// The oldest write on its way becomes durable: gives what may leave now, and the ticket.
-    pub fn flush_one(&mut self) -> Option<(u64, Vec<(StoreId, Outgoing)>)> {
+    pub fn sync_one(&mut self) -> Option<(u64, Vec<(StoreId, Outgoing)>)> {
         let batch = self.queue.pop_front()?;
         self.disk.write(&batch.write);
-        self.durable = self.durable.max(batch.ticket);
-        Some((self.durable, batch.after))
+        self.durable_seq = self.durable_seq.max(batch.persist_seq);
+        Some((self.durable_seq, batch.after_persist))
     }
 
     /// The tree becomes durable as far as both it and the log allow.
@@ -204,9 +204,9 @@ impl Replica {
         self.disk.config = config.clone();
         self.applied = at;
         self.config = config.clone();
-        let write = Write::Floor { index, term };
-        self.believed.write(&write);
-        self.queue.push_back(Batch { ticket: 0, write, after: Vec::new() });
-        Some(self.step(now, random, Input::Installed { index, term, log_time_ms, config }))
+        let write = Write::Reset { index, term };
+        self.logical.write(&write);
+        self.queue.push_back(Batch { persist_seq: 0, write, after_persist: Vec::new() });
+        Some(self.step(now, random, Input::SnapshotInstalled { index, term, log_time_ms, config }))
     }
 }

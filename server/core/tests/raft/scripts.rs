@@ -5,7 +5,7 @@ use crate::driver;
 use std::path::PathBuf;
 
 #[test]
-fn scripts_say_what_they_said() {
+fn scripts_match_their_golden_output() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<_> = std::fs::read_dir(folder)
         .expect("the folder of scripts")
@@ -14,20 +14,20 @@ fn scripts_say_what_they_said() {
         .collect();
     paths.sort();
     assert!(paths.len() >= 10, "scripts are missing");
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for path in paths {
         let golden = std::fs::read_to_string(&path).expect("a script");
-        let now = driver::run(&golden);
-        if now == golden {
+        let actual = driver::run(&golden);
+        if actual == golden {
             continue;
         }
         if std::env::var_os("RINGKV_REWRITE").is_some() {
-            std::fs::write(&path, now).expect("to write the script");
+            std::fs::write(&path, actual).expect("to write the script");
             continue;
         }
-        let line = now.lines().zip(golden.lines()).position(|(a, b)| a != b).unwrap_or(0);
-        let (got, expected) = (now.lines().nth(line), golden.lines().nth(line));
-        wrong.push(format!("{}:{}: expected {expected:?}, got {got:?}", path.display(), line + 1));
+        let line = actual.lines().zip(golden.lines()).position(|(a, b)| a != b).unwrap_or(0);
+        let (got, expected) = (actual.lines().nth(line), golden.lines().nth(line));
+        mismatches.push(format!("{}:{}: expected {expected:?}, got {got:?}", path.display(), line + 1));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

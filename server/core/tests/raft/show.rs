@@ -1,6 +1,6 @@
 //! Effects as lines of text.
 
-use ringkv_core::effects::{Effects, Outgoing, Persist, Refusal};
+use ringkv_core::effects::{Effects, Outgoing, Persist, Rejection};
 use ringkv_core::raft::{Raft, Role};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::StoreId;
@@ -10,19 +10,19 @@ pub fn node(store: StoreId) -> u32 {
     store.node.0
 }
 
-pub fn maybe(store: Option<StoreId>) -> String {
+pub fn optional_node(store: Option<StoreId>) -> String {
     store.map_or("-".into(), |store| node(store).to_string())
 }
 
 pub fn entry(entry: &Entry) -> String {
-    let what = match entry.kind {
+    let payload = match entry.kind {
         EntryKind::Empty => "empty".into(),
         EntryKind::Operations if entry.body.len() > 20 => format!("{} bytes", entry.body.len()),
         EntryKind::Operations => String::from_utf8_lossy(&entry.body).into_owned(),
         EntryKind::Configuration => "config".into(),
-        EntryKind::Tick => "tick".into(),
+        EntryKind::AdvanceTime => "tick".into(),
     };
-    format!("{}@{} {what}", entry.index, entry.term)
+    format!("{}@{} {payload}", entry.index, entry.term)
 }
 
 fn entries(list: &[Entry]) -> String {
@@ -59,10 +59,10 @@ pub fn message(from: StoreId, to: StoreId, out: &Outgoing) -> String {
     format!("{}->{} t{} {body}", node(from), node(to), out.term)
 }
 
-fn refusal(refusal: &Refusal) -> String {
+fn rejection(refusal: &Rejection) -> String {
     match refusal {
-        Refusal::NotLeader { hint } => format!("not leader, try {}", maybe(*hint)),
-        Refusal::Busy => "busy".into(),
+        Rejection::NotLeader { hint } => format!("not leader, try {}", optional_node(*hint)),
+        Rejection::Busy => "busy".into(),
     }
 }
 
@@ -72,32 +72,32 @@ pub fn events(me: StoreId, out: &Effects, lines: &mut Vec<String>) {
     for record in &out.persist {
         lines.push(match record {
             Persist::Entry(e) => format!("{me} persist {}", entry(e)),
-            Persist::HardState { term, vote } => format!("{me} persist term {term} vote {}", maybe(*vote)),
+            Persist::HardState { term, vote } => format!("{me} persist term {term} vote {}", optional_node(*vote)),
         });
     }
-    answers(me, out, lines);
+    client_results(me, out, lines);
 }
 
 /// What the clients see.
-pub fn answers(me: u32, out: &Effects, lines: &mut Vec<String>) {
+pub fn client_results(me: u32, out: &Effects, lines: &mut Vec<String>) {
     for committed in &out.apply {
         let token = if committed.token == 0 { String::new() } else { format!(" (token {})", committed.token) };
         lines.push(format!("{me} apply {}{token}", entry(&committed.entry)));
     }
-    for grant in &out.reads {
-        lines.push(match &grant.index {
+    for read in &out.reads {
+        lines.push(match &read.index {
             Ok(at) => {
                 let by = if at.lease { "lease" } else { "round" };
-                format!("{me} read {} granted at {} by {by}", grant.token, at.index)
+                format!("{me} read {} granted at {} by {by}", read.token, at.index)
             }
-            Err(why) => format!("{me} read {} refused: {}", grant.token, refusal(why)),
+            Err(reason) => format!("{me} read {} refused: {}", read.token, rejection(reason)),
         });
     }
     for token in &out.dropped {
         lines.push(format!("{me} dropped token {token}: outcome unknown"));
     }
-    for (token, why) in &out.refused {
-        lines.push(format!("{me} refused token {token}: {}", refusal(why)));
+    for (token, reason) in &out.rejected {
+        lines.push(format!("{me} refused token {token}: {}", rejection(reason)));
     }
     for fetch in &out.fetch {
         lines.push(format!("{me} fetch for {} from {}", node(fetch.to), fetch.from));
@@ -114,5 +114,5 @@ pub fn role(raft: &Raft) -> String {
         Role::Candidate => "candidate",
         Role::Leader => "leader",
     };
-    format!("{name} t{} of {}", raft.term(), maybe(raft.leader()))
+    format!("{name} t{} of {}", raft.term(), optional_node(raft.leader()))
 }

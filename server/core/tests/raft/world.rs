@@ -13,19 +13,19 @@ use std::collections::BTreeMap;
 
 /// A rule that the canaries break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Break {
-    Nothing,
+pub enum Canary {
+    Disabled,
     /// What promises durability leaves at once.
-    EarlyRelease,
+    SendBeforePersist,
     /// A crash loses term and vote.
     ForgetVote,
     /// A replica that was stopped answers reads by the time it took before the stop.
-    StaleNow,
+    StaleClock,
     /// A crash loses the last durable entry.
     LoseEntry,
 }
 
-struct Flying {
+struct InFlightMessage {
     due_ns: u64,
     from: StoreId,
     to: StoreId,
@@ -33,7 +33,7 @@ struct Flying {
 }
 
 /// A snapshot on its way: index, term and log time; the configuration with its index.
-struct Shipment {
+struct SnapshotTransfer {
     due_ns: u64,
     leader: usize,
     to: StoreId,
@@ -47,28 +47,28 @@ struct Clock {
     paused_since_ns: u64,
     paused_until_ns: u64,
     /// Nothing leaves, nothing arrives.
-    mute_until_ns: u64,
-    deaf_until_ns: u64,
+    drop_outbound_until_ns: u64,
+    drop_inbound_until_ns: u64,
 }
 
-struct WaitingRead {
+struct PendingRead {
     node: usize,
     /// The greatest index known committed when it was asked.
-    least: u64,
+    min_index: u64,
 }
 
 pub struct World {
     rng: ChaCha8Rng,
     now_ns: u64,
-    rule: Break,
+    canary: Canary,
     nodes: Vec<Replica>,
     clocks: Vec<Clock>,
-    flying: Vec<Flying>,
-    shipping: Vec<Shipment>,
+    in_flight: Vec<InFlightMessage>,
+    snapshot_transfers: Vec<SnapshotTransfer>,
     faults: bool,
-    calm: u64,
+    fault_interval: u64,
     token: u64,
-    reads: BTreeMap<u64, WaitingRead>,
+    reads: BTreeMap<u64, PendingRead>,
     proposed: BTreeMap<u64, usize>,
     leaders: BTreeMap<u64, StoreId>,
     /// What was ever appended as (index, term): the entry and the term before it.
@@ -76,19 +76,19 @@ pub struct World {
     applied: BTreeMap<u64, Entry>,
     /// Index -> term of entries of which the proposer heard that they are applied.
     acknowledged: BTreeMap<u64, u64>,
-    pub reads_granted: usize,
+    pub reads_confirmed: usize,
     pub reads_by_lease: usize,
     pub snapshots_installed: usize,
     pub trace: Vec<String>,
 }
 
-type Found = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 impl World {
     /// Runs one seed; gives what was found wrong.
-    pub fn run(seed: u64, replicas: usize, steps: usize, rule: Break) -> Result<World, String> {
+    pub fn run(seed: u64, replicas: usize, steps: usize, canary: Canary) -> Result<World, String> {
         let stores: Vec<_> = (1..=replicas as u32).map(|node| StoreId::new(node, 0)).collect();
-        let config = Configuration::of_voters(&stores);
+        let config = Configuration::from_voters(&stores);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let clocks = (0..replicas)
             .map(|_| Clock {
@@ -96,20 +96,20 @@ impl World {
                 wall_offset_ms: if rng.next_u64().is_multiple_of(4) { rng.next_u64() % 10_000_000 } else { 5_000_000 },
                 paused_since_ns: 0,
                 paused_until_ns: 0,
-                mute_until_ns: 0,
-                deaf_until_ns: 0,
+                drop_outbound_until_ns: 0,
+                drop_inbound_until_ns: 0,
             })
             .collect();
         let mut world = World {
             rng,
             now_ns: 1_000_000_000,
-            rule,
+            canary,
             nodes: stores.iter().map(|&store| Replica::new(store, config.clone())).collect(),
             clocks,
-            flying: Vec::new(),
-            shipping: Vec::new(),
+            in_flight: Vec::new(),
+            snapshot_transfers: Vec::new(),
             faults: true,
-            calm: if rule == Break::ForgetVote { 1 } else { 1 + seed % 4 },
+            fault_interval: if canary == Canary::ForgetVote { 1 } else { 1 + seed % 4 },
             token: 0,
             reads: BTreeMap::new(),
             proposed: BTreeMap::new(),
@@ -117,7 +117,7 @@ impl World {
             appended: BTreeMap::new(),
             applied: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
-            reads_granted: 0,
+            reads_confirmed: 0,
             reads_by_lease: 0,
             snapshots_installed: 0,
             trace: Vec::new(),
@@ -126,7 +126,7 @@ impl World {
             world.boot(i);
         }
         for _ in 0..steps {
-            world.turn()?;
+            world.run_once()?;
         }
         world.heal()?;
         Ok(world)
@@ -146,8 +146,8 @@ impl World {
 
     fn now(&self, i: usize) -> Now {
         let clock = &self.clocks[i];
-        let asleep = self.now_ns < clock.paused_until_ns;
-        let time_ns = if asleep { clock.paused_since_ns } else { self.now_ns };
+        let paused = self.now_ns < clock.paused_until_ns;
+        let time_ns = if paused { clock.paused_since_ns } else { self.now_ns };
         let boot_ns = time_ns / 1_000 * clock.rate_permille;
         Now { boot_ns, wall_ms: clock.wall_offset_ms + self.now_ns / 1_000_000 }
     }
@@ -158,10 +158,10 @@ impl World {
     }
 
     /// Time passes, and one or several things happen.
-    fn turn(&mut self) -> Found {
+    fn run_once(&mut self) -> CheckResult {
         self.now_ns += self.below(12_000_000);
         self.deliver()?;
-        self.ship()?;
+        self.finish_snapshot_transfers()?;
         for i in 0..self.nodes.len() {
             if self.now_ns < self.clocks[i].paused_until_ns {
                 continue;
@@ -175,14 +175,14 @@ impl World {
             }
         }
         let i = self.below(self.nodes.len() as u64) as usize;
-        self.clients(i)?;
-        self.misfortune(i);
+        self.run_clients(i)?;
+        self.inject_faults(i);
         self.check_leaders()
     }
 
-    fn clients(&mut self, i: usize) -> Found {
-        let asleep = self.now_ns < self.clocks[i].paused_until_ns;
-        for _ in 0..if asleep { 0 } else { self.below(4) } {
+    fn run_clients(&mut self, i: usize) -> CheckResult {
+        let paused = self.now_ns < self.clocks[i].paused_until_ns;
+        for _ in 0..if paused { 0 } else { self.below(4) } {
             self.token += 1;
             let (token, body) = (self.token, Bytes::from(self.token.to_le_bytes().to_vec()));
             self.proposed.insert(token, i);
@@ -190,12 +190,12 @@ impl World {
         }
         // Everyone is asked, also who only believes to lead.
         for i in 0..self.nodes.len() {
-            let awake = self.now_ns >= self.clocks[i].paused_until_ns || self.rule == Break::StaleNow;
-            if awake && self.below(3) == 0 {
-                self.read_at_once(i)?;
+            let running = self.now_ns >= self.clocks[i].paused_until_ns || self.canary == Canary::StaleClock;
+            if running && self.below(3) == 0 {
+                self.check_lease_read(i)?;
                 self.token += 1;
                 let (token, read_index) = (self.token, self.token.is_multiple_of(3));
-                self.reads.insert(token, WaitingRead { node: i, least: self.known_committed() });
+                self.reads.insert(token, PendingRead { node: i, min_index: self.known_committed() });
                 self.step(i, Input::Read { token, read_index })?;
             }
         }
@@ -203,45 +203,45 @@ impl World {
             self.nodes[i].flush_tree();
             let (index, kept) = (self.nodes[i].disk.flushed.0, self.below(6));
             if let Some(index) = index.checked_sub(kept).filter(|_| self.below(2) == 0) {
-                self.reclaim(i, index)?;
+                self.compact_log(i, index)?;
             }
         }
-        if !asleep && self.one_in(150) {
-            self.step(i, Input::Transfer { to: None })?;
+        if !paused && self.one_in(150) {
+            self.step(i, Input::TransferLeader { to: None })?;
         }
         Ok(())
     }
 
     /// What the lease lets a replica answer from at once, be it some entries behind, has all that other leaders acknowledged. (What it
     /// acknowledges itself it has applied.)
-    fn read_at_once(&mut self, i: usize) -> Found {
+    fn check_lease_read(&mut self, i: usize) -> CheckResult {
         let (now, newest) = (self.now(i), self.nodes[i].applied.0);
         let Some(raft) = &mut self.nodes[i].raft else { return Ok(()) };
         for applied in newest.saturating_sub(5)..=newest {
             let by_others = |(_, term): &(&u64, &u64)| **term != raft.term();
-            let lacks = self.acknowledged.range(applied + 1..).find(by_others).map(|(index, _)| *index);
-            if let Some(index) = lacks.filter(|_| raft.read_by_lease(now, applied)) {
+            let missing = self.acknowledged.range(applied + 1..).find(by_others).map(|(index, _)| *index);
+            if let Some(index) = missing.filter(|_| raft.read_by_lease(now, applied)) {
                 return Err(format!("a stale read at once: at {applied}, {index} was acknowledged"));
             }
         }
         Ok(())
     }
 
-    fn reclaim(&mut self, i: usize, index: u64) -> Found {
+    fn compact_log(&mut self, i: usize, index: u64) -> CheckResult {
         let node = &mut self.nodes[i];
-        let (durable, believed) = (node.disk.get(index), node.believed.get(index));
-        if durable.is_none() || durable != believed || node.raft.is_none() {
+        let (durable, logical) = (node.disk.get(index), node.logical.get(index));
+        if durable.is_none() || durable != logical || node.raft.is_none() {
             return Ok(());
         }
         let term = durable.map_or(0, |entry| entry.term);
-        node.disk.raise_floor(index, term);
-        node.believed.raise_floor(index, term);
-        self.step(i, Input::Reclaimed { index })
+        node.disk.compact_to(index, term);
+        node.logical.compact_to(index, term);
+        self.step(i, Input::LogCompacted { index })
     }
 
-    fn misfortune(&mut self, i: usize) {
+    fn inject_faults(&mut self, i: usize) {
         // Some seeds are calm enough that a group gets somewhere, some are not.
-        let calm = self.calm;
+        let calm = self.fault_interval;
         if self.nodes[i].raft.is_none() {
             if self.one_in(20) {
                 self.boot(i);
@@ -252,10 +252,10 @@ impl World {
         if self.one_in(40 * calm) {
             let (until, side) = (self.now_ns + self.below(1_000) * 1_000_000, self.below(4));
             if side != 0 {
-                self.clocks[i].mute_until_ns = until;
+                self.clocks[i].drop_outbound_until_ns = until;
             }
             if side != 1 {
-                self.clocks[i].deaf_until_ns = until;
+                self.clocks[i].drop_inbound_until_ns = until;
             }
         }
         if self.one_in(40 * calm) {
@@ -275,30 +275,30 @@ impl World {
         self.trace.push(format!("{} crash {i}", self.now_ns));
         let node = &mut self.nodes[i];
         node.crash(kept);
-        if self.rule == Break::ForgetVote {
+        if self.canary == Canary::ForgetVote {
             node.disk.vote = None;
-            node.disk.term = node.disk.entries.last().map_or(node.disk.floor.1, |entry| entry.term);
+            node.disk.term = node.disk.entries.last().map_or(node.disk.compacted.1, |entry| entry.term);
         }
-        if self.rule == Break::LoseEntry && node.disk.last_index() > node.disk.flushed.0 {
+        if self.canary == Canary::LoseEntry && node.disk.last_index() > node.disk.flushed.0 {
             node.disk.entries.pop();
         }
         self.reads.retain(|_, read| read.node != i);
         self.proposed.retain(|_, at| *at != i);
-        self.shipping.retain(|ship| ship.leader != i);
+        self.snapshot_transfers.retain(|transfer| transfer.leader != i);
     }
 
-    fn persist(&mut self, i: usize) -> Found {
+    fn persist(&mut self, i: usize) -> CheckResult {
         let node = &mut self.nodes[i];
-        let Some((ticket, after)) = node.flush_one() else { return Ok(()) };
-        self.fly(i, after);
-        self.step(i, Input::Persisted { ticket })
+        let Some((persist_seq, after)) = node.sync_one() else { return Ok(()) };
+        self.send(i, after);
+        self.step(i, Input::Persisted { persist_seq })
     }
 
-    fn fly(&mut self, i: usize, messages: Vec<(StoreId, Outgoing)>) {
+    fn send(&mut self, i: usize, messages: Vec<(StoreId, Outgoing)>) {
         let from = self.nodes[i].me;
         for (to, message) in messages {
             let clock = &self.clocks[i];
-            let silent = self.now_ns < clock.mute_until_ns.max(clock.paused_until_ns);
+            let silent = self.now_ns < clock.drop_outbound_until_ns.max(clock.paused_until_ns);
             if silent || self.one_in(12) {
                 continue;
             }
@@ -306,37 +306,38 @@ impl World {
             for _ in 0..copies {
                 let late = if self.one_in(30) { self.below(900) } else { self.below(8) };
                 let due_ns = self.now_ns + late * 1_000_000;
-                self.flying.push(Flying { due_ns, from, to, message: message.clone() });
+                self.in_flight.push(InFlightMessage { due_ns, from, to, message: message.clone() });
             }
         }
     }
 
-    fn deliver(&mut self) -> Found {
+    fn deliver(&mut self) -> CheckResult {
         let now = self.now_ns;
-        let asleep: Vec<bool> = self.clocks.iter().map(|clock| now < clock.paused_until_ns).collect();
-        let place = |store: StoreId| store.node.0 as usize - 1;
-        let due: Vec<Flying> =
-            self.flying.extract_if(.., |message| message.due_ns <= now && !asleep[place(message.to)]).collect();
-        for Flying { from, to, message, .. } in due {
-            if now < self.clocks[place(to)].deaf_until_ns {
+        let paused: Vec<bool> = self.clocks.iter().map(|clock| now < clock.paused_until_ns).collect();
+        let node_index = |store: StoreId| store.node.0 as usize - 1;
+        let due: Vec<InFlightMessage> =
+            self.in_flight.extract_if(.., |message| message.due_ns <= now && !paused[node_index(message.to)]).collect();
+        for InFlightMessage { from, to, message, .. } in due {
+            if now < self.clocks[node_index(to)].drop_inbound_until_ns {
                 continue;
             }
-            self.step(place(to), Input::Message { from, term: message.term, body: message.body })?;
+            self.step(node_index(to), Input::Message { from, term: message.term, body: message.body })?;
         }
         Ok(())
     }
 
-    fn ship(&mut self) -> Found {
+    fn finish_snapshot_transfers(&mut self) -> CheckResult {
         let now = self.now_ns;
-        let due: Vec<Shipment> = self.shipping.extract_if(.., |ship| ship.due_ns <= now).collect();
-        for Shipment { leader, to, at, config, .. } in due {
+        let due: Vec<SnapshotTransfer> =
+            self.snapshot_transfers.extract_if(.., |transfer| transfer.due_ns <= now).collect();
+        for SnapshotTransfer { leader, to, at, config, .. } in due {
             let i = to.node.0 as usize - 1;
             let lost = self.one_in(4) || self.nodes[i].raft.is_none();
             if !lost {
                 let (time, random) = (self.now(i), self.rng.next_u64());
                 if let Some(out) = self.nodes[i].install(time, random, at, config) {
                     self.snapshots_installed += 1;
-                    self.settle(i, out)?;
+                    self.handle_effects(i, out)?;
                 }
             }
             self.step(leader, Input::SnapshotDone { to, index: if lost { 0 } else { at.0 } })?;
@@ -344,7 +345,7 @@ impl World {
         Ok(())
     }
 
-    fn step(&mut self, i: usize, input: Input) -> Found {
+    fn step(&mut self, i: usize, input: Input) -> CheckResult {
         if self.nodes[i].raft.is_none() {
             return Ok(());
         }
@@ -352,16 +353,16 @@ impl World {
         let mut out = Effects::default();
         self.nodes[i].raft.as_mut().expect("it runs").step(now, random, input, &mut out);
         self.check_appended(i, &out)?;
-        if self.rule == Break::EarlyRelease {
+        if self.canary == Canary::SendBeforePersist {
             let early = std::mem::take(&mut out.after_persist);
             out.send.extend(early);
         }
-        self.nodes[i].take(&mut out);
-        self.settle(i, out)
+        self.nodes[i].take_effects(&mut out);
+        self.handle_effects(i, out)
     }
 
     /// Looks at what a step did, and lets it happen.
-    fn settle(&mut self, i: usize, out: Effects) -> Found {
+    fn handle_effects(&mut self, i: usize, out: Effects) -> CheckResult {
         for committed in &out.apply {
             self.check_applied(i, &committed.entry)?;
             if committed.token != 0 && self.proposed.remove(&committed.token) != Some(i) {
@@ -371,21 +372,21 @@ impl World {
                 self.acknowledged.insert(committed.entry.index, committed.entry.term);
             }
         }
-        for token in out.dropped.iter().chain(out.refused.iter().map(|(token, _)| token)) {
+        for token in out.dropped.iter().chain(out.rejected.iter().map(|(token, _)| token)) {
             if self.proposed.remove(token).is_none() {
                 return Err(format!("token {token} was answered twice"));
             }
         }
-        for grant in &out.reads {
-            let Some(read) = self.reads.remove(&grant.token) else {
-                return Err(format!("read {} was answered twice", grant.token));
+        for read_state in &out.reads {
+            let Some(read) = self.reads.remove(&read_state.token) else {
+                return Err(format!("read {} was answered twice", read_state.token));
             };
-            if let Ok(at) = grant.index {
-                self.reads_granted += 1;
+            if let Ok(at) = read_state.index {
+                self.reads_confirmed += 1;
                 self.reads_by_lease += usize::from(at.lease);
-                if at.index < read.least {
-                    let (least, lease) = (read.least, at.lease);
-                    return Err(format!("a stale read: at {}, {least} was committed (lease: {lease})", at.index));
+                if at.index < read.min_index {
+                    let (min_index, lease) = (read.min_index, at.lease);
+                    return Err(format!("a stale read: at {}, {min_index} was committed (lease: {lease})", at.index));
                 }
             }
         }
@@ -402,9 +403,9 @@ impl World {
             let due_ns = self.now_ns + self.below(60) * 1_000_000;
             let disk = &self.nodes[i].disk;
             let (at, config) = (disk.flushed, disk.config.clone());
-            self.shipping.push(Shipment { due_ns, leader: i, to, at, config });
+            self.snapshot_transfers.push(SnapshotTransfer { due_ns, leader: i, to, at, config });
         }
-        self.fly(i, out.send);
+        self.send(i, out.send);
         Ok(())
     }
 
@@ -413,15 +414,15 @@ impl World {
     }
 
     /// Log matching, by induction: one (index, term) is one entry behind one term. And log time never goes back.
-    fn check_appended(&mut self, i: usize, out: &Effects) -> Found {
+    fn check_appended(&mut self, i: usize, out: &Effects) -> CheckResult {
         let mut before: Option<(u64, u64)> = None;
         for record in &out.persist {
             let Persist::Entry(entry) = record else { continue };
-            let node = &self.nodes[i].believed;
+            let node = &self.nodes[i].logical;
             let (index, term) = (entry.index, entry.term);
             let on_disk = || match node.get(index - 1) {
                 Some(prev) => (prev.term, prev.log_time_ms),
-                None => (node.floor.1, 0),
+                None => (node.compacted.1, 0),
             };
             let (prev_term, prev_log_time) = before.unwrap_or_else(on_disk);
             if entry.log_time_ms < prev_log_time {
@@ -437,7 +438,7 @@ impl World {
     }
 
     /// State machine safety; and what is applied anywhere is durable on a majority.
-    fn check_applied(&mut self, i: usize, entry: &Entry) -> Found {
+    fn check_applied(&mut self, i: usize, entry: &Entry) -> CheckResult {
         let (index, term) = (entry.index, entry.term);
         self.trace.push(format!("{} apply {i} {index} {term} {}", self.now_ns, entry.log_time_ms));
         if let Some(known) = self.applied.get(&index) {
@@ -459,7 +460,7 @@ impl World {
     }
 
     /// Election safety and leader completeness.
-    fn check_leaders(&mut self) -> Found {
+    fn check_leaders(&mut self) -> CheckResult {
         for node in &self.nodes {
             let Some(raft) = node.raft.as_ref().filter(|raft| raft.role() == Role::Leader) else { continue };
             let term = raft.term();
@@ -468,7 +469,7 @@ impl World {
             }
             let newest = self.leaders.keys().next_back() == Some(&term);
             let missing = self.applied.iter().rev().take(20).find(|&(&index, entry)| {
-                index > node.believed.floor.0 && node.believed.get(index).map(|own| own.term) != Some(entry.term)
+                index > node.logical.compacted.0 && node.logical.get(index).map(|own| own.term) != Some(entry.term)
             });
             if let Some((index, _)) = missing.filter(|_| newest) {
                 return Err(format!("the leader of term {term} lacks {index}, which was committed"));
@@ -478,22 +479,22 @@ impl World {
     }
 
     /// The faults stop: within bounded time someone leads, and everyone applies what is proposed then.
-    fn heal(&mut self) -> Found {
+    fn heal(&mut self) -> CheckResult {
         self.faults = false;
         for i in 0..self.nodes.len() {
             let clock = &mut self.clocks[i];
-            (clock.paused_until_ns, clock.mute_until_ns, clock.deaf_until_ns) = (0, 0, 0);
+            (clock.paused_until_ns, clock.drop_outbound_until_ns, clock.drop_inbound_until_ns) = (0, 0, 0);
             if self.nodes[i].raft.is_none() {
                 self.boot(i);
             }
         }
         for _ in 0..300 {
-            self.turn()?;
+            self.run_once()?;
         }
         let goal = self.known_committed();
         let before = self.applied.len();
         for _ in 0..4_000 {
-            self.turn()?;
+            self.run_once()?;
             let everywhere = self.nodes.iter().all(|node| node.applied.0 > goal);
             if everywhere && self.applied.len() > before {
                 return Ok(());

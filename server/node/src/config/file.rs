@@ -1,7 +1,7 @@
 //! The TOML file, as written.
 
 use crate::config::{ConfigError, Cores, parse};
-use ringkv_shard::config::Budgets;
+use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::compress::Compression;
 use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::hash::Routing;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// All of it; every key is optional, an unknown one is an error.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct File {
+pub struct ConfigFile {
     pub data_dir: Option<PathBuf>,
     pub listen: Option<SocketAddr>,
     pub node: Option<u32>,
@@ -102,22 +102,22 @@ enum CompressionEntry {
 
 impl TablesEntry {
     /// The same budgets with these tables.
-    pub fn apply(&self, budgets: Budgets) -> Budgets {
+    pub fn apply(&self, limits: StoreLimits) -> StoreLimits {
         let compression = match self.compression {
-            None => budgets.compression,
+            None => limits.compression,
             Some(CompressionEntry::None) => Compression::None,
             Some(CompressionEntry::Lz4) => Compression::Lz4,
             Some(CompressionEntry::Zstd) => Compression::Zstd,
         };
-        Budgets { compression, ..budgets }
+        StoreLimits { compression, ..limits }
     }
 }
 
-impl File {
-    pub fn read(path: &Path) -> Result<File, ConfigError> {
-        let shown = path.display();
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError(format!("{shown}: {e}")))?;
-        toml::from_str(&text).map_err(|e| ConfigError(format!("{shown}: {e}")))
+impl ConfigFile {
+    pub fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
+        let path_display = path.display();
+        let text = std::fs::read_to_string(path).map_err(|e| ConfigError(format!("{path_display}: {e}")))?;
+        toml::from_str(&text).map_err(|e| ConfigError(format!("{path_display}: {e}")))
     }
 }
 
@@ -156,8 +156,9 @@ impl KeyspaceEntry {
             Some(other) => match other.strip_prefix("prefix:").map(str::as_bytes) {
                 Some([delimiter]) => Routing::Prefix(*delimiter),
                 _ => {
-                    let what = format!("keyspace {}: routing {other:?} is none of whole, hashtag, prefix:C", self.name);
-                    return Err(ConfigError(what));
+                    let message =
+                        format!("keyspace {}: routing {other:?} is none of whole, hashtag, prefix:C", self.name);
+                    return Err(ConfigError(message));
                 }
             },
         };
@@ -171,14 +172,15 @@ pub fn default_keyspace(pool: u8) -> KeyspaceInfo {
 }
 
 impl MemoryEntry {
-    pub fn resolve(&self) -> Budgets {
-        let mut budgets = Budgets::default();
+    pub fn resolve(&self) -> StoreLimits {
+        let mut limits = StoreLimits::default();
         let set = |to: &mut usize, mib: Option<usize>| *to = mib.map_or(*to, |n| n << 20);
-        set(&mut budgets.memtable_bytes, self.memtable_mib);
-        set(&mut budgets.cache_bytes, self.cache_mib);
-        set(&mut budgets.session_bytes, self.session_mib);
-        budgets.segment_bytes = self.segment_mib.map_or(budgets.segment_bytes, |n| n << 20);
-        budgets.log_keep_bytes = self.log_keep_mib.map_or(Budgets::log_keep_for(budgets.memtable_bytes), |n| n << 20);
-        budgets
+        set(&mut limits.memtable_bytes, self.memtable_mib);
+        set(&mut limits.cache_bytes, self.cache_mib);
+        set(&mut limits.session_bytes, self.session_mib);
+        limits.segment_bytes = self.segment_mib.map_or(limits.segment_bytes, |n| n << 20);
+        limits.wal_retention_bytes =
+            self.log_keep_mib.map_or(StoreLimits::wal_retention_for(limits.memtable_bytes), |n| n << 20);
+        limits
     }
 }

@@ -10,7 +10,7 @@ pub fn host(text: &str) -> Result<HostChoice, ConfigError> {
     match text {
         "auto" => Ok(HostChoice::Auto),
         "glommio" => Ok(HostChoice::Glommio),
-        "plain" => Ok(HostChoice::Plain),
+        "plain" => Ok(HostChoice::Epoll),
         other => Err(ConfigError(format!("host {other:?} is none of auto, glommio, plain"))),
     }
 }
@@ -33,15 +33,15 @@ pub fn pin(text: &str) -> Result<Pin, ConfigError> {
     }
 }
 
-fn cpus(what: &str, text: &str) -> Result<Vec<usize>, ConfigError> {
-    let wrong = || ConfigError(format!("{what}: {text:?} is no list of CPUs such as 0,2 or 4-7"));
+fn cpus(option: &str, text: &str) -> Result<Vec<usize>, ConfigError> {
+    let invalid = || ConfigError(format!("{option}: {text:?} is no list of CPUs such as 0,2 or 4-7"));
     let mut cpus = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let first: usize = first.trim().parse().map_err(|_| wrong())?;
-        let last: usize = last.trim().parse().map_err(|_| wrong())?;
+        let first: usize = first.trim().parse().map_err(|_| invalid())?;
+        let last: usize = last.trim().parse().map_err(|_| invalid())?;
         if first > last || last >= rustix::thread::CpuSet::MAX_CPU {
-            return Err(wrong());
+            return Err(invalid());
         }
         cpus.extend(first..=last);
     }
@@ -49,31 +49,31 @@ fn cpus(what: &str, text: &str) -> Result<Vec<usize>, ConfigError> {
     sorted.sort_unstable();
     sorted.dedup();
     if cpus.is_empty() || sorted.len() != cpus.len() {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok(cpus)
 }
 
 /// 32 hex digits, not all zero.
 pub fn cluster(text: &str) -> Result<ClusterId, ConfigError> {
-    let wrong = || ConfigError(format!("cluster: {text:?} is not 32 hex digits, not all zero"));
+    let invalid = || ConfigError(format!("cluster: {text:?} is not 32 hex digits, not all zero"));
     if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Err(wrong());
+        return Err(invalid());
     }
     match u128::from_str_radix(text, 16) {
         Ok(id) if id != 0 => Ok(ClusterId(id.to_be_bytes())),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
 /// `ID@IP:PORT[/STORES]`; one store when it does not say.
 pub fn member(text: &str) -> Result<Member, ConfigError> {
-    let wrong = || ConfigError(format!("member {text:?} is not ID@IP:PORT[/STORES]"));
-    let (id, rest) = text.split_once('@').ok_or_else(wrong)?;
+    let invalid = || ConfigError(format!("member {text:?} is not ID@IP:PORT[/STORES]"));
+    let (id, rest) = text.split_once('@').ok_or_else(invalid)?;
     let (address, stores) = rest.split_once('/').unwrap_or((rest, "1"));
-    let address: SocketAddr = address.parse().map_err(|_| wrong())?;
-    let stores: u16 = stores.parse().map_err(|_| wrong())?;
-    let id: u32 = id.parse().ok().filter(|id| *id > 0).ok_or_else(wrong)?;
+    let address: SocketAddr = address.parse().map_err(|_| invalid())?;
+    let stores: u16 = stores.parse().map_err(|_| invalid())?;
+    let id: u32 = id.parse().ok().filter(|id| *id > 0).ok_or_else(invalid)?;
     let stores = store_addresses(address, stores)?;
     Ok(Member { id: NodeId(id), address, weight: 100, rack: String::new(), stores })
 }

@@ -5,7 +5,7 @@ fn load(args: &str) -> Result<Config, ConfigError> {
     Config::load(Flags::try_parse_from(std::iter::once("kvnode").chain(args.split_whitespace())).unwrap())
 }
 
-fn refused(args: &str) -> String {
+fn load_error(args: &str) -> String {
     load(args).unwrap_err().to_string()
 }
 
@@ -13,7 +13,7 @@ const BASE: &str = "--data-dir /nowhere --listen 127.0.0.1:7000 --node-id 1";
 const ID: &str = "000102030405060708090a0b0c0d0e0f";
 
 #[test]
-fn the_least_there_is() {
+fn minimal_config_uses_defaults() {
     let config = load(BASE).unwrap();
     assert_eq!(config.node, NodeId(1));
     assert_eq!((config.pin, config.host, config.spin), (Pin::Auto, HostChoice::Auto, Duration::ZERO));
@@ -23,7 +23,7 @@ fn the_least_there_is() {
 }
 
 #[test]
-fn members_by_flags() {
+fn members_are_parsed_from_flags() {
     let config = load(&format!(
         "{BASE} --cluster {ID} --member 1@127.0.0.1:7000/2 --member 2@127.0.0.1:7100 --replicas 2 --shard-bits 6"
     ))
@@ -36,7 +36,7 @@ fn members_by_flags() {
 }
 
 #[test]
-fn a_file_and_flags_over_it() {
+fn flags_override_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     let text = format!(
@@ -76,24 +76,24 @@ fn a_file_and_flags_over_it() {
     std::fs::write(&path, text).unwrap();
     let config = load(&format!("--config {} --spin-us 7 --cores 4", path.display())).unwrap();
     assert_eq!((config.node, config.stores, config.spin), (NodeId(2), Some(2), Duration::from_micros(7)));
-    assert_eq!((config.cores, config.pin, config.host), (Some(Cores::Count(4)), Pin::None, HostChoice::Plain));
+    assert_eq!((config.cores, config.pin, config.host), (Some(Cores::Count(4)), Pin::None, HostChoice::Epoll));
     assert_eq!(config.members[1].stores[1].port(), 9002);
-    assert_eq!(config.budgets.cache_bytes, 8 << 20);
-    assert_eq!(config.budgets.compression, ringkv_storage::sst::compress::Compression::Zstd);
+    assert_eq!(config.store_limits.cache_bytes, 8 << 20);
+    assert_eq!(config.store_limits.compression, ringkv_storage::sst::compress::Compression::Zstd);
     assert_eq!(config.keyspaces[0].routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
     let config = load(&format!("--config {}", path.display())).unwrap();
     assert_eq!(config.cores, Some(Cores::Cpus(vec![0, 2, 3])));
 }
 
 #[test]
-fn refusals_say_what_is_wrong() {
+fn errors_name_the_invalid_setting() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     std::fs::write(&path, "nods = 2").unwrap();
     let (long, no_sessions) = (dir.path().join("long.toml"), dir.path().join("sessions.toml"));
     std::fs::write(&long, format!("[[keyspace]]\nid = 1\nname = \"{}\"\npool = 1", "n".repeat(256))).unwrap();
     std::fs::write(&no_sessions, "[memory]\nsession_mib = 0").unwrap();
-    for (args, says) in [
+    for (args, expected) in [
         ("--listen 127.0.0.1:7000 --node-id 1".to_owned(), "data-dir is missing"),
         ("--data-dir /nowhere --node-id 1".to_owned(), "listen is missing"),
         ("--data-dir /nowhere --listen 127.0.0.1:0 --node-id 1".to_owned(), "needs a port"),
@@ -115,13 +115,13 @@ fn refusals_say_what_is_wrong() {
         (format!("{BASE} --config {}", path.display()), "nods"),
         (format!("{BASE} --config /nowhere/at/all"), "/nowhere/at/all"),
     ] {
-        let said = refused(&args);
-        assert!(said.contains(says), "{args}: {said}");
+        let message = load_error(&args);
+        assert!(message.contains(expected), "{args}: {message}");
     }
 }
 
 #[test]
-fn the_example_is_a_configuration() {
+fn example_config_is_valid() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/example.toml");
     for (node, listen) in [(1, 7400), (2, 7500), (3, 7600)] {
         let args = format!("--config {path} --node-id {node} --listen 127.0.0.1:{listen} --data-dir data/{node}");

@@ -10,8 +10,8 @@ use std::path::Path;
 
 /// The format this build writes, and the newest it reads.
 const VERSION: i64 = 1;
-const NAME: &str = "identity";
-const TEMPORARY: &str = "identity.new";
+const FILE_NAME: &str = "identity";
+const TEMP_FILE_NAME: &str = "identity.new";
 
 /// Whose a data directory is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,13 +25,13 @@ pub struct Identity {
     /// Made with the directory: tells it from a wiped or copied one.
     pub incarnation: Incarnation,
     /// Every store's log has existed.
-    pub made: bool,
+    pub initialized: bool,
     /// What decides in which shard a key is, by pool and keyspace. Empty where an older build made it.
-    pub places: BTreeMap<String, String>,
+    pub placement: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Text {
+struct IdentityFile {
     version: i64,
     cluster: String,
     node: u32,
@@ -51,48 +51,49 @@ struct VersionOnly {
 impl Identity {
     /// The identity in `dir`; `None` when there is none.
     pub fn read(dir: &Path) -> Result<Option<Identity>, DirError> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(DirError::Io { path, what: "read", source }),
         };
-        let damaged = |what: String| DirError::Damaged { dir: dir.to_owned(), what: format!("its identity: {what}") };
-        let first: VersionOnly = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
+        let corrupt =
+            |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("its identity: {what}") };
+        let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
         if first.version > VERSION {
-            return Err(DirError::Newer { dir: dir.to_owned(), got: first.version, known: VERSION });
+            return Err(DirError::UnsupportedVersion { dir: dir.to_owned(), got: first.version, known: VERSION });
         }
-        let text: Text = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
+        let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
         let hex = |what: &str, digits: &str, length: usize| match u128::from_str_radix(digits, 16) {
             Ok(n) if digits.len() == length && n != 0 => Ok(n),
-            _ => Err(damaged(format!("{what} {digits:?} is not {length} hex digits, not all zero"))),
+            _ => Err(corrupt(format!("{what} {digits:?} is not {length} hex digits, not all zero"))),
         };
         let cluster = ClusterId(hex("cluster", &text.cluster, 32)?.to_be_bytes());
         let incarnation = Incarnation(hex("incarnation", &text.incarnation, 16)? as u64);
         if text.stores == 0 || text.node == 0 {
-            return Err(damaged("node and stores count from 1".into()));
+            return Err(corrupt("node and stores count from 1".into()));
         }
-        let (node, stores, made, places) = (NodeId(text.node), text.stores, text.made, text.places);
-        Ok(Some(Identity { cluster, node, stores, incarnation, made, places }))
+        let (node, stores, initialized, placement) = (NodeId(text.node), text.stores, text.made, text.places);
+        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, placement }))
     }
 
     /// Writes it into `dir`, whole or not at all, durably.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        let text = Text {
+        let text = IdentityFile {
             version: VERSION,
             cluster: self.cluster.to_string(),
             node: self.node.0,
             stores: self.stores,
             incarnation: format!("{:016x}", self.incarnation.0),
-            made: self.made,
-            places: self.places.clone(),
+            made: self.initialized,
+            places: self.placement.clone(),
         };
         let text = toml::to_string(&text).map_err(io::Error::other)?;
-        let temporary = dir.join(TEMPORARY);
+        let temporary = dir.join(TEMP_FILE_NAME);
         let mut file = File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&temporary, dir.join(NAME))?;
+        std::fs::rename(&temporary, dir.join(FILE_NAME))?;
         File::open(dir)?.sync_all()
     }
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// What one client's connection may give the store per turn: what is given at once is answered at once.
-pub const SHARE_BYTES: usize = 16 << 10;
+pub const READ_QUOTA_BYTES: usize = 16 << 10;
 
 /// What a core's thread is told at its start.
 #[derive(Debug)]
@@ -26,18 +26,18 @@ pub struct CoreConfig {
     /// The stores that live here: number and listening socket, non-blocking.
     pub stores: Vec<(u16, TcpListener)>,
     /// Where other threads reach it.
-    pub mail: Mailbox<ToCore>,
+    pub mailbox: Mailbox<CoreMessage>,
     /// Bounds of its connections.
-    pub limits: Limits,
+    pub limits: ConnLimits,
     /// Memory that a host on io_uring may have locked for this core, bytes.
-    pub ring_bytes: usize,
+    pub memlock_bytes: usize,
 }
 
 /// Bounds of one store's connections.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ConnLimits {
     /// Connections that have not said hello; above it the oldest of them is closed.
-    pub silent_max: usize,
+    pub handshakes_max: usize,
     /// Connections of clients; above it a newcomer is told that the store is busy.
     pub clients_max: usize,
     /// Bytes queued for one connection; above it the connection is closed.
@@ -49,22 +49,22 @@ pub struct Limits {
 }
 
 /// Connections of one store with other stores, at most: two links each way with every peer, and some that are on their way out.
-const STORES_MAX: usize = 8192;
+const PEER_CONNS_MAX: usize = 8192;
 
-impl Limits {
+impl ConnLimits {
     /// Whether one more connection may say hello in this role, beside so many of clients among all.
-    pub fn have_room(&self, role: Role, clients: usize, all: usize) -> bool {
+    pub fn admits(&self, role: Role, clients: usize, total: usize) -> bool {
         match role {
-            Role::Store => all - clients < STORES_MAX,
+            Role::Store => total - clients < PEER_CONNS_MAX,
             Role::Client | Role::Admin => clients < self.clients_max,
         }
     }
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            silent_max: 256,
+impl Default for ConnLimits {
+    fn default() -> ConnLimits {
+        ConnLimits {
+            handshakes_max: 256,
             clients_max: 8192,
             backlog_bytes_max: 64 << 20,
             backlog_bytes_pause: 4 << 20,
@@ -75,7 +75,7 @@ impl Default for Limits {
 
 /// What other threads tell a core.
 #[derive(Debug)]
-pub enum ToCore {
+pub enum CoreMessage {
     /// A connection that said hello on the node's common port. The socket is non-blocking; nothing behind the hello was read.
     Adopt {
         /// The store it goes to.
@@ -88,12 +88,12 @@ pub enum ToCore {
     /// End all stores in good order.
     Shutdown,
     /// From the core itself: a store has ended.
-    Ended(Ended),
+    StoreExited(StoreExit),
 }
 
 /// How a store ended.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct StoreExit {
     /// The store's number.
     pub store: u16,
     /// Why, in words, when it was not asked to.
@@ -101,36 +101,36 @@ pub struct Ended {
 }
 
 /// Reports the stores of a core whose thread dies of a panic. Kept on that thread, outside its executor.
-pub struct Obituary {
+pub struct PanicGuard {
     stores: Vec<u16>,
-    report: tokio::sync::mpsc::UnboundedSender<Ended>,
+    exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 }
 
-impl Obituary {
+impl PanicGuard {
     /// For the stores of `core`.
-    pub fn new(core: &CoreConfig, report: tokio::sync::mpsc::UnboundedSender<Ended>) -> Obituary {
-        Obituary { stores: core.stores.iter().map(|(store, _)| *store).collect(), report }
+    pub fn new(core: &CoreConfig, exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>) -> PanicGuard {
+        PanicGuard { stores: core.stores.iter().map(|(store, _)| *store).collect(), exit_tx }
     }
 
     /// Reports that all stores of the core have ended, and why.
-    pub fn publish(&self, why: &str) {
+    pub fn report_exit(&self, reason: &str) {
         for store in &self.stores {
             // Nobody listens any more when the node itself is ending.
-            let _ = self.report.send(Ended { store: *store, result: Err(why.to_owned()) });
+            let _ = self.exit_tx.send(StoreExit { store: *store, result: Err(reason.to_owned()) });
         }
     }
 }
 
-impl Drop for Obituary {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.publish("the core's thread panicked");
+            self.report_exit("the core's thread panicked");
         }
     }
 }
 
 /// A store that was given its host: its life as a future, and how to ask it to end.
-pub struct Seated {
+pub struct RunningStore {
     /// Runs the store.
     pub run: Pin<Box<dyn Future<Output = Result<(), String>>>>,
     /// Asks it to end. May be called at any time, more than once.
@@ -138,50 +138,50 @@ pub struct Seated {
 }
 
 /// What lives on a host: the store, or a test's stand-in.
-pub trait Tenant: Clone + Send + 'static {
+pub trait StoreFactory: Clone + Send + 'static {
     /// Gives store number `store` its host. Called on the core's thread.
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated;
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore;
 }
 
 /// What a real host adds to [`Host`].
-pub trait RealHost: Host {
+pub trait OsHost: Host {
     /// Takes over a connection whose hello was read elsewhere.
     fn adopt(&self, socket: TcpStream, hello: Hello);
     /// Stops listening, lets what is queued leave for a bounded time, closes all connections.
-    fn finish(&self) -> impl Future<Output = ()> + 'static;
+    fn shutdown(&self) -> impl Future<Output = ()> + 'static;
 }
 
 /// The life of a core: runs until all its stores have ended, and reports each.
-pub async fn run<H: RealHost, T: Tenant>(
+pub async fn run<H: OsHost, T: StoreFactory>(
     hosts: Vec<(u16, H)>,
-    tenant: T,
-    mail: Mailbox<ToCore>,
-    report: tokio::sync::mpsc::UnboundedSender<Ended>,
+    factory: T,
+    mailbox: Mailbox<CoreMessage>,
+    exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 ) {
-    let mut living = Vec::new();
+    let mut running = Vec::new();
     for (store, host) in hosts {
-        let seated = tenant.seat(host.clone(), store);
-        let (mail, at) = (mail.clone(), Rc::new(host.clone()));
+        let started = factory.build(host.clone(), store);
+        let (mailbox, task_host) = (mailbox.clone(), Rc::new(host.clone()));
         host.spawn(async move {
-            let result = seated.run.await;
-            at.finish().await;
-            mail.post(ToCore::Ended(Ended { store, result }));
+            let result = started.run.await;
+            task_host.shutdown().await;
+            mailbox.post(CoreMessage::StoreExited(StoreExit { store, result }));
         });
-        living.push((store, host, seated.stop));
+        running.push((store, host, started.stop));
     }
-    while !living.is_empty() {
-        match mail.next().await {
+    while !running.is_empty() {
+        match mailbox.next().await {
             // A store that is gone takes no connection: dropping the socket closes it.
-            ToCore::Adopt { store, socket, hello } => {
-                if let Some((_, host, _)) = living.iter().find(|(s, _, _)| *s == store) {
+            CoreMessage::Adopt { store, socket, hello } => {
+                if let Some((_, host, _)) = running.iter().find(|(s, _, _)| *s == store) {
                     host.adopt(socket, hello);
                 }
             }
-            ToCore::Shutdown => living.iter().for_each(|(_, _, stop)| stop()),
-            ToCore::Ended(ended) => {
-                living.retain(|(s, _, _)| *s != ended.store);
+            CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),
+            CoreMessage::StoreExited(exit) => {
+                running.retain(|(s, _, _)| *s != exit.store);
                 // Nobody listens any more when the node itself is ending.
-                let _ = report.send(ended);
+                let _ = exit_tx.send(exit);
             }
         }
     }

@@ -12,20 +12,20 @@ mod door;
 mod socket;
 mod turn;
 
-use crate::host::core::{self, CoreConfig, Ended, Limits, Obituary, RealHost, Tenant};
-use crate::host::glommio::bell::Bell;
+use crate::host::core::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
+use crate::host::glommio::bell::RemoteWaker;
 use crate::host::glommio::conn::Conn;
-use crate::host::glommio::door::Door;
-use crate::host::glommio::socket::Shared;
-use crate::host::glommio::turn::Core;
+use crate::host::glommio::door::Listener;
+use crate::host::glommio::socket::SharedFd;
+use crate::host::glommio::turn::Reactor;
 use bytes::Bytes;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
-use ringkv_storage::disk::uring::provided::Provided;
-use ringkv_storage::disk::uring::ring::{Ring, RingError, RingOptions};
-use ringkv_wire::hello::{Answer, Hello, Role};
+use ringkv_storage::disk::uring::provided::ProvidedBuffers;
+use ringkv_storage::disk::uring::ring::{Uring, UringError, UringOptions};
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -41,23 +41,23 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// How long [`RealHost::finish`] lets queued bytes leave.
-const FINISH: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Buffers that sockets are received into, shared by all connections of a core: 2 MiB, not locked.
 const RECEIVE_BUFFERS: u16 = 64;
-const RECEIVE_BYTES: u32 = 32 << 10;
+const RECEIVE_BUFFER_BYTES: u32 = 32 << 10;
 /// The provided buffers' group in the ring.
 const RECEIVE_GROUP: u16 = 0;
 /// glommio registers its own memory with each of its three rings, and it counts each time.
-const EXECUTOR_RINGS: usize = 3;
+const EXECUTOR_URINGS: usize = 3;
 /// How much of it there may be. The ring carries the data, so the executor needs little.
 const EXECUTOR_BYTES_MIN: usize = 64 << 10;
 const EXECUTOR_BYTES_MAX: usize = 1 << 20;
 /// How long the executor's own timers and other threads' messages may wait while the core is busy.
-const PREEMPT: Duration = Duration::from_millis(100);
+const PREEMPT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What of a core's locked memory its executor gets.
 fn executor_bytes(budget_bytes: usize) -> usize {
-    let share = budget_bytes / EXECUTOR_RINGS;
+    let share = budget_bytes / EXECUTOR_URINGS;
     (share - share % 4096).clamp(EXECUTOR_BYTES_MIN, EXECUTOR_BYTES_MAX)
 }
 
@@ -66,60 +66,64 @@ fn executor_bytes(budget_bytes: usize) -> usize {
 pub struct GlommioHost(Rc<Inner>);
 
 struct Inner {
-    core: Rc<Core>,
+    reactor: Rc<Reactor>,
     disk: UringDisk,
-    limits: Limits,
+    limits: ConnLimits,
     events: RefCell<Vec<NetEvent>>,
     /// Bytes of the `Received` events among them, and of what their connections still hold back.
     received_bytes: Cell<usize>,
     /// The part of it in `events`.
     event_bytes: Cell<usize>,
     /// How often the store has taken its events.
-    takes: Cell<u64>,
+    drain_count: Cell<u64>,
     woken: Cell<bool>,
     /// The store, in `wait`, and until when.
     waiter: Cell<Option<Waker>>,
-    until_ns: Cell<u64>,
+    deadline_ns: Cell<u64>,
     /// What comes in may gather for so long, at the next nap; none: the store is in a hurry.
-    rest_ns: Cell<Option<u64>>,
+    batch_delay_ns: Cell<Option<u64>>,
     /// It has rested since it was last in a hurry.
-    rested: Cell<bool>,
+    batching: Cell<bool>,
     /// Connections that hold bytes back, or are not read from, until the store has taken its events.
-    held: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
+    deferred: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     clients: Cell<usize>,
     next_conn: Cell<u64>,
-    door: RefCell<Option<Rc<Door>>>,
+    listener: RefCell<Option<Rc<Listener>>>,
     /// The store has ended: nobody is taken in any more.
     closed: Cell<bool>,
 }
 
 /// Starts the core's thread, and answers when its executor and its ring exist; an error says why they cannot (io_uring is
 /// refused, memory may not be locked), and then nothing runs.
-pub fn start<T: Tenant>(core: CoreConfig, tenant: T, ended: UnboundedSender<Ended>) -> io::Result<JoinHandle<()>> {
+pub fn start<T: StoreFactory>(
+    core: CoreConfig,
+    factory: T,
+    exit_tx: UnboundedSender<StoreExit>,
+) -> io::Result<JoinHandle<()>> {
     let root = Root::open(&core.data_dir).map_err(io::Error::other)?;
-    let (tell, told) = sync_channel(1);
+    let (ready_tx, ready_rx) = sync_channel(1);
     let name = format!("core-{}", core.number);
     let thread = std::thread::Builder::new().name(name).spawn(move || {
         if let Some(cpu) = core.cpu {
-            crate::pin::this_thread(cpu);
+            crate::pin::pin_current_thread(cpu);
         }
-        match prepare(&core) {
+        match build_executor(&core) {
             Ok((executor, shared)) => {
                 // The caller waits for exactly this.
-                let _ = tell.send(Ok(()));
-                let obituary = Obituary::new(&core, ended.clone());
-                if let Err(e) = executor.run(live(core, root, shared, tenant, ended)) {
+                let _ = ready_tx.send(Ok(()));
+                let panic_guard = PanicGuard::new(&core, exit_tx.clone());
+                if let Err(e) = executor.run(run_core(core, root, shared, factory, exit_tx)) {
                     tracing::error!(error = %e, "the core's ring broke");
-                    obituary.publish(&format!("the core's ring broke: {e}"));
+                    panic_guard.report_exit(&format!("the core's ring broke: {e}"));
                 }
             }
             Err(e) => {
-                let _ = tell.send(Err(e));
+                let _ = ready_tx.send(Err(e));
             }
         }
     })?;
-    match told.recv() {
+    match ready_rx.recv() {
         Ok(Ok(())) => Ok(thread),
         Ok(Err(e)) => Err(e),
         Err(_) => Err(io::Error::other("the core's thread died at its start")),
@@ -127,127 +131,127 @@ pub fn start<T: Tenant>(core: CoreConfig, tenant: T, ended: UnboundedSender<Ende
 }
 
 /// The executor and the ring of a core. On the thread that will use them.
-fn prepare(core: &CoreConfig) -> io::Result<(LocalExecutor, Core)> {
-    let ring = Ring::new(RingOptions::default()).map_err(io::Error::other)?;
-    let provided = Provided::new(&ring, RECEIVE_GROUP, RECEIVE_BUFFERS, RECEIVE_BYTES)?;
+fn build_executor(core: &CoreConfig) -> io::Result<(LocalExecutor, Reactor)> {
+    let uring = Uring::new(UringOptions::default()).map_err(io::Error::other)?;
+    let provided = ProvidedBuffers::new(&uring, RECEIVE_GROUP, RECEIVE_BUFFERS, RECEIVE_BUFFER_BYTES)?;
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .name("core")
-        .io_memory(executor_bytes(core.ring_bytes))
-        .preempt_timer(PREEMPT)
+        .io_memory(executor_bytes(core.memlock_bytes))
+        .preempt_timer(PREEMPT_INTERVAL)
         .make()
         .map_err(|e| io::Error::other(format!("the glommio executor does not start: {e}")))?;
-    Ok((executor, Core::new(ring, provided, Bell::new()?, core.spin, core.cpu.is_none())))
+    Ok((executor, Reactor::new(uring, provided, RemoteWaker::new()?, core.spin, core.cpu.is_none())))
 }
 
 /// The life of the executor. An error means that the ring broke under the stores.
-async fn live<T: Tenant>(
+async fn run_core<T: StoreFactory>(
     config: CoreConfig,
     root: Root,
-    core: Core,
-    tenant: T,
-    ended: UnboundedSender<Ended>,
-) -> Result<(), RingError> {
-    let core = Rc::new(core);
+    reactor: Reactor,
+    factory: T,
+    exit_tx: UnboundedSender<StoreExit>,
+) -> Result<(), UringError> {
+    let reactor = Rc::new(reactor);
     let mut hosts = Vec::new();
     for (store, listener) in config.stores {
-        let disk = UringDisk::over(root.clone(), core.ring.clone());
-        let host = GlommioHost::new(core.clone(), disk, config.limits);
-        match Door::open(host.0.clone(), listener) {
-            Ok(door) => *host.0.door.borrow_mut() = Some(door),
+        let disk = UringDisk::with_root(root.clone(), reactor.uring.clone());
+        let host = GlommioHost::new(reactor.clone(), disk, config.limits);
+        match Listener::open(host.0.clone(), listener) {
+            Ok(door) => *host.0.listener.borrow_mut() = Some(door),
             Err(e) => tracing::error!(store, error = %e, "cannot listen"),
         }
         hosts.push((store, host));
     }
-    let every = hosts.clone();
-    let driver = glommio::spawn_local(turn::drive(core.clone()));
+    let all_hosts = hosts.clone();
+    let driver = glommio::spawn_local(turn::drive(reactor.clone()));
     let running = async {
-        core.bell.hear(&core.ring, core::run(hosts, tenant, config.mail, ended)).await;
-        core.end();
+        reactor.remote_waker.run(&reactor.uring, core::run(hosts, factory, config.mailbox, exit_tx)).await;
+        reactor.stop();
         std::future::pending::<()>().await;
     };
-    let driven = tokio::select! {
+    let result = tokio::select! {
         biased;
-        driven = driver => driven,
+        result = driver => result,
         () = running => unreachable!("it waits for the driver"),
     };
-    if driven.is_err() {
+    if result.is_err() {
         // The ring holds the sockets for good; the other sides should not wait for it.
-        every.iter().for_each(|(_, host)| host.0.abandon());
+        all_hosts.iter().for_each(|(_, host)| host.0.abort_all());
     }
-    driven
+    result
 }
 
 /// A future's output, unless it takes longer.
-async fn timed<T>(time: Duration, future: impl Future<Output = T>) -> Option<T> {
+async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         output = future => Some(output),
-        () = glommio::timer::sleep(time) => None,
+        () = glommio::timer::sleep(timeout) => None,
     }
 }
 
 impl GlommioHost {
-    fn new(core: Rc<Core>, disk: UringDisk, limits: Limits) -> GlommioHost {
+    fn new(reactor: Rc<Reactor>, disk: UringDisk, limits: ConnLimits) -> GlommioHost {
         let inner = Rc::new(Inner {
-            core,
+            reactor,
             disk,
             limits,
             events: RefCell::default(),
             received_bytes: Cell::new(0),
             event_bytes: Cell::new(0),
-            takes: Cell::new(0),
+            drain_count: Cell::new(0),
             woken: Cell::new(false),
             waiter: Cell::new(None),
-            until_ns: Cell::new(u64::MAX),
-            rest_ns: Cell::new(Some(0)),
-            rested: Cell::new(false),
-            held: RefCell::default(),
+            deadline_ns: Cell::new(u64::MAX),
+            batch_delay_ns: Cell::new(Some(0)),
+            batching: Cell::new(false),
+            deferred: RefCell::default(),
             conns: RefCell::default(),
             clients: Cell::new(0),
             next_conn: Cell::new(1),
-            door: RefCell::default(),
+            listener: RefCell::default(),
             closed: Cell::new(false),
         });
-        inner.core.add_store(&inner);
+        inner.reactor.add_store(&inner);
         GlommioHost(inner)
     }
 }
 
-impl RealHost for GlommioHost {
+impl OsHost for GlommioHost {
     fn adopt(&self, socket: TcpStream, hello: Hello) {
         match socket.set_nonblocking(false) {
-            Ok(()) => self.0.welcome(Rc::new(OwnedFd::from(socket)), hello),
+            Ok(()) => self.0.admit(Rc::new(OwnedFd::from(socket)), hello),
             Err(e) => tracing::warn!(error = %e, "a handed connection is lost"),
         }
     }
 
-    fn finish(&self) -> impl Future<Output = ()> + 'static {
+    fn shutdown(&self) -> impl Future<Output = ()> + 'static {
         let inner = self.0.clone();
         async move {
-            inner.close_door();
-            inner.every_conn().iter().for_each(Conn::close);
-            let give_up = Instant::now() + FINISH;
-            while !inner.conns.borrow().is_empty() && Instant::now() < give_up {
+            inner.close_listener();
+            inner.all_conns().iter().for_each(Conn::close);
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while !inner.conns.borrow().is_empty() && Instant::now() < deadline {
                 glommio::timer::sleep(Duration::from_millis(2)).await;
             }
-            inner.abandon();
+            inner.abort_all();
         }
     }
 }
 
 impl Inner {
     /// A connection that said hello: the store is told, unless there are too many.
-    fn welcome(self: &Rc<Self>, socket: Shared, hello: Hello) {
+    fn admit(self: &Rc<Self>, socket: SharedFd, hello: Hello) {
         if self.closed.get() {
             return;
         }
-        if !self.limits.have_room(hello.role, self.clients.get(), self.conns.borrow().len()) {
-            glommio::spawn_local(dial::refuse(self.clone(), socket, hello, Answer::Busy)).detach();
+        if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
+            glommio::spawn_local(dial::reject(self.clone(), socket, hello, HandshakeStatus::Busy)).detach();
             return;
         }
         let conn = self.new_conn(hello.role != Role::Store);
-        self.push(NetEvent::Opened { conn: conn.id, hello, inbound: true });
-        conn.live(socket);
+        self.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
+        conn.start(socket);
     }
 
     fn new_conn(self: &Rc<Self>, client: bool) -> Rc<Conn> {
@@ -259,20 +263,20 @@ impl Inner {
         conn
     }
 
-    fn close_door(&self) {
-        if let Some(door) = self.door.borrow_mut().take() {
-            door.close();
+    fn close_listener(&self) {
+        if let Some(listener) = self.listener.borrow_mut().take() {
+            listener.close();
         }
     }
 
     /// Closes everything as it is.
-    fn abandon(&self) {
+    fn abort_all(&self) {
         self.closed.set(true);
-        self.close_door();
-        self.every_conn().iter().for_each(|conn| conn.kill());
+        self.close_listener();
+        self.all_conns().iter().for_each(|conn| conn.kill());
     }
 
-    fn every_conn(&self) -> Vec<Rc<Conn>> {
+    fn all_conns(&self) -> Vec<Rc<Conn>> {
         self.conns.borrow().values().cloned().collect()
     }
 
@@ -280,52 +284,52 @@ impl Inner {
         self.conns.borrow().get(&id).cloned()
     }
 
-    fn push(&self, event: NetEvent) {
+    fn push_event(&self, event: NetEvent) {
         if let NetEvent::Received { bytes, .. } = &event {
             self.event_bytes.set(self.event_bytes.get() + bytes.len());
         }
         self.events.borrow_mut().push(event);
-        self.rouse();
+        self.wake_store();
     }
 
     /// The connection's last event.
-    fn gone(&self, conn: &Conn) {
+    fn on_conn_closed(&self, conn: &Conn) {
         if self.conns.borrow_mut().remove(&conn.id).is_some() {
-            self.clients.set(self.clients.get() - usize::from(conn.client));
-            self.held.borrow_mut().remove(&conn.id);
-            self.push(NetEvent::Closed { conn: conn.id });
+            self.clients.set(self.clients.get() - usize::from(conn.is_client));
+            self.deferred.borrow_mut().remove(&conn.id);
+            self.push_event(NetEvent::Closed { conn: conn.id });
         }
     }
 
-    fn rouse(&self) {
+    fn wake_store(&self) {
         if let Some(waiter) = self.waiter.take() {
             waiter.wake();
         }
     }
 
     /// Whether the store has something to do; a wake-up is used up by the answer.
-    fn ready(&self) -> bool {
+    fn take_ready(&self) -> bool {
         self.woken.replace(false) || !self.events.borrow().is_empty()
     }
 
     /// Whether the store is in `wait`, and not yet woken.
-    fn waits(&self) -> bool {
+    fn is_waiting(&self) -> bool {
         let waiter = self.waiter.take();
         let waits = waiter.is_some();
         self.waiter.set(waiter);
         waits
     }
 
-    fn waits_until_ns(&self) -> u64 {
-        self.until_ns.get()
+    fn wait_deadline_ns(&self) -> u64 {
+        self.deadline_ns.get()
     }
 
     /// Wakes the store if its time has come.
     fn wake_if_due(&self, now_ns: u64) -> bool {
-        let due = self.until_ns.get() <= now_ns;
+        let due = self.deadline_ns.get() <= now_ns;
         if due {
-            self.until_ns.set(u64::MAX);
-            self.rouse();
+            self.deadline_ns.set(u64::MAX);
+            self.wake_store();
         }
         due
     }
@@ -347,16 +351,16 @@ impl Host for GlommioHost {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let core = self.0.core.clone();
-        let watched = async move {
+        let core = self.0.reactor.clone();
+        let tracked = async move {
             let mut task = std::pin::pin!(task);
             poll_fn(|cx| {
-                core.worked.set(true);
+                core.made_progress.set(true);
                 task.as_mut().poll(cx)
             })
             .await;
         };
-        glommio::spawn_local(watched).detach();
+        glommio::spawn_local(tracked).detach();
     }
 
     fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
@@ -388,44 +392,44 @@ impl Host for GlommioHost {
 
     fn wake(&self) {
         self.0.woken.set(true);
-        self.0.rouse();
+        self.0.wake_store();
     }
 
     async fn wait(&self, until_boot_ns: u64) {
         let inner = &self.0;
         // What the store took it has answered by now: only now is it known who may give more.
-        let held = std::mem::take(&mut *inner.held.borrow_mut());
-        held.values().for_each(Conn::read_on);
-        let (mut waited, mut over) = (false, false);
+        let deferred = std::mem::take(&mut *inner.deferred.borrow_mut());
+        deferred.values().for_each(Conn::resume_reading);
+        let (mut waited, mut done) = (false, false);
         poll_fn(|cx| {
-            over = over || inner.ready() || until_boot_ns <= self.now().boot_ns;
-            if over && waited {
+            done = done || inner.take_ready() || until_boot_ns <= self.now().boot_ns;
+            if done && waited {
                 return Poll::Ready(());
             }
-            if over {
+            if done {
                 // Between any two turns of the store the ring gets one.
                 cx.waker().wake_by_ref();
             } else {
                 inner.waiter.set(Some(cx.waker().clone()));
-                inner.until_ns.set(until_boot_ns);
-                inner.core.expect(until_boot_ns);
+                inner.deadline_ns.set(until_boot_ns);
+                inner.reactor.register_deadline(until_boot_ns);
             }
             waited = true;
             Poll::Pending
         })
         .await;
-        inner.until_ns.set(u64::MAX);
+        inner.deadline_ns.set(u64::MAX);
     }
 
-    fn rest(&self, ns: Option<u64>) {
-        self.0.rested.set(self.0.rested.get() && ns.is_some());
-        self.0.rest_ns.set(ns.map(|ns| ns + self.0.rest_ns.get().unwrap_or(0)));
+    fn delay_next_poll(&self, ns: Option<u64>) {
+        self.0.batching.set(self.0.batching.get() && ns.is_some());
+        self.0.batch_delay_ns.set(ns.map(|ns| ns + self.0.batch_delay_ns.get().unwrap_or(0)));
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {
         out.append(&mut self.0.events.borrow_mut());
         let inner = &self.0;
         inner.received_bytes.set(inner.received_bytes.get() - inner.event_bytes.take());
-        inner.takes.set(inner.takes.get() + 1);
+        inner.drain_count.set(inner.drain_count.get() + 1);
     }
 }

@@ -10,7 +10,7 @@ pub struct Mailbox<M>(Arc<Mutex<Queue<M>>>);
 
 struct Queue<M> {
     messages: VecDeque<M>,
-    taker: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl<M> Clone for Mailbox<M> {
@@ -21,7 +21,7 @@ impl<M> Clone for Mailbox<M> {
 
 impl<M> Default for Mailbox<M> {
     fn default() -> Mailbox<M> {
-        Mailbox(Arc::new(Mutex::new(Queue { messages: VecDeque::new(), taker: None })))
+        Mailbox(Arc::new(Mutex::new(Queue { messages: VecDeque::new(), waker: None })))
     }
 }
 
@@ -34,13 +34,13 @@ impl<M> std::fmt::Debug for Mailbox<M> {
 impl<M> Mailbox<M> {
     /// Puts a message in and wakes the taker. From any thread.
     pub fn post(&self, message: M) {
-        let taker = {
+        let waker = {
             let mut queue = self.lock();
             queue.messages.push_back(message);
-            queue.taker.take()
+            queue.waker.take()
         };
-        if let Some(taker) = taker {
-            taker.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
@@ -51,7 +51,7 @@ impl<M> Mailbox<M> {
             match queue.messages.pop_front() {
                 Some(message) => Poll::Ready(message),
                 None => {
-                    queue.taker = Some(cx.waker().clone());
+                    queue.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }

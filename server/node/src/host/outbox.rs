@@ -38,7 +38,7 @@ impl Outbox {
     }
 
     /// All that is queued, in order.
-    pub fn pieces(&mut self) -> impl Iterator<Item = &Bytes> {
+    pub fn chunks(&mut self) -> impl Iterator<Item = &Bytes> {
         self.seal();
         self.queue.iter()
     }
@@ -72,21 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_pushed_leaves_in_order_in_few_pieces() {
-        let (mut outbox, mut wanted, mut left) = (Outbox::default(), Vec::new(), Vec::new());
+    fn small_writes_are_coalesced_in_order() {
+        let (mut outbox, mut expected, mut sent) = (Outbox::default(), Vec::new(), Vec::new());
         for i in 0..200usize {
-            let piece = vec![i as u8; if i % 50 == 49 { COPY_BYTES_MAX + i } else { i }];
-            wanted.extend_from_slice(&piece);
-            outbox.push(Bytes::from(piece));
+            let chunk = vec![i as u8; if i % 50 == 49 { COPY_BYTES_MAX + i } else { i }];
+            expected.extend_from_slice(&chunk);
+            outbox.push(Bytes::from(chunk));
         }
-        assert_eq!(outbox.bytes(), wanted.len());
-        assert_eq!(outbox.pieces().count(), 8, "four large ones, four runs of small ones");
+        assert_eq!(outbox.bytes(), expected.len());
+        assert_eq!(outbox.chunks().count(), 8, "four large ones, four runs of small ones");
         while !outbox.is_empty() {
-            let all: Vec<u8> = outbox.pieces().flatten().copied().collect();
+            let all: Vec<u8> = outbox.chunks().flatten().copied().collect();
             let n = all.len().min(7001);
-            left.extend_from_slice(&all[..n]);
+            sent.extend_from_slice(&all[..n]);
             outbox.advance(n);
         }
-        assert_eq!(left, wanted);
+        assert_eq!(sent, expected);
     }
 }

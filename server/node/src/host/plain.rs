@@ -7,12 +7,12 @@ mod conn;
 mod dial;
 
 use crate::door;
-use crate::host::core::{self, CoreConfig, Ended, Limits, Obituary, RealHost, Tenant};
+use crate::host::core::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
 use crate::host::plain::conn::Conn;
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
-use ringkv_storage::disk::plain::PlainDisk;
-use ringkv_wire::hello::{Answer, Hello, Role};
+use ringkv_storage::disk::plain::PosixDisk;
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,21 +27,21 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, LocalSet, spawn_local};
 
 /// How long [`RealHost::finish`] lets queued bytes leave.
-const FINISH: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// One store's view of its core: a cheap handle.
 #[derive(Clone)]
-pub struct PlainHost(Rc<Inner>);
+pub struct EpollHost(Rc<Inner>);
 
 struct Inner {
-    disk: PlainDisk,
-    limits: Limits,
+    disk: PosixDisk,
+    limits: ConnLimits,
     spin: Duration,
     events: RefCell<Vec<NetEvent>>,
     /// Bytes of the `Received` events among them.
     received_bytes: Cell<usize>,
     /// How often the store has taken its events.
-    takes: Cell<u64>,
+    drain_count: Cell<u64>,
     woken: Cell<bool>,
     /// The store, in `wait`.
     waiter: RefCell<Option<Waker>>,
@@ -52,47 +52,51 @@ struct Inner {
     next_conn: Cell<u64>,
     /// What sockets are read into, shared by all of them, so that an idle connection takes no memory.
     scratch: RefCell<BytesMut>,
-    door: RefCell<Option<AbortHandle>>,
+    accept_task: RefCell<Option<AbortHandle>>,
 }
 
 /// Starts the core's thread. Its stores' listeners are in `core`.
-pub fn start<T: Tenant>(core: CoreConfig, tenant: T, ended: UnboundedSender<Ended>) -> io::Result<JoinHandle<()>> {
+pub fn start<T: StoreFactory>(
+    core: CoreConfig,
+    factory: T,
+    exit_tx: UnboundedSender<StoreExit>,
+) -> io::Result<JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let mut disks = Vec::new();
     for _ in &core.stores {
-        disks.push(PlainDisk::open(&core.data_dir).map_err(io::Error::other)?);
+        disks.push(PosixDisk::open(&core.data_dir).map_err(io::Error::other)?);
     }
     let name = format!("core-{}", core.number);
     std::thread::Builder::new().name(name).spawn(move || {
-        let _obituary = Obituary::new(&core, ended.clone());
+        let _panic_guard = PanicGuard::new(&core, exit_tx.clone());
         if let Some(cpu) = core.cpu {
-            crate::pin::this_thread(cpu);
+            crate::pin::pin_current_thread(cpu);
         }
         let local = LocalSet::new();
         local.block_on(&runtime, async move {
             let mut hosts = Vec::new();
             for ((store, listener), disk) in core.stores.into_iter().zip(disks) {
-                let host = PlainHost::new(disk, core.limits, core.spin);
+                let host = EpollHost::new(disk, core.limits, core.spin);
                 match tokio::net::TcpListener::from_std(listener) {
-                    Ok(listener) => host.open_door(listener),
+                    Ok(listener) => host.start_listener(listener),
                     Err(e) => tracing::error!(store, error = %e, "cannot listen"),
                 }
                 hosts.push((store, host));
             }
-            core::run(hosts, tenant, core.mail, ended).await;
+            core::run(hosts, factory, core.mailbox, exit_tx).await;
         });
     })
 }
 
-impl PlainHost {
-    fn new(disk: PlainDisk, limits: Limits, spin: Duration) -> PlainHost {
-        PlainHost(Rc::new(Inner {
+impl EpollHost {
+    fn new(disk: PosixDisk, limits: ConnLimits, spin: Duration) -> EpollHost {
+        EpollHost(Rc::new(Inner {
             disk,
             limits,
             spin,
             events: RefCell::default(),
             received_bytes: Cell::new(0),
-            takes: Cell::new(0),
+            drain_count: Cell::new(0),
             woken: Cell::new(false),
             waiter: RefCell::default(),
             paused: RefCell::default(),
@@ -100,48 +104,49 @@ impl PlainHost {
             clients: Cell::new(0),
             next_conn: Cell::new(1),
             scratch: RefCell::default(),
-            door: RefCell::default(),
+            accept_task: RefCell::default(),
         }))
     }
 
-    fn open_door(&self, listener: tokio::net::TcpListener) {
+    fn start_listener(&self, listener: tokio::net::TcpListener) {
         let host = self.clone();
-        let silent_max = self.0.limits.silent_max;
-        let door = spawn_local(door::keep(listener, silent_max, move |stream, hello| host.welcome(stream, hello)));
-        *self.0.door.borrow_mut() = Some(door.abort_handle());
+        let handshakes_max = self.0.limits.handshakes_max;
+        let accept_task =
+            spawn_local(door::accept_loop(listener, handshakes_max, move |stream, hello| host.admit(stream, hello)));
+        *self.0.accept_task.borrow_mut() = Some(accept_task.abort_handle());
     }
 
     /// A connection that said hello: the store is told, unless there are too many.
-    fn welcome(&self, stream: tokio::net::TcpStream, hello: Hello) {
+    fn admit(&self, stream: tokio::net::TcpStream, hello: Hello) {
         let inner = &self.0;
-        if !inner.limits.have_room(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
-            spawn_local(dial::refuse(stream, hello, Answer::Busy));
+        if !inner.limits.admits(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
+            spawn_local(dial::reject(stream, hello, HandshakeStatus::Busy));
             return;
         }
         let conn = inner.new_conn(hello.role != Role::Store);
-        inner.push(NetEvent::Opened { conn: conn.id, hello, inbound: true });
-        spawn_local(conn::live(inner.clone(), conn, stream));
+        inner.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
+        spawn_local(conn::run(inner.clone(), conn, stream));
     }
 }
 
-impl RealHost for PlainHost {
+impl OsHost for EpollHost {
     fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
         match tokio::net::TcpStream::from_std(socket) {
-            Ok(stream) => self.welcome(stream, hello),
+            Ok(stream) => self.admit(stream, hello),
             Err(e) => tracing::warn!(error = %e, "a handed connection is lost"),
         }
     }
 
-    fn finish(&self) -> impl Future<Output = ()> + 'static {
+    fn shutdown(&self) -> impl Future<Output = ()> + 'static {
         let inner = self.0.clone();
         async move {
-            if let Some(door) = inner.door.borrow_mut().take() {
-                door.abort();
+            if let Some(accept_task) = inner.accept_task.borrow_mut().take() {
+                accept_task.abort();
             }
             let all = || -> Vec<Rc<Conn>> { inner.conns.borrow().values().cloned().collect() };
             all().iter().for_each(|conn| conn.close());
-            let give_up = Instant::now() + FINISH;
-            while !inner.conns.borrow().is_empty() && Instant::now() < give_up {
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while !inner.conns.borrow().is_empty() && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             all().iter().for_each(|conn| conn.kill());
@@ -163,39 +168,39 @@ impl Inner {
         self.conns.borrow().get(&id).cloned()
     }
 
-    fn push(&self, event: NetEvent) {
+    fn push_event(&self, event: NetEvent) {
         if let NetEvent::Received { bytes, .. } = &event {
             self.received_bytes.set(self.received_bytes.get() + bytes.len());
         }
         self.events.borrow_mut().push(event);
-        self.rouse();
+        self.wake_store();
     }
 
     /// The connection's last event.
-    fn gone(&self, conn: &Conn) {
+    fn on_conn_closed(&self, conn: &Conn) {
         if self.conns.borrow_mut().remove(&conn.id).is_some() {
-            self.clients.set(self.clients.get() - usize::from(conn.client));
+            self.clients.set(self.clients.get() - usize::from(conn.is_client));
             self.paused.borrow_mut().remove(&conn.id);
-            self.push(NetEvent::Closed { conn: conn.id });
+            self.push_event(NetEvent::Closed { conn: conn.id });
         }
     }
 
-    fn rouse(&self) {
+    fn wake_store(&self) {
         if let Some(waiter) = self.waiter.borrow_mut().take() {
             waiter.wake();
         }
     }
 
     /// Whether the store has something to do; a wake-up is used up by the answer.
-    fn ready(&self) -> bool {
+    fn take_ready(&self) -> bool {
         self.woken.replace(false) || !self.events.borrow().is_empty()
     }
 }
 
-impl Host for PlainHost {
-    type Disk = PlainDisk;
+impl Host for EpollHost {
+    type Disk = PosixDisk;
 
-    fn disk(&self) -> PlainDisk {
+    fn disk(&self) -> PosixDisk {
         self.0.disk.clone()
     }
 
@@ -240,7 +245,7 @@ impl Host for PlainHost {
 
     fn wake(&self) {
         self.0.woken.set(true);
-        self.0.rouse();
+        self.0.wake_store();
     }
 
     async fn wait(&self, until_boot_ns: u64) {
@@ -249,7 +254,7 @@ impl Host for PlainHost {
         let spin_until = (!inner.spin.is_zero()).then(|| Instant::now() + inner.spin);
         let left = Duration::from_nanos(until_boot_ns.saturating_sub(self.now().boot_ns));
         loop {
-            if inner.ready() || left.is_zero() {
+            if inner.take_ready() || left.is_zero() {
                 tokio::task::yield_now().await;
                 return;
             }
@@ -259,7 +264,7 @@ impl Host for PlainHost {
             tokio::task::yield_now().await;
         }
         let ready = poll_fn(|cx| {
-            if inner.ready() {
+            if inner.take_ready() {
                 return Poll::Ready(());
             }
             *inner.waiter.borrow_mut() = Some(cx.waker().clone());
@@ -272,7 +277,7 @@ impl Host for PlainHost {
     fn take_events(&self, out: &mut Vec<NetEvent>) {
         out.append(&mut self.0.events.borrow_mut());
         self.0.received_bytes.set(0);
-        self.0.takes.set(self.0.takes.get() + 1);
+        self.0.drain_count.set(self.0.drain_count.get() + 1);
         let paused = std::mem::take(&mut *self.0.paused.borrow_mut());
         paused.into_values().for_each(Waker::wake);
     }

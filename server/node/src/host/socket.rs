@@ -1,11 +1,11 @@
 //! What every host does to a socket.
 
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// Options of every connection. A kernel that lacks one of them serves without.
-pub fn prepare(socket: &impl AsFd) {
+pub fn set_options(socket: &impl AsFd) {
     let socket = socket2::SockRef::from(socket);
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(10))
@@ -23,6 +23,6 @@ pub fn prepare(socket: &impl AsFd) {
 }
 
 /// The answer to a hello that is refused.
-pub fn refusal(hello: Hello, answer: Answer) -> Hello {
-    Hello { answer, from: hello.wanted, wanted: hello.from, ..hello }
+pub fn rejection(hello: Hello, status: HandshakeStatus) -> Hello {
+    Hello { status, from: hello.target, target: hello.from, ..hello }
 }

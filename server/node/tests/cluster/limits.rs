@@ -1,6 +1,6 @@
 //! Keys and values at their limits and beyond, strange frames, and tables that rot under a running node.
 
-use crate::nodes::{Cluster, PATIENCE, Probe, Shape, decode_read};
+use crate::nodes::{Cluster, ClusterSpec, RawClient, TEST_TIMEOUT, decode_read};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use ringkv_wire::ids::StoreId;
@@ -15,55 +15,61 @@ use std::time::{Duration, Instant};
 const STORE: StoreId = StoreId::new(1, 0);
 
 fn one_node(extra: &str) -> Cluster {
-    Cluster::start(Shape { nodes: 1, replicas: 1, shard_bits: 0, extra: extra.to_owned(), ..Shape::default() })
+    Cluster::start(ClusterSpec {
+        nodes: 1,
+        replicas: 1,
+        shard_bits: 0,
+        extra_config: extra.to_owned(),
+        ..ClusterSpec::default()
+    })
 }
 
 #[test]
-fn keys_and_values_at_their_limits_are_kept_and_beyond_them_refused() {
-    let cluster = Cluster::start(Shape::default());
-    let mut probe = Probe::new(&cluster, 1);
+fn key_and_value_size_limits_are_enforced() {
+    let cluster = Cluster::start(ClusterSpec::default());
+    let mut raw_client = RawClient::new(&cluster, 1);
     let long: Vec<u8> = (0..KEY_BYTES_MAX).map(|n| n as u8).collect();
     let large: Vec<u8> = (0..VALUE_BYTES_MAX).map(|n| (n * 7) as u8).collect();
     let pairs: [(&[u8], &[u8]); 4] = [(&[0], &[]), (&[0xff; 300], &[0; 1]), (&long, b"v"), (b"large", &large)];
     for (key, value) in pairs {
-        probe.put(key, value, None);
+        raw_client.put(key, value, None);
     }
     for (key, value) in pairs {
-        assert!(probe.get(key, None).as_deref() == Some(value), "a key of {} bytes", key.len());
+        assert!(raw_client.get(key, None).as_deref() == Some(value), "a key of {} bytes", key.len());
     }
     // An empty key: the length of the one key in a valid request, and its byte, taken away.
-    let leader = probe.leader(b"k", None);
-    let mut empty = probe.read_body(b"k");
+    let leader = raw_client.leader(b"k", None);
+    let mut empty = raw_client.read_body(b"k");
     let length = empty.len() - 3;
     empty[length..length + 2].fill(0);
     empty.pop();
-    assert_eq!(refused(&mut probe, leader, Kind::Read, &empty), Status::Malformed);
+    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Read, &empty), Status::Malformed);
     // A value one byte too long: the announced length of a valid request, made larger.
-    let mut body = probe.write_body(b"k", b"value");
+    let mut body = raw_client.write_body(b"k", b"value");
     let length = body.len() - b"value".len() - 1 - 8;
     body[length..length + 4].copy_from_slice(&(VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
-    assert_eq!(refused(&mut probe, leader, Kind::Write, &body), Status::Malformed);
+    assert_eq!(rejection_status(&mut raw_client, leader, Kind::Write, &body), Status::Malformed);
 }
 
-fn refused(probe: &mut Probe, store: StoreId, kind: Kind, body: &[u8]) -> Status {
-    let message = probe.at(store, kind, body).unwrap();
+fn rejection_status(raw_client: &mut RawClient, store: StoreId, kind: Kind, body: &[u8]) -> Status {
+    let message = raw_client.request_to(store, kind, body).unwrap();
     assert_eq!(message.kind, Kind::Refused);
     decode_write_reply(message.body).unwrap().0.status
 }
 
 #[test]
-fn frames_of_another_version_or_beyond_the_limit_end_their_connection() {
+fn invalid_frames_close_the_connection() {
     let mut cluster = one_node("");
-    let mut probe = Probe::new(&cluster, 2);
-    probe.put(b"key", b"value", None);
-    let address = probe.map.address(STORE).unwrap();
+    let mut raw_client = RawClient::new(&cluster, 2);
+    raw_client.put(b"key", b"value", None);
+    let address = raw_client.map.address(STORE).unwrap();
     let mut newer = Hello::client(Default::default(), STORE);
     newer.versions = (VERSION + 1, VERSION + 9);
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(&newer.encode()).unwrap();
-    assert!(drained(stream) <= HELLO_BYTES, "a newer hello is refused");
+    assert!(bytes_until_close(stream) <= HELLO_BYTES, "a newer hello is refused");
     let mut valid = Vec::new();
-    frame::encode(Kind::Read, 1, &probe.read_body(b"key"), &mut valid);
+    frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
     for (what, at, bytes) in [
         ("version", 4, &[9u8][..]),
         ("frame length", 8, &(FRAME_BYTES_MAX as u32).to_le_bytes()),
@@ -75,20 +81,20 @@ fn frames_of_another_version_or_beyond_the_limit_end_their_connection() {
         wrong[at..at + bytes.len()].copy_from_slice(bytes);
         let crc = ringkv_wire::checksum(&wrong[..28]);
         wrong[28..32].copy_from_slice(&crc.to_le_bytes());
-        let mut raw = probe.connect(STORE).unwrap();
+        let mut raw = raw_client.connect(STORE).unwrap();
         raw.stream.write_all(&wrong).unwrap();
-        assert_eq!(drained(raw.stream), 0, "{what}");
+        assert_eq!(bytes_until_close(raw.stream), 0, "{what}");
     }
-    let mut cut = probe.connect(STORE).unwrap();
-    cut.stream.write_all(&valid[..valid.len() - 1]).unwrap();
-    cut.stream.shutdown(std::net::Shutdown::Write).unwrap();
-    assert_eq!(drained(cut.stream), 0, "a frame cut short gets no answer");
-    assert_eq!(probe.get(b"key", None).as_deref(), Some(&b"value"[..]));
+    let mut truncated = raw_client.connect(STORE).unwrap();
+    truncated.stream.write_all(&valid[..valid.len() - 1]).unwrap();
+    truncated.stream.shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(bytes_until_close(truncated.stream), 0, "a frame cut short gets no answer");
+    assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
     assert!(cluster.alive(1));
 }
 
 /// Bytes that still come until the other side closes.
-fn drained(mut stream: TcpStream) -> usize {
+fn bytes_until_close(mut stream: TcpStream) -> usize {
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut rest = Vec::new();
     let _ = stream.read_to_end(&mut rest);
@@ -101,15 +107,15 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_table_that_rots_under_a_running_node_gives_errors_never_wrong_data() {
+fn corrupt_table_returns_errors_never_wrong_data() {
     let mut cluster = one_node("[memory]\nmemtable_mib = 1\ncache_mib = 1\n");
-    let mut probe = Probe::new(&cluster, 3);
+    let mut raw_client = RawClient::new(&cluster, 3);
     let value = |n: usize| format!("{n}-").repeat(2_000 / (n.to_string().len() + 1)).into_bytes();
-    let (began, mut count) = (Instant::now(), 0);
+    let (start, mut count) = (Instant::now(), 0);
     while tables(&cluster.data_dir(1)).is_empty() || count < 2_000 {
-        probe.put(format!("k{count}").as_bytes(), &value(count), None);
+        raw_client.put(format!("k{count}").as_bytes(), &value(count), None);
         count += 1;
-        assert!(began.elapsed() < PATIENCE, "no table after {count} puts");
+        assert!(start.elapsed() < TEST_TIMEOUT, "no table after {count} puts");
     }
     // Every data block of every table: the first three quarters of each file, one byte in each 512.
     for path in tables(&cluster.data_dir(1)) {
@@ -120,22 +126,22 @@ fn a_table_that_rots_under_a_running_node_gives_errors_never_wrong_data() {
         file.write_all(&bytes).unwrap();
         file.sync_all().unwrap();
     }
-    let (mut unreadable, mut right) = (0, 0);
+    let (mut unreadable, mut correct) = (0, 0);
     for n in 0..count {
-        let body = probe.read_body(format!("k{n}").as_bytes());
-        let message = probe.at(STORE, Kind::Read, &body).unwrap();
+        let body = raw_client.read_body(format!("k{n}").as_bytes());
+        let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();
         match &decode_read(message).expect("the node serves").1[0] {
             ReadResult::Unreadable => unreadable += 1,
             ReadResult::Found { value: found, .. } => {
                 assert!(found[..] == value(n)[..], "k{n}: wrong data");
-                right += 1;
+                correct += 1;
             }
             other => panic!("k{n}: {other:?}"),
         }
     }
-    assert!(unreadable > 0 && right > 0, "{unreadable} unreadable, {right} right");
+    assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} right");
     assert!(cluster.alive(1));
     assert!(cluster.log(1).contains("damaged at offset"), "the damage is reported with its place");
-    probe.put(b"still", b"here", None);
-    assert_eq!(probe.get(b"still", None).as_deref(), Some(&b"here"[..]));
+    raw_client.put(b"still", b"here", None);
+    assert_eq!(raw_client.get(b"still", None).as_deref(), Some(&b"here"[..]));
 }

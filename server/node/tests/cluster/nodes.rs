@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, Answer, HELLO_BYTES, Hello};
+use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
     self, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
@@ -23,41 +23,41 @@ use std::time::{Duration, Instant, SystemTime};
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 /// However slow the machine is, nothing here takes longer.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How the nodes are run.
 #[derive(Clone)]
-pub struct Shape {
+pub struct ClusterSpec {
     pub nodes: u32,
     pub replicas: u8,
     pub stores: u16,
     pub shard_bits: u8,
     pub host: &'static str,
     /// Lines for every node's file.
-    pub extra: String,
+    pub extra_config: String,
 }
 
-impl Default for Shape {
-    fn default() -> Shape {
-        Shape { nodes: 3, replicas: 3, stores: 1, shard_bits: 1, host: "auto", extra: String::new() }
+impl Default for ClusterSpec {
+    fn default() -> ClusterSpec {
+        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shard_bits: 1, host: "auto", extra_config: String::new() }
     }
 }
 
 /// Nodes of this test; killed with it.
 pub struct Cluster {
-    shape: Shape,
+    spec: ClusterSpec,
     dir: tempfile::TempDir,
     addresses: Vec<SocketAddr>,
     children: Vec<Option<Child>>,
 }
 
 impl Cluster {
-    pub fn start(shape: Shape) -> Cluster {
+    pub fn start(spec: ClusterSpec) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let addresses = free_blocks(shape.nodes, shape.stores);
-        let children = (0..shape.nodes).map(|_| None).collect();
-        let mut cluster = Cluster { shape, dir, addresses, children };
-        for node in 1..=cluster.shape.nodes {
+        let addresses = free_port_blocks(spec.nodes, spec.stores);
+        let children = (0..spec.nodes).map(|_| None).collect();
+        let mut cluster = Cluster { spec, dir, addresses, children };
+        for node in 1..=cluster.spec.nodes {
             cluster.boot(node, None);
         }
         cluster
@@ -78,22 +78,22 @@ impl Cluster {
     /// The command that runs a node, as its operator would.
     pub fn command(&self, node: u32, cores: Option<u32>) -> Command {
         let file = self.dir.path().join(format!("n{node}.toml"));
-        std::fs::write(&file, &self.shape.extra).unwrap();
+        std::fs::write(&file, &self.spec.extra_config).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
         command
             .args(["--pin", "none", "--spin-us", "0", "--exit-with-stdin", "--cluster", CLUSTER])
-            .args(["--host", self.shape.host])
+            .args(["--host", self.spec.host])
             .arg("--config")
             .arg(file)
             .arg("--data-dir")
             .arg(self.data_dir(node))
             .args(["--node-id", &node.to_string(), "--listen", &self.address(node).to_string()])
-            .args(["--replicas", &self.shape.replicas.to_string()])
-            .args(["--shard-bits", &self.shape.shard_bits.to_string()])
-            .args(["--stores", &self.shape.stores.to_string()])
+            .args(["--replicas", &self.spec.replicas.to_string()])
+            .args(["--shard-bits", &self.spec.shard_bits.to_string()])
+            .args(["--stores", &self.spec.stores.to_string()])
             .args(["--cores", &cores.unwrap_or(1).to_string()]);
         for (at, address) in self.addresses.iter().enumerate() {
-            command.arg("--member").arg(format!("{}@{address}/{}", at + 1, self.shape.stores));
+            command.arg("--member").arg(format!("{}@{address}/{}", at + 1, self.spec.stores));
         }
         command
     }
@@ -129,15 +129,15 @@ impl Cluster {
     }
 
     /// Asks the node to end, and waits until it has.
-    pub fn end(&mut self, node: u32) -> ExitStatus {
+    pub fn terminate(&mut self, node: u32) -> ExitStatus {
         self.signal(node, rustix::process::Signal::TERM);
         let mut child = self.children[node as usize - 1].take().expect("the node runs");
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
-            assert!(began.elapsed() < PATIENCE, "node {node} does not end\n{}", self.log(node));
+            assert!(start.elapsed() < TEST_TIMEOUT, "node {node} does not end\n{}", self.log(node));
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -158,7 +158,7 @@ impl Drop for Cluster {
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            for node in 1..=self.shape.nodes {
+            for node in 1..=self.spec.nodes {
                 eprintln!("--- node {node} said:\n{}", self.log(node));
             }
         }
@@ -169,7 +169,7 @@ impl Drop for Cluster {
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
 /// Blocks of consecutive free ports, below those that the system gives to clients; none twice in this process.
-fn free_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
+fn free_port_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
     const FIRST: u16 = 12_000;
     const SPAN: u16 = 19_000;
     let start = (std::process::id() as u16 % 1_000) * 19;
@@ -186,26 +186,26 @@ fn free_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
 }
 
 /// One connection that speaks bare frames.
-pub struct Raw {
+pub struct RawConn {
     pub stream: TcpStream,
     decoder: Decoder,
     next_id: u64,
 }
 
-impl Raw {
+impl RawConn {
     /// Connects to a node's common port and asks for one of its stores.
-    pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<Raw> {
+    pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<RawConn> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(&Hello::client(client, wanted).encode())?;
-        let mut answer = [0; HELLO_BYTES];
-        stream.read_exact(&mut answer)?;
-        let answer = Hello::decode(&answer).map_err(std::io::Error::other)?;
-        if answer.answer != Answer::Welcome {
-            return Err(std::io::Error::other(format!("{:?}", answer.answer)));
+        let mut reply = [0; HELLO_BYTES];
+        stream.read_exact(&mut reply)?;
+        let reply = Hello::decode(&reply).map_err(std::io::Error::other)?;
+        if reply.status != HandshakeStatus::Accepted {
+            return Err(std::io::Error::other(format!("{:?}", reply.status)));
         }
-        Ok(Raw { stream, decoder: Decoder::new(64 << 20), next_id: 1 })
+        Ok(RawConn { stream, decoder: Decoder::new(64 << 20), next_id: 1 })
     }
 
     pub fn send(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<u64> {
@@ -230,7 +230,7 @@ impl Raw {
         }
     }
 
-    pub fn ask(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
+    pub fn request(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
         let id = self.send(kind, body)?;
         loop {
             let message = self.receive()?;
@@ -242,10 +242,10 @@ impl Raw {
 }
 
 /// A client that finds leaders by asking around, retries with the same sequence, and keeps nothing back.
-pub struct Probe {
+pub struct RawClient {
     pub map: ClusterMap,
     client: ClientId,
-    conns: BTreeMap<StoreId, Raw>,
+    conns: BTreeMap<StoreId, RawConn>,
     seqs: BTreeMap<ShardId, u64>,
 }
 
@@ -253,23 +253,23 @@ pub fn wall_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-impl Probe {
+impl RawClient {
     /// A client of its own; waits until any node answers.
-    pub fn new(cluster: &Cluster, number: u8) -> Probe {
+    pub fn new(cluster: &Cluster, number: u8) -> RawClient {
         let mut client = [number; 16];
         client[..8].copy_from_slice(&(std::process::id() as u64 ^ wall_ms()).to_le_bytes());
         let client = ClientId(client);
         let any = StoreId { store: ANY_STORE, ..StoreId::default() };
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             for &seed in cluster.seeds() {
-                let Ok(mut raw) = Raw::connect(seed, any, client) else { continue };
-                let Ok(reply) = raw.ask(Kind::Map, &0u64.to_le_bytes()) else { continue };
+                let Ok(mut raw) = RawConn::connect(seed, any, client) else { continue };
+                let Ok(reply) = raw.request(Kind::Map, &0u64.to_le_bytes()) else { continue };
                 assert_eq!(reply.kind, Kind::MapReply);
                 let map = ClusterMap::decode(reply.body.slice(client::STATUS_HEADER_BYTES..)).unwrap();
-                return Probe { map, client, conns: BTreeMap::new(), seqs: BTreeMap::new() };
+                return RawClient { map, client, conns: BTreeMap::new(), seqs: BTreeMap::new() };
             }
-            assert!(began.elapsed() < PATIENCE, "no node answers");
+            assert!(start.elapsed() < TEST_TIMEOUT, "no node answers");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -280,11 +280,11 @@ impl Probe {
         RequestHeader { shard: shard.id, generation, epoch, deadline_ms: 5_000, attempt: 0 }
     }
 
-    pub fn connect(&self, store: StoreId) -> std::io::Result<Raw> {
-        Raw::connect(self.map.address(store).unwrap(), store, self.client)
+    pub fn connect(&self, store: StoreId) -> std::io::Result<RawConn> {
+        RawConn::connect(self.map.address(store).unwrap(), store, self.client)
     }
 
-    fn conn(&mut self, store: StoreId) -> std::io::Result<&mut Raw> {
+    fn conn(&mut self, store: StoreId) -> std::io::Result<&mut RawConn> {
         if !self.conns.contains_key(&store) {
             let raw = self.connect(store)?;
             raw.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
@@ -294,8 +294,8 @@ impl Probe {
     }
 
     /// One attempt at one store; an error of the connection forgets it.
-    pub fn at(&mut self, store: StoreId, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
-        let result = self.conn(store).and_then(|raw| raw.ask(kind, body));
+    pub fn request_to(&mut self, store: StoreId, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
+        let result = self.conn(store).and_then(|raw| raw.request(kind, body));
         if result.is_err() {
             self.conns.remove(&store);
         }
@@ -303,30 +303,30 @@ impl Probe {
     }
 
     /// Asks replica after replica, except of `without`, until one answers with something final.
-    fn until<T>(
+    fn retry_replicas<T>(
         &mut self,
         key: &[u8],
-        without: Option<u32>,
-        mut ask: impl FnMut(&mut Probe, StoreId) -> Option<T>,
+        skip_node: Option<u32>,
+        mut attempt: impl FnMut(&mut RawClient, StoreId) -> Option<T>,
     ) -> (T, StoreId) {
         let replicas = self.map.shard_of(KEYSPACE, key).unwrap().replicas.clone();
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
-            for &store in replicas.iter().filter(|store| Some(store.node.0) != without) {
-                if let Some(answer) = ask(self, store) {
-                    return (answer, store);
+            for &store in replicas.iter().filter(|store| Some(store.node.0) != skip_node) {
+                if let Some(reply) = attempt(self, store) {
+                    return (reply, store);
                 }
             }
-            assert!(began.elapsed() < PATIENCE, "nobody answers for {key:?}");
+            assert!(start.elapsed() < TEST_TIMEOUT, "nobody answers for {key:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     /// Writes until it is acknowledged; who acknowledged it.
-    pub fn put(&mut self, key: &[u8], value: &[u8], without: Option<u32>) -> StoreId {
+    pub fn put(&mut self, key: &[u8], value: &[u8], skip_node: Option<u32>) -> StoreId {
         let body = self.write_body(key, value);
-        self.until(key, without, |probe, store| {
-            let (header, results) = decode_write(probe.at(store, Kind::Write, &body).ok()?)?;
+        self.retry_replicas(key, skip_node, |raw_client, store| {
+            let (header, results) = decode_write(raw_client.request_to(store, Kind::Write, &body).ok()?)?;
             let applied = header.status == Status::Ok && results.first()?.status == Status::Ok;
             applied.then_some(())
         })
@@ -345,7 +345,7 @@ impl Probe {
             key: Bytes::copy_from_slice(key),
             value: Bytes::copy_from_slice(value),
         };
-        let ops = Operations { client: self.client, floor: *seq, ops: vec![op] };
+        let ops = Operations { client: self.client, first_open_seq: *seq, ops: vec![op] };
         let mut body = Vec::new();
         WriteRequest::encode(&header, &ops, &mut body);
         body
@@ -360,22 +360,25 @@ impl Probe {
     }
 
     /// Reads until someone answers.
-    pub fn get(&mut self, key: &[u8], without: Option<u32>) -> Option<Bytes> {
+    pub fn get(&mut self, key: &[u8], skip_node: Option<u32>) -> Option<Bytes> {
         let body = self.read_body(key);
-        let answer = self.until(key, without, |probe, store| {
-            let (_, results) = decode_read(probe.at(store, Kind::Read, &body).ok()?)?;
+        let reply = self.retry_replicas(key, skip_node, |raw_client, store| {
+            let (_, results) = decode_read(raw_client.request_to(store, Kind::Read, &body).ok()?)?;
             results.into_iter().next().filter(|r| *r != ReadResult::Unreadable)
         });
-        match answer.0 {
+        match reply.0 {
             ReadResult::Found { value, .. } => Some(value),
             _ => None,
         }
     }
 
     /// Who leads a key's shard, by asking until someone serves it.
-    pub fn leader(&mut self, key: &[u8], without: Option<u32>) -> StoreId {
+    pub fn leader(&mut self, key: &[u8], skip_node: Option<u32>) -> StoreId {
         let body = self.read_body(key);
-        self.until(key, without, |probe, store| decode_read(probe.at(store, Kind::Read, &body).ok()?).map(|_| ())).1
+        self.retry_replicas(key, skip_node, |raw_client, store| {
+            decode_read(raw_client.request_to(store, Kind::Read, &body).ok()?).map(|_| ())
+        })
+        .1
     }
 }
 

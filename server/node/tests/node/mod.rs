@@ -17,36 +17,36 @@ pub const HOSTS: [&str; 2] = ["plain", "auto"];
 pub const CLUSTER: &str = "000102030405060708090a0b0c0d0e0f";
 
 /// A data directory and a free block of ports.
-pub struct Place {
+pub struct NodeEnv {
     dir: Rc<tempfile::TempDir>,
     port: u16,
     stores: u16,
 }
 
-impl Place {
-    pub fn new(stores: u16) -> Place {
+impl NodeEnv {
+    pub fn new(stores: u16) -> NodeEnv {
         // Below the ports that the system gives out by itself.
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
         let port = std::iter::repeat_with(|| rand::random_range(10_000..30_000u16))
             .find(|port| (0..=stores).all(|i| free(port + i)))
             .unwrap();
-        Place { dir: Rc::new(tempfile::tempdir().unwrap()), port, stores }
+        NodeEnv { dir: Rc::new(tempfile::tempdir().unwrap()), port, stores }
     }
 
     /// The same directory, other ports.
-    pub fn elsewhere(&self) -> Place {
-        Place { dir: self.dir.clone(), ..Place::new(self.stores) }
+    pub fn with_other_ports(&self) -> NodeEnv {
+        NodeEnv { dir: self.dir.clone(), ..NodeEnv::new(self.stores) }
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    pub fn common(&self) -> SocketAddr {
+    pub fn common_address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }
 
-    pub fn store(&self, store: u16) -> SocketAddr {
+    pub fn store_address(&self, store: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port + 1 + store))
     }
 }
@@ -59,62 +59,65 @@ pub struct Node {
 
 impl Node {
     /// Node 1, the only one of its cluster; waits until its stores answer.
-    pub fn start(place: &Place, more: &[&str]) -> Node {
-        Node::spawn(place, more).ready(place)
+    pub fn start(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
+        Node::spawn(node_env, extra_args).wait_ready(node_env)
     }
 
-    pub fn spawn(place: &Place, more: &[&str]) -> Node {
-        let member = format!("1@{}/{}", place.common(), place.stores);
+    pub fn spawn(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
+        let member = format!("1@{}/{}", node_env.common_address(), node_env.stores);
         let mut args = vec!["--cluster", CLUSTER, "--member", &member];
-        args.extend(more);
-        Node::spawn_plain(place, &args)
+        args.extend(extra_args);
+        Node::spawn_standalone(node_env, &args)
     }
 
     /// Without a member list.
-    pub fn spawn_plain(place: &Place, more: &[&str]) -> Node {
-        Node::run(Command::new(env!("CARGO_BIN_EXE_kvnode")), place, more)
+    pub fn spawn_standalone(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
+        Node::run(Command::new(env!("CARGO_BIN_EXE_kvnode")), node_env, extra_args)
     }
 
     /// Another node, as it is told.
-    pub fn spawn_as(place: &Place, args: &[&str]) -> Node {
+    pub fn spawn_as(node_env: &NodeEnv, args: &[&str]) -> Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
-        command.args(["--listen", &place.common().to_string()]).arg("--data-dir").arg(place.data());
+        command.args(["--listen", &node_env.common_address().to_string()]).arg("--data-dir").arg(node_env.data_dir());
         command.args(args).args(["--host", "plain", "--pin", "none", "--spin-us", "0"]);
-        Node::start_process(command, place)
+        Node::start_process(command, node_env)
     }
 
     /// With a limit of open files.
-    pub fn start_with_files(place: &Place, files: u32) -> Node {
+    pub fn start_with_fd_limit(node_env: &NodeEnv, files: u32) -> Node {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        let member = format!("1@{}/{}", place.common(), place.stores);
-        Node::run(shell, place, &["--cluster", CLUSTER, "--member", &member]).ready(place)
+        let member = format!("1@{}/{}", node_env.common_address(), node_env.stores);
+        Node::run(shell, node_env, &["--cluster", CLUSTER, "--member", &member]).wait_ready(node_env)
     }
 
-    fn run(mut command: Command, place: &Place, more: &[&str]) -> Node {
-        command.arg("--data-dir").arg(place.data());
+    fn run(mut command: Command, node_env: &NodeEnv, extra_args: &[&str]) -> Node {
+        command.arg("--data-dir").arg(node_env.data_dir());
         command.args(["--node-id", "1", "--pin", "none", "--spin-us", "0"]);
-        if !more.contains(&"--host") {
+        if !extra_args.contains(&"--host") {
             command.args(["--host", "plain"]);
         }
-        if !more.contains(&"--listen") {
-            command.arg("--listen").arg(place.common().to_string());
+        if !extra_args.contains(&"--listen") {
+            command.arg("--listen").arg(node_env.common_address().to_string());
         }
-        command.args(more);
-        Node::start_process(command, place)
+        command.args(extra_args);
+        Node::start_process(command, node_env)
     }
 
-    fn start_process(mut command: Command, place: &Place) -> Node {
+    fn start_process(mut command: Command, node_env: &NodeEnv) -> Node {
         command.env_remove("RUST_LOG").env("NO_COLOR", "1");
-        let log = place.dir.path().join(format!("log-{}", place.port));
+        let log = node_env.dir.path().join(format!("log-{}", node_env.port));
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
         Node { child: command.spawn().unwrap(), log }
     }
 
-    fn ready(mut self, place: &Place) -> Node {
+    fn wait_ready(mut self, node_env: &NodeEnv) -> Node {
         for _ in 0..1000 {
-            let up = |store| greet(place.store(store), StoreId::new(1, store)).is_some();
-            if (0..place.stores).all(up) && place.data().join("identity").exists() && self.made(place) {
+            let up = |store| handshake(node_env.store_address(store), StoreId::new(1, store)).is_some();
+            if (0..node_env.stores).all(up)
+                && node_env.data_dir().join("identity").exists()
+                && self.is_initialized(node_env)
+            {
                 return self;
             }
             if self.child.try_wait().unwrap().is_some() {
@@ -125,8 +128,8 @@ impl Node {
         panic!("it never came up: {}", self.log());
     }
 
-    fn made(&self, place: &Place) -> bool {
-        std::fs::read_to_string(place.data().join("identity")).unwrap().contains("made = true")
+    fn is_initialized(&self, node_env: &NodeEnv) -> bool {
+        std::fs::read_to_string(node_env.data_dir().join("identity")).unwrap().contains("made = true")
     }
 
     pub fn close_stdin(&mut self) {
@@ -174,7 +177,7 @@ impl Drop for Node {
 }
 
 /// Says a client's hello; gives the answer, if there is one.
-pub fn greet(to: SocketAddr, wanted: StoreId) -> Option<(TcpStream, Hello)> {
+pub fn handshake(to: SocketAddr, wanted: StoreId) -> Option<(TcpStream, Hello)> {
     let mut socket = TcpStream::connect(to).ok()?;
     socket.set_read_timeout(Some(Duration::from_secs(3))).ok()?;
     socket.write_all(&Hello::client(ClientId([5; 16]), wanted).encode()).ok()?;

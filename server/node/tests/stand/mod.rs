@@ -3,12 +3,12 @@
 #![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
 
 use bytes::Bytes;
-use kvnode::host::core::{CoreConfig, Ended, Limits, Seated, Tenant, ToCore};
+use kvnode::host::core::{ConnLimits, CoreConfig, CoreMessage, RunningStore, StoreExit, StoreFactory};
 use kvnode::host::mailbox::Mailbox;
 use kvnode::host::{self, HostKind};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, Answer, HELLO_BYTES, Hello, Role};
+use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, StoreId};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,9 +21,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Every host this machine lets us run.
-pub fn kinds() -> Vec<HostKind> {
-    let mut kinds = vec![HostKind::Plain];
-    match kvnode::probe::ring() {
+pub fn available_hosts() -> Vec<HostKind> {
+    let mut kinds = vec![HostKind::Epoll];
+    match kvnode::probe::probe_uring() {
         Ok(()) => kinds.push(HostKind::Glommio),
         Err(e) => eprintln!("host/glommio is skipped: {e}"),
     }
@@ -32,7 +32,7 @@ pub fn kinds() -> Vec<HostKind> {
 
 /// What happened to a tenant, for a test to look at.
 #[derive(Default)]
-pub struct Seen {
+pub struct Counters {
     pub opened: AtomicU64,
     pub closed: AtomicU64,
     /// Highest backlog of any connection.
@@ -42,16 +42,16 @@ pub struct Seen {
 /// Answers each frame: `Read` with its own body, `Write` (a u32) with so many bytes, `Status` likewise and then a close,
 /// `Map` (an address as text) by dialling it.
 #[derive(Clone, Default)]
-pub struct Echo(pub Arc<Seen>);
+pub struct Echo(pub Arc<Counters>);
 
-impl Tenant for Echo {
-    fn seat<H: Host>(&self, host: H, store: u16) -> Seated {
-        let ended = Rc::new(Cell::new(false));
-        let (seen, stop) = (self.0.clone(), ended.clone());
+impl StoreFactory for Echo {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let stopped = Rc::new(Cell::new(false));
+        let (counters, stop) = (self.0.clone(), stopped.clone());
         let waker = host.clone();
-        Seated {
+        RunningStore {
             run: Box::pin(async move {
-                serve(host, store, seen, ended).await;
+                serve(host, store, counters, stopped).await;
                 Ok(())
             }),
             stop: Box::new(move || {
@@ -62,21 +62,21 @@ impl Tenant for Echo {
     }
 }
 
-async fn serve<H: Host>(host: H, store: u16, seen: Arc<Seen>, ended: Rc<Cell<bool>>) {
+async fn serve<H: Host>(host: H, store: u16, counters: Arc<Counters>, stopped: Rc<Cell<bool>>) {
     let mut decoders: BTreeMap<ConnId, Decoder> = BTreeMap::new();
     let mut events = Vec::new();
-    while !ended.get() {
+    while !stopped.get() {
         host.wait(host.now().boot_ns + 1_000_000_000).await;
         host.take_events(&mut events);
         for event in events.drain(..) {
             match event {
                 NetEvent::Opened { conn, hello, inbound } => {
-                    seen.opened.fetch_add(1, Ordering::SeqCst);
+                    counters.opened.fetch_add(1, Ordering::SeqCst);
                     decoders.insert(conn, Decoder::new(32 << 20));
                     if inbound {
                         let from = StoreId::new(7, store);
-                        let answer = Hello { answer: Answer::Welcome, from, wanted: hello.from, ..hello };
-                        host.send(conn, Bytes::copy_from_slice(&answer.encode()));
+                        let reply = Hello { status: HandshakeStatus::Accepted, from, target: hello.from, ..hello };
+                        host.send(conn, Bytes::copy_from_slice(&reply.encode()));
                     }
                 }
                 NetEvent::Received { conn, bytes } => {
@@ -84,7 +84,7 @@ async fn serve<H: Host>(host: H, store: u16, seen: Arc<Seen>, ended: Rc<Cell<boo
                     decoder.feed(&bytes);
                     loop {
                         match decoder.next() {
-                            Ok(Some(message)) => answer(&host, conn, message),
+                            Ok(Some(message)) => send_reply(&host, conn, message),
                             Ok(None) => break,
                             Err(_) => {
                                 host.close(conn);
@@ -92,10 +92,10 @@ async fn serve<H: Host>(host: H, store: u16, seen: Arc<Seen>, ended: Rc<Cell<boo
                             }
                         }
                     }
-                    seen.backlog.fetch_max(host.backlog_bytes(conn) as u64, Ordering::SeqCst);
+                    counters.backlog.fetch_max(host.backlog_bytes(conn) as u64, Ordering::SeqCst);
                 }
                 NetEvent::Closed { conn } => {
-                    seen.closed.fetch_add(1, Ordering::SeqCst);
+                    counters.closed.fetch_add(1, Ordering::SeqCst);
                     decoders.remove(&conn);
                 }
             }
@@ -103,7 +103,7 @@ async fn serve<H: Host>(host: H, store: u16, seen: Arc<Seen>, ended: Rc<Cell<boo
     }
 }
 
-fn answer<H: Host>(host: &H, conn: ConnId, message: Message) {
+fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
     let number = || u32::from_le_bytes(message.body[..4].try_into().unwrap()) as usize;
     let (kind, body) = match message.kind {
         Kind::Read => (Kind::ReadReply, message.body.to_vec()),
@@ -125,23 +125,29 @@ fn answer<H: Host>(host: &H, conn: ConnId, message: Message) {
 }
 
 /// A running core with echoes on it.
-pub struct Core {
-    pub seen: Arc<Seen>,
+pub struct TestCore {
+    pub counters: Arc<Counters>,
     pub addresses: Vec<SocketAddr>,
-    pub mail: Mailbox<ToCore>,
+    pub mailbox: Mailbox<CoreMessage>,
     thread: Option<JoinHandle<()>>,
     _dir: tempfile::TempDir,
-    _ended: tokio::sync::mpsc::UnboundedReceiver<Ended>,
+    _exit_rx: tokio::sync::mpsc::UnboundedReceiver<StoreExit>,
 }
 
-impl Core {
-    pub fn start(kind: HostKind, stores: u16, limits: Limits) -> Core {
+impl TestCore {
+    pub fn start(kind: HostKind, stores: u16, limits: ConnLimits) -> TestCore {
         let echo = Echo::default();
-        Core::with(kind, stores, limits, echo.0.clone(), echo)
+        TestCore::with_factory(kind, stores, limits, echo.0.clone(), echo)
     }
 
     /// A core with other tenants, which note what they do in `seen`.
-    pub fn with<T: Tenant>(kind: HostKind, stores: u16, limits: Limits, seen: Arc<Seen>, tenant: T) -> Core {
+    pub fn with_factory<T: StoreFactory>(
+        kind: HostKind,
+        stores: u16,
+        limits: ConnLimits,
+        counters: Arc<Counters>,
+        factory: T,
+    ) -> TestCore {
         let dir = tempfile::tempdir().unwrap();
         let mut listeners = Vec::new();
         let mut addresses = Vec::new();
@@ -151,30 +157,30 @@ impl Core {
             addresses.push(listener.local_addr().unwrap());
             listeners.push((store, listener));
         }
-        let mail = Mailbox::default();
+        let mailbox = Mailbox::default();
         let core = CoreConfig {
             number: 0,
             cpu: None,
             spin: Duration::ZERO,
             data_dir: dir.path().to_owned(),
             stores: listeners,
-            mail: mail.clone(),
+            mailbox: mailbox.clone(),
             limits,
-            ring_bytes: 1 << 20,
+            memlock_bytes: 1 << 20,
         };
-        let (report, ended) = tokio::sync::mpsc::unbounded_channel();
-        let thread = host::start(kind, core, tenant, report).unwrap();
-        Core { seen, addresses, mail, thread: Some(thread), _dir: dir, _ended: ended }
+        let (exit_tx, ended) = tokio::sync::mpsc::unbounded_channel();
+        let thread = host::start(kind, core, factory, exit_tx).unwrap();
+        TestCore { counters, addresses, mailbox, thread: Some(thread), _dir: dir, _exit_rx: ended }
     }
 
     pub fn wait_closed(&self, n: u64) {
-        wait_until(|| self.seen.closed.load(Ordering::SeqCst) >= n);
+        wait_until(|| self.counters.closed.load(Ordering::SeqCst) >= n);
     }
 }
 
-impl Drop for Core {
+impl Drop for TestCore {
     fn drop(&mut self) {
-        self.mail.post(ToCore::Shutdown);
+        self.mailbox.post(CoreMessage::Shutdown);
         let ended = self.thread.take().map(JoinHandle::join);
         if !std::thread::panicking() {
             ended.unwrap().unwrap();
@@ -206,7 +212,7 @@ pub struct Client {
 
 impl Client {
     /// Connects and says nothing.
-    pub fn silent(to: SocketAddr) -> Client {
+    pub fn without_hello(to: SocketAddr) -> Client {
         let socket = TcpStream::connect(to).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         socket.set_nodelay(true).unwrap();
@@ -214,21 +220,21 @@ impl Client {
     }
 
     /// Connects, says hello; gives the answer.
-    pub fn greet(to: SocketAddr, role: Role) -> (Client, Hello) {
-        let mut client = Client::silent(to);
+    pub fn handshake(to: SocketAddr, role: Role) -> (Client, Hello) {
+        let mut client = Client::without_hello(to);
         client.socket.write_all(&hello(role).encode()).unwrap();
-        let answer = client.hello();
-        (client, answer)
+        let reply = client.read_hello();
+        (client, reply)
     }
 
     /// A welcome client.
     pub fn connect(to: SocketAddr) -> Client {
-        let (client, answer) = Client::greet(to, Role::Client);
-        assert_eq!(answer.answer, Answer::Welcome);
+        let (client, reply) = Client::handshake(to, Role::Client);
+        assert_eq!(reply.status, HandshakeStatus::Accepted);
         client
     }
 
-    pub fn hello(&mut self) -> Hello {
+    pub fn read_hello(&mut self) -> Hello {
         let mut bytes = [0; HELLO_BYTES];
         self.socket.read_exact(&mut bytes).unwrap();
         Hello::decode(&bytes).unwrap()
@@ -259,8 +265,8 @@ impl Client {
 
     pub fn echo(&mut self, id: u64, body: &[u8]) {
         self.send(Kind::Read, id, body).unwrap();
-        let back = self.receive().unwrap();
-        assert_eq!((back.kind, back.id, &back.body[..]), (Kind::ReadReply, id, body));
+        let reply = self.receive().unwrap();
+        assert_eq!((reply.kind, reply.id, &reply.body[..]), (Kind::ReadReply, id, body));
     }
 
     /// Whether the other side closes or resets.

@@ -7,39 +7,39 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 /// One alarm for each replica, by its slot.
-pub(super) struct Alarms {
+pub(super) struct TickTimers {
     queue: BinaryHeap<Reverse<(u64, usize)>>,
     /// For when each is set; entries of the queue that say something else are old.
-    set_ns: Vec<u64>,
+    armed_ns: Vec<u64>,
 }
 
-impl Alarms {
+impl TickTimers {
     /// Set for the deadline of each replica.
-    pub(super) fn new(due_ns: impl ExactSizeIterator<Item = u64>) -> Alarms {
-        let mut alarms = Alarms { queue: BinaryHeap::new(), set_ns: vec![u64::MAX; due_ns.len()] };
-        due_ns.enumerate().for_each(|(slot, due_ns)| alarms.set(slot, due_ns));
-        alarms
+    pub(super) fn new(due_ns: impl ExactSizeIterator<Item = u64>) -> TickTimers {
+        let mut timers = TickTimers { queue: BinaryHeap::new(), armed_ns: vec![u64::MAX; due_ns.len()] };
+        due_ns.enumerate().for_each(|(slot, due_ns)| timers.set(slot, due_ns));
+        timers
     }
 
     /// The replica's deadline is `due_ns` now.
     pub(super) fn set(&mut self, slot: usize, due_ns: u64) {
-        if due_ns < self.set_ns[slot] {
-            self.set_ns[slot] = due_ns;
+        if due_ns < self.armed_ns[slot] {
+            self.armed_ns[slot] = due_ns;
             self.queue.push(Reverse((due_ns, slot)));
         }
     }
 
     /// The earliest deadline, and whose it is. `due_ns` says what a replica's deadline is now.
-    pub(super) fn first(&mut self, due_ns: impl Fn(usize) -> u64) -> Option<(u64, usize)> {
+    pub(super) fn earliest(&mut self, due_ns: impl Fn(usize) -> u64) -> Option<(u64, usize)> {
         while let Some(&Reverse((at, slot))) = self.queue.peek() {
-            let old = at != self.set_ns[slot];
-            let due = if old { at } else { due_ns(slot) };
-            if !old && due <= at {
+            let stale = at != self.armed_ns[slot];
+            let due = if stale { at } else { due_ns(slot) };
+            if !stale && due <= at {
                 return Some((at, slot));
             }
             self.queue.pop();
-            if !old {
-                self.set_ns[slot] = u64::MAX;
+            if !stale {
+                self.armed_ns[slot] = u64::MAX;
                 self.set(slot, due);
             }
         }
@@ -47,10 +47,10 @@ impl Alarms {
     }
 
     /// As [`Alarms::first`], when it is due by `now_ns`. Its alarm is off then, until it is set again.
-    pub(super) fn take(&mut self, now_ns: u64, due_ns: impl Fn(usize) -> u64) -> Option<usize> {
-        let (_, slot) = self.first(due_ns).filter(|(at, _)| *at <= now_ns)?;
+    pub(super) fn pop_due(&mut self, now_ns: u64, due_ns: impl Fn(usize) -> u64) -> Option<usize> {
+        let (_, slot) = self.earliest(due_ns).filter(|(at, _)| *at <= now_ns)?;
         self.queue.pop();
-        self.set_ns[slot] = u64::MAX;
+        self.armed_ns[slot] = u64::MAX;
         Some(slot)
     }
 }
@@ -60,26 +60,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earliest_comes_first_wherever_deadlines_move() {
+    fn earliest_deadline_fires_first_after_deadlines_change() {
         let mut due = [30, 10, u64::MAX];
-        let mut alarms = Alarms::new(due.into_iter());
-        assert_eq!(alarms.first(|slot| due[slot]), Some((10, 1)));
+        let mut timers = TickTimers::new(due.into_iter());
+        assert_eq!(timers.earliest(|slot| due[slot]), Some((10, 1)));
         due[1] = 50;
-        assert_eq!(alarms.first(|slot| due[slot]), Some((30, 0)), "moved back without a word");
+        assert_eq!(timers.earliest(|slot| due[slot]), Some((30, 0)), "moved back without a word");
         due[2] = 20;
-        alarms.set(2, 20);
-        assert_eq!(alarms.take(19, |slot| due[slot]), None);
-        assert_eq!(alarms.take(60, |slot| due[slot]), Some(2));
-        assert_eq!(alarms.take(60, |slot| due[slot]), Some(0));
-        assert_eq!(alarms.take(60, |slot| due[slot]), Some(1));
-        assert_eq!(alarms.take(60, |slot| due[slot]), None, "off until set again");
-        alarms.set(1, 50);
-        alarms.set(1, 40);
+        timers.set(2, 20);
+        assert_eq!(timers.pop_due(19, |slot| due[slot]), None);
+        assert_eq!(timers.pop_due(60, |slot| due[slot]), Some(2));
+        assert_eq!(timers.pop_due(60, |slot| due[slot]), Some(0));
+        assert_eq!(timers.pop_due(60, |slot| due[slot]), Some(1));
+        assert_eq!(timers.pop_due(60, |slot| due[slot]), None, "off until set again");
+        timers.set(1, 50);
+        timers.set(1, 40);
         due[1] = 40;
-        assert_eq!(alarms.take(60, |slot| due[slot]), Some(1));
-        assert_eq!(alarms.first(|slot| due[slot]), None, "the earlier alarm replaced the later one");
-        alarms.set(0, 5);
+        assert_eq!(timers.pop_due(60, |slot| due[slot]), Some(1));
+        assert_eq!(timers.earliest(|slot| due[slot]), None, "the earlier alarm replaced the later one");
+        timers.set(0, 5);
         due[0] = u64::MAX;
-        assert_eq!(alarms.first(|slot| due[slot]), None, "never");
+        assert_eq!(timers.earliest(|slot| due[slot]), None, "never");
     }
 }

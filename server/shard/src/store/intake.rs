@@ -8,65 +8,65 @@ use ringkv_wire::ids::Now;
 use std::collections::VecDeque;
 
 /// No more than so many turns' worth waits: turns are as long as they must be then, and clients feel it, who wait for answers.
-const TURNS_MAX: usize = 256;
+const BACKLOG_ITERATIONS_MAX: usize = 256;
 
 /// What clients sent and the store has not looked at yet.
 #[derive(Default)]
-pub(super) struct Intake {
+pub(super) struct Ingress {
     /// Empty between turns: its memory is used again.
-    pub(super) fresh: Vec<NetEvent>,
+    pub(super) scratch: Vec<NetEvent>,
     /// Oldest first.
-    waiting: VecDeque<NetEvent>,
+    deferred: VecDeque<NetEvent>,
     bytes: usize,
 }
 
-impl Intake {
+impl Ingress {
     /// Whether the next turn is due at once.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.deferred.is_empty()
     }
 
-    fn put(&mut self, event: NetEvent) {
-        self.bytes += weight(&event);
-        self.waiting.push_back(event);
+    fn push(&mut self, event: NetEvent) {
+        self.bytes += event_cost(&event);
+        self.deferred.push_back(event);
     }
 
-    fn next(&mut self) -> Option<NetEvent> {
-        let event = self.waiting.pop_front()?;
-        self.bytes -= weight(&event);
+    fn pop(&mut self) -> Option<NetEvent> {
+        let event = self.deferred.pop_front()?;
+        self.bytes -= event_cost(&event);
         Some(event)
     }
 }
 
 /// Its bytes; one for an event without any, which takes its time too.
-fn weight(event: &NetEvent) -> usize {
+fn event_cost(event: &NetEvent) -> usize {
     if let NetEvent::Received { bytes, .. } = event { bytes.len().max(1) } else { 1 }
 }
 
 impl<H: Host> Store<H> {
     /// Looks at these events, or leaves some of them to the next turns.
-    pub(super) fn take_in(&mut self, now: Now, events: &mut Vec<NetEvent>) {
-        let turn_bytes = self.config.budgets.turn_bytes;
-        if self.intake.is_empty() && events.iter().map(weight).sum::<usize>() <= turn_bytes {
-            return events.drain(..).for_each(|event| self.net_event(now, event));
+    pub(super) fn process_net_events(&mut self, now: Now, events: &mut Vec<NetEvent>) {
+        let budget_bytes = self.config.limits.ingress_bytes;
+        if self.ingress.is_empty() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes {
+            return events.drain(..).for_each(|event| self.on_net_event(now, event));
         }
         for event in events.drain(..) {
-            if self.is_of_peer(&event) {
-                self.net_event(now, event);
+            if self.is_peer_event(&event) {
+                self.on_net_event(now, event);
             } else {
-                self.intake.put(event);
+                self.ingress.push(event);
             }
         }
-        let left = self.intake.bytes.saturating_sub(turn_bytes).min(turn_bytes * TURNS_MAX);
-        while self.intake.bytes > left {
-            let Some(event) = self.intake.next() else { return };
-            self.net_event(now, event);
+        let left = self.ingress.bytes.saturating_sub(budget_bytes).min(budget_bytes * BACKLOG_ITERATIONS_MAX);
+        while self.ingress.bytes > left {
+            let Some(event) = self.ingress.pop() else { return };
+            self.on_net_event(now, event);
         }
-        self.counters.put_off += u64::from(!self.intake.is_empty());
+        self.counters.ingress_deferred += u64::from(!self.ingress.is_empty());
     }
 
     /// Of a connection that is not known yet the first event is still waiting, or it is the one that tells of it.
-    fn is_of_peer(&mut self, event: &NetEvent) -> bool {
+    fn is_peer_event(&mut self, event: &NetEvent) -> bool {
         match event {
             NetEvent::Opened { hello, inbound, .. } => !inbound || hello.role == Role::Store,
             NetEvent::Received { conn, .. } | NetEvent::Closed { conn } => {

@@ -1,9 +1,9 @@
 //! What runs beside the loop: flush, merge, care of the log, balance of leadership.
 
-use super::rota::Rota;
-use super::{Done, MAINTAIN_IDLE_NS, MAINTAIN_NS, Store};
+use super::rota::FlushSchedule;
+use super::{Store, TaskResult, WAL_MAINTENANCE_IDLE_NS, WAL_MAINTENANCE_NS};
 use crate::host::Host;
-use crate::replica::{Replica, seal_sessions};
+use crate::replica::{Replica, session_records};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, Role};
 use ringkv_storage::error::StorageError;
@@ -14,37 +14,37 @@ use std::cmp::Reverse;
 /// Flushes of one store that may run at once.
 const FLUSHES_MAX: usize = 2;
 /// A leadership is not handed on again before this, ns.
-const TRANSFER_PAUSE_NS: u64 = 10_000_000_000;
+const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
 /// One that comes back so soon was not taken, ns: it is offered half as often then.
-const TRANSFER_REFUSED_NS: u64 = 5_000_000_000;
+const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 /// A failed flush is tried again after this, ns.
-const RETRY_NS: u64 = 1_000_000_000;
+const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 /// A failed merge is tried again after this, ns.
-const MERGE_RETRY_NS: u64 = 60_000_000_000;
+const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
 /// A tree that was not flushed for so long is merged wholly, ns: space that nobody needs.
-const SETTLE_NS: u64 = 30_000_000_000;
+const FULL_COMPACTION_IDLE_NS: u64 = 30_000_000_000;
 /// Ticks of one shard are at least this far apart, ns.
-const TICK_NS: u64 = 100_000_000;
+const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 
 impl<H: Host> Store<H> {
-    pub(super) fn maintain(&mut self, now: Now) {
-        if self.maintaining || now.boot_ns < self.next_maintain_ns {
+    pub(super) fn maintain_wal(&mut self, now: Now) {
+        if self.maintaining_wal || now.boot_ns < self.next_maintain_ns {
             return;
         }
-        if !self.log.wants_care() {
-            return self.cared(now, MAINTAIN_NS, false);
+        if !self.wal.needs_maintenance() {
+            return self.after_wal_maintenance(now, WAL_MAINTENANCE_NS, false);
         }
-        (self.maintaining, self.next_maintain_ns) = (true, u64::MAX);
-        let care = self.log.maintain();
+        (self.maintaining_wal, self.next_maintain_ns) = (true, u64::MAX);
+        let maintenance = self.wal.maintain();
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
-            let result = care.await;
-            mailbox.post(Done::Maintained { result });
+            let result = maintenance.await;
+            mailbox.post(TaskResult::WalMaintained { result });
         });
     }
 
-    pub(super) fn maintained(&mut self, now: Now, result: Result<(), StorageError>) {
-        self.maintaining = false;
+    pub(super) fn on_wal_maintained(&mut self, now: Now, result: Result<(), StorageError>) {
+        self.maintaining_wal = false;
         // By a record of the log's own: a quiet store would seem sound until its next commit.
         if let Err(error @ StorageError::Poisoned { .. }) = result {
             return self.fail(now, error);
@@ -52,49 +52,49 @@ impl<H: Host> Store<H> {
         if let Err(error) = &result {
             tracing::warn!(store = %self.config.id, %error, "the log's next segment cannot be prepared");
         }
-        let pause_ns = if result.is_ok() { MAINTAIN_NS } else { 20 * MAINTAIN_NS };
-        self.cared(now, pause_ns, self.log.wants_care());
+        let pause_ns = if result.is_ok() { WAL_MAINTENANCE_NS } else { 20 * WAL_MAINTENANCE_NS };
+        self.after_wal_maintenance(now, pause_ns, self.wal.needs_maintenance());
     }
 
     /// The log grew, or holds less that is needed: it may want care.
-    pub(super) fn log_changed(&mut self) {
-        if !self.maintaining {
+    pub(super) fn on_wal_changed(&mut self) {
+        if !self.maintaining_wal {
             self.next_maintain_ns = self.next_maintain_ns.min(self.maintain_from_ns);
         }
     }
 
     /// What follows from the log's state after it was looked after; again not before `pause_ns`, and then if it wants `more`.
-    fn cared(&mut self, now: Now, pause_ns: u64, more: bool) {
+    fn after_wal_maintenance(&mut self, now: Now, pause_ns: u64, more: bool) {
         self.maintain_from_ns = now.boot_ns + pause_ns;
-        let wait = if more { pause_ns } else { MAINTAIN_IDLE_NS };
+        let wait = if more { pause_ns } else { WAL_MAINTENANCE_IDLE_NS };
         self.next_maintain_ns = now.boot_ns + wait;
-        self.note_disk_full();
-        self.keep_log_for_followers(now);
-        self.flush_for_log(now);
-        self.start_merges(now);
+        self.update_disk_full();
+        self.retain_wal_for_followers(now);
+        self.flush_for_wal(now);
+        self.start_compaction(now);
         for slot in 0..self.replicas.len() {
-            let first = self.log.first_index(self.replicas[slot].shard);
-            let (floor, _) = self.replicas[slot].raft.floor();
-            if first > floor + 1 {
-                self.step(slot, now, Input::Reclaimed { index: first - 1 });
+            let first = self.wal.first_index(self.replicas[slot].shard);
+            let (compacted, _) = self.replicas[slot].raft.compacted();
+            if first > compacted + 1 {
+                self.step(slot, now, Input::LogCompacted { index: first - 1 });
             }
         }
     }
 
     /// Asked anew in each turn: what is taken in after the news would have to fit into what is left.
-    pub(super) fn note_disk_full(&mut self) {
-        let full = self.log.full();
+    pub(super) fn update_disk_full(&mut self) {
+        let full = self.wal.is_full();
         self.counters.disk_full += u64::from(full && !self.disk_full);
-        self.counters.disk_freed += u64::from(!full && self.disk_full);
+        self.counters.disk_full_cleared += u64::from(!full && self.disk_full);
         self.disk_full = full;
     }
 
     /// Flushes the largest memtable when all of them together are over their budget.
     pub(super) fn flush_for_memory(&mut self, now: Now) {
-        if self.engine.memtable_bytes() <= self.config.budgets.memtable_bytes || !self.may_flush() {
+        if self.engine.memtable_bytes() <= self.config.limits.memtable_bytes || !self.has_flush_slot() {
             return;
         }
-        let eligible = (0..self.replicas.len()).filter(|&slot| self.flushable(now, slot));
+        let eligible = (0..self.replicas.len()).filter(|&slot| self.is_flushable(now, slot));
         let largest = eligible.max_by_key(|&slot| self.replicas[slot].tree.memtable_bytes());
         if let Some(slot) = largest {
             self.flush(slot);
@@ -102,30 +102,34 @@ impl<H: Host> Store<H> {
     }
 
     /// Flushes what keeps old log segments from being reused; before it comes to that, the tree whose turn it is.
-    fn flush_for_log(&mut self, now: Now) {
-        let keep = self.config.budgets.log_keep_bytes;
-        let pressing = self.log.pins_beyond(keep);
-        let pressed = !pressing.is_empty();
-        for (shard, index) in pressing {
-            self.hurry_jobs();
+    fn flush_for_wal(&mut self, now: Now) {
+        let retention = self.config.limits.wal_retention_bytes;
+        let overdue = self.wal.unflushed_beyond(retention);
+        let any_overdue = !overdue.is_empty();
+        for (shard, index) in overdue {
+            self.boost_background();
             if !self.flush_up_to(now, shard, index) {
-                self.carry(shard, index);
+                self.rewrite_unapplied_entries(shard, index);
             }
         }
-        let Some(rota) = Rota::new(keep, self.config.budgets.segment_bytes, self.replicas.len()) else { return };
-        let (end, mut pins) = (self.log.position(), self.log.pins());
+        let Some(schedule) = FlushSchedule::new(retention, self.config.limits.segment_bytes, self.replicas.len())
+        else {
+            return;
+        };
+        let (end, mut pins) = (self.wal.position(), self.wal.oldest_unflushed());
         // No haste, and no flush of another tree, helps one that waits for a majority or for tables.
         pins.retain(|pin| {
-            self.slot(pin.shard).is_some_and(|slot| self.replicas[slot].flushing || self.frees(now, slot, pin.index))
+            self.slot(pin.shard)
+                .is_some_and(|slot| self.replicas[slot].flushing || self.flush_would_release(now, slot, pin.index))
         });
         let ages: Vec<u64> = pins.iter().map(|pin| end.saturating_sub(pin.position)).collect();
-        self.leisure.lateness = rota.lateness(&ages);
-        let is_free = !pressed && self.replicas.iter().all(|replica| !replica.flushing);
-        if !is_free || !rota.is_due(&ages, end.saturating_sub(self.flush_position)) {
+        self.cpu_throttle.flush_lag = schedule.flush_lag(&ages);
+        let is_idle = !any_overdue && self.replicas.iter().all(|replica| !replica.flushing);
+        if !is_idle || !schedule.is_due(&ages, end.saturating_sub(self.flush_position)) {
             return;
         }
         for (pin, age) in pins.iter().zip(ages) {
-            if age < rota.least_bytes || self.flush_up_to(now, pin.shard, pin.index) {
+            if age < schedule.min_age_bytes || self.flush_up_to(now, pin.shard, pin.index) {
                 return;
             }
         }
@@ -133,151 +137,164 @@ impl<H: Host> Store<H> {
 
     /// What is not applied is not flushed either, for as long as a majority is missing: the log takes it along, else it would keep all that
     /// other shards write meanwhile.
-    fn carry(&self, shard: ShardId, index: u64) {
+    fn rewrite_unapplied_entries(&self, shard: ShardId, index: u64) {
         let Some(replica) = self.slot(shard).map(|slot| &self.replicas[slot]) else { return };
         let (last, raft) = (replica.raft.last_index(), &replica.raft);
-        let behind = replica.applied + 1..=last;
+        let unapplied = replica.applied + 1..=last;
         if let Some(term) =
-            raft.term_at(last).filter(|_| behind.contains(&index) && raft.entry(*behind.start()).is_some())
+            raft.term_at(last).filter(|_| unapplied.contains(&index) && raft.entry(*unapplied.start()).is_some())
         {
-            self.log.carry(shard, (last, term), || behind.filter_map(|index| raft.entry(index).cloned()).collect());
+            self.wal.rewrite_entries(shard, (last, term), || {
+                unapplied.filter_map(|index| raft.entry(index).cloned()).collect()
+            });
         }
     }
 
     /// Flushes a tree that holds an entry, if it may be; whether it does.
     fn flush_up_to(&mut self, now: Now, shard: ShardId, index: u64) -> bool {
         let Some(slot) = self.slot(shard) else { return false };
-        let may = self.frees(now, slot, index) && self.may_flush();
-        if may {
+        let allowed = self.flush_would_release(now, slot, index) && self.has_flush_slot();
+        if allowed {
             self.flush(slot);
         }
-        may
+        allowed
     }
 
     /// Whether a tree can be flushed now, so that the log needs this entry no more.
-    fn frees(&self, now: Now, slot: usize, index: u64) -> bool {
+    fn flush_would_release(&self, now: Now, slot: usize, index: u64) -> bool {
         let replica = &self.replicas[slot];
         // Of a tree that awaits tables the log keeps what is flushed: to do it again would give nothing back.
         let holds = replica.applied >= index && replica.tree.flushed().is_none_or(|at| at.index < index);
-        holds && self.flushable(now, slot)
+        holds && self.is_flushable(now, slot)
     }
 
-    pub(super) fn may_flush(&self) -> bool {
+    pub(super) fn has_flush_slot(&self) -> bool {
         self.replicas.iter().filter(|r| r.flushing).count() < FLUSHES_MAX
     }
 
-    pub(super) fn flushable(&self, now: Now, slot: usize) -> bool {
+    pub(super) fn is_flushable(&self, now: Now, slot: usize) -> bool {
         let replica = &self.replicas[slot];
-        let news = replica.tree.flushed().is_none_or(|at| at.index < replica.applied);
+        let has_unflushed = replica.tree.flushed().is_none_or(|at| at.index < replica.applied);
         // One that only redoes what its new tables lack may need the room.
-        let replaced = replica.repair.held && (replica.repair.unknown || replica.repair.is_damaged());
-        !replica.flushing && !replica.installing && !replaced && news && now.boot_ns >= replica.flush_from_ns
+        let replaced = replica.repair.apply_paused && (replica.repair.state_lost || replica.repair.is_corrupt());
+        !replica.flushing && !replica.installing && !replaced && has_unflushed && now.boot_ns >= replica.flush_from_ns
     }
 
     /// Freezes the memtable now and writes it once the log holds durably what is in it: a tree ahead of its log would look
     /// like an installed snapshot.
     pub(super) fn flush(&mut self, slot: usize) {
-        let is_alone = !self.has_peers(slot);
-        self.flush_position = self.log.position();
+        let is_sole_replica = !self.has_peers(slot);
+        self.flush_position = self.wal.position();
         let replica = &mut self.replicas[slot];
         replica.flushing = true;
         let (shard, at) = (replica.shard, replica.flush_point());
-        let sealed = seal_sessions(&replica.sessions, is_alone);
+        let records = session_records(&replica.sessions, is_sole_replica);
         let index = at.index;
-        let flush = replica.tree.flush(at, sealed);
+        let flush = replica.tree.flush(at, records);
         let mailbox = self.mailbox.clone();
-        self.after_commits(self.at_leisure(async move {
+        self.after_wal_sync(self.throttled(async move {
             let result = flush.await;
-            mailbox.post(Done::Flushed { shard, index, result });
+            mailbox.post(TaskResult::Flushed { shard, index, result });
         }));
     }
 
-    pub(super) fn flushed(&mut self, now: Now, shard: ShardId, index: u64, result: Result<(), StorageError>) {
+    pub(super) fn on_flushed(&mut self, now: Now, shard: ShardId, index: u64, result: Result<(), StorageError>) {
         let Some(slot) = self.slot(shard) else { return };
         self.replicas[slot].flushing = false;
         match result {
             Ok(()) => {
                 self.counters.flushes += 1;
-                self.replicas[slot].flushed_ns = now.boot_ns;
+                self.replicas[slot].last_flush_ns = now.boot_ns;
                 tracing::debug!(store = %self.config.id, %shard, index, "flushed");
-                self.note_flushed(slot);
-                self.start_merges(now);
+                self.update_flushed_index(slot);
+                self.start_compaction(now);
             }
             Err(error) => {
-                self.replicas[slot].flush_from_ns = now.boot_ns + RETRY_NS;
+                self.replicas[slot].flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 tracing::warn!(store = %self.config.id, %shard, %error, "flush failed; tried again");
             }
         }
     }
 
-    fn start_merges(&mut self, now: Now) {
-        if self.replicas.iter().any(|r| r.merging) || self.disk_full {
+    fn start_compaction(&mut self, now: Now) {
+        if self.replicas.iter().any(|r| r.compacting) || self.disk_full {
             return;
         }
         // A damaged tree is replaced, not merged; alone it merges what it can read.
-        let sound = |r: &Replica<_>| !r.repair.held && (!r.repair.is_damaged() || r.raft.config().1.voters.len() < 2);
+        let intact =
+            |r: &Replica<_>| !r.repair.apply_paused && (!r.repair.is_corrupt() || r.raft.config().1.voters.len() < 2);
         // Tables that a snapshot on its way here has, too, are not fetched, and must stay.
-        let fetches = |r: &Replica<_>| r.installing || self.ships.incoming.contains_key(&r.shard);
-        let may = |r: &Replica<_>| !fetches(r) && sound(r) && now.boot_ns >= r.merge_from_ns;
-        let quiet = |r: &Replica<_>| now.boot_ns.saturating_sub(r.flushed_ns) > SETTLE_NS;
+        let fetches = |r: &Replica<_>| r.installing || self.snapshots.incoming.contains_key(&r.shard);
+        let allowed = |r: &Replica<_>| !fetches(r) && intact(r) && now.boot_ns >= r.compact_from_ns;
+        let idle = |r: &Replica<_>| now.boot_ns.saturating_sub(r.last_flush_ns) > FULL_COMPACTION_IDLE_NS;
         // Whose reads have the most runs to look at: the first of many that write would always be the first else.
-        let wanting = self.replicas.iter().enumerate().filter(|(_, r)| may(r) && r.tree.wants_merge());
-        let busy = wanting.max_by_key(|(slot, r)| (r.tree.run_count(), Reverse(*slot))).map(|(slot, _)| slot);
-        let settles = |r: &Replica<_>| quiet(r) && may(r) && (r.settling || r.tree.wants_settling());
-        let Some(slot) = busy.or_else(|| self.replicas.iter().position(settles)) else { return };
+        let candidates = self.replicas.iter().enumerate().filter(|(_, r)| allowed(r) && r.tree.needs_compaction());
+        let urgent = candidates.max_by_key(|(slot, r)| (r.tree.run_count(), Reverse(*slot))).map(|(slot, _)| slot);
+        let needs_full =
+            |r: &Replica<_>| idle(r) && allowed(r) && (r.compacting_fully || r.tree.needs_full_compaction());
+        let Some(slot) = urgent.or_else(|| self.replicas.iter().position(needs_full)) else { return };
         let replica = &mut self.replicas[slot];
-        (replica.merging, replica.settling) = (true, busy.is_none());
+        (replica.compacting, replica.compacting_fully) = (true, urgent.is_none());
         let (shard, tree, mailbox) = (replica.shard, replica.tree.clone(), self.mailbox.clone());
-        self.host.spawn(self.at_leisure(async move {
+        self.host.spawn(self.throttled(async move {
             // One merge at a time: another tree may need the next more.
-            let merged = if busy.is_some() { tree.merge().await.map(|()| true) } else { tree.settle_once().await };
-            mailbox.post(Done::Merged { shard, merged });
+            let compacted =
+                if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
+            mailbox.post(TaskResult::Compacted { shard, compacted });
         }));
     }
 
     /// `merged`: whether anything was.
-    pub(super) fn merged(&mut self, now: Now, shard: ShardId, merged: Result<bool, StorageError>) {
+    pub(super) fn on_compacted(&mut self, now: Now, shard: ShardId, compacted: Result<bool, StorageError>) {
         let Some(slot) = self.slot(shard) else { return };
-        self.replicas[slot].merging = false;
-        match merged {
+        self.replicas[slot].compacting = false;
+        match compacted {
             Ok(any) => {
-                self.counters.merges += u64::from(any);
-                self.replicas[slot].settling &= any;
+                self.counters.compactions += u64::from(any);
+                self.replicas[slot].compacting_fully &= any;
             }
             Err(error) => {
-                self.replicas[slot].settling = false;
-                self.replicas[slot].merge_from_ns = now.boot_ns + MERGE_RETRY_NS;
+                self.replicas[slot].compacting_fully = false;
+                self.replicas[slot].compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
                 tracing::error!(store = %self.config.id, %shard, %error, "merge failed");
-                self.look_for_damage(now, slot);
+                self.check_corruption(now, slot);
             }
         }
-        self.start_merges(now);
+        self.start_compaction(now);
     }
 
     /// A session table that fills asks for ticks: log time moves on, and what has expired goes.
-    pub(super) fn propose_ticks(&mut self, now: Now) {
+    pub(super) fn propose_time_advances(&mut self, now: Now) {
         for slot in 0..self.replicas.len() {
             let replica = &mut self.replicas[slot];
-            let due = now.boot_ns >= replica.ticked_ns + TICK_NS;
-            if due && !self.disk_full && replica.raft.role() == Role::Leader && replica.sessions.wants_tick() {
-                replica.ticked_ns = now.boot_ns;
+            let due = now.boot_ns >= replica.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
+            if due && !self.disk_full && replica.raft.role() == Role::Leader && replica.sessions.needs_time_advance() {
+                replica.last_time_advance_ns = now.boot_ns;
                 let body_crc = ringkv_wire::checksum(&[]);
-                let token = self.token();
-                self.step(slot, now, Input::Propose { kind: EntryKind::Tick, body: Bytes::new(), body_crc, token });
+                let token = self.new_token();
+                self.step(
+                    slot,
+                    now,
+                    Input::Propose { kind: EntryKind::AdvanceTime, body: Bytes::new(), body_crc, token },
+                );
             }
         }
     }
 
     /// Hands a leadership to the shard's preferred store, when that one is there and has all entries.
-    pub(super) fn balance(&mut self, now: Now) {
+    pub(super) fn balance_leaders(&mut self, now: Now) {
         let me = self.config.id;
         for slot in 0..self.replicas.len() {
             let replica = &self.replicas[slot];
-            let preferred = replica.preferred;
-            let rested =
-                now.boot_ns.saturating_sub(replica.transferred_ns) > TRANSFER_PAUSE_NS << replica.refusals.min(6);
-            let sick = self.ships.sick.contains_key(&(replica.shard, preferred));
-            if preferred == me || replica.raft.role() != Role::Leader || !rested || sick || !self.links.is_up(preferred)
+            let preferred = replica.preferred_leader;
+            let cooled_down = now.boot_ns.saturating_sub(replica.last_transfer_ns)
+                > TRANSFER_COOLDOWN_NS << replica.failed_transfers.min(6);
+            let corrupt = self.snapshots.corrupt_peers.contains_key(&(replica.shard, preferred));
+            if preferred == me
+                || replica.raft.role() != Role::Leader
+                || !cooled_down
+                || corrupt
+                || !self.links.is_up(preferred)
             {
                 continue;
             }
@@ -285,11 +302,12 @@ impl<H: Host> Store<H> {
             if status.peers.iter().any(|p| p.store == preferred && p.matched == status.last_index) {
                 let replica = &mut self.replicas[slot];
                 let led_ns = replica.raft.leader_since_ns().unwrap_or_default();
-                let came_back = (1..TRANSFER_REFUSED_NS).contains(&led_ns.saturating_sub(replica.transferred_ns));
-                let is_refused = replica.transferred_ns > 0 && came_back;
-                replica.refusals = if is_refused { replica.refusals + 1 } else { 0 };
-                replica.transferred_ns = now.boot_ns;
-                self.step(slot, now, Input::Transfer { to: Some(preferred) });
+                let came_back =
+                    (1..TRANSFER_FAILED_WINDOW_NS).contains(&led_ns.saturating_sub(replica.last_transfer_ns));
+                let has_failed = replica.last_transfer_ns > 0 && came_back;
+                replica.failed_transfers = if has_failed { replica.failed_transfers + 1 } else { 0 };
+                replica.last_transfer_ns = now.boot_ns;
+                self.step(slot, now, Input::TransferLeader { to: Some(preferred) });
                 return;
             }
         }

@@ -18,18 +18,18 @@ const STEP_NS: u64 = 10_000;
 /// No sleep is longer, ns: a step that took long may have lost the processor meanwhile.
 const SLEEP_MAX_NS: u64 = 5_000_000;
 /// Jobs hurry for so long after somebody waited for one, ns: who still does says so again.
-const HURRY_NS: u64 = 500_000_000;
+const BOOST_NS: u64 = 500_000_000;
 /// A store that has neither read nor logged for so long has nothing better to do, ns.
 const IDLE_NS: u64 = 100_000_000;
 
 /// When the jobs of a store may work. They go on without sleep when it is dropped.
 #[derive(Default)]
-pub(super) struct Leisure {
+pub(super) struct CpuThrottle {
     shared: Rc<Shared>,
     /// Jobs do not sleep before this, boot ns.
-    hurried_until_ns: u64,
+    boosted_until_ns: u64,
     /// How far flushes were behind the log when it was last cared for: see [`super::rota`].
-    pub(super) lateness: f64,
+    pub(super) flush_lag: f64,
 }
 
 #[derive(Default)]
@@ -37,24 +37,24 @@ struct Shared {
     /// How long a job sleeps, as a multiple of how long it worked.
     sleep_factor: Cell<f64>,
     /// Who sleeps, and until when, boot ns.
-    asleep: RefCell<Vec<(u64, Waker)>>,
+    sleepers: RefCell<Vec<(u64, Waker)>>,
 }
 
-impl Leisure {
+impl CpuThrottle {
     /// When the next job is to be woken, boot ns.
-    pub(super) fn next_ns(&self) -> u64 {
-        self.shared.asleep.borrow().iter().map(|(until_ns, _)| *until_ns).min().unwrap_or(u64::MAX)
+    pub(super) fn next_deadline_ns(&self) -> u64 {
+        self.shared.sleepers.borrow().iter().map(|(until_ns, _)| *until_ns).min().unwrap_or(u64::MAX)
     }
 
     /// Each job has such a `part` of the time from now on, above 0 and at most 1. Wakes those whose time has come.
-    fn allow(&self, now_ns: u64, part: f64) {
-        self.shared.sleep_factor.set(1.0 / part - 1.0);
-        let mut asleep = self.shared.asleep.borrow_mut();
-        asleep.extract_if(.., |(until_ns, _)| part >= 1.0 || *until_ns <= now_ns).for_each(|(_, job)| job.wake());
+    fn set_share(&self, now_ns: u64, share: f64) {
+        self.shared.sleep_factor.set(1.0 / share - 1.0);
+        let mut sleepers = self.shared.sleepers.borrow_mut();
+        sleepers.extract_if(.., |(until_ns, _)| share >= 1.0 || *until_ns <= now_ns).for_each(|(_, job)| job.wake());
     }
 
     /// `job`, with sleeps. `sleeps` is told of each: [`Leisure::next_ns`] has changed.
-    fn slow<J, N, S>(&self, job: J, now_ns: N, sleeps: S) -> impl Future<Output = ()> + use<J, N, S>
+    fn wrap<J, N, S>(&self, job: J, now_ns: N, on_sleep: S) -> impl Future<Output = ()> + use<J, N, S>
     where
         J: Future<Output = ()>,
         N: Fn() -> u64,
@@ -66,53 +66,53 @@ impl Leisure {
             poll_fn(|cx| {
                 let (began_ns, factor) = (now_ns(), shared.sleep_factor.get());
                 if began_ns < until_ns && factor > 0.0 {
-                    shared.asleep.borrow_mut().push((until_ns, cx.waker().clone()));
-                    sleeps();
+                    shared.sleepers.borrow_mut().push((until_ns, cx.waker().clone()));
+                    on_sleep();
                     return Poll::Pending;
                 }
-                let stepped = job.as_mut().poll(cx);
+                let result = job.as_mut().poll(cx);
                 let ended_ns = now_ns();
                 worked_ns += ended_ns.saturating_sub(began_ns).max(STEP_NS);
                 if worked_ns >= SLICE_NS {
                     until_ns = ended_ns + ((std::mem::take(&mut worked_ns) as f64 * factor) as u64).min(SLEEP_MAX_NS);
                 }
-                stepped
+                result
             })
             .await;
         }
     }
 }
 
-impl Drop for Leisure {
+impl Drop for CpuThrottle {
     fn drop(&mut self) {
-        self.allow(0, 1.0);
+        self.set_share(0, 1.0);
     }
 }
 
 impl<H: Host> Store<H> {
     /// `job`, at the pace that this store allows.
-    pub(super) fn at_leisure<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
+    pub(super) fn throttled<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
         let (clock, host) = (self.host.clone(), self.host.clone());
-        self.leisure.slow(job, move || clock.now().boot_ns, move || host.wake())
+        self.cpu_throttle.wrap(job, move || clock.now().boot_ns, move || host.wake())
     }
 
     /// The log or a peer waits for a flush.
-    pub(super) fn hurry_jobs(&mut self) {
-        self.leisure.hurried_until_ns = self.turn_began.boot_ns + HURRY_NS;
+    pub(super) fn boost_background(&mut self) {
+        self.cpu_throttle.boosted_until_ns = self.iteration_start.boot_ns + BOOST_NS;
     }
 
     /// Ends a turn: jobs have all the time there is when they are waited for, or nobody else needs it.
-    pub(super) fn allow_jobs(&self) {
-        let now_ns = self.turn_began.boot_ns;
+    pub(super) fn update_cpu_share(&self) {
+        let now_ns = self.iteration_start.boot_ns;
         // A snapshot is not installed before the old tree's jobs have ended, and its sender does not wait for long.
-        let is_waited_for = !self.ships.incoming.is_empty()
-            || now_ns < self.leisure.hurried_until_ns
+        let is_urgent = !self.snapshots.incoming.is_empty()
+            || now_ns < self.cpu_throttle.boosted_until_ns
             || self.disk_full
             || self.stop_by_ns.is_some();
-        let is_idle = now_ns > self.rest.served_ns + IDLE_NS;
-        self.leisure.allow(
+        let is_idle = now_ns > self.batch_delay.last_active_ns + IDLE_NS;
+        self.cpu_throttle.set_share(
             now_ns,
-            if is_waited_for || is_idle { 1.0 } else { self.engine.part_for_jobs(self.leisure.lateness) },
+            if is_urgent || is_idle { 1.0 } else { self.engine.background_cpu_share(self.cpu_throttle.flush_lag) },
         );
     }
 }
@@ -134,26 +134,26 @@ mod tests {
 
     /// When a job of 100 steps of `step_us` ends, ms. The store has a turn when the job says that it sleeps and when it is due, and allows
     /// what `part` says at that time, ms; none: the store is gone.
-    fn ends_ms(step_us: u64, part: impl Fn(u64) -> Option<f64>) -> u64 {
-        let (clock, told, mut steps) = (Cell::new(0), Cell::new(false), 0);
+    fn finish_time_ms(step_us: u64, share: impl Fn(u64) -> Option<f64>) -> u64 {
+        let (clock, notified, mut steps) = (Cell::new(0), Cell::new(false), 0);
         let job = poll_fn(|cx| {
             clock.set(clock.get() + step_us * 1_000);
             steps += 1;
             cx.waker().wake_by_ref();
             if steps < 100 { Poll::Pending } else { Poll::Ready(()) }
         });
-        let mut leisure = Leisure::default();
-        let mut job = pin!(leisure.slow(job, || clock.get(), || told.set(true)));
+        let mut throttle = CpuThrottle::default();
+        let mut job = pin!(throttle.wrap(job, || clock.get(), || notified.set(true)));
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         let waker = Waker::from(woken.clone());
         loop {
-            match part(clock.get() / 1_000_000) {
-                Some(part) => leisure.allow(clock.get(), part),
-                None => leisure = Leisure::default(),
+            match share(clock.get() / 1_000_000) {
+                Some(share) => throttle.set_share(clock.get(), share),
+                None => throttle = CpuThrottle::default(),
             }
             if !woken.0.load(Ordering::Relaxed) {
-                assert!(told.take(), "nobody will wake it");
-                clock.set(leisure.next_ns());
+                assert!(notified.take(), "nobody will wake it");
+                clock.set(throttle.next_deadline_ns());
             }
             while woken.0.swap(false, Ordering::Relaxed) {
                 if job.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
@@ -164,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_its_part_of_the_time() {
-        assert_eq!([1.0, 0.5, 0.1].map(|part| ends_ms(100, |_| Some(part))), [10, 19, 98]);
-        assert_eq!(ends_ms(10_000, |_| Some(0.1)), 1_495, "no sleep is long");
+    fn job_runs_for_its_cpu_share() {
+        assert_eq!([1.0, 0.5, 0.1].map(|share| finish_time_ms(100, |_| Some(share))), [10, 19, 98]);
+        assert_eq!(finish_time_ms(10_000, |_| Some(0.1)), 1_495, "no sleep is long");
     }
 
     #[test]
-    fn a_job_that_sleeps_goes_on_when_it_is_waited_for_or_its_store_is_gone() {
-        assert_eq!(ends_ms(100, |ms| Some(if ms < 20 { 0.1 } else { 1.0 })), 28);
-        assert_eq!(ends_ms(100, |ms| (ms < 20).then_some(0.1)), 28);
+    fn sleeping_job_resumes_on_boost_or_throttle_drop() {
+        assert_eq!(finish_time_ms(100, |ms| Some(if ms < 20 { 0.1 } else { 1.0 })), 28);
+        assert_eq!(finish_time_ms(100, |ms| (ms < 20).then_some(0.1)), 28);
     }
 }

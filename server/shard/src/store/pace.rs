@@ -3,8 +3,8 @@
 
 use super::Store;
 use crate::host::Host;
-use crate::replica::Asker;
-use ringkv_storage::compaction::pace::Pacer;
+use crate::replica::ReplyTo;
+use ringkv_storage::compaction::pace::WriteLimiter;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use std::collections::VecDeque;
@@ -12,53 +12,64 @@ use std::collections::VecDeque;
 /// An answer goes at once when it need not wait for longer than this, ns.
 const SLACK_NS: u64 = 200_000;
 
-struct Held {
+struct DelayedReply {
     due_ns: u64,
     shard: ShardId,
-    asker: Asker,
+    reply_to: ReplyTo,
     results: Vec<WriteResult>,
 }
 
 /// Answers that wait; as many at most as clients may have requests in flight.
 #[derive(Default)]
-pub(super) struct Paced {
-    held: VecDeque<Held>,
-    pacer: Pacer,
+pub(super) struct WriteThrottle {
+    delayed: VecDeque<DelayedReply>,
+    limiter: WriteLimiter,
     /// What each byte gets, in this turn.
     ns_per_byte: f64,
 }
 
-impl Paced {
+impl WriteThrottle {
     /// The next answer is due, boot ns.
-    pub(super) fn next_ns(&self) -> u64 {
-        self.held.front().map_or(u64::MAX, |held| held.due_ns)
+    pub(super) fn next_deadline_ns(&self) -> u64 {
+        self.delayed.front().map_or(u64::MAX, |reply| reply.due_ns)
     }
 }
 
 impl<H: Host> Store<H> {
     /// A turn begins: how far behind flushes and merges are is asked once.
-    pub(super) fn set_pace(&mut self) {
-        self.paced.ns_per_byte = self.engine.wait_ns_per_byte(self.config.budgets.memtable_bytes);
+    pub(super) fn update_write_delay(&mut self) {
+        self.write_throttle.ns_per_byte = self.engine.write_delay_ns_per_byte(self.config.limits.memtable_bytes);
     }
 
     /// Answers a write of so many bytes that was applied: now, or when it is due.
-    pub(super) fn answer_paced(&mut self, slot: usize, asker: Asker, results: Vec<WriteResult>, bytes: usize) {
-        let now_ns = self.turn_began.boot_ns;
-        let Paced { pacer, ns_per_byte, .. } = &mut self.paced;
-        let due_ns = pacer.due_ns(now_ns, bytes, *ns_per_byte);
+    pub(super) fn send_or_delay_reply(
+        &mut self,
+        slot: usize,
+        reply_to: ReplyTo,
+        results: Vec<WriteResult>,
+        bytes: usize,
+    ) {
+        let now_ns = self.iteration_start.boot_ns;
+        let WriteThrottle { limiter, ns_per_byte, .. } = &mut self.write_throttle;
+        let due_ns = limiter.due_ns(now_ns, bytes, *ns_per_byte);
         if due_ns <= now_ns + SLACK_NS {
-            return self.answer_write(slot, asker, &results);
+            return self.send_write_reply(slot, reply_to, &results);
         }
-        self.counters.paced += 1;
-        self.paced.held.push_back(Held { due_ns, shard: self.replicas[slot].shard, asker, results });
+        self.counters.writes_throttled += 1;
+        self.write_throttle.delayed.push_back(DelayedReply {
+            due_ns,
+            shard: self.replicas[slot].shard,
+            reply_to,
+            results,
+        });
     }
 
     /// Sends the answers that are due.
-    pub(super) fn release(&mut self, now: Now) {
-        while self.paced.next_ns() <= now.boot_ns {
-            let Some(held) = self.paced.held.pop_front() else { return };
-            let Some(slot) = self.slot(held.shard) else { continue };
-            self.answer_write(slot, held.asker, &held.results);
+    pub(super) fn send_due_replies(&mut self, now: Now) {
+        while self.write_throttle.next_deadline_ns() <= now.boot_ns {
+            let Some(reply) = self.write_throttle.delayed.pop_front() else { return };
+            let Some(slot) = self.slot(reply.shard) else { continue };
+            self.send_write_reply(slot, reply.reply_to, &reply.results);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! How the store is, for people and for tests.
 
 use super::Store;
-use crate::config::{Queues, ShardView, StoreView};
-use crate::counters::{self, Named};
-use crate::digest::{self, Digesting, Known};
+use crate::config::{ShardView, StoreQueues, StoreView};
+use crate::counters::{self, CounterMap};
+use crate::digest::{self, DigestFuture, DigestMeta};
 use crate::host::Host;
-use crate::replica::{Asker, OWN_KEYSPACE};
+use crate::replica::{INTERNAL_KEYSPACE, ReplyTo};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::status::Status;
@@ -36,8 +36,8 @@ struct StoreJson {
     memtable_bytes: usize,
     memory_budget_bytes: usize,
     log: String,
-    engine: Named,
-    counters: Named,
+    engine: CounterMap,
+    counters: CounterMap,
     shards: Vec<ShardJson>,
 }
 
@@ -50,7 +50,7 @@ impl<H: Host> Store<H> {
             term: r.raft.term(),
             leader: r.raft.leader(),
             commit: r.raft.commit(),
-            applied: r.shown,
+            applied: r.max_applied,
             last_index: r.raft.last_index(),
             log_time_ms: r.log_time_ms,
             session_bytes: r.sessions.bytes(),
@@ -61,43 +61,43 @@ impl<H: Host> Store<H> {
             admitted: self.admitted,
             failed: self.failed.is_some(),
             memtable_bytes: self.engine.memtable_bytes(),
-            queues: self.queues(),
+            queues: self.queue_depths(),
             shards: shards.collect(),
         }
     }
 
-    fn queues(&self) -> Queues {
-        let (unanswered, unread_bytes) = self.conns.fullest(&self.host);
-        Queues {
-            unanswered,
-            unread_bytes,
+    fn queue_depths(&self) -> StoreQueues {
+        let (in_flight_requests, unsent_bytes) = self.conns.max_queue_depths(&self.host);
+        StoreQueues {
+            in_flight_requests,
+            unsent_bytes,
             disk_reads: self.disk_reads,
-            commits: self.commits.in_flight(),
-            snapshots: self.ships.len(),
-            log_bytes: self.log.stats().bytes,
+            wal_batches: self.wal_batches.in_flight(),
+            snapshots: self.snapshots.len(),
+            wal_bytes: self.wal.stats().bytes,
         }
     }
 
     /// Begins a digest of a shard as it is now.
-    pub(super) fn digest(&self, shard: ShardId) -> Option<Digesting> {
+    pub(super) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let replica = &self.replicas[self.slot(shard)?];
-        let known = Known {
+        let meta = DigestMeta {
             index: replica.applied,
             log_time_ms: replica.log_time_ms,
             sessions: ringkv_wire::checksum(&replica.sessions.encode()),
         };
         // A store that failed may have replaced a tree and not said so.
-        let whole = self.failed.is_none() && !replica.installing && !replica.repair.held;
-        whole.then(|| digest::digest(&replica.tree, OWN_KEYSPACE, known))
+        let consistent = self.failed.is_none() && !replica.installing && !replica.repair.apply_paused;
+        consistent.then(|| digest::digest(&replica.tree, INTERNAL_KEYSPACE, meta))
     }
 
     /// All counters of the store, its log and its replicas.
-    pub(super) fn counted(&self) -> Named {
+    pub(super) fn all_counters(&self) -> CounterMap {
         let rafts = self.replicas.iter().map(|r| r.raft.counters());
-        counters::named(&self.counters, &self.log.stats(), rafts)
+        counters::named(&self.counters, &self.wal.stats(), rafts)
     }
 
-    pub(super) fn status_wanted(&mut self, asker: Asker) {
+    pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
         let shards = self.replicas.iter().map(|r| ShardJson {
             shard: r.shard.to_string(),
             role: format!("{:?}", r.raft.role()).to_lowercase(),
@@ -106,8 +106,8 @@ impl<H: Host> Store<H> {
             commit: r.raft.commit(),
             applied: r.applied,
             last: r.raft.last_index(),
-            floor: r.raft.floor().0,
-            damage: r.repair.damage.as_ref().map(|e| e.to_string()),
+            floor: r.raft.compacted().0,
+            damage: r.repair.corruption.as_ref().map(|e| e.to_string()),
         });
         let engine = self.engine.stats();
         let json = StoreJson {
@@ -117,17 +117,17 @@ impl<H: Host> Store<H> {
             failed: self.failed.as_ref().map(|e| e.to_string()),
             connections: self.conns.len(),
             memtable_bytes: engine.memtable_bytes,
-            memory_budget_bytes: self.config.budgets.memory_bytes(),
-            log: format!("{:?}", self.log.stats()),
+            memory_budget_bytes: self.config.limits.memory_bytes(),
+            log: format!("{:?}", self.wal.stats()),
             engine: engine.named().collect(),
-            counters: self.counted(),
+            counters: self.all_counters(),
             shards: shards.collect(),
         };
         let mut body = Vec::new();
-        self.header(None, Status::Ok).encode(0, &mut body);
+        self.status_header(None, Status::Ok).encode(0, &mut body);
         body.extend_from_slice(serde_json::to_string(&json).unwrap_or_default().as_bytes());
-        if let Some(out) = self.conns.buffer(asker.conn) {
-            frame::encode(Kind::StatusReply, asker.id, &body, out);
+        if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+            frame::encode(Kind::StatusReply, reply_to.id, &body, out);
         }
     }
 }

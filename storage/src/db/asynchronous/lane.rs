@@ -2,81 +2,81 @@
 //! a lock that is handed from future to future would stand still with the first that is not.
 
 use crate::db::asynchronous::pool::{self, Job};
-use crate::disk::helper::{Answer, promise};
+use crate::disk::helper::{OneshotReceiver, oneshot};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The lanes of a database.
 #[derive(Default)]
-pub(in crate::db) struct Lanes {
+pub(in crate::db) struct SerialQueues {
     /// Writes that wait for other writers or for memory, and writers that let flushes and merges catch up.
-    pub(super) writes: Lane,
+    pub(super) writes: SerialQueue,
     /// Syncs: the first makes durable what all behind it wait for.
-    pub(super) syncs: Lane,
+    pub(super) syncs: SerialQueue,
 }
 
 /// One behind the other.
 #[derive(Clone, Default)]
-pub(super) struct Lane(Arc<Mutex<Line>>);
+pub(super) struct SerialQueue(Arc<Mutex<QueueState>>);
 
 #[derive(Default)]
-struct Line {
+struct QueueState {
     jobs: VecDeque<Job>,
     /// Whether a thread is at it, or will be.
-    moves: bool,
+    running: bool,
 }
 
-impl Lane {
+impl SerialQueue {
     /// Does this when all before it is done. The answer is none when it panicked, or when the system gives no thread.
-    pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Answer<T> {
-        let (promise, answer) = promise();
-        let mut line = self.line();
-        line.jobs.push_back(Box::new(move || promise.give(work())));
-        if !std::mem::replace(&mut line.moves, true) {
-            drop(line);
-            let turn = Turn { lane: self.clone(), done: false };
-            pool::push(Box::new(move || turn.work()));
+    pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> OneshotReceiver<T> {
+        let (promise, response) = oneshot();
+        let mut state = self.lock_state();
+        state.jobs.push_back(Box::new(move || promise.send(work())));
+        if !std::mem::replace(&mut state.running, true) {
+            drop(state);
+            let drainer = Drainer { queue: self.clone(), done: false };
+            pool::push(Box::new(move || drainer.drain()));
         }
-        answer
+        response
     }
 
-    fn line(&self) -> MutexGuard<'_, Line> {
+    fn lock_state(&self) -> MutexGuard<'_, QueueState> {
         // No job runs under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The duty to do all there is.
-struct Turn {
-    lane: Lane,
+struct Drainer {
+    queue: SerialQueue,
     done: bool,
 }
 
-impl Turn {
-    fn work(mut self) {
-        while let Some(job) = self.next() {
-            pool::attempt(job);
+impl Drainer {
+    fn drain(mut self) {
+        while let Some(job) = self.next_job() {
+            pool::run_catching_panic(job);
         }
     }
 
-    fn next(&mut self) -> Option<Job> {
-        let mut line = self.lane.line();
-        let job = line.jobs.pop_front();
+    fn next_job(&mut self) -> Option<Job> {
+        let mut state = self.queue.lock_state();
+        let job = state.jobs.pop_front();
         self.done = job.is_none();
-        line.moves = !self.done;
+        state.running = !self.done;
         job
     }
 }
 
-impl Drop for Turn {
+impl Drop for Drainer {
     /// It never begins when the system gives no thread: those who wait hear of it.
     fn drop(&mut self) {
         if !self.done {
-            let mut line = self.lane.line();
-            line.moves = false;
-            let lost = std::mem::take(&mut line.jobs);
-            drop(line);
-            drop(lost);
+            let mut state = self.queue.lock_state();
+            state.running = false;
+            let abandoned = std::mem::take(&mut state.jobs);
+            drop(state);
+            drop(abandoned);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Walking keys in their order, some at a time in a thread that may wait.
 
-use crate::db::asynchronous::{pool, told};
+use crate::db::asynchronous::{pool, pool_result};
 use crate::db::{Error, Range};
-use crate::disk::helper::Answer;
+use crate::disk::helper::OneshotReceiver;
 use bytes::Bytes;
 use futures_core::Stream;
 use std::collections::VecDeque;
@@ -12,9 +12,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// Items that are walked at once: at first, and at most.
-const ITEMS: std::ops::RangeInclusive<usize> = 16..=1024;
+const CHUNK_ITEMS: std::ops::RangeInclusive<usize> = 16..=1024;
 /// No more are walked when those that are there have so many bytes.
-const BYTES: usize = 256 << 10;
+const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 type Item = Result<(Bytes, Bytes), Error>;
 
@@ -24,34 +24,40 @@ type Item = Result<(Bytes, Bytes), Error>;
 /// up to 1,024 or 256 KiB. After an error it ends.
 #[derive(Debug)]
 pub struct AsyncRange {
-    found: VecDeque<Item>,
+    buffered: VecDeque<Item>,
     /// How many to walk at once.
-    items: usize,
-    walk: Walk,
+    chunk_items: usize,
+    state: FetchState,
 }
 
 #[derive(Debug)]
-enum Walk {
-    Rests(Box<Range>),
-    Walks(Answer<Walked>),
-    Ended,
+enum FetchState {
+    Idle(Box<Range>),
+    InFlight(OneshotReceiver<Chunk>),
+    Done,
 }
 
 /// What was walked at once, and the rest unless that was all.
-type Walked = (VecDeque<Item>, Option<Box<Range>>);
+type Chunk = (VecDeque<Item>, Option<Box<Range>>);
 
 impl AsyncRange {
-    pub(super) fn of(range: Range) -> AsyncRange {
-        AsyncRange { found: VecDeque::new(), items: *ITEMS.start(), walk: Walk::Rests(Box::new(range)) }
+    pub(super) fn new(range: Range) -> AsyncRange {
+        AsyncRange {
+            buffered: VecDeque::new(),
+            chunk_items: *CHUNK_ITEMS.start(),
+            state: FetchState::Idle(Box::new(range)),
+        }
     }
 
     /// The same from the last key to the first, to be said before the first step.
     ///
     /// # Panics
     /// When it has begun.
-    pub fn backwards(mut self) -> AsyncRange {
-        let Walk::Rests(range) = replace(&mut self.walk, Walk::Ended) else { panic!("a walk does not turn around") };
-        AsyncRange::of(range.backwards())
+    pub fn reverse(mut self) -> AsyncRange {
+        let FetchState::Idle(range) = replace(&mut self.state, FetchState::Done) else {
+            panic!("a walk does not turn around")
+        };
+        AsyncRange::new(range.reverse())
     }
 
     /// The next key with its value; none at the end. A future that is dropped half way loses nothing: the next one goes on with it.
@@ -59,54 +65,54 @@ impl AsyncRange {
     /// # Errors
     /// As a step of a [`Range`].
     pub async fn next(&mut self) -> Option<Result<(Bytes, Bytes), Error>> {
-        poll_fn(|cx| self.step(cx)).await
+        poll_fn(|cx| self.poll_item(cx)).await
     }
 
-    fn step(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         loop {
-            if let Some(item) = self.found.pop_front() {
+            if let Some(item) = self.buffered.pop_front() {
                 return Poll::Ready(Some(item));
             }
-            let answer = match &mut self.walk {
-                Walk::Walks(answer) => ready!(Pin::new(answer).poll(cx)),
-                Walk::Ended => return Poll::Ready(None),
-                Walk::Rests(_) => {
-                    self.go_on();
+            let response = match &mut self.state {
+                FetchState::InFlight(response) => ready!(Pin::new(response).poll(cx)),
+                FetchState::Done => return Poll::Ready(None),
+                FetchState::Idle(_) => {
+                    self.start_fetch();
                     continue;
                 }
             };
-            let (found, rest) = match told(answer.map(Ok)) {
-                Ok(walked) => walked,
+            let (entries, rest) = match pool_result(response.map(Ok)) {
+                Ok(chunk) => chunk,
                 Err(error) => (VecDeque::from([Err(error)]), None),
             };
-            (self.found, self.walk) = (found, rest.map_or(Walk::Ended, Walk::Rests));
+            (self.buffered, self.state) = (entries, rest.map_or(FetchState::Done, FetchState::Idle));
         }
     }
 
     /// Has the next items walked.
-    fn go_on(&mut self) {
-        if let Walk::Rests(range) = replace(&mut self.walk, Walk::Ended) {
-            let items = self.items;
-            self.items = (items * 2).min(*ITEMS.end());
-            self.walk = Walk::Walks(pool::run(move || walked(range, items)));
+    fn start_fetch(&mut self) {
+        if let FetchState::Idle(range) = replace(&mut self.state, FetchState::Done) {
+            let items = self.chunk_items;
+            self.chunk_items = (items * 2).min(*CHUNK_ITEMS.end());
+            self.state = FetchState::InFlight(pool::run(move || read_chunk(range, items)));
         }
     }
 }
 
-fn walked(mut range: Box<Range>, items: usize) -> Walked {
-    let (mut found, mut bytes) = (VecDeque::new(), 0);
-    while found.len() < items && bytes < BYTES {
-        let Some(item) = range.next() else { return (found, None) };
+fn read_chunk(mut range: Box<Range>, items: usize) -> Chunk {
+    let (mut entries, mut bytes) = (VecDeque::new(), 0);
+    while entries.len() < items && bytes < CHUNK_BYTES_MAX {
+        let Some(item) = range.next() else { return (entries, None) };
         bytes += item.as_ref().map_or(0, |(key, value)| key.len() + value.len());
-        found.push_back(item);
+        entries.push_back(item);
     }
-    (found, Some(range))
+    (entries, Some(range))
 }
 
 impl Stream for AsyncRange {
     type Item = Result<(Bytes, Bytes), Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.step(cx)
+        self.poll_item(cx)
     }
 }

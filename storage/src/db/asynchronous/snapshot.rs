@@ -2,7 +2,7 @@
 
 use crate::db::asynchronous::{AsyncRange, AsyncTree, find};
 use crate::db::{Error, Snapshot};
-use crate::tree::Sought;
+use crate::tree::LookupKey;
 use bytes::Bytes;
 use std::ops::RangeBounds;
 
@@ -11,7 +11,7 @@ use std::ops::RangeBounds;
 pub struct AsyncSnapshot(Snapshot);
 
 impl AsyncSnapshot {
-    pub(super) fn of(snapshot: Snapshot) -> AsyncSnapshot {
+    pub(super) fn new(snapshot: Snapshot) -> AsyncSnapshot {
         AsyncSnapshot(snapshot)
     }
 
@@ -29,17 +29,17 @@ impl AsyncSnapshot {
     /// When the tree is another database's.
     pub async fn get(&self, tree: &AsyncTree, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let (db, view, version) = self.0.parts();
-        let found = find(db, view, Sought::new(self.0.number_of(tree.blocking()), key), version).await?;
+        let found = find(db, view, LookupKey::new(self.0.keyspace_of(tree.blocking()), key), version).await?;
         Ok(found.map(|value| value.value))
     }
 
     /// Keys between two bounds, as [`AsyncTree::range`].
     pub fn range<'b>(&self, tree: &AsyncTree, bounds: impl RangeBounds<&'b [u8]>) -> AsyncRange {
-        AsyncRange::of(self.0.range(tree.blocking(), bounds))
+        AsyncRange::new(self.0.range(tree.blocking(), bounds))
     }
 
     /// Keys that begin so, as [`AsyncTree::prefix`].
     pub fn prefix(&self, tree: &AsyncTree, prefix: &[u8]) -> AsyncRange {
-        AsyncRange::of(self.0.prefix(tree.blocking(), prefix))
+        AsyncRange::new(self.0.prefix(tree.blocking(), prefix))
     }
 }

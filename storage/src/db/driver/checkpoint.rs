@@ -4,7 +4,7 @@ use crate::db::log;
 use crate::db::state::Core;
 use crate::disk::Disk;
 use crate::disk::files::Root;
-use crate::disk::plain::PlainDisk;
+use crate::disk::plain::PosixDisk;
 use crate::error::{DiskError, StorageError};
 use crate::manifest::Manifest;
 use crate::tree::Tree;
@@ -13,64 +13,65 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const TABLES: &str = "tables";
+const TABLES_DIR: &str = "tables";
 
 /// Links the tables of `tree` into `dir`, which must not be there, with a manifest of their own; all of it is durable and complete
 /// before it has this name.
-pub(super) async fn make<D: Disk>(tree: &Tree<D>, core: &Core, dir: &Path) -> Result<(), StorageError> {
-    let refused = |what: &'static str| move |error: io::Error| DiskError::io(&dir.display().to_string(), what, error);
+pub(super) async fn create<D: Disk>(tree: &Tree<D>, core: &Core, dir: &Path) -> Result<(), StorageError> {
+    let io_error =
+        |operation: &'static str| move |error: io::Error| DiskError::io(&dir.display().to_string(), operation, error);
     if dir.exists() {
-        return Err(refused("make a checkpoint in")(io::ErrorKind::AlreadyExists.into()).into());
+        return Err(io_error("make a checkpoint in")(io::ErrorKind::AlreadyExists.into()).into());
     }
-    let partial = beside(dir);
+    let partial = partial_path(dir);
     match fs::remove_dir_all(&partial) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(refused("clear")(error).into()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("clear")(error).into()),
         _ => {}
     }
-    let made = fill(tree, core, &partial).await.and_then(|()| {
-        fs::rename(&partial, dir).map_err(refused("rename"))?;
-        sync_parent(dir).map_err(refused("sync the directory of"))?;
+    let result = write_contents(tree, core, &partial).await.and_then(|()| {
+        fs::rename(&partial, dir).map_err(io_error("rename"))?;
+        sync_parent(dir).map_err(io_error("sync the directory of"))?;
         Ok(())
     });
-    if made.is_err() {
+    if result.is_err() {
         // Space that nobody else would give back.
         let _ = fs::remove_dir_all(&partial);
     }
-    made
+    result
 }
 
 /// Makes the copy in `partial`, durable but for its name.
-async fn fill<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) -> Result<(), StorageError> {
-    let disk = PlainDisk::open(partial)?;
-    disk.create_dir(TABLES).await?;
-    let version = tree.durable();
+async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) -> Result<(), StorageError> {
+    let disk = PosixDisk::open(partial)?;
+    disk.create_dir(TABLES_DIR).await?;
+    let version = tree.current_version();
     for table in version.tables() {
-        let from = core.settings.path.join(table.path());
-        let refused = |error| DiskError::io(&partial.display().to_string(), "link a table into", error);
-        link(&from, &partial.join(table.path())).map_err(refused)?;
+        let from = core.options.path.join(table.path());
+        let io_error = |error| DiskError::io(&partial.display().to_string(), "link a table into", error);
+        link_or_copy(&from, &partial.join(table.path())).map_err(io_error)?;
     }
-    if let Some(error) = version.damage() {
+    if let Some(error) = version.corruption() {
         return Err(error);
     }
-    disk.sync_dir(TABLES).await?;
-    let seed = core.settings.seed;
+    disk.sync_dir(TABLES_DIR).await?;
+    let seed = core.options.seed;
     let ids = move |n: u64| (u128::from(seed) << 64 | u128::from(n)).to_le_bytes();
     let manifest = Manifest::open(disk.clone(), "", false, ids).await?;
-    manifest.edit().await.commit(tree.shard(), version.record()).await?;
-    let last = version.at.as_ref().map_or(0, |at| at.index);
-    log::create(&Root::open(partial)?, last, core.settings.log_options())?;
+    manifest.edit().await.apply(tree.shard(), version.to_record()).await?;
+    let last = version.flush_point.as_ref().map_or(0, |at| at.index);
+    log::create(&Root::open(partial)?, last, core.options.journal_options())?;
     Ok(disk.sync_dir("").await?)
 }
 
 /// The name it has until it is whole.
-fn beside(dir: &Path) -> PathBuf {
+fn partial_path(dir: &Path) -> PathBuf {
     let mut name = OsString::from(dir);
     name.push(".partial");
     PathBuf::from(name)
 }
 
 /// A second name, or where the file system has none to give, a copy.
-fn link(from: &Path, to: &Path) -> io::Result<()> {
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EXDEV | libc::EPERM | libc::EMLINK)) => {
             fs::copy(from, to)?;

@@ -5,28 +5,28 @@ use crate::disk::Disk;
 use crate::tree::Tree;
 
 /// While it goes on.
-pub(super) struct Settling {
+pub(super) struct FullCompaction {
     /// Who waits for its end; nobody: the database was left alone for a while.
     pub replies: Vec<Reply>,
     /// Tables held everything up to here when it began.
-    flushed: u64,
+    start_flushed_seq: u64,
     /// So many merges more when something was flushed since: else one who writes meanwhile would keep it going for ever.
-    left: usize,
+    steps_left: usize,
 }
 
-impl Settling {
+impl FullCompaction {
     /// Begins it for these.
-    pub fn new<D: Disk>(tree: &Tree<D>, flushed: u64, replies: Vec<Reply>) -> Settling {
-        Settling { replies, flushed, left: tree.upper_tables() }
+    pub fn new<D: Disk>(tree: &Tree<D>, start_flushed_seq: u64, replies: Vec<Reply>) -> FullCompaction {
+        FullCompaction { replies, start_flushed_seq, steps_left: tree.upper_table_count() }
     }
 
     /// Whether another merge is to be done.
-    pub fn goes_on<D: Disk>(&mut self, tree: &Tree<D>, flushed: u64) -> bool {
-        let outrun = flushed > self.flushed;
-        if outrun && (self.left == 0 || self.replies.is_empty()) {
+    pub fn should_continue<D: Disk>(&mut self, tree: &Tree<D>, flushed: u64) -> bool {
+        let flushed_since_start = flushed > self.start_flushed_seq;
+        if flushed_since_start && (self.steps_left == 0 || self.replies.is_empty()) {
             return false;
         }
-        self.left -= usize::from(outrun);
-        tree.can_settle()
+        self.steps_left -= usize::from(flushed_since_start);
+        tree.can_compact_fully()
     }
 }

@@ -5,17 +5,17 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Where frames begin: one sector, so that a torn write leaves the head whole, old or new.
-pub(super) const HEAD_BYTES: usize = 512;
+pub(super) const HEADER_BYTES: usize = 512;
 /// Version that this build writes, and the newest it reads.
 pub(super) const VERSION: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKDL";
 const PREPARED: u16 = 1;
-const BORN: u16 = 2;
+const ACTIVE: u16 = 2;
 
 /// The bytes of a head; the rest of its sector is zero.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
-struct Layout {
+struct RawHeader {
     magic: [u8; 4],
     version: U16,
     state: U16,
@@ -27,87 +27,93 @@ struct Layout {
     zeros: [u8; 20],
     crc: U32,
 }
-const LAYOUT_BYTES: usize = size_of::<Layout>();
-const _: () = assert!(LAYOUT_BYTES == 64 && LAYOUT_BYTES <= HEAD_BYTES);
+const RAW_HEADER_BYTES: usize = size_of::<RawHeader>();
+const _: () = assert!(RAW_HEADER_BYTES == 64 && RAW_HEADER_BYTES <= HEADER_BYTES);
 
 /// What a segment says of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct SegmentHeader {
     /// Number of the file that it was made for, from 1.
     pub number: u64,
     /// Seeds the checks of this life of the file.
     pub salt: u32,
     /// None: prepared, not in use yet; what stands behind the head is void.
-    pub born: Option<Born>,
+    pub activation: Option<Activation>,
 }
 
 /// What was known when the writer took a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Born {
+pub(super) struct Activation {
     /// Of its first record, from 1; every older segment ends before it.
     pub first_seq: u64,
     /// Every record up to this one was durable.
     pub synced: u64,
 }
 
-impl Head {
+impl SegmentHeader {
     /// The first sector of a segment.
-    pub fn encode(&self) -> [u8; HEAD_BYTES] {
-        let born = self.born.unwrap_or(Born { first_seq: 0, synced: 0 });
-        let mut layout = Layout {
+    pub fn encode(&self) -> [u8; HEADER_BYTES] {
+        let activation = self.activation.unwrap_or(Activation { first_seq: 0, synced: 0 });
+        let mut raw = RawHeader {
             magic: MAGIC,
             version: U16::new(VERSION),
-            state: U16::new(if self.born.is_some() { BORN } else { PREPARED }),
+            state: U16::new(if self.activation.is_some() { ACTIVE } else { PREPARED }),
             number: U64::new(self.number),
             salt: U32::new(self.salt),
             zero: U32::ZERO,
-            first_seq: U64::new(born.first_seq),
-            synced: U64::new(born.synced),
+            first_seq: U64::new(activation.first_seq),
+            synced: U64::new(activation.synced),
             zeros: [0; 20],
             crc: U32::ZERO,
         };
-        layout.crc = U32::new(layout.check());
-        let mut sector = [0; HEAD_BYTES];
-        sector[..LAYOUT_BYTES].copy_from_slice(layout.as_bytes());
+        raw.crc = U32::new(raw.checksum());
+        let mut sector = [0; HEADER_BYTES];
+        sector[..RAW_HEADER_BYTES].copy_from_slice(raw.as_bytes());
         sector
     }
 
     /// Reads the head of the segment `path`, which is numbered `number`, from the bytes the file begins with. No power cut
     /// makes one that fails: heads are written and synced before a file gets its name, and replaced a sector at a time.
-    pub fn decode(bytes: &[u8], path: &str, number: u64) -> Result<Head, StorageError> {
-        let damaged = |offset, expected: String, got: String| {
-            Err(StorageError::Damaged { path: path.to_owned(), offset, expected, got })
+    pub fn decode(bytes: &[u8], path: &str, number: u64) -> Result<SegmentHeader, StorageError> {
+        let corruption = |offset, expected: String, got: String| {
+            Err(StorageError::Corruption { path: path.to_owned(), offset, expected, got })
         };
-        let Ok((layout, _)) = Layout::read_from_prefix(bytes) else {
-            return damaged(0, "a segment's head".to_owned(), format!("{} bytes", bytes.len()));
+        let Ok((raw, _)) = RawHeader::read_from_prefix(bytes) else {
+            return corruption(0, "a segment's head".to_owned(), format!("{} bytes", bytes.len()));
         };
-        if layout.magic != MAGIC {
-            return damaged(0, format!("magic {MAGIC:?}"), format!("{:?}", layout.magic));
+        if raw.magic != MAGIC {
+            return corruption(0, format!("magic {MAGIC:?}"), format!("{:?}", raw.magic));
         }
-        if layout.crc.get() != layout.check() {
-            return damaged(60, format!("crc {:08x}", layout.check()), format!("{:08x}", layout.crc.get()));
+        if raw.crc.get() != raw.checksum() {
+            return corruption(60, format!("crc {:08x}", raw.checksum()), format!("{:08x}", raw.crc.get()));
         }
-        if layout.version.get() > VERSION {
-            let got = u32::from(layout.version.get());
-            return Err(StorageError::Newer { path: path.to_owned(), got, known: u32::from(VERSION) });
+        if raw.version.get() > VERSION {
+            let got = u32::from(raw.version.get());
+            return Err(StorageError::UnsupportedVersion { path: path.to_owned(), got, known: u32::from(VERSION) });
         }
-        let born = Born { first_seq: layout.first_seq.get(), synced: layout.synced.get() };
-        let born = match layout.state.get() {
+        let activation = Activation { first_seq: raw.first_seq.get(), synced: raw.synced.get() };
+        let activation = match raw.state.get() {
             PREPARED => None,
-            BORN if born.synced < born.first_seq => Some(born),
-            state => return damaged(6, "a state that fits its numbers".to_owned(), format!("state {state}, {born:?}")),
+            ACTIVE if activation.synced < activation.first_seq => Some(activation),
+            state => {
+                return corruption(
+                    6,
+                    "a state that fits its numbers".to_owned(),
+                    format!("state {state}, {activation:?}"),
+                );
+            }
         };
-        let head = Head { number: layout.number.get(), salt: layout.salt.get(), born };
+        let header = SegmentHeader { number: raw.number.get(), salt: raw.salt.get(), activation };
         // A prepared head may stand under the file's old name: it is written before the file is renamed.
-        if born.is_some() && head.number != number {
-            return damaged(8, format!("number {number}"), head.number.to_string());
+        if activation.is_some() && header.number != number {
+            return corruption(8, format!("number {number}"), header.number.to_string());
         }
-        Ok(head)
+        Ok(header)
     }
 }
 
-impl Layout {
-    fn check(&self) -> u32 {
-        crc32c::crc32c(&self.as_bytes()[..LAYOUT_BYTES - 4])
+impl RawHeader {
+    fn checksum(&self) -> u32 {
+        crc32c::crc32c(&self.as_bytes()[..RAW_HEADER_BYTES - 4])
     }
 }

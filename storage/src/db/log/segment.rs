@@ -1,7 +1,7 @@
 //! Segment files: made, used again, mapped.
 
-use super::head::{Born, HEAD_BYTES, Head};
-use crate::db::driver::give_way;
+use super::head::{Activation, HEADER_BYTES, SegmentHeader};
+use crate::db::driver::yield_now;
 use crate::disk::OpenMode;
 use crate::disk::files::{OpenFile, Root};
 use crate::error::DiskError;
@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The log's directory, below the database's.
 pub(super) const DIR: &str = "log";
-const NEW: &str = ".new";
+const TEMP_SUFFIX: &str = ".new";
 const PAGE_BYTES: usize = 4096;
 /// After so many bytes that were made ready, whoever waits for the processor may have it: a writer, for milliseconds otherwise.
-const STEP_BYTES: usize = 2 << 20;
+const YIELD_EVERY_BYTES: usize = 2 << 20;
 
 /// Pages of the cache that are written at once lie together in memory, where the file system can. The disk takes such a piece in one go, and a
 /// sync of a frame needs one or two; but a store to one page of a piece has a sync write all of it.
@@ -29,13 +29,13 @@ pub(super) fn path(number: u64) -> String {
 }
 
 /// Path of a file that is not a segment yet.
-pub(super) fn unfinished_path(number: u64) -> String {
-    path(number) + NEW
+pub(super) fn temp_path(number: u64) -> String {
+    path(number) + TEMP_SUFFIX
 }
 
 /// The number in a file's name below [`DIR`], and whether it is finished; none when the file is not ours.
-pub(super) fn number_of(name: &str) -> Option<(u64, bool)> {
-    let finished = name.strip_suffix(NEW);
+pub(super) fn parse_file_name(name: &str) -> Option<(u64, bool)> {
+    let finished = name.strip_suffix(TEMP_SUFFIX);
     let digits = finished.unwrap_or(name).strip_suffix(".wal")?;
     let lower = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
     let number = u64::from_str_radix(digits, 16).ok().filter(|number| lower && *number > 0)?;
@@ -57,91 +57,91 @@ pub(crate) struct Segment {
     /// How often some of it was made durable.
     pub syncs: AtomicUsize,
     /// Its blocks were written before, not only reserved: see [`Shared::prepare`](super::Shared).
-    pub is_written: AtomicBool,
+    pub blocks_written: AtomicBool,
     /// Its pages are in the mapping up to here, or further where stores have brought them in.
-    present: AtomicUsize,
+    prefaulted: AtomicUsize,
 }
 
 /// How bytes of a segment become durable; tests put a failing one here.
 pub(crate) type SyncPages = Box<dyn Fn(&Segment, Range<usize>) -> io::Result<()> + Send + Sync>;
 
 impl Segment {
-    fn of(file: OpenFile, map: MmapRaw, number: u64, salt: u32, is_written: bool) -> Segment {
+    fn from_parts(file: OpenFile, map: MmapRaw, number: u64, salt: u32, is_written: bool) -> Segment {
         Segment {
             path: file.path.clone(),
             number,
             salt,
             map,
             file,
-            end: AtomicUsize::new(HEAD_BYTES),
+            end: AtomicUsize::new(HEADER_BYTES),
             synced: AtomicUsize::new(0),
             syncs: AtomicUsize::new(0),
-            is_written: AtomicBool::new(is_written),
-            present: AtomicUsize::new(0),
+            blocks_written: AtomicBool::new(is_written),
+            prefaulted: AtomicUsize::new(0),
         }
     }
 
     /// Makes segment `number` of `bytes` zeros, durable with its name; they are reserved, and no more on the disk: that would be a second
     /// write of all that is logged. After an error nothing is left of it.
-    pub fn make(root: &Root, number: u64, salt: u32, bytes: u64) -> Result<Segment, DiskError> {
-        let unfinished = unfinished_path(number);
-        let made = Segment::make_as(root, &unfinished, number, salt, bytes);
-        if made.is_err() {
+    pub fn create(root: &Root, number: u64, salt: u32, bytes: u64) -> Result<Segment, DiskError> {
+        let unfinished = temp_path(number);
+        let result = Segment::create_at(root, &unfinished, number, salt, bytes);
+        if result.is_err() {
             // It has one of the two names. What cannot be removed either is removed at the next opening.
             let _ = root.remove(&unfinished);
             let _ = root.remove(&path(number));
         }
-        made
+        result
     }
 
-    fn make_as(root: &Root, unfinished: &str, number: u64, salt: u32, bytes: u64) -> Result<Segment, DiskError> {
+    fn create_at(root: &Root, unfinished: &str, number: u64, salt: u32, bytes: u64) -> Result<Segment, DiskError> {
         let file = root.open_file(unfinished, OpenMode::Create)?;
         file.reserve(bytes)?;
         file.file.set_len(bytes).map_err(|e| file.error("lengthen", e))?;
-        file.write_at(0, &Head { number, salt, born: None }.encode())?;
+        file.write_at(0, &SegmentHeader { number, salt, activation: None }.encode())?;
         file.sync()?;
         let map = map(&file)?;
-        Segment::name(root, file, map, number, salt, false)
+        Segment::rename_into_place(root, file, map, number, salt, false)
     }
 
     /// Makes segment `number` of one that is not needed any more. After an error nothing is left of either.
-    pub fn reuse(self, root: &Root, number: u64, salt: u32) -> Result<Segment, DiskError> {
+    pub fn recycle(self, root: &Root, number: u64, salt: u32) -> Result<Segment, DiskError> {
         let old = self.path.clone();
-        let reused = self.reuse_as(root, number, salt);
-        if reused.is_err() {
+        let result = self.try_recycle(root, number, salt);
+        if result.is_err() {
             // It has one of the two names. What cannot be removed either is removed at the next opening.
             let _ = root.remove(&old);
             let _ = root.remove(&path(number));
         }
-        reused
+        result
     }
 
-    fn reuse_as(self, root: &Root, number: u64, salt: u32) -> Result<Segment, DiskError> {
+    fn try_recycle(self, root: &Root, number: u64, salt: u32) -> Result<Segment, DiskError> {
         assert_ne!(salt, self.salt, "the old frames would hold");
         // The old records are void before the file has a name under which it could be taken for the new segment.
-        self.write(0, &Head { number, salt, born: None }.encode())?;
-        self.sync_pages(0..HEAD_BYTES).map_err(|e| self.file.error("sync", e))?;
-        let holds_frames = self.end.load(Ordering::Relaxed) > HEAD_BYTES;
+        self.write(0, &SegmentHeader { number, salt, activation: None }.encode())?;
+        self.sync_pages(0..HEADER_BYTES).map_err(|e| self.file.error("sync", e))?;
+        let holds_frames = self.end.load(Ordering::Relaxed) > HEADER_BYTES;
         if holds_frames {
             // They fail every check, but the values in them are a stranger's, who may have filled them with what would hold by chance once
             // in 2^32 tries.
-            clear(&self.file, self.map.len() as u64)?;
+            write_zeros(&self.file, self.map.len() as u64)?;
         }
         // Where nobody had synced it, not all: that is not worth a second write of all that is logged from then on.
-        Segment::name(root, self.file, self.map, number, salt, holds_frames)
+        Segment::rename_into_place(root, self.file, self.map, number, salt, holds_frames)
     }
 
     /// Makes zeros of its frames, which nobody needs any more, without writing any, where the file system can. Whenever somebody has the
     /// system write all that is only in memory (`sync`), it would write them too, and this process and the disk would stand still for it.
-    pub fn forget(&self) -> Result<(), DiskError> {
-        if self.file.void(PAGE_BYTES as u64, (self.bytes() - PAGE_BYTES) as u64)? {
-            clear(&self.file, PAGE_BYTES as u64)?;
-            self.end.store(HEAD_BYTES, Ordering::Relaxed);
+    pub fn discard_frames(&self) -> Result<(), DiskError> {
+        if self.file.zero_range(PAGE_BYTES as u64, (self.bytes() - PAGE_BYTES) as u64)? {
+            write_zeros(&self.file, PAGE_BYTES as u64)?;
+            self.end.store(HEADER_BYTES, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    fn name(
+    fn rename_into_place(
         root: &Root,
         mut file: OpenFile,
         map: MmapRaw,
@@ -153,7 +153,7 @@ impl Segment {
         root.rename(&file.path, &path)?;
         root.sync_dir(DIR)?;
         file.path = path;
-        Ok(Segment::of(file, map, number, salt, is_written))
+        Ok(Segment::from_parts(file, map, number, salt, is_written))
     }
 
     /// The same segment, unused yet, with at least `bytes`. After an error it is as long as before.
@@ -161,21 +161,21 @@ impl Segment {
         let file = root.open_file(&self.path, OpenMode::Write)?;
         file.allocate(bytes.next_multiple_of(4096))?;
         let map = map(&file)?;
-        Ok(Segment::of(file, map, self.number, self.salt, false))
+        Ok(Segment::from_parts(file, map, self.number, self.salt, false))
     }
 
     /// Brings its pages into memory, where a sync writes them a few at a time. Of a segment that nobody has written.
     pub fn populate(&self) -> Result<(), DiskError> {
-        if !self.is_written.load(Ordering::Relaxed) {
-            clear(&self.file, self.map.len() as u64)?;
+        if !self.blocks_written.load(Ordering::Relaxed) {
+            write_zeros(&self.file, self.map.len() as u64)?;
         }
-        self.bring_in(self.bytes())
+        self.prefault(self.bytes())
     }
 
     /// Leaves it to [`Segment::bring_in`] to bring its pages into memory, in pieces as large as the system likes: that is the least work, but
     /// for a sync, which writes whole ones. Of a segment that nobody has written; whether that can be.
-    pub fn comes_later(&self) -> bool {
-        !self.is_written.load(Ordering::Relaxed) && self.map.advise(Advice::Normal).is_ok()
+    pub fn defer_populate(&self) -> bool {
+        !self.blocks_written.load(Ordering::Relaxed) && self.map.advise(Advice::Normal).is_ok()
     }
 
     /// Makes the pages up to `upto` present and writable, so that appends do not fault: who meets a fault may have to wait for what the file
@@ -183,41 +183,41 @@ impl Segment {
     ///
     /// # Errors
     /// There is no such page: who stores there ends the process by SIGBUS.
-    pub fn bring_in(&self, upto: usize) -> Result<(), DiskError> {
-        let upto = upto.min(self.bytes()).next_multiple_of(PAGE_BYTES);
-        let mut at = self.present.load(Ordering::Relaxed);
-        while at < upto {
-            let step = STEP_BYTES.min(upto - at);
+    pub fn prefault(&self, end: usize) -> Result<(), DiskError> {
+        let end = end.min(self.bytes()).next_multiple_of(PAGE_BYTES);
+        let mut at = self.prefaulted.load(Ordering::Relaxed);
+        while at < end {
+            let step = YIELD_EVERY_BYTES.min(end - at);
             match self.map.advise_range(Advice::PopulateWrite, at, step) {
-                Ok(()) => give_way(),
+                Ok(()) => yield_now(),
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EFAULT | libc::EHWPOISON)) => {
                     return Err(self.file.error("bring into memory", e));
                 }
                 Err(e) => tracing::debug!(path = self.path, error = %e, "the pages of a segment are not populated"),
             }
             at += step;
-            self.present.fetch_max(at, Ordering::Relaxed);
+            self.prefaulted.fetch_max(at, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Whether any of its pages was brought in and not left.
-    pub fn is_present(&self) -> bool {
-        self.present.load(Ordering::Relaxed) > 0
+    pub fn is_prefaulted(&self) -> bool {
+        self.prefaulted.load(Ordering::Relaxed) > 0
     }
 
     /// Takes its pages out of the mapping, since nobody stores to them any more: of a page that is there, the system interrupts each
     /// processor that runs a thread of this process before it writes it.
-    pub fn leave(&self) {
-        if self.present.swap(0, Ordering::Relaxed) > 0 {
+    pub fn unmap_pages(&self) {
+        if self.prefaulted.swap(0, Ordering::Relaxed) > 0 {
             // SAFETY: the mapping is shared, so the pages keep what was stored to them, and the next touch brings them in again.
-            let left = unsafe { self.map.unchecked_advise(UncheckedAdvice::DontNeed) };
-            left.unwrap_or_else(|error| tracing::debug!(path = self.path, %error, "pages stay in the mapping"));
+            let result = unsafe { self.map.unchecked_advise(UncheckedAdvice::DontNeed) };
+            result.unwrap_or_else(|error| tracing::debug!(path = self.path, %error, "pages stay in the mapping"));
         }
     }
 
     /// Cuts the file behind its last frame, as a recovery would: nobody writes there any more. Answers its length.
-    pub fn cut(&self) -> Result<u64, DiskError> {
+    pub fn truncate(&self) -> Result<u64, DiskError> {
         let bytes = self.end.load(Ordering::Acquire).next_multiple_of(PAGE_BYTES) as u64;
         self.file.file.set_len(bytes).map_err(|e| self.file.error("cut", e))?;
         Ok(bytes)
@@ -243,54 +243,54 @@ impl Segment {
 }
 
 /// Writes zeros behind the head, into the page cache, up to `bytes`: they bring in its pages by the piece.
-fn clear(file: &OpenFile, bytes: u64) -> Result<(), DiskError> {
-    let mut at = HEAD_BYTES as u64;
+fn write_zeros(file: &OpenFile, bytes: u64) -> Result<(), DiskError> {
+    let mut at = HEADER_BYTES as u64;
     while at < bytes {
-        let upto = (at + 1).next_multiple_of(FOLIO_BYTES).min(bytes);
-        file.write_at(at, &ZEROS[..(upto - at) as usize])?;
-        at = upto;
-        if at.is_multiple_of(STEP_BYTES as u64) {
-            give_way();
+        let end = (at + 1).next_multiple_of(FOLIO_BYTES).min(bytes);
+        file.write_at(at, &ZEROS[..(end - at) as usize])?;
+        at = end;
+        if at.is_multiple_of(YIELD_EVERY_BYTES as u64) {
+            yield_now();
         }
     }
     Ok(())
 }
 
 /// Makes the head durable, but not the old records behind it, which the system may never have written.
-pub(super) fn sync_head(file: &OpenFile) -> Result<(), DiskError> {
+pub(super) fn sync_header(file: &OpenFile) -> Result<(), DiskError> {
     let map = MmapRaw::map_raw(&file.file).map_err(|e| file.error("map", e))?;
-    map.flush_range(0, HEAD_BYTES).map_err(|e| file.error("sync", e))
+    map.flush_range(0, HEADER_BYTES).map_err(|e| file.error("sync", e))
 }
 
 /// All of a segment's file.
 fn map(file: &OpenFile) -> Result<MmapRaw, DiskError> {
     let map = MmapRaw::map_raw(&file.file).map_err(|e| file.error("map", e))?;
-    assert!(map.len() >= HEAD_BYTES, "a segment without room for its head");
+    assert!(map.len() >= HEADER_BYTES, "a segment without room for its head");
     // Else the system brings in folios as large as it likes, and it syncs, and write-protects, folios as a whole.
     drop(map.advise(Advice::Random));
     Ok(map)
 }
 
 /// The right to write a segment. There is one for each.
-pub(super) struct Tail {
+pub(super) struct SegmentWriter {
     pub segment: Arc<Segment>,
     /// Where the next frame begins.
-    pub at: usize,
+    pub offset: usize,
 }
 
-impl Tail {
+impl SegmentWriter {
     /// Puts a prepared segment into use, once, by a system call: a process that is killed while it copies would leave half a head.
-    pub fn begin(segment: Arc<Segment>, born: Born) -> Result<Tail, DiskError> {
-        let head = Head { number: segment.number, salt: segment.salt, born: Some(born) };
-        segment.write(0, &head.encode())?;
+    pub fn activate(segment: Arc<Segment>, activation: Activation) -> Result<SegmentWriter, DiskError> {
+        let header = SegmentHeader { number: segment.number, salt: segment.salt, activation: Some(activation) };
+        segment.write(0, &header.encode())?;
         // From now on stores bring pages in too.
-        segment.present.fetch_max(PAGE_BYTES, Ordering::Relaxed);
-        Ok(Tail { segment, at: HEAD_BYTES })
+        segment.prefaulted.fetch_max(PAGE_BYTES, Ordering::Relaxed);
+        Ok(SegmentWriter { segment, offset: HEADER_BYTES })
     }
 
     /// Bytes left.
-    pub fn room(&self) -> usize {
-        self.segment.bytes() - self.at
+    pub fn remaining(&self) -> usize {
+        self.segment.bytes() - self.offset
     }
 
     /// Bytes of the segment, to be written.
@@ -305,12 +305,12 @@ impl Tail {
 
     /// Writes a frame where the next one begins, past the mapping: see [`Segment::write`].
     pub fn write(&mut self, frame: &[u8]) -> Result<(), DiskError> {
-        self.segment.write(self.at, frame)
+        self.segment.write(self.offset, frame)
     }
 
     /// Moves behind a frame of `bytes` that was written at `at`.
     pub fn advance(&mut self, bytes: usize) {
-        self.at += bytes;
-        self.segment.end.store(self.at, Ordering::Release);
+        self.offset += bytes;
+        self.segment.end.store(self.offset, Ordering::Release);
     }
 }

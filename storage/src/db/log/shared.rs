@@ -1,9 +1,9 @@
 //! What the writer, those who sync and the driver share.
 
-use super::head::HEAD_BYTES;
+use super::head::HEADER_BYTES;
 use super::segment::{Segment, SyncPages};
-use super::{LogOptions, Position, SEGMENT_BYTES_MIN};
-use crate::db::driver::rest;
+use super::{JournalOptions, Position, SEGMENT_BYTES_MIN};
+use crate::db::driver::sleep;
 use crate::disk::files::Root;
 use crate::error::{DiskError, StorageError};
 use crate::mix::mix;
@@ -15,26 +15,26 @@ use std::time::Duration;
 
 /// Where a sync comes at least every so many bytes, the blocks of a segment are written ahead of the writer: what that saves is more than
 /// what it costs.
-const SYNCED_OFTEN_BYTES: usize = 64 << 10;
+const FREQUENT_SYNC_BYTES: usize = 64 << 10;
 /// Where fewer syncs come than one in so many bytes, they may have more to write each.
-const SYNCED_SELDOM_BYTES: usize = 1 << 20;
+const RARE_SYNC_BYTES: usize = 1 << 20;
 /// Bytes that are written out at once: who syncs waits for them.
-const WRITE_OUT_BYTES: usize = 2 << 20;
+const PREWRITE_CHUNK_BYTES: usize = 2 << 20;
 /// Between two of these: as long again, for those who wait.
-const WRITE_OUT_REST: Duration = Duration::from_millis(2);
+const PREWRITE_PAUSE: Duration = Duration::from_millis(2);
 /// A writer who waits for a segment looks for it so often.
-const LOOK_AGAIN: Duration = Duration::from_micros(100);
+const SEGMENT_POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// The part of a segment after which that is judged.
-const JUDGED_PART: usize = 32;
+const SAMPLE_DIVISOR: usize = 32;
 /// The part of a segment that is much.
-const MUCH_PART: usize = 8;
+const HEAVY_USE_DIVISOR: usize = 8;
 /// So many segments more are ready once much was written: while others write much to the disk, making one may take longer than filling two.
-const MORE_AHEAD: usize = 3;
+const EXTRA_PREPARED: usize = 3;
 /// Pages are brought in so far ahead of the writer, bytes: what he stores in 80 ms at his fastest.
-const PRESENT_BYTES: usize = 24 << 20;
+const PREFAULT_AHEAD_BYTES: usize = 24 << 20;
 
 /// A segment with records that no table holds yet.
-pub(super) struct Live {
+pub(super) struct LiveSegment {
     pub path: String,
     pub first_seq: u64,
     /// Length of the file.
@@ -47,7 +47,7 @@ pub(super) struct Live {
 #[derive(Default)]
 pub(super) struct Segments {
     /// The last one is the writer's.
-    pub live: VecDeque<Live>,
+    pub live: VecDeque<LiveSegment>,
     /// Ready for the writer, who takes each once.
     pub prepared: VecDeque<Arc<Segment>>,
     /// Of the usual size, and not needed any more.
@@ -61,25 +61,25 @@ impl Segments {
     }
 
     /// Whether hardly anybody syncs the newest of which enough was written to know.
-    fn are_synced_seldom(&self) -> bool {
+    fn are_rarely_synced(&self) -> bool {
         let open = self.live.iter().rev().filter_map(|live| live.open.as_deref());
         let mut written = open.map(|open| (open, open.end.load(Ordering::Relaxed)));
         written
-            .find(|(open, end)| *end >= open.bytes() / JUDGED_PART)
-            .is_some_and(|(open, end)| open.syncs.load(Ordering::Relaxed).saturating_mul(SYNCED_SELDOM_BYTES) < end)
+            .find(|(open, end)| *end >= open.bytes() / SAMPLE_DIVISOR)
+            .is_some_and(|(open, end)| open.syncs.load(Ordering::Relaxed).saturating_mul(RARE_SYNC_BYTES) < end)
     }
 
     /// Whether there are records in several, or in a good part of the only one.
-    fn hold_much(&self) -> bool {
+    fn are_heavily_used(&self) -> bool {
         self.live.len() > 1
-            || self.last().is_some_and(|last| last.end.load(Ordering::Relaxed) > last.bytes() / MUCH_PART)
+            || self.last().is_some_and(|last| last.end.load(Ordering::Relaxed) > last.bytes() / HEAVY_USE_DIVISOR)
     }
 }
 
 /// The log but for its writer. Locks are taken in this order: `releasing`, `next_number` or `syncing`, then `segments`.
-pub(crate) struct Shared {
+pub(crate) struct JournalState {
     root: Root,
-    options: LogOptions,
+    options: JournalOptions,
     sync_pages: SyncPages,
     /// The last record that was written.
     appended: AtomicU64,
@@ -89,14 +89,14 @@ pub(crate) struct Shared {
     /// Whether somebody syncs, and for those who wait for that: all hear of its end at once, for one handing it to the next would
     /// take each a wake-up.
     syncing: Mutex<bool>,
-    ended: Condvar,
+    sync_done: Condvar,
     /// Number of the next segment; held while one is made, so that they get ready in order.
     next_number: Mutex<u64>,
     /// Held while segments are given up.
     releasing: Mutex<()>,
     segments: Mutex<Segments>,
     /// Who calls [`Shared::prepare`] and [`Shared::follow`] over and over.
-    preparers: Mutex<Vec<Thread>>,
+    preallocators: Mutex<Vec<Thread>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -104,17 +104,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
+impl JournalState {
     /// A log in `root` whose records up to `last_seq` are durable.
     pub(super) fn new(
         root: Root,
-        options: LogOptions,
+        options: JournalOptions,
         sync_pages: SyncPages,
         last_seq: u64,
         next_number: u64,
         segments: Segments,
-    ) -> Shared {
-        Shared {
+    ) -> JournalState {
+        JournalState {
             root,
             options,
             sync_pages,
@@ -122,17 +122,17 @@ impl Shared {
             synced: AtomicU64::new(last_seq),
             poison: OnceLock::new(),
             syncing: Mutex::default(),
-            ended: Condvar::new(),
+            sync_done: Condvar::new(),
             next_number: Mutex::new(next_number),
             releasing: Mutex::default(),
             segments: Mutex::new(segments),
-            preparers: Mutex::default(),
+            preallocators: Mutex::default(),
         }
     }
 
     /// From now on this thread is woken when a segment was taken.
-    pub fn prepared_by(&self, thread: Thread) {
-        lock(&self.preparers).push(thread);
+    pub fn add_preallocator(&self, thread: Thread) {
+        lock(&self.preallocators).push(thread);
     }
 
     /// Makes everything before `position` durable. Who comes first syncs all that was appended; the others wait for it and
@@ -142,7 +142,7 @@ impl Shared {
     /// [`StorageError::Poisoned`] once a sync failed: this and every later one, and every append.
     pub fn sync_to(&self, position: Position) -> Result<(), StorageError> {
         while !self.is_synced(position)? {
-            if let Some(_turn) = self.turn_unless(|| self.synced_seq() >= position.0) {
+            if let Some(_sync_guard) = self.lock_sync_unless(|| self.synced_seq() >= position.0) {
                 return self.sync_appended();
             }
         }
@@ -150,17 +150,17 @@ impl Shared {
     }
 
     /// The right to sync, nobody else's meanwhile; none when somebody else's sync ended, or `enough` holds.
-    fn turn_unless(&self, enough: impl Fn() -> bool) -> Option<Turn<'_>> {
+    fn lock_sync_unless(&self, enough: impl Fn() -> bool) -> Option<SyncGuard<'_>> {
         let mut syncing = lock(&self.syncing);
         if *syncing {
-            drop(self.ended.wait(syncing).unwrap_or_else(PoisonError::into_inner));
+            drop(self.sync_done.wait(syncing).unwrap_or_else(PoisonError::into_inner));
             return None;
         }
         if enough() {
             return None;
         }
         *syncing = true;
-        Some(Turn(self))
+        Some(SyncGuard(self))
     }
 
     /// Whether everything before `position` is durable.
@@ -174,15 +174,15 @@ impl Shared {
 
     /// Makes all that was appended durable, the heads of segments without records too.
     pub(super) fn sync_all(&self) -> Result<(), StorageError> {
-        let _turn = self.turn();
+        let _sync_guard = self.lock_sync();
         self.sync_appended()
     }
 
     /// The right to sync, when nobody else has it.
-    fn turn(&self) -> Turn<'_> {
+    fn lock_sync(&self) -> SyncGuard<'_> {
         loop {
-            if let Some(turn) = self.turn_unless(|| false) {
-                return turn;
+            if let Some(sync_guard) = self.lock_sync_unless(|| false) {
+                return sync_guard;
             }
         }
     }
@@ -224,11 +224,11 @@ impl Shared {
 
     /// How many segments are ready, and how many of them have written blocks.
     #[cfg(test)]
-    pub fn ready_and_written(&self) -> (usize, usize) {
+    pub fn prepared_counts(&self) -> (usize, usize) {
         let segments = lock(&self.segments);
         (
             segments.prepared.len(),
-            segments.prepared.iter().filter(|next| next.is_written.load(Ordering::Relaxed)).count(),
+            segments.prepared.iter().filter(|next| next.blocks_written.load(Ordering::Relaxed)).count(),
         )
     }
 
@@ -254,15 +254,16 @@ impl Shared {
         loop {
             let mut next_number = lock(&self.next_number);
             let is_enough = |segments: &Segments| {
-                let wanted = self.options.ahead + if segments.hold_much() { MORE_AHEAD } else { 0 };
+                let wanted =
+                    self.options.prepared_segments + if segments.are_heavily_used() { EXTRA_PREPARED } else { 0 };
                 segments.prepared.len() >= wanted
             };
             if is_enough(&lock(&self.segments)) {
                 break;
             }
-            let segment = self.make(&mut next_number)?;
-            let synced_seldom = lock(&self.segments).are_synced_seldom();
-            let ready = if synced_seldom && segment.comes_later() { Ok(()) } else { segment.populate() };
+            let segment = self.create_segment(&mut next_number)?;
+            let rarely_synced = lock(&self.segments).are_rarely_synced();
+            let ready = if rarely_synced && segment.defer_populate() { Ok(()) } else { segment.populate() };
             if let Err(error) = ready {
                 // Nobody is to write there. What cannot be removed either goes with the next opening.
                 let _ = self.root.remove(&segment.path);
@@ -270,7 +271,7 @@ impl Shared {
             }
             lock(&self.segments).prepared.push_back(Arc::new(segment));
         }
-        self.write_out()
+        self.prewrite_blocks()
     }
 
     /// Has pages present where the writer stores next, and no others. Called by each of the driver's threads that make something ready: one
@@ -278,19 +279,19 @@ impl Shared {
     ///
     /// # Errors
     /// Some page is not to be had: the log takes nothing more when the writer was to store there.
-    pub fn follow(&self) -> Result<(), StorageError> {
+    pub fn prefault(&self) -> Result<(), StorageError> {
         let (last, next, full) = {
             let segments = lock(&self.segments);
             let full = segments.live.iter().rev().skip(1).filter_map(|live| live.open.as_ref());
-            let present: Vec<_> = full.filter(|full| full.is_present()).cloned().collect();
+            let present: Vec<_> = full.filter(|full| full.is_prefaulted()).cloned().collect();
             (segments.last().cloned(), segments.prepared.front().cloned(), present)
         };
-        full.iter().for_each(|segment| segment.leave());
+        full.iter().for_each(|segment| segment.unmap_pages());
         let Some(last) = last else { return Ok(()) };
-        let upto = last.end.load(Ordering::Acquire) + PRESENT_BYTES;
-        last.bring_in(upto).map_err(|e| self.poison(e))?;
+        let end = last.end.load(Ordering::Acquire) + PREFAULT_AHEAD_BYTES;
+        last.prefault(end).map_err(|e| self.poison(e))?;
         let Some(next) = next else { return Ok(()) };
-        next.bring_in(upto.saturating_sub(last.bytes())).map_err(|error| {
+        next.prefault(end.saturating_sub(last.bytes())).map_err(|error| {
             let mut segments = lock(&self.segments);
             if let Some(at) = segments.prepared.iter().position(|ready| Arc::ptr_eq(ready, &next)) {
                 segments.prepared.remove(at);
@@ -305,10 +306,10 @@ impl Shared {
     /// Where the writer's segment is synced often, writes out what is left of it and was only reserved, as it is in memory: the first sync
     /// of such a block changes the file's map too, and takes up to half as long again as one of blocks that were written before. Stores to the
     /// pages fault from then on. Not the segments that are ready: many are never needed, or only when they can be used again.
-    fn write_out(&self) -> Result<(), StorageError> {
+    fn prewrite_blocks(&self) -> Result<(), StorageError> {
         let live = lock(&self.segments).live.back().and_then(|live| live.open.clone());
         let Some(live) = live.filter(|live| is_synced_often(live)) else { return Ok(()) };
-        if live.is_written.swap(true, Ordering::Relaxed) {
+        if live.blocks_written.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         let mut at = 0;
@@ -319,18 +320,18 @@ impl Shared {
                 return Ok(());
             }
             // Nobody else's sync meanwhile: of two, the system would tell but one that a write failed.
-            let turn = self.turn();
+            let sync_guard = self.lock_sync();
             self.check_poison()?;
-            let range = at..(at + WRITE_OUT_BYTES).min(live.bytes());
+            let range = at..(at + PREWRITE_CHUNK_BYTES).min(live.bytes());
             at = range.end;
             (self.sync_pages)(&live, range).map_err(|e| self.poison(DiskError::io(&live.path, "write", e)))?;
-            drop(turn);
-            rest(WRITE_OUT_REST);
+            drop(sync_guard);
+            sleep(PREWRITE_PAUSE);
         }
     }
 
     /// The next segment's number and salt, which no other of 2^32 segments of this opening has.
-    fn name(&self, next_number: &mut u64) -> (u64, u32) {
+    fn next_number_and_salt(&self, next_number: &mut u64) -> (u64, u32) {
         let number = *next_number;
         *next_number += 1;
         let seed = mix(self.options.seed);
@@ -338,24 +339,24 @@ impl Shared {
     }
 
     /// Makes the smallest segment there may be, where the disk has no room for a usual one.
-    pub(super) fn make_least(&self) -> Result<Arc<Segment>, StorageError> {
-        let (number, salt) = self.name(&mut lock(&self.next_number));
-        Segment::make(&self.root, number, salt, SEGMENT_BYTES_MIN).map(Arc::new).map_err(disk_full)
+    pub(super) fn create_min_segment(&self) -> Result<Arc<Segment>, StorageError> {
+        let (number, salt) = self.next_number_and_salt(&mut lock(&self.next_number));
+        Segment::create(&self.root, number, salt, SEGMENT_BYTES_MIN).map(Arc::new).map_err(disk_full)
     }
 
     /// Makes the next segment, of a spare file when there is one.
-    fn make(&self, next_number: &mut u64) -> Result<Segment, DiskError> {
-        let (number, salt) = self.name(next_number);
+    fn create_segment(&self, next_number: &mut u64) -> Result<Segment, DiskError> {
+        let (number, salt) = self.next_number_and_salt(next_number);
         let spare = lock(&self.segments).spares.pop();
         match spare {
-            Some(old) => old.reuse(&self.root, number, salt),
-            None => Segment::make(&self.root, number, salt, self.options.segment_bytes),
+            Some(old) => old.recycle(&self.root, number, salt),
+            None => Segment::create(&self.root, number, salt, self.options.segment_bytes),
         }
     }
 
     /// A segment for the writer with at least `bytes`: a prepared one, or one made now; grown when it is too small.
-    pub(super) fn take(&self, bytes: usize) -> Result<Arc<Segment>, StorageError> {
-        let segment = self.prepared_or_made().map_err(disk_full)?;
+    pub(super) fn take_segment(&self, bytes: usize) -> Result<Arc<Segment>, StorageError> {
+        let segment = self.take_or_create().map_err(disk_full)?;
         if segment.bytes() >= bytes {
             return Ok(segment);
         }
@@ -366,18 +367,20 @@ impl Shared {
         grown.map(Arc::new).map_err(disk_full)
     }
 
-    fn prepared_or_made(&self) -> Result<Arc<Segment>, DiskError> {
+    fn take_or_create(&self) -> Result<Arc<Segment>, DiskError> {
         loop {
             if let Some(segment) = lock(&self.segments).prepared.pop_front() {
                 return Ok(segment);
             }
             match self.next_number.try_lock() {
                 // The driver makes one right now, and goes on with the next: who waited for the lock would wait for all of them.
-                Err(TryLockError::WouldBlock) => rest(LOOK_AGAIN),
+                Err(TryLockError::WouldBlock) => sleep(SEGMENT_POLL_INTERVAL),
                 // One may have become ready since.
                 Ok(_) if !lock(&self.segments).prepared.is_empty() => {}
-                Ok(mut next_number) => return self.make(&mut next_number).map(Arc::new),
-                Err(TryLockError::Poisoned(left)) => return self.make(&mut left.into_inner()).map(Arc::new),
+                Ok(mut next_number) => return self.create_segment(&mut next_number).map(Arc::new),
+                Err(TryLockError::Poisoned(poisoned)) => {
+                    return self.create_segment(&mut poisoned.into_inner()).map(Arc::new);
+                }
             }
         }
     }
@@ -385,8 +388,8 @@ impl Shared {
     /// Hears that the writer is in `segment` now.
     pub(super) fn push_live(&self, segment: &Arc<Segment>, first_seq: u64) {
         let (path, bytes) = (segment.path.clone(), segment.bytes() as u64);
-        lock(&self.segments).live.push_back(Live { path, first_seq, bytes, open: Some(Arc::clone(segment)) });
-        lock(&self.preparers).iter().for_each(Thread::unpark);
+        lock(&self.segments).live.push_back(LiveSegment { path, first_seq, bytes, open: Some(Arc::clone(segment)) });
+        lock(&self.preallocators).iter().for_each(Thread::unpark);
     }
 
     /// Gives up the segments whose records are all at or below `flushed_seq`, which must be durable elsewhere: their files
@@ -398,23 +401,23 @@ impl Shared {
             return Ok(());
         }
         // Under the right to sync: nobody who syncs looks at what is given up, so that it can be used again.
-        let turn = self.turn();
-        self.sync_head(count)?;
-        let gone: Vec<Live> = lock(&self.segments).live.drain(..count).collect();
-        drop(turn);
+        let sync_guard = self.lock_sync();
+        self.sync_header(count)?;
+        let released: Vec<LiveSegment> = lock(&self.segments).live.drain(..count).collect();
+        drop(sync_guard);
         // One that cannot be removed does not keep the others.
-        let recycled: Vec<_> = gone.into_iter().map(|live| self.recycle(live)).collect();
+        let recycled: Vec<_> = released.into_iter().map(|live| self.recycle(live)).collect();
         Ok(recycled.into_iter().collect::<Result<(), DiskError>>()?)
     }
 
     /// Makes the head of a live segment durable: the oldest one that stays must be known by it on the disk before those in front of it
     /// go. Not what is behind the head: nobody asked for that, and it would be a second write of all that is logged. By whoever has the
     /// right to sync.
-    fn sync_head(&self, at: usize) -> Result<(), StorageError> {
+    fn sync_header(&self, at: usize) -> Result<(), StorageError> {
         self.check_poison()?;
         let segment = lock(&self.segments).live.get(at).and_then(|live| live.open.clone());
         let Some(segment) = segment else { return Ok(()) };
-        let synced = (self.sync_pages)(&segment, 0..HEAD_BYTES);
+        let synced = (self.sync_pages)(&segment, 0..HEADER_BYTES);
         synced.map_err(|e| self.poison(DiskError::io(&segment.path, "sync", e)))
     }
 
@@ -425,12 +428,12 @@ impl Shared {
     }
 
     /// Keeps a segment for later, or removes it.
-    fn recycle(&self, live: Live) -> Result<(), DiskError> {
+    fn recycle(&self, live: LiveSegment) -> Result<(), DiskError> {
         // None: from before this opening, or somebody writes it out right now.
         let open = live.open.and_then(Arc::into_inner).filter(|_| live.bytes == self.options.segment_bytes);
-        match open.filter(|_| lock(&self.segments).spares.len() <= MORE_AHEAD) {
+        match open.filter(|_| lock(&self.segments).spares.len() <= EXTRA_PREPARED) {
             // Where syncs are many the blocks were written, and so was what stands in them.
-            Some(open) if is_synced_often(&open) || open.forget().is_ok() => {
+            Some(open) if is_synced_often(&open) || open.discard_frames().is_ok() => {
                 lock(&self.segments).spares.push(open);
                 Ok(())
             }
@@ -440,13 +443,13 @@ impl Shared {
 
     /// Cuts the writer's segment at its end, behind which nobody writes any more, and removes what holds nothing: what is ready, and what is
     /// kept to be used again. Where that fails, the next opening does it.
-    pub(super) fn clear_away(&self) {
-        let _turn = self.turn();
+    pub(super) fn trim_on_close(&self) {
+        let _sync_guard = self.lock_sync();
         let unused = {
             let mut segments = lock(&self.segments);
             if let Some(last) = segments.live.back_mut() {
                 // Of this length it is not used again.
-                last.bytes = last.open.as_ref().and_then(|open| open.cut().ok()).unwrap_or(last.bytes);
+                last.bytes = last.open.as_ref().and_then(|open| open.truncate().ok()).unwrap_or(last.bytes);
             }
             let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
             std::mem::take(&mut segments.prepared).into_iter().chain(spares)
@@ -463,16 +466,16 @@ impl Shared {
 /// Whether somebody syncs this segment after every few bytes.
 fn is_synced_often(segment: &Segment) -> bool {
     let (end, syncs) = (segment.end.load(Ordering::Relaxed), segment.syncs.load(Ordering::Relaxed));
-    end >= segment.bytes() / JUDGED_PART && syncs.saturating_mul(SYNCED_OFTEN_BYTES) >= end
+    end >= segment.bytes() / SAMPLE_DIVISOR && syncs.saturating_mul(FREQUENT_SYNC_BYTES) >= end
 }
 
 /// The right to sync.
-struct Turn<'s>(&'s Shared);
+struct SyncGuard<'s>(&'s JournalState);
 
-impl Drop for Turn<'_> {
+impl Drop for SyncGuard<'_> {
     fn drop(&mut self) {
         *lock(&self.0.syncing) = false;
-        self.0.ended.notify_all();
+        self.0.sync_done.notify_all();
     }
 }
 

@@ -2,18 +2,18 @@
 
 use crate::cache::tests::tables_do_not_share_blocks;
 use crate::db::Db;
-use crate::db::cache::SharedCache;
+use crate::db::cache::ShardedCache;
 use std::collections::BTreeSet;
 
 #[test]
-fn no_block_is_taken_for_that_of_another_table() {
+fn cached_blocks_are_not_shared_between_tables() {
     for mib in [2, 12, 64] {
-        tables_do_not_share_blocks(&SharedCache::new(mib << 20, 3));
+        tables_do_not_share_blocks(&ShardedCache::new(mib << 20, 3));
     }
 }
 
 #[test]
-fn every_table_has_a_handle_of_its_own() {
+fn every_table_has_a_unique_cache_id() {
     let dir = tempfile::tempdir().expect("a directory");
     for _ in 0..2 {
         let db = Db::open(dir.path()).expect("opened");
@@ -22,8 +22,8 @@ fn every_table_has_a_handle_of_its_own() {
             tree.put(&[n], b"v").expect("written");
             db.flush().expect("flushed");
         }
-        let tables = db.core().view.load().tables.clone();
-        let handles: BTreeSet<u64> = tables.tables().map(|table| table.in_cache().0).collect();
+        let tables = db.core().super_version.load().tables.clone();
+        let handles: BTreeSet<u64> = tables.tables().map(|table| table.cache_ref().0).collect();
         assert!(handles.len() >= 3 && handles.len() == tables.tables().count(), "{handles:?}");
     }
 }

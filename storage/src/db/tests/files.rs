@@ -1,13 +1,13 @@
 //! Files of tables that nobody needs any more.
 
 use crate::db::Db;
-use crate::db::driver::rest;
+use crate::db::driver::sleep;
 use crate::sst::compress::Compression;
 use std::time::Duration;
 
 /// Who closes a file last that has no name any more frees its blocks, and waits for that: no reader is to, nor the driver.
 #[test]
-fn a_table_keeps_its_file_until_its_last_reader_has_gone() {
+fn table_file_is_kept_until_its_last_reader_is_dropped() {
     let dir = tempfile::tempdir().expect("a directory");
     // Then the first table goes below the second as it is.
     let db = Db::builder().compression(Compression::None).open(dir.path()).expect("opened");
@@ -24,7 +24,7 @@ fn a_table_keeps_its_file_until_its_last_reader_has_gone() {
     drop(before);
     // Nobody asks the database for anything meanwhile.
     let left = (0..3000).find(|_| {
-        rest(Duration::from_millis(10));
+        sleep(Duration::from_millis(10));
         files() == 1
     });
     assert!(left.is_some(), "{} files after 30 s", files());

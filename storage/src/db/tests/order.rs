@@ -1,14 +1,14 @@
 //! Who sees what, and which of two writes counts.
 
 use super::stall;
-use crate::db::driver::rest;
+use crate::db::driver::sleep;
 use crate::db::log::Op;
-use crate::db::tree::New;
-use crate::db::view::View;
-use crate::db::{Db, Durability, Redo};
-use crate::memtable::shared::{Blank, Memtable};
+use crate::db::tree::NewValue;
+use crate::db::view::SuperVersion;
+use crate::db::{Db, Durability, Replay};
+use crate::memtable::shared::{ConcurrentMemtable, MemtableMemory};
 use crate::sst::{NEVER_MS, Value};
-use crate::tree::Sought;
+use crate::tree::LookupKey;
 use ringkv_wire::ids::KeyspaceId;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -21,61 +21,61 @@ fn open(dir: &TempDir) -> Db {
 
 /// Where a write is when another one looks for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
-    Written,
+enum WriteStage {
+    InMemtable,
     BeingFlushed,
     Flushed,
 }
 
 /// Somebody else writes the key between the look at it and the write.
 #[test]
-fn a_change_is_made_of_what_nobody_has_changed_since() {
+fn update_retries_after_a_concurrent_write() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = open(&dir);
     let tree = db.tree("t").expect("a tree");
-    for place in [Place::Written, Place::BeingFlushed, Place::Flushed] {
-        let _go_on = (place == Place::BeingFlushed).then(|| stall(&db));
-        let mut asked = 0;
+    for stage in [WriteStage::InMemtable, WriteStage::BeingFlushed, WriteStage::Flushed] {
+        let _resume = (stage == WriteStage::BeingFlushed).then(|| stall(&db));
+        let mut attempts = 0;
         let change = |found: Option<&Value>| {
-            asked += 1;
-            if asked == 1 {
+            attempts += 1;
+            if attempts == 1 {
                 tree.put(b"k", b"somebody's")?;
-                match place {
-                    Place::Written => {}
-                    Place::BeingFlushed => db.rotate()?,
-                    Place::Flushed => db.flush()?,
+                match stage {
+                    WriteStage::InMemtable => {}
+                    WriteStage::BeingFlushed => db.rotate_memtable()?,
+                    WriteStage::Flushed => db.flush()?,
                 }
             } else {
                 assert_eq!(found.map(|found| &found.value[..]), Some(&b"somebody's"[..]));
             }
-            Ok(Some(New { value: Some(bytes::Bytes::from_static(b"mine")), expiry_ms: NEVER_MS }))
+            Ok(Some(NewValue { value: Some(bytes::Bytes::from_static(b"mine")), expiry_ms: NEVER_MS }))
         };
         tree.update(b"k", change).expect("written");
-        assert_eq!(asked, 2, "{place:?}");
+        assert_eq!(attempts, 2, "{stage:?}");
         assert_eq!(tree.get(b"k").expect("read").as_deref(), Some(&b"mine"[..]));
-        let frozen = db.core().view.load().frozen.len();
-        assert_eq!(frozen > 0, place == Place::BeingFlushed, "{place:?}: {frozen} memtables are being flushed");
+        let frozen = db.core().super_version.load().frozen.len();
+        assert_eq!(frozen > 0, stage == WriteStage::BeingFlushed, "{stage:?}: {frozen} memtables are being flushed");
     }
 }
 
 /// What was visible when a moment began is in it, while memtables change all the time: else a compare-and-set would be made of what was
 /// there before.
 #[test]
-fn a_moment_has_all_that_was_visible() {
+fn read_view_contains_every_visible_write() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = open(&dir);
     let (tree, core) = (db.tree("t").expect("a tree"), db.core());
     tree.put(b"k", b"v").expect("written");
-    let key = Sought::new(tree.keyspace(), b"k");
+    let key = LookupKey::new(tree.keyspace(), b"k");
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for _ in 0..20_000 {
                 {
                     let mut writer = core.writer();
-                    let (memtable, pen) = Memtable::new(Blank::new(4096), 1);
-                    writer.pen = pen;
-                    core.view.rcu(|view| View {
+                    let (memtable, memtable_writer) = ConcurrentMemtable::new(MemtableMemory::new(4096), 1);
+                    writer.memtable_writer = memtable_writer;
+                    core.super_version.rcu(|view| SuperVersion {
                         active: memtable.clone(),
                         frozen: vec![view.active.clone()],
                         ..(**view).clone()
@@ -86,7 +86,7 @@ fn a_moment_has_all_that_was_visible() {
             done.store(true, Ordering::Release);
         });
         while !done.load(Ordering::Acquire) {
-            let (view, version) = core.moment();
+            let (view, version) = core.read_view();
             let newest = view.get(&core.cache, key, u64::MAX).expect("read").expect("written").version;
             assert!(newest >= version, "a moment at {version} knows {newest} writes");
         }
@@ -96,47 +96,47 @@ fn a_moment_has_all_that_was_visible() {
 /// A reader looks at what is visible, sleeps while a batch is written and flushed, and finds the memtable still beside the tables that
 /// were made of it, as it is when a merge ends before the flush.
 #[test]
-fn a_moment_has_all_of_a_batch_or_nothing() {
+fn read_view_sees_batches_atomically() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = open(&dir);
     let (tree, core) = (db.tree("t").expect("a tree"), db.core());
     tree.put(b"x", b"old").expect("written");
-    let looked = core.visible.load(Ordering::Acquire);
+    let visible_before = core.visible_seq.load(Ordering::Acquire);
     let mut batch = db.batch();
     [b"x", b"y"].into_iter().for_each(|key| batch.put(&tree, key, b"new"));
     db.write(batch, Durability::Buffered).expect("written");
-    let memtable = core.view.load().active.clone();
+    let memtable = core.super_version.load().active.clone();
     db.flush().expect("flushed");
-    core.view.rcu(|view| View { frozen: vec![memtable.clone()], ..(**view).clone() });
-    core.visible.store(looked, Ordering::Release);
+    core.super_version.rcu(|view| SuperVersion { frozen: vec![memtable.clone()], ..(**view).clone() });
+    core.visible_seq.store(visible_before, Ordering::Release);
     let found = tree.get_many(&[b"x", b"y"]).expect("read");
     assert_eq!(found[0], found[1]);
 }
 
 /// Of several memtables read from the log, the last one has the last word, also of an earlier moment.
 #[test]
-fn of_what_the_log_held_the_newer_counts() {
+fn newest_replayed_write_wins() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = open(&dir);
     let core = db.core();
-    let (mut redo, tables) = (Redo::new(&core.settings), core.view.load().tables.clone());
+    let (mut replay, tables) = (Replay::new(&core.options), core.super_version.load().tables.clone());
     let keyspace = KeyspaceId(16);
     let value = |seq: u64| vec![seq as u8; 1000];
     let last = (1..).find(|&seq| {
         let op = Op { keyspace, key: b"k", value: Some(&value(seq)), expiry_ms: NEVER_MS };
-        redo.apply(seq, &op).expect("applied");
-        redo.full.len() == 3 && redo.pen.memtable().entries() > 0
+        replay.apply(seq, &op).expect("applied");
+        replay.frozen.len() == 3 && replay.writer.memtable().entries() > 0
     });
-    let (view, last) = (redo.view(tables), last.expect("memtables are full some time"));
+    let (view, last) = (replay.super_version(tables), last.expect("memtables are full some time"));
     for seq in 1..=last {
-        let found = view.get(&core.cache, Sought::new(keyspace, b"k"), seq).expect("read").expect("written");
+        let found = view.get(&core.cache, LookupKey::new(keyspace, b"k"), seq).expect("read").expect("written");
         assert!(found.version == seq && found.value[..] == value(seq), "at {seq} of {last}: {}", found.version);
     }
 }
 
 /// What an opening makes several memtables of, it flushes in their order. Each key's writes are in two of them or more.
 #[test]
-fn of_what_the_log_held_the_newer_stays_when_it_is_flushed() {
+fn newest_replayed_write_wins_after_flush() {
     let dir = tempfile::tempdir().expect("a directory");
     let value = |n: u32| [n.to_le_bytes().as_slice(), &[7; 1000]].concat();
     let tree = Db::open(dir.path()).expect("opened").tree("t").expect("a tree");
@@ -156,19 +156,19 @@ fn of_what_the_log_held_the_newer_stays_when_it_is_flushed() {
 
 /// Others may have seen that it is gone, and gone on.
 #[test]
-fn a_lease_that_ends_while_its_renewal_waits_stays_gone() {
+fn lease_that_expires_during_renewal_stays_expired() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = Db::open(dir.path()).expect("opened");
     let tree = db.tree("t").expect("a tree");
-    tree.put_for(b"lease", b"mine", Duration::from_millis(300)).expect("written");
-    let others_write = db.core().writer();
+    tree.put_with_ttl(b"lease", b"mine", Duration::from_millis(300)).expect("written");
+    let writer_lock = db.core().writer();
     thread::scope(|scope| {
         let renewal =
-            scope.spawn(|| tree.compare_and_set_for(b"lease", Some(b"mine"), b"mine", Duration::from_secs(60)));
+            scope.spawn(|| tree.compare_and_set_with_ttl(b"lease", Some(b"mine"), b"mine", Duration::from_secs(60)));
         while tree.get(b"lease").expect("read").is_some() {
-            rest(Duration::from_millis(10));
+            sleep(Duration::from_millis(10));
         }
-        drop(others_write);
+        drop(writer_lock);
         assert!(!renewal.join().expect("no panic").expect("answered"));
     });
     assert_eq!(tree.get(b"lease").expect("read"), None);

@@ -12,11 +12,11 @@ fn value(key: u32, pass: usize) -> Vec<u8> {
 
 /// Each key once, with its newest value, in tables whose keys do not overlap.
 #[test]
-fn a_merge_in_parts_is_one_merge() {
+fn subcompactions_produce_one_sorted_run() {
     let dir = tempfile::tempdir().expect("a directory");
     let open = || {
         let builder = Db::builder().memtable_bytes(24 << 20).compression(Compression::None);
-        builder.processors(5).open(dir.path()).expect("opened")
+        builder.cpus(5).open(dir.path()).expect("opened")
     };
     let db = open();
     let tree = db.tree("t").expect("a tree");
@@ -28,7 +28,7 @@ fn a_merge_in_parts_is_one_merge() {
     }
     (0..KEYS).step_by(5).for_each(|key| tree.delete(&key.to_be_bytes()).expect("deleted"));
     db.flush().expect("flushed");
-    db.settle().expect("settled");
+    db.wait_for_compaction().expect("settled");
     let stats = db.stats();
     assert!(stats.tables > 1 && stats.runs_max == 1, "{stats:?}");
     drop((tree, db));

@@ -1,11 +1,11 @@
 //! Trees that are removed while something else happens, or ends.
 
-use super::log::{count, cut, killed, open, open_through, put};
+use super::log::{count, kill_image, open, open_with_sync, power_loss_image, put};
 use super::stall;
 use crate::db::asynchronous::tests::block_on;
-use crate::db::driver::{Job, heard};
+use crate::db::driver::{Job, job_result};
 use crate::db::log::Segment;
-use crate::db::log::tests::power::{Durable, recording};
+use crate::db::log::tests::power::{DurableFiles, recording_sync};
 use crate::db::{Db, Error, Tree};
 use crate::error::StorageError;
 use ringkv_wire::ids::KeyspaceId;
@@ -16,12 +16,12 @@ use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
 /// The tree "t" is not there, nothing is left of it, and the next one of this name is empty.
-fn is_without(dir: &Path) {
+fn assert_tree_removed(dir: &Path) {
     for _ in 0..2 {
         {
             let db = open(dir);
             assert_eq!(db.tree_names(), ["other"]);
-            db.settle().expect("settled");
+            db.wait_for_compaction().expect("settled");
             assert!(db.stats().table_bytes < 100_000, "{:?}", db.stats());
             assert_eq!(db.tree("other").expect("a tree").range(..).count(), 10);
         }
@@ -32,39 +32,39 @@ fn is_without(dir: &Path) {
 
 /// Some of the tree is in a table, some is being flushed, some is in memory. Each moment is a crash.
 #[test]
-fn a_removal_is_made_wholly_or_not_at_all() {
-    let (dir, durable) = (tempfile::tempdir().expect("a directory"), Durable::default());
+fn tree_removal_is_atomic_across_crashes() {
+    let (dir, durable) = (tempfile::tempdir().expect("a directory"), DurableFiles::default());
     let dir = dir.path();
-    let db = open_through(dir, recording(dir, &durable));
+    let db = open_with_sync(dir, recording_sync(dir, &durable));
     let (tree, other) = (db.tree("t").expect("a tree"), db.tree("other").expect("a tree"));
     put(&other, 0..10);
     put(&tree, 0..200);
     db.flush().expect("flushed");
-    let go_on = stall(&db);
+    let resume = stall(&db);
     put(&tree, 200..300);
-    db.rotate().expect("there is memory");
+    db.rotate_memtable().expect("there is memory");
     put(&tree, 300..400);
     db.sync().expect("synced");
-    let before = [killed(dir), cut(dir, &durable)];
+    let before = [kill_image(dir), power_loss_image(dir, &durable)];
     assert!(db.remove_tree("t").expect("removed"));
-    let behind = [killed(dir), cut(dir, &durable)];
-    drop(go_on);
+    let after = [kill_image(dir), power_loss_image(dir, &durable)];
+    drop(resume);
     db.flush().expect("flushed");
     // Merges begin: a copy must not lose what they replace.
-    let go_on = stall(&db);
-    let flushed = killed(dir);
-    drop(go_on);
-    db.settle().expect("settled");
-    let settled = killed(dir);
+    let resume = stall(&db);
+    let flushed = kill_image(dir);
+    drop(resume);
+    db.wait_for_compaction().expect("settled");
+    let compacted = kill_image(dir);
     drop((tree, other, db));
     before.iter().for_each(|dir| assert_eq!(count(dir.path()), 400));
-    behind.iter().chain([&flushed, &settled]).for_each(|dir| is_without(dir.path()));
-    is_without(dir);
+    after.iter().chain([&flushed, &compacted]).for_each(|dir| assert_tree_removed(dir.path()));
+    assert_tree_removed(dir);
 }
 
 /// It is asked for, then the tree is removed, then it is made, of tables that do not say so.
 #[test]
-fn a_checkpoint_has_all_of_a_tree_that_was_removed_meanwhile() {
+fn checkpoint_keeps_a_concurrently_removed_tree() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = open(dir.path());
     let tree = db.tree("t").expect("a tree");
@@ -72,32 +72,32 @@ fn a_checkpoint_has_all_of_a_tree_that_was_removed_meanwhile() {
     db.flush().expect("flushed");
     put(&tree, 100..200);
     let copy = dir.path().join("copy");
-    let go_on = stall(&db);
-    db.rotate().expect("there is memory");
-    let made = db.core().mail.ask(|reply| Job::Checkpoint(copy.clone(), reply));
+    let resume = stall(&db);
+    db.rotate_memtable().expect("there is memory");
+    let pending = db.core().job_sender.request(|reply| Job::Checkpoint(copy.clone(), reply));
     assert!(db.remove_tree("t").expect("removed"));
-    drop(go_on);
-    heard(made.wait()).expect("made");
-    db.settle().expect("settled");
+    drop(resume);
+    job_result(pending.wait()).expect("made");
+    db.wait_for_compaction().expect("settled");
     assert_eq!((count(&copy), db.stats().table_bytes < 100_000), (200, true));
 }
 
 /// Nobody knows then whether the removal is durable: the tree stays until the database is opened again.
 #[test]
-fn a_removal_that_cannot_be_synced_leaves_the_tree_to_its_readers() {
+fn tree_stays_readable_when_its_removal_fails_to_sync() {
     let dir = tempfile::tempdir().expect("a directory");
     let fails = Arc::new(AtomicBool::new(false));
-    let told = fails.clone();
-    let sync = move |segment: &Segment, range| match told.load(Ordering::SeqCst) {
+    let fails_clone = fails.clone();
+    let sync = move |segment: &Segment, range| match fails_clone.load(Ordering::SeqCst) {
         true => Err(std::io::Error::from_raw_os_error(5)),
         false => segment.sync_pages(range),
     };
-    let db = open_through(dir.path(), Box::new(sync));
+    let db = open_with_sync(dir.path(), Box::new(sync));
     let tree = db.tree("t").expect("a tree");
     put(&tree, 0..100);
     fails.store(true, Ordering::SeqCst);
-    let refused = db.remove_tree("t");
-    assert!(matches!(refused, Err(Error::Storage(StorageError::Poisoned { .. }))), "{refused:?}");
+    let result = db.remove_tree("t");
+    assert!(matches!(result, Err(Error::Storage(StorageError::Poisoned { .. }))), "{result:?}");
     assert_eq!(tree.range(..).inspect(|item| assert!(item.is_ok())).count(), 100);
     assert_eq!(db.tree_names(), ["t"]);
     drop((tree, db));
@@ -108,27 +108,27 @@ fn a_removal_that_cannot_be_synced_leaves_the_tree_to_its_readers() {
 }
 
 #[test]
-fn a_removed_tree_is_remembered_until_nothing_is_left_and_the_last_one_longer() {
+fn drop_markers_are_pruned_when_empty_except_the_highest() {
     let dir = tempfile::tempdir().expect("a directory");
-    let remembered = |db: &Db| -> Vec<u8> {
-        Tree::at(db.clone(), KeyspaceId(2)).range(..).map(|item| item.expect("read").0[3]).collect()
+    let drop_markers = |db: &Db| -> Vec<u8> {
+        Tree::new(db.clone(), KeyspaceId(2)).range(..).map(|item| item.expect("read").0[3]).collect()
     };
     let db = open(dir.path());
     ["a", "b", "c"].into_iter().for_each(|name| put(&db.tree(name).expect("a tree"), 0..10));
-    let go_on = stall(&db);
+    let resume = stall(&db);
     ["a", "b"].into_iter().for_each(|name| assert!(db.remove_tree(name).expect("removed")));
-    let left = killed(dir.path());
-    drop(go_on);
+    let image = kill_image(dir.path());
+    drop(resume);
     for expected in [&[16, 17][..], &[17], &[17]] {
-        let db = open(left.path());
-        assert_eq!(remembered(&db), expected);
-        db.settle().expect("settled");
+        let db = open(image.path());
+        assert_eq!(drop_markers(&db), expected);
+        db.wait_for_compaction().expect("settled");
     }
-    assert_eq!(open(left.path()).tree("a").expect("a tree").keyspace(), KeyspaceId(19));
+    assert_eq!(open(image.path()).tree("a").expect("a tree").keyspace(), KeyspaceId(19));
 }
 
 #[test]
-fn futures_hear_that_a_tree_was_removed() {
+fn async_calls_fail_on_a_removed_tree() {
     let dir = tempfile::tempdir().expect("a directory");
     block_on(async {
         let db = Db::open(dir.path()).expect("opened").asynchronous();
@@ -136,11 +136,11 @@ fn futures_hear_that_a_tree_was_removed() {
         tree.put(b"k", b"v").await.expect("written");
         let before = db.snapshot();
         assert!(db.remove_tree("t").await.expect("removed") && !db.remove_tree("t").await.expect("nothing to be done"));
-        assert!(matches!(tree.get(b"k").await, Err(Error::Removed)));
-        assert!(matches!(tree.get_many(&[b"k"]).await, Err(Error::Removed)));
-        assert!(matches!(tree.put(b"k", b"v").await, Err(Error::Removed)));
-        assert!(matches!(tree.add(b"k", 1).await, Err(Error::Removed)));
-        assert!(matches!(tree.range(..).next().await, Some(Err(Error::Removed))));
+        assert!(matches!(tree.get(b"k").await, Err(Error::TreeRemoved)));
+        assert!(matches!(tree.get_many(&[b"k"]).await, Err(Error::TreeRemoved)));
+        assert!(matches!(tree.put(b"k", b"v").await, Err(Error::TreeRemoved)));
+        assert!(matches!(tree.increment(b"k", 1).await, Err(Error::TreeRemoved)));
+        assert!(matches!(tree.range(..).next().await, Some(Err(Error::TreeRemoved))));
         assert_eq!(before.get(&tree, b"k").await.expect("read").as_deref(), Some(&b"v"[..]));
         assert_eq!(db.tree("t").await.expect("a tree").get(b"k").await.expect("read"), None);
     });
@@ -148,26 +148,26 @@ fn futures_hear_that_a_tree_was_removed() {
 
 /// Somebody holds the writers' lock, and somebody else waits for it with the name of a new tree.
 #[test]
-fn who_only_looks_a_tree_up_waits_for_nobody_who_makes_one() {
+fn tree_lookup_does_not_wait_for_tree_creation() {
     let dir = tempfile::tempdir().expect("a directory");
     let db = Db::open(dir.path()).expect("opened");
     db.tree("t").expect("a tree");
-    let (told, hears) = channel();
+    let (result_tx, result_rx) = channel();
     std::thread::scope(|scope| {
         let busy = db.core().writer();
-        let making = scope.spawn(|| db.tree("new").map(drop));
-        while !matches!(db.0.names.next.try_lock(), Err(TryLockError::WouldBlock)) {
+        let creator = scope.spawn(|| db.tree("new").map(drop));
+        while !matches!(db.0.catalog.next_keyspace.try_lock(), Err(TryLockError::WouldBlock)) {
             std::thread::yield_now();
         }
-        let looking = db.clone();
+        let reader = db.clone();
         scope.spawn(move || {
-            let found = looking.tree("t").is_ok() && looking.known_tree("t").is_some();
-            let _ = told.send((found, looking.tree_names()));
+            let found = reader.tree("t").is_ok() && reader.existing_tree("t").is_some();
+            let _ = result_tx.send((found, reader.tree_names()));
         });
-        let heard = hears.recv_timeout(Duration::from_secs(20));
+        let received = result_rx.recv_timeout(Duration::from_secs(20));
         drop(busy);
-        assert_eq!(heard, Ok((true, vec!["t".to_owned()])));
-        making.join().expect("no panic").expect("made");
+        assert_eq!(received, Ok((true, vec!["t".to_owned()])));
+        creator.join().expect("no panic").expect("made");
     });
     assert_eq!(db.tree_names(), ["new", "t"]);
 }
@@ -175,7 +175,7 @@ fn who_only_looks_a_tree_up_waits_for_nobody_who_makes_one() {
 /// A copy gives the numbers that the original gives next to other trees.
 #[test]
 #[should_panic(expected = "own database")]
-fn a_snapshot_refuses_the_trees_of_another_database() {
+fn snapshot_rejects_trees_of_another_database() {
     let dir = tempfile::tempdir().expect("a directory");
     let [one, other] = ["one", "other"].map(|name| Db::open(dir.path().join(name)).expect("opened"));
     let tree = one.tree("t").expect("a tree");

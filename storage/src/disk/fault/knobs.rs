@@ -48,7 +48,7 @@ pub enum Fault {
     /// bring the others there.
     FailedSync,
     /// A read or map: first one bit of the range rots, for good.
-    Rot,
+    BitFlip,
     /// A read or map: the bytes come from elsewhere in the same file.
     MisdirectedRead,
     /// Any operation answers EIO and does nothing.
@@ -57,12 +57,12 @@ pub enum Fault {
 
 impl Fault {
     /// Whether it can strike this kind of operation.
-    pub fn strikes(self, kind: OpKind) -> bool {
+    pub fn applies_to(self, kind: OpKind) -> bool {
         match self {
             Fault::TornWrite | Fault::ShortWrite | Fault::LostWrite | Fault::MisdirectedWrite => kind == OpKind::Write,
             Fault::NoSpace => matches!(kind, OpKind::Write | OpKind::Allocate),
             Fault::LostSync | Fault::FailedSync => kind == OpKind::Sync,
-            Fault::Rot | Fault::MisdirectedRead => matches!(kind, OpKind::Read | OpKind::Map),
+            Fault::BitFlip | Fault::MisdirectedRead => matches!(kind, OpKind::Read | OpKind::Map),
             Fault::Eio => true,
         }
     }
@@ -98,10 +98,10 @@ pub(super) struct Knobs {
 
 impl Knobs {
     /// The fault of this operation, if any. `chance` draws 64 random bits.
-    pub(super) fn strike(&mut self, kind: OpKind, path: &str, mut chance: impl FnMut() -> u64) -> Option<Fault> {
+    pub(super) fn pick_fault(&mut self, kind: OpKind, path: &str, mut random: impl FnMut() -> u64) -> Option<Fault> {
         let mut due = None;
         for (at, injection) in self.injections.iter_mut().enumerate() {
-            if !injection.fault.strikes(kind) || !path.contains(&injection.path) {
+            if !injection.fault.applies_to(kind) || !path.contains(&injection.path) {
                 continue;
             }
             if injection.skip == 0 {
@@ -116,7 +116,7 @@ impl Knobs {
         if !path.contains(&self.faults.path) {
             return None;
         }
-        let mut rates = self.faults.rates.iter().filter(|(fault, rate)| *rate > 0.0 && fault.strikes(kind));
-        rates.find(|(_, rate)| (chance() >> 11) as f64 / (1u64 << 53) as f64 <= *rate).map(|(fault, _)| *fault)
+        let mut rates = self.faults.rates.iter().filter(|(fault, rate)| *rate > 0.0 && fault.applies_to(kind));
+        rates.find(|(_, rate)| (random() >> 11) as f64 / (1u64 << 53) as f64 <= *rate).map(|(fault, _)| *fault)
     }
 }

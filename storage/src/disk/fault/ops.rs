@@ -1,7 +1,7 @@
 //! The operations: each waits its turn, meets its fault, takes effect.
 
 use super::FaultDisk;
-use super::content::SECTOR;
+use super::content::SECTOR_BYTES;
 use super::knobs::{Fault, OpKind};
 use super::state::{Change, State, parent};
 use super::testing::yield_once;
@@ -29,10 +29,10 @@ fn eio(path: &str, what: &'static str) -> DiskError {
 
 /// What it says of a sector that cannot be read past the page cache.
 fn unreadable(path: &str, offset: u64) -> DiskError {
-    DiskError::io(path, "read", io::Error::from_raw_os_error(libc::ENODATA)).at(offset)
+    DiskError::io(path, "read", io::Error::from_raw_os_error(libc::ENODATA)).at_offset(offset)
 }
 
-fn refused(path: &str, what: &'static str, kind: io::ErrorKind) -> DiskError {
+fn io_error(path: &str, what: &'static str, kind: io::ErrorKind) -> DiskError {
     DiskError::Io { path: path.to_owned(), what, offset: None, source: Arc::new(io::Error::from(kind)) }
 }
 
@@ -41,14 +41,14 @@ fn refused(path: &str, what: &'static str, kind: io::ErrorKind) -> DiskError {
 struct InFlight {
     state: Rc<RefCell<State>>,
     boot: u64,
-    ticket: u64,
+    change_id: u64,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         let mut state = self.state.borrow_mut();
         if state.boot == self.boot {
-            state.abandon(self.ticket);
+            state.abandon(self.change_id);
         }
     }
 }
@@ -63,15 +63,15 @@ impl FaultDisk {
         Err(DiskError::Io { path: path.to_owned(), what: "crash", offset: None, source })
     }
 
-    async fn pace(&self, kind: OpKind) {
-        let (pace, yields) = {
+    async fn delay(&self, kind: OpKind) {
+        let (latency, yields) = {
             let mut state = self.state.borrow_mut();
-            let most = u64::from(state.yields);
-            let yields = if most == 0 { 0 } else { 1 + state.below(most) };
-            (state.pace.clone(), yields)
+            let max = u64::from(state.yields);
+            let yields = if max == 0 { 0 } else { 1 + state.below(max) };
+            (state.latency.clone(), yields)
         };
-        match pace {
-            Some(pace) => pace(kind).await,
+        match latency {
+            Some(latency) => latency(kind).await,
             None => {
                 for _ in 0..yields {
                     yield_once().await;
@@ -81,30 +81,30 @@ impl FaultDisk {
     }
 
     /// Waits; then the fault that strikes, if any. Fails when the machine is gone.
-    async fn turn(&self, kind: OpKind, boot: u64, path: &str) -> Result<Option<Fault>, DiskError> {
+    async fn begin_op(&self, kind: OpKind, boot: u64, path: &str) -> Result<Option<Fault>, DiskError> {
         self.check_alive(boot, path)?;
-        self.pace(kind).await;
+        self.delay(kind).await;
         self.check_alive(boot, path)?;
-        match self.state.borrow_mut().strike(kind, path) {
+        match self.state.borrow_mut().pick_fault(kind, path) {
             Some(Fault::Eio) => Err(eio(path, "operation")),
             other => Ok(other),
         }
     }
 
-    async fn change(&self, kind: OpKind, boot: u64, path: &str, change: Change) -> Result<(), DiskError> {
+    async fn run_change(&self, kind: OpKind, boot: u64, path: &str, change: Change) -> Result<(), DiskError> {
         self.check_alive(boot, path)?;
-        let ticket = self.state.borrow_mut().begin(change);
-        let flight = InFlight { state: self.state.clone(), boot: self.boot, ticket };
-        self.pace(kind).await;
+        let change_id = self.state.borrow_mut().begin(change);
+        let guard = InFlight { state: self.state.clone(), boot: self.boot, change_id };
+        self.delay(kind).await;
         self.check_alive(boot, path)?;
         let mut state = self.state.borrow_mut();
-        let due = state.due(ticket);
+        let due = state.take_change(change_id);
         let Some(change) = due else {
             drop(state);
-            drop(flight);
+            drop(guard);
             return self.check_alive(boot, path);
         };
-        let result = take_effect(&mut state, kind, path, change);
+        let result = apply_with_faults(&mut state, kind, path, change);
         drop(state);
         result
     }
@@ -112,30 +112,30 @@ impl FaultDisk {
     async fn write(&self, file: &FaultFile, offset: u64, buf: &DiskBuf) -> Result<(), DiskError> {
         assert!(offset.is_multiple_of(ALIGN as u64), "{}: write at {offset} is not aligned", file.path);
         if !file.writable {
-            return Err(refused(&file.path, "write", io::ErrorKind::PermissionDenied));
+            return Err(io_error(&file.path, "write", io::ErrorKind::PermissionDenied));
         }
         let change = Change::Write { inode: file.inode, offset, data: Rc::from(&buf[..]) };
-        self.change(OpKind::Write, file.boot, &file.path, change).await
+        self.run_change(OpKind::Write, file.boot, &file.path, change).await
     }
 
     async fn read(&self, kind: OpKind, file: &FaultFile, offset: u64, out: &mut [u8]) -> Result<usize, DiskError> {
-        let fault = self.turn(kind, file.boot, &file.path).await?;
+        let fault = self.begin_op(kind, file.boot, &file.path).await?;
         let mut state = self.state.borrow_mut();
-        let (place, inside) = (state.chance(), state.below(out.len() as u64));
+        let (random, inside) = (state.random_u64(), state.below(out.len() as u64));
         let inode = state.inodes.entry(file.inode).or_default();
         let end = offset + out.len() as u64;
-        if overlaps(&inode.bad, offset..end) {
+        if overlaps(&inode.bad_range, offset..end) {
             return Err(unreadable(&file.path, offset));
         }
         let from = match fault {
-            Some(Fault::Rot) => {
-                inode.flip(offset + inside, (place % 8) as u8);
+            Some(Fault::BitFlip) => {
+                inode.flip(offset + inside, (random % 8) as u8);
                 offset
             }
-            Some(Fault::MisdirectedRead) => elsewhere(place, offset, inode.seen.size),
+            Some(Fault::MisdirectedRead) => misdirected_offset(random, offset, inode.visible.size),
             _ => offset,
         };
-        Ok(inode.seen.read(from, out))
+        Ok(inode.visible.read(from, out))
     }
 }
 
@@ -144,22 +144,22 @@ fn overlaps(a: &Range<u64>, b: Range<u64>) -> bool {
 }
 
 /// Another aligned place of a file; the same when there is none.
-fn elsewhere(chance: u64, offset: u64, size: u64) -> u64 {
-    let (places, here) = (size / ALIGN as u64, offset / ALIGN as u64);
-    if places < 2 {
+fn misdirected_offset(random: u64, offset: u64, size: u64) -> u64 {
+    let (pages, page) = (size / ALIGN as u64, offset / ALIGN as u64);
+    if pages < 2 {
         return offset;
     }
-    (here + 1 + chance % (places - 1)) % places * ALIGN as u64
+    (page + 1 + random % (pages - 1)) % pages * ALIGN as u64
 }
 
-fn take_effect(state: &mut State, kind: OpKind, path: &str, change: Change) -> Result<(), DiskError> {
+fn apply_with_faults(state: &mut State, kind: OpKind, path: &str, change: Change) -> Result<(), DiskError> {
     if state.fail_at.is_some_and(|at| state.changes > at) {
         if let Change::Sync { inode } = change {
             state.fail_sync(inode);
         }
         return Err(eio(path, "write"));
     }
-    let fault = state.strike(kind, path);
+    let fault = state.pick_fault(kind, path);
     match (fault, change) {
         (Some(Fault::Eio), _) => Err(eio(path, "operation")),
         (Some(Fault::NoSpace), _) => Err(DiskError::NoSpace { path: path.to_owned() }),
@@ -173,21 +173,21 @@ fn take_effect(state: &mut State, kind: OpKind, path: &str, change: Change) -> R
             Err(eio(path, "sync"))
         }
         (Some(Fault::TornWrite), Change::Write { inode, offset, data }) => {
-            state.tear(inode, offset, &data);
+            state.torn_write(inode, offset, &data);
             Err(eio(path, "write"))
         }
         (Some(Fault::ShortWrite), Change::Write { inode, offset, data }) => {
             // Whole sectors, as everywhere.
-            let (wanted, got) = (data.len(), (state.below(data.len() as u64) / SECTOR * SECTOR) as usize);
+            let (wanted, got) = (data.len(), (state.below(data.len() as u64) / SECTOR_BYTES * SECTOR_BYTES) as usize);
             state.apply(Change::Write { inode, offset, data: data[..got].into() }, path)?;
             Err(DiskError::ShortWrite { path: path.to_owned(), offset, wanted, got })
         }
         (Some(Fault::MisdirectedWrite), Change::Write { inode, offset, data }) => {
-            let (size, place) = (state.inodes.get(&inode).map_or(0, |i| i.seen.size), state.chance());
-            state.apply(Change::Write { inode, offset: elsewhere(place, offset, size), data }, path)
+            let (size, random) = (state.inodes.get(&inode).map_or(0, |i| i.visible.size), state.random_u64());
+            state.apply(Change::Write { inode, offset: misdirected_offset(random, offset, size), data }, path)
         }
         (_, Change::Write { inode, offset, data })
-            if state.inodes.get(&inode).is_some_and(|i| overlaps(&i.bad, offset..offset + data.len() as u64)) =>
+            if state.inodes.get(&inode).is_some_and(|i| overlaps(&i.bad_range, offset..offset + data.len() as u64)) =>
         {
             Err(eio(path, "write"))
         }
@@ -199,7 +199,7 @@ impl Disk for FaultDisk {
     type File = FaultFile;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<FaultFile, DiskError> {
-        self.turn(OpKind::Open, self.boot, path).await?;
+        self.begin_op(OpKind::Open, self.boot, path).await?;
         let file = |inode| FaultFile { inode, path: path.into(), boot: self.boot, writable: mode != OpenMode::Read };
         if mode != OpenMode::Create {
             let inode = self.state.borrow().names.get(path).copied();
@@ -208,7 +208,7 @@ impl Disk for FaultDisk {
         let inode = {
             let mut state = self.state.borrow_mut();
             if state.names.contains_key(path) || state.has_dir(path) {
-                return Err(refused(path, "create", io::ErrorKind::AlreadyExists));
+                return Err(io_error(path, "create", io::ErrorKind::AlreadyExists));
             }
             if !state.has_dir(parent(path)) {
                 return Err(DiskError::NotFound { path: path.to_owned() });
@@ -216,13 +216,13 @@ impl Disk for FaultDisk {
             state.new_inode()
         };
         // Waits a second time: between the look and the change another one may have made it.
-        self.change(OpKind::Open, self.boot, path, Change::Create { path: path.to_owned(), inode }).await?;
+        self.run_change(OpKind::Open, self.boot, path, Change::Create { path: path.to_owned(), inode }).await?;
         Ok(file(inode))
     }
 
     async fn size(&self, file: &FaultFile) -> Result<u64, DiskError> {
-        self.turn(OpKind::Size, file.boot, &file.path).await?;
-        Ok(self.state.borrow().inodes.get(&file.inode).map_or(0, |inode| inode.seen.size))
+        self.begin_op(OpKind::Size, file.boot, &file.path).await?;
+        Ok(self.state.borrow().inodes.get(&file.inode).map_or(0, |inode| inode.visible.size))
     }
 
     async fn read_at(&self, file: &FaultFile, offset: u64, mut buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
@@ -236,7 +236,7 @@ impl Disk for FaultDisk {
         (result, buf)
     }
 
-    async fn commit(&self, file: &FaultFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_durable(&self, file: &FaultFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         let mut result = self.write(file, offset, &buf).await;
         if result.is_ok() {
             result = self.sync(file).await;
@@ -245,12 +245,12 @@ impl Disk for FaultDisk {
     }
 
     async fn sync(&self, file: &FaultFile) -> Result<(), DiskError> {
-        self.change(OpKind::Sync, file.boot, &file.path, Change::Sync { inode: file.inode }).await
+        self.run_change(OpKind::Sync, file.boot, &file.path, Change::Sync { inode: file.inode }).await
     }
 
     async fn allocate(&self, file: &FaultFile, bytes: u64) -> Result<(), DiskError> {
         let change = Change::Grow { inode: file.inode, bytes };
-        self.change(OpKind::Allocate, file.boot, &file.path, change).await?;
+        self.run_change(OpKind::Allocate, file.boot, &file.path, change).await?;
         self.sync(file).await
     }
 
@@ -258,11 +258,11 @@ impl Disk for FaultDisk {
         if !self.state.borrow().has_dir(path) {
             return Err(DiskError::NotFound { path: path.to_owned() });
         }
-        self.change(OpKind::SyncDir, self.boot, path, Change::SyncDir { path: path.to_owned() }).await
+        self.run_change(OpKind::SyncDir, self.boot, path, Change::SyncDir { path: path.to_owned() }).await
     }
 
     async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        self.change(OpKind::CreateDir, self.boot, path, Change::CreateDir { path: path.to_owned() }).await
+        self.run_change(OpKind::CreateDir, self.boot, path, Change::CreateDir { path: path.to_owned() }).await
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
@@ -270,15 +270,15 @@ impl Disk for FaultDisk {
             return Err(DiskError::NotFound { path: to.to_owned() });
         }
         let change = Change::Rename { from: from.to_owned(), to: to.to_owned() };
-        self.change(OpKind::Rename, self.boot, from, change).await
+        self.run_change(OpKind::Rename, self.boot, from, change).await
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
-        self.change(OpKind::Remove, self.boot, path, Change::Remove { path: path.to_owned() }).await
+        self.run_change(OpKind::Remove, self.boot, path, Change::Remove { path: path.to_owned() }).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
-        self.turn(OpKind::List, self.boot, path).await?;
+        self.begin_op(OpKind::List, self.boot, path).await?;
         let state = self.state.borrow();
         if !state.has_dir(path) {
             return Err(DiskError::NotFound { path: path.to_owned() });

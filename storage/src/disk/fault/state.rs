@@ -1,8 +1,8 @@
 //! What the disk holds, and what a crash makes of it.
 
-use super::content::{Content, SECTOR};
+use super::content::{Content, SECTOR_BYTES};
 use super::knobs::{Fault, Knobs};
-use super::{Pace, Platter};
+use super::{LatencyModel, SyncObserver};
 use crate::error::DiskError;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -14,12 +14,12 @@ use std::rc::Rc;
 #[derive(Clone, Default)]
 pub(super) struct Inode {
     /// What reads see.
-    pub(super) seen: Content,
+    pub(super) visible: Content,
     /// What is on the platter.
-    platter: Content,
+    durable: Content,
     /// Completed writes that no sync has covered, in order.
     unsynced: Vec<(u64, Rc<[u8]>)>,
-    pub(super) bad: Range<u64>,
+    pub(super) bad_range: Range<u64>,
 }
 
 /// A change of the disk, from its call to its effect.
@@ -57,12 +57,12 @@ pub(super) struct State {
     /// Begun and not finished, by ticket; those whose future was dropped stay.
     in_flight: BTreeMap<u64, Change>,
     abandoned: BTreeSet<u64>,
-    next_ticket: u64,
+    next_change_id: u64,
     pub(super) knobs: Knobs,
     /// How often each fault has struck.
-    pub(super) struck: BTreeMap<Fault, u64>,
-    pub(super) pace: Option<Pace>,
-    pub(super) told: Option<Platter>,
+    pub(super) fault_counts: BTreeMap<Fault, u64>,
+    pub(super) latency: Option<LatencyModel>,
+    pub(super) sync_observer: Option<SyncObserver>,
     pub(super) yields: u32,
     pub(super) changes: u64,
     pub(super) syncs: u64,
@@ -99,11 +99,11 @@ impl State {
             unsynced_names: Vec::new(),
             in_flight: BTreeMap::new(),
             abandoned: BTreeSet::new(),
-            next_ticket: 1,
+            next_change_id: 1,
             knobs: Knobs::default(),
-            struck: BTreeMap::new(),
-            pace: None,
-            told: None,
+            fault_counts: BTreeMap::new(),
+            latency: None,
+            sync_observer: None,
             yields: 0,
             changes: 0,
             syncs: 0,
@@ -125,14 +125,14 @@ impl State {
             in_flight: BTreeMap::new(),
             abandoned: BTreeSet::new(),
             knobs: self.knobs.clone(),
-            struck: self.struck.clone(),
-            pace: self.pace.clone(),
-            told: None,
+            fault_counts: self.fault_counts.clone(),
+            latency: self.latency.clone(),
+            sync_observer: None,
             ..*self
         }
     }
 
-    pub(super) fn chance(&mut self) -> u64 {
+    pub(super) fn random_u64(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
@@ -151,64 +151,64 @@ impl State {
         path.is_empty() || self.dirs.contains(path)
     }
 
-    pub(super) fn used_below(&self, path: &str) -> u64 {
+    pub(super) fn used_by_prefix(&self, path: &str) -> u64 {
         let below = self.names.iter().filter(|(name, _)| name.starts_with(path));
-        below.filter_map(|(_, i)| self.inodes.get(i)).map(|i| i.seen.size).sum()
+        below.filter_map(|(_, i)| self.inodes.get(i)).map(|i| i.visible.size).sum()
     }
 
-    fn room(&self) -> u64 {
-        self.knobs.capacity.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.used_below("")))
+    fn free_bytes(&self) -> u64 {
+        self.knobs.capacity.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.used_by_prefix("")))
     }
 
-    fn named(&mut self, path: &str) -> Option<&mut Inode> {
+    fn inode_mut(&mut self, path: &str) -> Option<&mut Inode> {
         self.names.get(path).and_then(|i| self.inodes.get_mut(i))
     }
 
     pub(super) fn set_bad_range(&mut self, path: &str, range: Range<u64>) -> bool {
-        self.named(path).map(|inode| inode.bad = range).is_some()
+        self.inode_mut(path).map(|inode| inode.bad_range = range).is_some()
     }
 
     pub(super) fn flip_bit(&mut self, path: &str, offset: u64, bit: u8) -> bool {
-        self.named(path).is_some_and(|inode| inode.flip(offset, bit))
+        self.inode_mut(path).is_some_and(|inode| inode.flip(offset, bit))
     }
 
     pub(super) fn poke(&mut self, path: &str, offset: u64, bytes: &[u8]) -> bool {
-        let Some(inode) = self.named(path) else { return false };
-        inode.seen.write(offset, bytes);
-        inode.platter.write(offset, bytes);
+        let Some(inode) = self.inode_mut(path) else { return false };
+        inode.visible.write(offset, bytes);
+        inode.durable.write(offset, bytes);
         true
     }
 
     pub(super) fn peek(&self, path: &str) -> Option<Vec<u8>> {
         let inode = self.inodes.get(self.names.get(path)?)?;
-        let mut out = vec![0; inode.seen.size as usize];
-        inode.seen.read(0, &mut out);
+        let mut out = vec![0; inode.visible.size as usize];
+        inode.visible.read(0, &mut out);
         Some(out)
     }
 
     pub(super) fn heal(&mut self) {
         self.knobs = Knobs::default();
-        self.inodes.values_mut().for_each(|inode| inode.bad = 0..0);
+        self.inodes.values_mut().for_each(|inode| inode.bad_range = 0..0);
         (self.crash_at, self.fail_at) = (None, None);
     }
 
     /// A change begins; its ticket.
     pub(super) fn begin(&mut self, change: Change) -> u64 {
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
-        self.in_flight.insert(ticket, change);
-        ticket
+        let change_id = self.next_change_id;
+        self.next_change_id += 1;
+        self.in_flight.insert(change_id, change);
+        change_id
     }
 
     /// Its future was dropped: it may still take effect; a write or a sync also later, names only now.
-    pub(super) fn abandon(&mut self, ticket: u64) {
-        match self.in_flight.get(&ticket) {
+    pub(super) fn abandon(&mut self, change_id: u64) {
+        match self.in_flight.get(&change_id) {
             Some(Change::Write { .. } | Change::Grow { .. } | Change::Sync { .. }) => {
-                self.abandoned.insert(ticket);
+                self.abandoned.insert(change_id);
             }
             Some(_) if !self.down => {
-                if let Some(change) = self.in_flight.remove(&ticket) {
-                    self.apply_in_part(change);
+                if let Some(change) = self.in_flight.remove(&change_id) {
+                    self.apply_partially(change);
                 }
             }
             _ => {}
@@ -216,25 +216,25 @@ impl State {
     }
 
     /// Abandoned changes take effect behind the back of whoever works on.
-    fn haunt(&mut self) {
-        for ticket in std::mem::take(&mut self.abandoned) {
+    fn apply_abandoned(&mut self) {
+        for change_id in std::mem::take(&mut self.abandoned) {
             if self.below(4) != 0 {
-                self.abandoned.insert(ticket);
-            } else if let Some(change) = self.in_flight.remove(&ticket) {
-                self.apply_in_part(change);
+                self.abandoned.insert(change_id);
+            } else if let Some(change) = self.in_flight.remove(&change_id) {
+                self.apply_partially(change);
             }
         }
     }
 
     /// The change with this ticket is due: takes it out, unless the machine stops here.
-    pub(super) fn due(&mut self, ticket: u64) -> Option<Change> {
+    pub(super) fn take_change(&mut self, change_id: u64) -> Option<Change> {
         if self.crash_at.is_some_and(|at| self.changes >= at) {
             (self.down, self.crash_at) = (true, None);
             return None;
         }
-        self.haunt();
+        self.apply_abandoned();
         self.changes += 1;
-        self.in_flight.remove(&ticket)
+        self.in_flight.remove(&change_id)
     }
 
     /// The change takes effect. `path` is for the error.
@@ -244,7 +244,7 @@ impl State {
             Change::Grow { inode, bytes } => return self.grow(inode, bytes, path),
             Change::Sync { inode } => {
                 self.syncs += 1;
-                self.tell(inode);
+                self.notify_observer(inode);
                 self.inodes.entry(inode).or_default().sync();
             }
             Change::Create { path, inode } => {
@@ -267,39 +267,39 @@ impl State {
                 let (now, later): (Vec<_>, Vec<_>) =
                     std::mem::take(&mut self.unsynced_names).into_iter().partition(|change| change.in_dir(&path));
                 self.unsynced_names = later;
-                now.into_iter().for_each(|change| self.settle(change));
+                now.into_iter().for_each(|change| self.persist_name(change));
             }
         }
         Ok(())
     }
 
     /// A sync of this file is about to take effect.
-    fn tell(&self, inode: u64) {
-        let Some(told) = &self.told else { return };
+    fn notify_observer(&self, inode: u64) {
+        let Some(observer) = &self.sync_observer else { return };
         let Some(file) = self.inodes.get(&inode).filter(|file| !file.unsynced.is_empty()) else { return };
         let Some((path, _)) = self.names.iter().find(|(_, named)| **named == inode) else { return };
-        file.unsynced.iter().for_each(|(offset, data)| told(path, *offset, data));
+        file.unsynced.iter().for_each(|(offset, data)| observer(path, *offset, data));
     }
 
     fn write(&mut self, inode: u64, offset: u64, data: Rc<[u8]>, path: &str) -> Result<(), DiskError> {
-        let room = self.room();
+        let free = self.free_bytes();
         let file = self.inodes.entry(inode).or_default();
-        let more = (offset + data.len() as u64).saturating_sub(file.seen.size);
-        if more > room {
+        let growth = (offset + data.len() as u64).saturating_sub(file.visible.size);
+        if growth > free {
             return Err(DiskError::NoSpace { path: path.to_owned() });
         }
-        file.seen.write(offset, &data);
+        file.visible.write(offset, &data);
         file.unsynced.push((offset, data));
         Ok(())
     }
 
     /// Grows with zeros, as far as there is room.
     fn grow(&mut self, inode: u64, bytes: u64, path: &str) -> Result<(), DiskError> {
-        let room = self.room();
+        let free = self.free_bytes();
         let file = self.inodes.entry(inode).or_default();
-        let more = bytes.saturating_sub(file.seen.size);
-        file.seen.size += more.min(room / 4096 * 4096);
-        if more > room { Err(DiskError::NoSpace { path: path.to_owned() }) } else { Ok(()) }
+        let growth = bytes.saturating_sub(file.visible.size);
+        file.visible.size += growth.min(free / 4096 * 4096);
+        if growth > free { Err(DiskError::NoSpace { path: path.to_owned() }) } else { Ok(()) }
     }
 
     fn make_dir(&mut self, path: &str) {
@@ -313,7 +313,7 @@ impl State {
     }
 
     /// A name change reaches the platter. A file has one name: there are no hard links.
-    fn settle(&mut self, change: NameChange) {
+    fn persist_name(&mut self, change: NameChange) {
         let (path, inode) = match change {
             NameChange::Set { path, inode } => (path, inode),
             NameChange::Move { from, to, inode } => {
@@ -334,27 +334,27 @@ impl State {
     }
 
     /// A change that nobody saw complete: wholly, in part, or not at all.
-    fn apply_in_part(&mut self, change: Change) {
+    fn apply_partially(&mut self, change: Change) {
         let outcome = self.below(3);
         if outcome == 0 {
             return;
         }
         match change {
-            Change::Write { inode, offset, data } if outcome == 1 => self.tear(inode, offset, &data),
+            Change::Write { inode, offset, data } if outcome == 1 => self.torn_write(inode, offset, &data),
             // What an operation would have answered is nobody's business now.
             other => drop(self.apply(other, "")),
         }
     }
 
     /// Some sectors of a write arrive.
-    pub(super) fn tear(&mut self, inode: u64, offset: u64, data: &[u8]) {
-        for (at, sector) in data.chunks(SECTOR as usize).enumerate() {
-            let at = offset + at as u64 * SECTOR;
+    pub(super) fn torn_write(&mut self, inode: u64, offset: u64, data: &[u8]) {
+        for (at, sector) in data.chunks(SECTOR_BYTES as usize).enumerate() {
+            let at = offset + at as u64 * SECTOR_BYTES;
             // No tear grows a file: its length changes with the whole write.
-            let inside = self.inodes.get(&inode).is_some_and(|file| at + SECTOR <= file.seen.size);
+            let inside = self.inodes.get(&inode).is_some_and(|file| at + SECTOR_BYTES <= file.visible.size);
             if inside && self.below(2) == 0 {
                 let file = self.inodes.entry(inode).or_default();
-                file.seen.write(at, sector);
+                file.visible.write(at, sector);
                 file.unsynced.push((at, sector.into()));
             }
         }
@@ -362,7 +362,7 @@ impl State {
 
     pub(super) fn crash_process(&mut self) {
         for (_, change) in std::mem::take(&mut self.in_flight) {
-            self.apply_in_part(change);
+            self.apply_partially(change);
         }
         self.abandoned.clear();
         (self.down, self.crash_at) = (false, None);
@@ -390,7 +390,7 @@ impl State {
             let survives = self.below(100) < percent;
             alive = alive && survives;
             if if journal { alive } else { survives } {
-                self.settle(change);
+                self.persist_name(change);
             }
         }
         let dirs = std::mem::take(&mut self.durable_dirs);
@@ -410,15 +410,15 @@ impl State {
     pub(super) fn fail_sync(&mut self, inode: u64) {
         let mut file = self.inodes.remove(&inode).unwrap_or_default();
         let unsynced = std::mem::take(&mut file.unsynced);
-        file.survive(unsynced, 50, || self.rng.next_u64());
+        file.persist_random_sectors(unsynced, 50, || self.rng.next_u64());
         self.inodes.insert(inode, file);
     }
 
     /// The fault of this operation, if any.
-    pub(super) fn strike(&mut self, kind: super::OpKind, path: &str) -> Option<Fault> {
+    pub(super) fn pick_fault(&mut self, kind: super::OpKind, path: &str) -> Option<Fault> {
         let rng = &mut self.rng;
-        let fault = self.knobs.strike(kind, path, || rng.next_u64())?;
-        *self.struck.entry(fault).or_default() += 1;
+        let fault = self.knobs.pick_fault(kind, path, || rng.next_u64())?;
+        *self.fault_counts.entry(fault).or_default() += 1;
         Some(fault)
     }
 }
@@ -426,35 +426,35 @@ impl State {
 impl Inode {
     fn sync(&mut self) {
         for (offset, data) in std::mem::take(&mut self.unsynced) {
-            self.platter.write_as(&self.seen, offset, &data);
+            self.durable.write_shared(&self.visible, offset, &data);
         }
-        self.platter.size = self.seen.size;
+        self.durable.size = self.visible.size;
     }
 
     /// Each sector of each write reaches the platter or not; a later survivor covers an earlier one.
-    fn survive(&mut self, writes: Vec<(u64, Rc<[u8]>)>, percent: u64, mut chance: impl FnMut() -> u64) {
-        let size = self.platter.size;
+    fn persist_random_sectors(&mut self, writes: Vec<(u64, Rc<[u8]>)>, percent: u64, mut random: impl FnMut() -> u64) {
+        let size = self.durable.size;
         for (offset, data) in writes {
-            for (at, sector) in data.chunks(SECTOR as usize).enumerate() {
-                let at = offset + at as u64 * SECTOR;
-                if chance() % 100 < percent && at < size {
-                    self.platter.write(at, &sector[..sector.len().min((size - at) as usize)]);
+            for (at, sector) in data.chunks(SECTOR_BYTES as usize).enumerate() {
+                let at = offset + at as u64 * SECTOR_BYTES;
+                if random() % 100 < percent && at < size {
+                    self.durable.write(at, &sector[..sector.len().min((size - at) as usize)]);
                 }
             }
         }
     }
 
-    fn lose_power(&mut self, percent: u64, mut chance: impl FnMut() -> u64) {
-        if chance() % 100 < percent {
-            self.platter.size = self.platter.size.max(self.seen.size);
+    fn lose_power(&mut self, percent: u64, mut random: impl FnMut() -> u64) {
+        if random() % 100 < percent {
+            self.durable.size = self.durable.size.max(self.visible.size);
         }
         let unsynced = std::mem::take(&mut self.unsynced);
-        self.survive(unsynced, percent, chance);
-        self.seen = self.platter.clone();
+        self.persist_random_sectors(unsynced, percent, random);
+        self.visible = self.durable.clone();
     }
 
     pub(super) fn flip(&mut self, offset: u64, bit: u8) -> bool {
-        self.platter.flip(offset, bit);
-        self.seen.flip(offset, bit)
+        self.durable.flip(offset, bit);
+        self.visible.flip(offset, bit)
     }
 }

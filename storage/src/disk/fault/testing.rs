@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 /// When that file cannot be written.
 pub fn skipped(what: &str, why: impl Display) {
     eprintln!("skipped: {what}: {why}");
-    let Ok(told) = std::env::var("RINGKV_SKIPPED") else { return };
-    let file = std::fs::OpenOptions::new().append(true).create(true).open(told);
+    let Ok(path) = std::env::var("RINGKV_SKIPPED") else { return };
+    let file = std::fs::OpenOptions::new().append(true).create(true).open(path);
     file.and_then(|mut file| writeln!(file, "{what}: {why}")).expect("told");
 }
 

@@ -15,15 +15,15 @@ fn with_file(seed: u64) -> (FaultDisk, FaultFile) {
         disk.sync_dir("").await.unwrap();
         let file = disk.open("log/a", OpenMode::Create).await.unwrap();
         disk.allocate(&file, 8192).await.unwrap();
-        disk.commit(&file, 0, page(1)).await.0.unwrap();
-        disk.commit(&file, 4096, page(1)).await.0.unwrap();
+        disk.write_durable(&file, 0, page(1)).await.0.unwrap();
+        disk.write_durable(&file, 4096, page(1)).await.0.unwrap();
         disk.sync_dir("log").await.unwrap();
         file
     });
     (disk, file)
 }
 
-fn fills(bytes: &[u8]) -> Vec<u8> {
+fn sector_values(bytes: &[u8]) -> Vec<u8> {
     bytes
         .chunks(512)
         .map(|sector| {
@@ -34,7 +34,7 @@ fn fills(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn process_death_keeps_completed_writes_and_kills_handles() {
+fn process_crash_keeps_completed_writes_and_invalidates_handles() {
     let (disk, file) = with_file(1);
     block_on(disk.write_at(&file, 0, page(2))).0.unwrap();
     let next = disk.crash_process();
@@ -46,13 +46,13 @@ fn process_death_keeps_completed_writes_and_kills_handles() {
 }
 
 #[test]
-fn power_loss_decides_sector_by_sector_what_was_not_synced() {
+fn power_loss_keeps_or_drops_each_unsynced_sector() {
     let mut seen = [false; 3];
     for seed in 0..100 {
         let (disk, file) = with_file(seed);
         block_on(disk.write_at(&file, 0, page(2))).0.unwrap();
         block_on(disk.write_at(&file, 0, page(3))).0.unwrap();
-        let after = fills(&disk.crash_power().peek("log/a").unwrap());
+        let after = sector_values(&disk.crash_power().peek("log/a").unwrap());
         assert_eq!(after[8..], [1; 8], "the synced page stays");
         after[..8].iter().for_each(|fill| seen[*fill as usize - 1] = true);
     }
@@ -82,51 +82,51 @@ fn unsynced_names_may_vanish_and_synced_ones_stay() {
 }
 
 #[test]
-fn a_failed_sync_loses_data_that_the_next_sync_calls_durable() {
+fn failed_sync_loses_data_even_if_the_next_sync_succeeds() {
     let mut lost = 0;
     for seed in 0..20 {
         let (disk, file) = with_file(seed);
         disk.inject(Injection { path: "log".into(), skip: 0, fault: Fault::FailedSync });
-        assert!(block_on(disk.commit(&file, 0, page(2))).0.is_err());
+        assert!(block_on(disk.write_durable(&file, 0, page(2))).0.is_err());
         block_on(disk.sync(&file)).unwrap();
-        assert_eq!(fills(&disk.peek("log/a").unwrap())[..8], [2; 8], "reads still show it");
-        lost += usize::from(fills(&disk.crash_power().peek("log/a").unwrap())[..8] != [2; 8]);
+        assert_eq!(sector_values(&disk.peek("log/a").unwrap())[..8], [2; 8], "reads still show it");
+        lost += usize::from(sector_values(&disk.crash_power().peek("log/a").unwrap())[..8] != [2; 8]);
     }
     assert!(lost > 10);
 }
 
 #[test]
-fn a_lost_sync_lies() {
+fn lost_sync_reports_success_without_durability() {
     let lost = (0..40).filter(|seed| {
         let (disk, file) = with_file(*seed);
         disk.inject(Injection { path: String::new(), skip: 0, fault: Fault::LostSync });
-        block_on(disk.commit(&file, 0, page(2))).0.unwrap();
-        fills(&disk.crash_power().peek("log/a").unwrap())[..8] != [2; 8]
+        block_on(disk.write_durable(&file, 0, page(2))).0.unwrap();
+        sector_values(&disk.crash_power().peek("log/a").unwrap())[..8] != [2; 8]
     });
     assert!(lost.count() > 10);
 }
 
 #[test]
-fn injections_strike_the_chosen_operation_once() {
+fn injection_hits_the_chosen_operation_once() {
     let (disk, file) = with_file(3);
-    let strike = |skip, fault| disk.inject(Injection { path: "log/a".into(), skip, fault });
-    strike(1, Fault::Eio);
+    let inject = |skip, fault| disk.inject(Injection { path: "log/a".into(), skip, fault });
+    inject(1, Fault::Eio);
     block_on(disk.sync(&file)).unwrap();
     assert!(block_on(disk.sync(&file)).is_err());
     block_on(disk.sync(&file)).unwrap();
-    strike(0, Fault::MisdirectedWrite);
+    inject(0, Fault::MisdirectedWrite);
     block_on(disk.write_at(&file, 0, page(9))).0.unwrap();
-    assert_eq!(fills(&disk.peek("log/a").unwrap())[..], [[1; 8], [9; 8]].concat());
-    strike(0, Fault::Rot);
+    assert_eq!(sector_values(&disk.peek("log/a").unwrap())[..], [[1; 8], [9; 8]].concat());
+    inject(0, Fault::BitFlip);
     let (result, buf) = block_on(disk.read_at(&file, 0, page(0)));
     assert_eq!((result.unwrap(), buf.iter().filter(|b| **b != 1).count()), (4096, 1));
-    strike(0, Fault::ShortWrite);
+    inject(0, Fault::ShortWrite);
     assert!(matches!(block_on(disk.write_at(&file, 0, page(4))).0, Err(crate::error::DiskError::ShortWrite { .. })));
     assert_eq!(disk.pending_injections(), 0);
 }
 
 #[test]
-fn space_ends_and_comes_back() {
+fn capacity_limit_is_enforced_until_lifted() {
     let (disk, file) = with_file(4);
     disk.set_capacity(Some(8192));
     block_on(disk.write_at(&file, 0, page(5))).0.unwrap();
@@ -137,7 +137,7 @@ fn space_ends_and_comes_back() {
 }
 
 #[test]
-fn the_machine_stops_at_the_chosen_change() {
+fn disk_stops_at_the_chosen_change() {
     for stop in 0..3 {
         let (disk, file) = with_file(stop);
         disk.crash_after_writes(stop);
@@ -151,7 +151,7 @@ fn the_machine_stops_at_the_chosen_change() {
 }
 
 #[test]
-fn yields_let_operations_overtake_each_other() {
+fn yields_reorder_concurrent_operations() {
     let overtaken = (0..20).filter(|seed| {
         let (disk, file) = with_file(*seed);
         disk.set_yields(4);
@@ -168,7 +168,7 @@ fn yields_let_operations_overtake_each_other() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_outcome() {
+fn same_seed_gives_the_same_outcome() {
     let run = |seed| {
         let (disk, file) = with_file(seed);
         block_on(disk.write_at(&file, 0, page(2))).0.unwrap();

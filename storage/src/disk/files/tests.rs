@@ -15,7 +15,7 @@ fn filled(bytes: usize) -> DiskBuf {
 }
 
 #[test]
-fn paths_stay_inside() {
+fn paths_cannot_escape_the_root() {
     let (_dir, root) = root();
     for bad in ["/etc/passwd", "..", "a/../../b", "a//b", "a/", ".", "a\0b"] {
         assert!(root.join(bad).is_err(), "{bad:?}");
@@ -26,7 +26,7 @@ fn paths_stay_inside() {
 }
 
 #[test]
-fn a_symlink_is_not_followed() {
+fn symlinks_are_not_followed() {
     let (dir, root) = root();
     std::fs::write(dir.path().join("real"), b"x").unwrap();
     std::os::unix::fs::symlink("real", dir.path().join("link")).unwrap();
@@ -43,7 +43,7 @@ fn create_does_not_replace_and_probe_leaves_nothing() {
 }
 
 #[test]
-fn names() {
+fn files_can_be_listed_renamed_and_removed() {
     let (_dir, root) = root();
     root.create_dir("store-0000/log").unwrap();
     root.create_dir("store-0000/log").unwrap();
@@ -59,7 +59,7 @@ fn names() {
 }
 
 #[test]
-fn allocate_fills_with_zeros_and_keeps_what_is_there() {
+fn allocate_zero_fills_and_keeps_existing_data() {
     let (dir, root) = root();
     for root in [root.clone(), root.buffered()] {
         let file = root.open_file("seg", OpenMode::Create).unwrap();
@@ -75,7 +75,7 @@ fn allocate_fills_with_zeros_and_keeps_what_is_there() {
 }
 
 #[test]
-fn allocate_behind_an_odd_size() {
+fn allocate_extends_a_file_of_unaligned_size() {
     let (dir, root) = root();
     std::fs::write(dir.path().join("odd"), [7; 5000]).unwrap();
     let file = root.open_file("odd", OpenMode::Write).unwrap();
@@ -87,14 +87,14 @@ fn allocate_behind_an_odd_size() {
 }
 
 #[test]
-fn what_is_void_reads_as_zeros_and_nothing_else_does() {
+fn zero_range_zeroes_only_the_range() {
     let (dir, root) = root();
     for root in [root.clone(), root.buffered()] {
         let file = root.open_file("f", OpenMode::Create).unwrap();
         file.write_at(0, &filled(4 * ALIGN)).unwrap();
-        let can = file.void(ALIGN as u64, 2 * ALIGN as u64).unwrap();
+        let supported = file.zero_range(ALIGN as u64, 2 * ALIGN as u64).unwrap();
         let mut expected = filled(4 * ALIGN);
-        if can {
+        if supported {
             expected[ALIGN..3 * ALIGN].fill(0);
         }
         assert_eq!(std::fs::read(dir.path().join("f")).unwrap(), expected[..]);
@@ -116,53 +116,53 @@ fn reads_stop_at_the_end() {
 }
 
 #[test]
-fn sections_hold_what_the_file_holds() {
+fn sections_match_the_file_contents() {
     let (_dir, root) = root();
     let file = root.open_file("table", OpenMode::Create).unwrap();
     let content = filled(4 * ALIGN);
     file.write_at(0, &content).unwrap();
     for range in [0..1, 100..9000, 4096..8192, 16383..16384, 5..5, 0..16384] {
-        let wanted = &content[range.start as usize..range.end as usize];
+        let expected = &content[range.start as usize..range.end as usize];
         let section = Section::load(&file, range.clone()).unwrap();
-        assert_eq!(&section.verify(&|got| got == wanted).unwrap()[..], wanted);
+        assert_eq!(&section.verify(&|got| got == expected).unwrap()[..], expected);
         let copy = Section::load_copy(&file, range).unwrap();
         assert!(!copy.is_locked());
-        assert_eq!(&copy.verify(&|got| got == wanted).unwrap()[..], wanted);
+        assert_eq!(&copy.verify(&|got| got == expected).unwrap()[..], expected);
     }
 }
 
 #[test]
-fn a_section_that_fails_its_check_or_leaves_the_file_is_an_error() {
+fn invalid_or_out_of_bounds_section_is_an_error() {
     let (_dir, root) = root();
     let file = root.open_file("table", OpenMode::Create).unwrap();
     file.write_at(0, &filled(ALIGN)).unwrap();
-    let refused = Section::load(&file, 10..20).unwrap().verify(&|_| false);
-    assert!(matches!(refused, Err(DiskError::Section { offset: 10, bytes: 10, .. })));
+    let result = Section::load(&file, 10..20).unwrap().verify(&|_| false);
+    assert!(matches!(result, Err(DiskError::Section { offset: 10, bytes: 10, .. })));
     assert!(Section::load(&file, 4000..4097).is_err());
     assert!(Section::load(&file, 5000..5001).is_err());
 }
 
 /// A file system of 1 MiB in memory; `None` where we may not mount.
-struct Tiny(tempfile::TempDir);
+struct TinyTmpfs(tempfile::TempDir);
 
-impl Tiny {
-    fn mount() -> Option<Tiny> {
+impl TinyTmpfs {
+    fn mount() -> Option<TinyTmpfs> {
         let dir = tempfile::tempdir().unwrap();
         let mut mount = std::process::Command::new("mount");
         let mounted = mount.args(["-t", "tmpfs", "-o", "size=1m", "none"]).arg(dir.path()).output();
-        mounted.is_ok_and(|m| m.status.success()).then(|| Tiny(dir))
+        mounted.is_ok_and(|m| m.status.success()).then(|| TinyTmpfs(dir))
     }
 }
 
-impl Drop for Tiny {
+impl Drop for TinyTmpfs {
     fn drop(&mut self) {
         let _ = std::process::Command::new("umount").arg("-l").arg(self.0.path()).output();
     }
 }
 
 #[test]
-fn a_full_disk_says_so_and_gets_its_blocks_back() {
-    let Some(tiny) = Tiny::mount() else { return };
+fn full_disk_reports_no_space_and_undoes_the_allocation() {
+    let Some(tiny) = TinyTmpfs::mount() else { return };
     let root = Root::open(tiny.0.path()).unwrap();
     let file = root.open_file("seg", OpenMode::Create).unwrap();
     file.allocate(64 << 10).unwrap();
@@ -171,16 +171,16 @@ fn a_full_disk_says_so_and_gets_its_blocks_back() {
     file.allocate(128 << 10).unwrap();
     // A write that runs out in the middle is an error too, and names the reason.
     let file = root.open_file("table", OpenMode::Create).unwrap();
-    let refused = file.write_at(0, &filled(2 << 20));
-    assert!(matches!(refused, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{refused:?}");
+    let result = file.write_at(0, &filled(2 << 20));
+    assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");
 }
 
 #[test]
-fn a_root_to_look_at_changes_nothing() {
+fn read_only_root_rejects_all_changes() {
     let (dir, root) = root();
     std::fs::write(dir.path().join("a"), [7; 5000]).unwrap();
     drop(root);
-    let watched = || std::fs::read_dir(dir.path()).unwrap().count();
+    let file_count = || std::fs::read_dir(dir.path()).unwrap().count();
     let root = Root::read_only(dir.path()).unwrap();
     let mut buf = DiskBuf::zeroed(8192);
     assert_eq!(root.open_file("a", OpenMode::Read).unwrap().read_at(0, &mut buf).unwrap(), 5000);
@@ -188,7 +188,7 @@ fn a_root_to_look_at_changes_nothing() {
     assert!(root.open_file("a", OpenMode::Write).is_err());
     assert!(root.open_file("b", OpenMode::Create).is_err());
     assert!(root.create_dir("c").is_err() && root.rename("a", "d").is_err() && root.remove("a").is_err());
-    assert_eq!((root.list("").unwrap(), watched()), (vec!["a".to_owned()], 1));
+    assert_eq!((root.list("").unwrap(), file_count()), (vec!["a".to_owned()], 1));
     assert!(matches!(Root::read_only(&dir.path().join("none")), Err(DiskError::NotFound { .. })));
     assert!(!dir.path().join("none").exists());
 }

@@ -23,20 +23,20 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-fn disk() -> (tempfile::TempDir, PlainDisk) {
+fn disk() -> (tempfile::TempDir, PosixDisk) {
     let dir = tempfile::tempdir().unwrap();
-    let disk = PlainDisk::open(dir.path()).unwrap();
+    let disk = PosixDisk::open(dir.path()).unwrap();
     (dir, disk)
 }
 
-fn filled(bytes: usize, with: u8) -> DiskBuf {
+fn filled(bytes: usize, byte: u8) -> DiskBuf {
     let mut buf = DiskBuf::zeroed(bytes);
-    buf.fill(with);
+    buf.fill(byte);
     buf
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn written_data_is_read_back() {
     let (_dir, disk) = disk();
     block_on(async {
         disk.create_dir("store-0000/log").await.unwrap();
@@ -46,7 +46,7 @@ fn what_is_written_is_read() {
         let (written, buf) = disk.write_at(&file, 4096, filled(8192, 3)).await;
         written.unwrap();
         assert_eq!(buf.len(), 8192);
-        disk.commit(&file, 65536, filled(4096, 4)).await.0.unwrap();
+        disk.write_durable(&file, 65536, filled(4096, 4)).await.0.unwrap();
         disk.sync(&file).await.unwrap();
         let (got, buf) = disk.read_at(&file, 0, filled(1 << 20, 9)).await;
         assert_eq!(got.unwrap(), 1 << 20);
@@ -64,7 +64,7 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn commits_in_flight_together_are_all_answered() {
+fn concurrent_durable_writes_all_complete() {
     let (_dir, disk) = disk();
     block_on(async {
         let a = disk.open("a", OpenMode::Create).await.unwrap();
@@ -74,7 +74,7 @@ fn commits_in_flight_together_are_all_answered() {
         let mut waiting = Vec::new();
         for i in 0..40u8 {
             let file = if i % 7 == 6 { &b } else { &a };
-            let mut future = Box::pin(disk.commit(file, u64::from(i) * 4096, filled(4096, i + 1)));
+            let mut future = Box::pin(disk.write_durable(file, u64::from(i) * 4096, filled(4096, i + 1)));
             // The first poll queues it.
             let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             waiting.push(future);
@@ -92,7 +92,7 @@ fn commits_in_flight_together_are_all_answered() {
 }
 
 #[test]
-fn a_dropped_future_still_writes_and_leaks_nothing() {
+fn dropped_future_still_writes_and_leaks_nothing() {
     let (_dir, disk) = disk();
     block_on(async {
         let file = disk.open("a", OpenMode::Create).await.unwrap();
@@ -115,10 +115,10 @@ fn errors_name_the_file() {
         let file = disk.open("a", OpenMode::Create).await.unwrap();
         disk.write_at(&file, 0, filled(4096, 5)).await.0.unwrap();
         let file = disk.open("a", OpenMode::Read).await.unwrap();
-        let (refused, buf) = disk.commit(&file, 0, filled(4096, 6)).await;
+        let (result, buf) = disk.write_durable(&file, 0, filled(4096, 6)).await;
         assert_eq!(buf.len(), 4096);
-        assert!(refused.unwrap_err().to_string().starts_with("a: write at 0:"));
-        let refused = disk.map(&file, 0..10, &|_| false).await;
-        assert!(matches!(refused, Err(DiskError::Section { .. })));
+        assert!(result.unwrap_err().to_string().starts_with("a: write at 0:"));
+        let result = disk.map(&file, 0..10, &|_| false).await;
+        assert!(matches!(result, Err(DiskError::Section { .. })));
     });
 }

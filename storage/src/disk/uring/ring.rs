@@ -16,7 +16,7 @@
 mod op;
 mod slab;
 
-pub use op::{Cancelling, Done, Op, to_result};
+pub use op::{CancelOnDrop, Op, OpResult, to_result};
 
 use io_uring::squeue::Entry;
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, types};
@@ -32,38 +32,38 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// Completions handed out between two looks at the queue.
-const BATCH: usize = 256;
+const COMPLETION_BATCH: usize = 256;
 /// User data of entries whose completion nobody wants.
 const IGNORED: u64 = u64::MAX;
 
 /// Sizes of a ring.
 #[derive(Clone, Copy, Debug)]
-pub struct RingOptions {
+pub struct UringOptions {
     /// Submission entries; what does not fit waits in memory.
     pub submissions: u32,
     /// Completion entries; what does not fit waits in the kernel.
     pub completions: u32,
 }
 
-impl Default for RingOptions {
-    fn default() -> RingOptions {
-        RingOptions { submissions: 512, completions: 4096 }
+impl Default for UringOptions {
+    fn default() -> UringOptions {
+        UringOptions { submissions: 512, completions: 4096 }
     }
 }
 
 /// So many entries are submitted before the turn ends. The device is told of each submission, which leaves a virtual machine: with 4
 /// a read of a page took 9.7 us of CPU, with 8 7.8, with 16 7.7.
-const SUBMITTED_EARLY: usize = 8;
+const EARLY_SUBMIT_ENTRIES: usize = 8;
 
 /// The ring cannot be had, or broke.
 #[derive(Debug, thiserror::Error)]
-pub enum RingError {
+pub enum UringError {
     /// The system refuses io_uring: forbidden, or no memory that may be locked.
     #[error("io_uring is refused here: {0}")]
-    Refused(#[source] io::Error),
+    Unavailable(#[source] io::Error),
     /// The kernel lacks something this ring needs.
     #[error("this kernel's io_uring lacks {0}")]
-    TooOld(&'static str),
+    KernelTooOld(&'static str),
     /// Entering the kernel failed: no operation will ever complete again.
     #[error("io_uring_enter: {0}")]
     Enter(#[source] io::Error),
@@ -83,25 +83,25 @@ pub struct Completion {
 /// Keeps alive what an entry points at, and hears of its completions, on the ring's thread, inside [`Ring::turn`].
 ///
 /// `tag` is what was given to [`Ring::push`]. It may push further entries; it must not call `turn`.
-pub trait Owner {
+pub trait OpOwner {
     /// One completion.
-    fn complete(self: Rc<Self>, tag: u32, done: Completion);
+    fn complete(self: Rc<Self>, tag: u32, completion: Completion);
 }
 
 /// Names an entry in flight, for [`Ring::cancel`]. Never reused for another one within 2^32 uses of its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket(u64);
+pub struct OpId(u64);
 
 /// What a turn did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Turn {
+pub struct PollStats {
     /// Entries taken by the kernel.
     pub submitted: usize,
     /// Completions handed to their owners.
     pub completed: usize,
 }
 
-impl Turn {
+impl PollStats {
     /// Whether nothing happened.
     pub fn is_idle(&self) -> bool {
         self.submitted == 0 && self.completed == 0
@@ -110,12 +110,12 @@ impl Turn {
 
 /// A handle to the ring; not `Send`.
 #[derive(Clone)]
-pub struct Ring(Rc<Inner>);
+pub struct Uring(Rc<Inner>);
 
 struct Inner {
     state: RefCell<State>,
     /// Woken by the next push.
-    pushed: Cell<Option<Waker>>,
+    push_waker: Cell<Option<Waker>>,
     /// Completions being handed out; kept for its memory.
     batch: Cell<Vec<(u64, Completion)>>,
 }
@@ -128,29 +128,29 @@ struct State {
     registered: ManuallyDrop<Vec<Rc<dyn Any>>>,
     eventfd: OwnedFd,
     /// Entries that found the submission queue full, oldest first.
-    waiting: VecDeque<Entry>,
+    backlog: VecDeque<Entry>,
     /// Entries refused since shutdown began: completed with -ECANCELED at the next turn.
-    refused: Vec<u64>,
+    rejected: Vec<u64>,
     closed: bool,
 }
 
-impl Ring {
+impl Uring {
     /// Makes a ring, on the thread that will use it.
-    pub fn new(options: RingOptions) -> Result<Ring, RingError> {
+    pub fn new(options: UringOptions) -> Result<Uring, UringError> {
         let uring = build(options)?;
-        let eventfd = eventfd().map_err(RingError::Refused)?;
-        uring.submitter().register_eventfd(eventfd.as_raw_fd()).map_err(RingError::Refused)?;
+        let eventfd = eventfd().map_err(UringError::Unavailable)?;
+        uring.submitter().register_eventfd(eventfd.as_raw_fd()).map_err(UringError::Unavailable)?;
         let mut state = State {
             uring: ManuallyDrop::new(uring),
             slab: ManuallyDrop::default(),
             registered: ManuallyDrop::default(),
             eventfd,
-            waiting: VecDeque::new(),
-            refused: Vec::new(),
+            backlog: VecDeque::new(),
+            rejected: Vec::new(),
             closed: false,
         };
         state.uring.completion().disable_eventfd();
-        Ok(Ring(Rc::new(Inner { state: RefCell::new(state), pushed: Cell::new(None), batch: Cell::default() })))
+        Ok(Uring(Rc::new(Inner { state: RefCell::new(state), push_waker: Cell::new(None), batch: Cell::default() })))
     }
 
     /// Pushes an entry; its user data is the ring's. It reaches the kernel with the next [`Ring::turn`].
@@ -158,72 +158,72 @@ impl Ring {
     /// # Safety
     /// Everything `entry` points at (memory, descriptors) is owned by `owner` or lives as long as the process, and stays
     /// valid, unmoved and free of conflicting access while the ring holds `owner`, that is until its last completion.
-    pub unsafe fn push(&self, entry: Entry, owner: Rc<dyn Owner>, tag: u32) -> Ticket {
+    pub unsafe fn push(&self, entry: Entry, owner: Rc<dyn OpOwner>, tag: u32) -> OpId {
         let mut state = self.0.state.borrow_mut();
         let data = state.slab.insert(owner, tag);
-        state.admit(entry.user_data(data));
+        state.enqueue(entry.user_data(data));
         drop(state);
         self.wake();
-        Ticket(data)
+        OpId(data)
     }
 
     /// Asks the kernel to give up an entry. It still completes, with -ECANCELED or with what it did.
-    pub fn cancel(&self, ticket: Ticket) {
+    pub fn cancel(&self, id: OpId) {
         let mut state = self.0.state.borrow_mut();
-        if state.slab.holds(ticket.0) && !state.closed {
-            let entry = opcode::AsyncCancel::new(ticket.0).build().user_data(IGNORED);
-            state.admit(entry);
+        if state.slab.contains(id.0) && !state.closed {
+            let entry = opcode::AsyncCancel::new(id.0).build().user_data(IGNORED);
+            state.enqueue(entry);
             drop(state);
             self.wake();
         }
     }
 
     /// Submits what was pushed, runs the kernel's deferred work and hands out completions. Never waits.
-    pub fn turn(&self) -> Result<Turn, RingError> {
+    pub fn poll(&self) -> Result<PollStats, UringError> {
         let submitted = self.enter(0)?;
-        Ok(Turn { submitted, completed: self.drain() })
+        Ok(PollStats { submitted, completed: self.drain() })
     }
 
     /// Submits at once when several entries wait for it: the device works on them while this thread goes on with others. What goes
     /// wrong is told by the next turn.
-    pub(super) fn submit_some(&self) {
-        let many = self.0.state.borrow_mut().uring.submission().len() >= SUBMITTED_EARLY;
+    pub(super) fn submit_if_many(&self) {
+        let many = self.0.state.borrow_mut().uring.submission().len() >= EARLY_SUBMIT_ENTRIES;
         if many {
-            let _told_by_the_next_turn = self.enter(0);
+            let _reported_by_next_poll = self.enter(0);
         }
     }
 
     /// As [`Ring::turn`], but waits in the kernel for at least one completion when anything is in flight. For tools and
     /// tests; a signal ends the wait.
-    pub fn turn_waiting(&self) -> Result<Turn, RingError> {
-        let first = self.turn()?;
+    pub fn poll_blocking(&self) -> Result<PollStats, UringError> {
+        let first = self.poll()?;
         if first.completed > 0 || self.in_flight() == 0 {
             return Ok(first);
         }
         let submitted = first.submitted + self.enter(1)?;
-        Ok(Turn { submitted, completed: self.drain() })
+        Ok(PollStats { submitted, completed: self.drain() })
     }
 
     /// Sleeps in the kernel until something completes, at most `limit`, then hands out completions. One system call, where
     /// sleeping elsewhere until the eventfd is readable takes a dozen; but nothing else on this thread runs meanwhile. Does not
     /// sleep while something waits to be submitted, nor on a kernel before 5.11.
-    pub fn nap(&self, limit: Duration) -> Result<Turn, RingError> {
-        if !self.0.nap(limit)? {
-            return self.turn();
+    pub fn wait_timeout(&self, timeout: Duration) -> Result<PollStats, UringError> {
+        if !self.0.wait_timeout(timeout)? {
+            return self.poll();
         }
-        Ok(Turn { submitted: 0, completed: self.drain() })
+        Ok(PollStats { submitted: 0, completed: self.drain() })
     }
 
     /// Runs a future to its end on this thread, driving the ring. For tools and tests: the future may wait for this ring
     /// only, or wake itself.
-    pub fn block_on<F: Future>(&self, future: F) -> Result<F::Output, RingError> {
+    pub fn block_on<F: Future>(&self, future: F) -> Result<F::Output, UringError> {
         let mut future = std::pin::pin!(future);
         let mut context = Context::from_waker(Waker::noop());
         loop {
             if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
                 return Ok(output);
             }
-            self.turn_waiting()?;
+            self.poll_blocking()?;
         }
     }
 
@@ -237,7 +237,7 @@ impl Ring {
         if self.0.state.borrow_mut().has_work() {
             return Poll::Ready(());
         }
-        self.0.pushed.set(Some(cx.waker().clone()));
+        self.0.push_waker.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 
@@ -249,10 +249,10 @@ impl Ring {
     /// Before sleeping: switches the eventfd on, then takes a turn, so that nothing posted before is missed. Sleep only when
     /// that turn was idle. (The kernel tests the switch after it has queued its work, and this turn's entry takes all queued
     /// work, so each completion is either seen here or signalled.)
-    pub fn arm(&self) -> Result<Turn, RingError> {
+    pub fn arm(&self) -> Result<PollStats, UringError> {
         self.0.state.borrow_mut().uring.completion().enable_eventfd();
         let submitted = self.enter_always()?;
-        Ok(Turn { submitted, completed: self.drain() })
+        Ok(PollStats { submitted, completed: self.drain() })
     }
 
     /// After sleeping: switches the eventfd off and empties it.
@@ -266,7 +266,7 @@ impl Ring {
 
     /// Cancels everything and waits until nothing is in flight. Every owner hears of its last completion; entries pushed
     /// from now on complete with -ECANCELED. A write or sync that the disk has begun is waited for.
-    pub fn shutdown(&self) -> Result<(), RingError> {
+    pub fn shutdown(&self) -> Result<(), UringError> {
         self.0.shutdown()
     }
 
@@ -286,16 +286,16 @@ impl Ring {
     }
 
     fn wake(&self) {
-        if let Some(waker) = self.0.pushed.take() {
+        if let Some(waker) = self.0.push_waker.take() {
             waker.wake();
         }
     }
 
-    fn enter(&self, want: u32) -> Result<usize, RingError> {
-        self.0.enter(want, false)
+    fn enter(&self, min_complete: u32) -> Result<usize, UringError> {
+        self.0.enter(min_complete, false)
     }
 
-    fn enter_always(&self) -> Result<usize, RingError> {
+    fn enter_always(&self) -> Result<usize, UringError> {
         self.0.enter(0, true)
     }
 
@@ -304,7 +304,7 @@ impl Ring {
     }
 }
 
-impl AsFd for Ring {
+impl AsFd for Uring {
     fn as_fd(&self) -> BorrowedFd<'_> {
         let raw = self.0.state.borrow().uring.as_raw_fd();
         // SAFETY: the ring's descriptor is open until `Inner` is dropped, and `self` keeps that alive.
@@ -314,25 +314,25 @@ impl AsFd for Ring {
 
 impl State {
     /// Puts an entry into the submission queue, or behind those that wait.
-    fn admit(&mut self, entry: Entry) {
+    fn enqueue(&mut self, entry: Entry) {
         if self.closed {
-            self.refused.push(entry.get_user_data());
-        } else if !self.waiting.is_empty() || !self.place(&entry) {
-            self.waiting.push_back(entry);
+            self.rejected.push(entry.get_user_data());
+        } else if !self.backlog.is_empty() || !self.try_push(&entry) {
+            self.backlog.push_back(entry);
         }
     }
 
     /// Whether the entry found room.
-    fn place(&mut self, entry: &Entry) -> bool {
+    fn try_push(&mut self, entry: &Entry) -> bool {
         // SAFETY: the callers of `push` vouch for what the entry points at while its owner, which the slab holds, is alive;
         // entries made by the ring itself point at nothing.
         unsafe { self.uring.submission().push(entry) }.is_ok()
     }
 
     fn refill(&mut self) {
-        while let Some(entry) = self.waiting.pop_front() {
-            if !self.place(&entry) {
-                self.waiting.push_front(entry);
+        while let Some(entry) = self.backlog.pop_front() {
+            if !self.try_push(&entry) {
+                self.backlog.push_front(entry);
                 return;
             }
         }
@@ -340,13 +340,13 @@ impl State {
 
     fn has_work(&mut self) -> bool {
         let queued = !self.uring.submission().is_empty();
-        queued || !self.waiting.is_empty() || !self.refused.is_empty()
+        queued || !self.backlog.is_empty() || !self.rejected.is_empty()
     }
 }
 
 impl Inner {
     /// Enters the kernel when there is something to submit, to run, or to wait for.
-    fn enter(&self, want: u32, always: bool) -> Result<usize, RingError> {
+    fn enter(&self, min_complete: u32, always: bool) -> Result<usize, UringError> {
         let mut state = self.state.borrow_mut();
         let (mut total, mut entered) = (0, false);
         loop {
@@ -355,43 +355,44 @@ impl Inner {
                 let queue = state.uring.submission();
                 (queue.len(), queue.taskrun() || queue.cq_overflow())
             };
-            let must = (always || want > 0) && !entered;
-            if offered == 0 && !work && !must {
+            let must_enter = (always || min_complete > 0) && !entered;
+            if offered == 0 && !work && !must_enter {
                 return Ok(total);
             }
-            let want = if entered { 0 } else { want };
+            let min_complete = if entered { 0 } else { min_complete };
             let flags = EnterFlags::GETEVENTS.bits();
             // SAFETY: no argument is passed; the entries offered were placed by `State::place`.
-            let taken = unsafe { state.uring.submitter().enter::<libc::sigset_t>(offered as u32, want, flags, None) };
+            let accepted =
+                unsafe { state.uring.submitter().enter::<libc::sigset_t>(offered as u32, min_complete, flags, None) };
             entered = true;
-            match taken {
-                Ok(taken) => {
-                    total += taken;
-                    if taken < offered || state.waiting.is_empty() {
+            match accepted {
+                Ok(accepted) => {
+                    total += accepted;
+                    if accepted < offered || state.backlog.is_empty() {
                         return Ok(total);
                     }
                 }
                 Err(error) => match error.raw_os_error() {
                     // A signal, no memory just now, or completions to be taken first: the next turn goes on.
                     Some(libc::EINTR | libc::EAGAIN | libc::EBUSY) => return Ok(total),
-                    _ => return Err(RingError::Enter(error)),
+                    _ => return Err(UringError::Enter(error)),
                 },
             }
         }
     }
 
     /// Whether it was possible to sleep.
-    fn nap(&self, limit: Duration) -> Result<bool, RingError> {
+    fn wait_timeout(&self, timeout: Duration) -> Result<bool, UringError> {
         let mut state = self.state.borrow_mut();
         if state.has_work() || !state.uring.params().is_feature_ext_arg() {
             return Ok(false);
         }
-        let limit = types::Timespec::from(limit);
-        let slept = state.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&limit));
+        let timeout = types::Timespec::from(timeout);
+        let slept = state.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&timeout));
         match slept.map_err(|error| (error.raw_os_error(), error)) {
             // The time is up, a signal, no memory just now, or completions to be taken first.
             Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(true),
-            Err((_, error)) => Err(RingError::Enter(error)),
+            Err((_, error)) => Err(UringError::Enter(error)),
         }
     }
 
@@ -407,10 +408,10 @@ impl Inner {
                 return total;
             }
             total += batch.len();
-            for &(data, done) in &batch {
-                let owned = self.state.borrow_mut().slab.complete(data, done.last);
+            for &(data, completion) in &batch {
+                let owned = self.state.borrow_mut().slab.complete(data, completion.last);
                 if let Some((owner, tag)) = owned {
-                    owner.complete(tag, done);
+                    owner.complete(tag, completion);
                 }
             }
             self.batch.set(batch);
@@ -420,17 +421,17 @@ impl Inner {
 
     fn collect(&self, batch: &mut Vec<(u64, Completion)>) {
         let mut state = self.state.borrow_mut();
-        for data in std::mem::take(&mut state.refused) {
+        for data in std::mem::take(&mut state.rejected) {
             batch.push((data, Completion { result: -libc::ECANCELED, flags: 0, last: true }));
         }
-        for entry in state.uring.completion().take(BATCH) {
+        for entry in state.uring.completion().take(COMPLETION_BATCH) {
             let flags = entry.flags();
-            let done = Completion { result: entry.result(), flags, last: !cqueue::more(flags) };
-            batch.push((entry.user_data(), done));
+            let completion = Completion { result: entry.result(), flags, last: !cqueue::more(flags) };
+            batch.push((entry.user_data(), completion));
         }
     }
 
-    fn shutdown(&self) -> Result<(), RingError> {
+    fn shutdown(&self) -> Result<(), UringError> {
         let mut state = self.state.borrow_mut();
         state.refill();
         drop(state);
@@ -438,7 +439,7 @@ impl Inner {
             self.enter(0, true)?;
             self.drain();
             let mut state = self.state.borrow_mut();
-            if state.waiting.is_empty() {
+            if state.backlog.is_empty() {
                 state.closed = true;
             }
             if state.slab.is_empty() {
@@ -446,16 +447,16 @@ impl Inner {
             }
             let all = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build().user_data(IGNORED);
             // When the queue is full the next round tries again.
-            state.place(&all);
+            state.try_push(&all);
             drop(state);
             self.enter(0, true)?;
             self.drain();
-            self.pause()?;
+            self.wait_briefly()?;
         }
     }
 
     /// Waits for a completion, 20 ms at most.
-    fn pause(&self) -> Result<(), RingError> {
+    fn wait_briefly(&self) -> Result<(), UringError> {
         if self.state.borrow().slab.is_empty() {
             return Ok(());
         }
@@ -464,7 +465,7 @@ impl Inner {
         let waited = self.state.borrow_mut().uring.submitter().submit_with_args(1, &arguments);
         match waited.map_err(|error| (error.raw_os_error(), error)) {
             Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(()),
-            Err((_, error)) => Err(RingError::Enter(error)),
+            Err((_, error)) => Err(UringError::Enter(error)),
         }
     }
 }
@@ -499,7 +500,7 @@ fn eventfd() -> io::Result<OwnedFd> {
 }
 
 /// The best flags this kernel takes: 6.1 has the first set, 5.19 the second.
-fn build(options: RingOptions) -> Result<IoUring, RingError> {
+fn build(options: UringOptions) -> Result<IoUring, UringError> {
     let mut best = IoUring::builder();
     best.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_submit_all();
     let mut cooperative = IoUring::builder();
@@ -507,13 +508,13 @@ fn build(options: RingOptions) -> Result<IoUring, RingError> {
     for mut builder in [best, cooperative, IoUring::builder()] {
         builder.dontfork().setup_clamp().setup_cqsize(options.completions);
         match builder.build(options.submissions) {
-            Ok(uring) if !uring.params().is_feature_nodrop() => return Err(RingError::TooOld("NODROP")),
+            Ok(uring) if !uring.params().is_feature_nodrop() => return Err(UringError::KernelTooOld("NODROP")),
             Ok(uring) => return Ok(uring),
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
-            Err(error) => return Err(RingError::Refused(error)),
+            Err(error) => return Err(UringError::Unavailable(error)),
         }
     }
-    Err(RingError::TooOld("a completion queue of its own size"))
+    Err(UringError::KernelTooOld("a completion queue of its own size"))
 }
 
 #[cfg(test)]

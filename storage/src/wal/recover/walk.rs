@@ -1,15 +1,15 @@
 //! Reading the log from its oldest segment to where it ends, and judging what stands behind (FORMAT.md §1.5).
 
-use super::image::Image;
-use super::inspect::Standing;
-use super::survey::Head;
+use super::image::SegmentReader;
+use super::inspect::LocatedRecord;
+use super::survey::SegmentHeader;
 use crate::disk::{Disk, DiskBuf};
 use crate::error::StorageError;
 use crate::wal::HardState;
-use crate::wal::index::{Mirror, Place, ShardLog};
-use crate::wal::record::{Assembler, Cut, Logged, Piece, pieces};
-use crate::wal::segment::batch::{self, BATCH_BYTES_MAX, Batch, Claim, PAGE_BYTES};
-use crate::wal::segment::sector::{self, SECTOR_BYTES, Seen};
+use crate::wal::index::{BatchPosition, LogMetadata, ShardLog};
+use crate::wal::record::{Assembler, DiskRecord, RecordPart, RecoveryPoint, decode_parts};
+use crate::wal::segment::batch::{self, BATCH_BYTES_MAX, Batch, HeaderClaim, PAGE_BYTES};
+use crate::wal::segment::sector::{self, SECTOR_BYTES, SectorState};
 use crate::wal::writer::IN_FLIGHT_MAX;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
@@ -18,74 +18,78 @@ use std::collections::BTreeMap;
 /// All that can be in flight behind the last batch of a segment.
 const IN_FLIGHT_BYTES: u64 = (IN_FLIGHT_MAX * BATCH_BYTES_MAX) as u64;
 /// Bytes judged at a time.
-const JUDGED_BYTES: u64 = 256 << 10;
+const TAIL_CHUNK_BYTES: u64 = 256 << 10;
 
 /// A batch that was taken.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Taken {
+pub(super) struct AcceptedBatch {
     pub(super) number: u64,
     pub(super) segment: u64,
     pub(super) chain: u32,
 }
 
 /// An entry and the batch in which it ends.
-pub(super) type Dated = (Entry, u64);
+pub(super) type EntryWithBatch = (Entry, u64);
 
 /// What the batches taken so far amount to.
-pub(super) struct Walk {
-    pub(super) mirror: Mirror,
-    pub(super) entries: BTreeMap<ShardId, Vec<Dated>>,
-    pub(super) taken: Vec<Taken>,
+pub(super) struct Scanner {
+    pub(super) metadata: LogMetadata,
+    pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
+    pub(super) accepted: Vec<AcceptedBatch>,
     /// Highest batch number that a taken header calls durable.
     pub(super) synced: u64,
     /// The oldest segment needed, as the log says.
     pub(super) oldest: u64,
     /// Shards that went, and in which batch.
-    pub(super) gone: Vec<(ShardId, u64)>,
-    assembler: Assembler<Place>,
+    pub(super) removed_shards: Vec<(ShardId, u64)>,
+    assembler: Assembler<BatchPosition>,
 }
 
-impl Walk {
-    pub(super) fn new() -> Walk {
-        Walk {
-            mirror: Mirror::default(),
+impl Scanner {
+    pub(super) fn new() -> Scanner {
+        Scanner {
+            metadata: LogMetadata::default(),
             entries: BTreeMap::new(),
-            taken: Vec::new(),
+            accepted: Vec::new(),
             synced: 0,
             oldest: 0,
-            gone: Vec::new(),
+            removed_shards: Vec::new(),
             assembler: Assembler::new(),
         }
     }
 
     /// Number of the last batch taken; 0 when none was.
-    pub(super) fn last(&self) -> u64 {
-        self.taken.last().map_or(0, |taken| taken.number)
+    pub(super) fn last_batch(&self) -> u64 {
+        self.accepted.last().map_or(0, |accepted| accepted.number)
     }
 
     /// Walks one segment up to the batch `until`, or to its end; where the first byte not taken stands. `None`: the segment
     /// does not continue the log.
-    pub(super) async fn segment<D: Disk>(
+    pub(super) async fn scan_segment<D: Disk>(
         &mut self,
-        image: &mut Image<D>,
-        head: Head,
-        until: Option<Cut>,
-        heard: &mut dyn FnMut(Standing<'_>),
+        reader: &mut SegmentReader<D>,
+        header: SegmentHeader,
+        until: Option<RecoveryPoint>,
+        on_record: &mut dyn FnMut(LocatedRecord<'_>),
     ) -> Result<Option<u64>, StorageError> {
         let mut offset = 0;
-        while until.is_none_or(|cut| self.last() != cut.batch) {
-            let Some(batch) = image.batch(offset).await? else { break };
-            if !self.continues(&batch, offset, head, image)? {
+        while until.is_none_or(|point| self.last_batch() != point.batch) {
+            let Some(batch) = reader.read_batch(offset).await? else { break };
+            if !self.continues(&batch, offset, header, reader)? {
                 break;
             }
-            self.take(&batch, offset, image, heard)?;
+            self.apply_batch(&batch, offset, reader, on_record)?;
             offset += batch.bytes;
         }
-        let reached =
-            self.taken.last().map(|taken| Cut { batch: taken.number, segment: taken.segment, chain: taken.chain });
-        if let Some(cut) = until.filter(|cut| Some(*cut) != reached) {
-            let (expected, got) = (format!("batch {}, known synced", cut.batch), format!("the log's end: {reached:?}"));
-            return Err(image.damaged(offset, expected, got));
+        let reached = self.accepted.last().map(|accepted| RecoveryPoint {
+            batch: accepted.number,
+            segment: accepted.segment,
+            chain: accepted.chain,
+        });
+        if let Some(point) = until.filter(|point| Some(*point) != reached) {
+            let (expected, got) =
+                (format!("batch {}, known synced", point.batch), format!("the log's end: {reached:?}"));
+            return Err(reader.corruption(offset, expected, got));
         }
         Ok((offset > 0).then_some(offset))
     }
@@ -94,193 +98,201 @@ impl Walk {
         &self,
         batch: &Batch,
         offset: u64,
-        head: Head,
-        image: &Image<D>,
+        header: SegmentHeader,
+        reader: &SegmentReader<D>,
     ) -> Result<bool, StorageError> {
-        let Some(last) = self.taken.last() else { return Ok(true) };
+        let Some(last) = self.accepted.last() else { return Ok(true) };
         // Behind a cut, which was reached, numbers jump.
-        let next = if offset == 0 && head.cut.is_some() { batch.number } else { last.number + 1 };
+        let next = if offset == 0 && header.recovery_point.is_some() { batch.number } else { last.number + 1 };
         if batch.number != next || batch.number <= last.number {
             return Ok(false);
         }
-        if batch.before == last.chain {
+        if batch.prev_chain == last.chain {
             return Ok(true);
         }
-        let (expected, got) = (format!("chain {:#010x} before it", last.chain), format!("{:#010x}", batch.before));
-        Err(image.damaged(offset, expected, got))
+        let (expected, got) = (format!("chain {:#010x} before it", last.chain), format!("{:#010x}", batch.prev_chain));
+        Err(reader.corruption(offset, expected, got))
     }
 
-    fn take<D: Disk>(
+    fn apply_batch<D: Disk>(
         &mut self,
         batch: &Batch,
         offset: u64,
-        image: &Image<D>,
-        heard: &mut dyn FnMut(Standing<'_>),
+        reader: &SegmentReader<D>,
+        on_record: &mut dyn FnMut(LocatedRecord<'_>),
     ) -> Result<(), StorageError> {
-        let at = Place { segment: image.sequence, offset, number: batch.number };
+        let at = BatchPosition { segment: reader.sequence, offset, number: batch.number };
         self.synced = self.synced.max(batch.synced);
-        let damaged = |got: String| image.damaged(offset, format!("records of batch {}", batch.number), got);
-        for piece in pieces(batch.records.clone(), batch.count).map_err(|e| damaged(e.to_string()))? {
-            match piece {
-                Piece::Whole(logged) => {
-                    heard(Standing { at, ends: at.number, record: &logged });
-                    self.record(&logged, batch.number).map_err(damaged)?;
+        let corruption = |got: String| reader.corruption(offset, format!("records of batch {}", batch.number), got);
+        for part in decode_parts(batch.records.clone(), batch.count).map_err(|e| corruption(e.to_string()))? {
+            match part {
+                RecordPart::Complete(record) => {
+                    on_record(LocatedRecord { start: at, end_batch: at.number, record: &record });
+                    self.apply_record(&record, batch.number).map_err(corruption)?;
                 }
-                Piece::Fragment { first, last, bytes } => {
-                    let entry = self.assembler.feed(first, last, bytes, at).map_err(|e| damaged(e.to_string()))?;
-                    if let Some((entry, began)) = entry {
-                        let logged = Logged::Entry(entry.clone());
-                        heard(Standing { at: began, ends: at.number, record: &logged });
-                        self.entry(entry, began, batch.number).map_err(damaged)?;
+                RecordPart::Fragment { first, last, bytes } => {
+                    let entry = self.assembler.feed(first, last, bytes, at).map_err(|e| corruption(e.to_string()))?;
+                    if let Some((entry, start)) = entry {
+                        let record = DiskRecord::Entry(entry.clone());
+                        on_record(LocatedRecord { start, end_batch: at.number, record: &record });
+                        self.apply_entry(entry, start, batch.number).map_err(corruption)?;
                     }
                 }
             }
         }
-        self.taken.push(Taken { number: batch.number, segment: image.sequence, chain: batch.chain });
+        self.accepted.push(AcceptedBatch { number: batch.number, segment: reader.sequence, chain: batch.chain });
         Ok(())
     }
 
-    fn record(&mut self, logged: &Logged, number: u64) -> Result<(), String> {
-        match logged {
-            Logged::HeadComplete { oldest, .. } | Logged::Oldest(oldest) => self.oldest = *oldest,
-            Logged::Gone(shard) => {
+    fn apply_record(&mut self, record: &DiskRecord, number: u64) -> Result<(), String> {
+        match record {
+            DiskRecord::HeaderEnd { oldest, .. } | DiskRecord::OldestSegment(oldest) => self.oldest = *oldest,
+            DiskRecord::ShardRemoved(shard) => {
                 self.entries.remove(shard);
-                self.gone.push((*shard, number));
+                self.removed_shards.push((*shard, number));
             }
             _ => {}
         }
-        if let Some((shard, hard)) = hard_of(logged) {
-            let known = self.mirror.shards.get(&shard).map(|log| log.state.hard);
-            if let Some(known) = known.filter(|known| !hard.follows(known)) {
+        if let Some((shard, hard)) = hard_state_of(record) {
+            let known = self.metadata.shards.get(&shard).map(|log| log.state.hard);
+            if let Some(known) = known.filter(|known| !hard.can_follow(known)) {
                 return Err(format!("{shard}: {hard:?} after {known:?}"));
             }
         }
-        if !self.mirror.apply(logged) {
-            return Err(format!("{logged:?} of a shard without state"));
+        if !self.metadata.apply(record) {
+            return Err(format!("{record:?} of a shard without state"));
         }
-        let shard = match logged {
-            Logged::Shard { state, .. } => state.shard,
-            Logged::Floor { shard, .. } => *shard,
+        let shard = match record {
+            DiskRecord::Shard { state, .. } => state.shard,
+            DiskRecord::Compacted { shard, .. } => *shard,
             _ => return Ok(()),
         };
-        if let (Some(log), Some(entries)) = (self.mirror.shards.get(&shard), self.entries.get_mut(&shard)) {
+        if let (Some(log), Some(entries)) = (self.metadata.shards.get(&shard), self.entries.get_mut(&shard)) {
             trim(log, entries);
         }
         Ok(())
     }
 
-    fn entry(&mut self, entry: Entry, began: Place, done: u64) -> Result<(), String> {
-        let Some(log) = self.mirror.shards.get_mut(&entry.shard) else {
+    fn apply_entry(&mut self, entry: Entry, start: BatchPosition, end_batch: u64) -> Result<(), String> {
+        let Some(log) = self.metadata.shards.get_mut(&entry.shard) else {
             return Err(format!("an entry of {}, which has no state", entry.shard));
         };
         // The first one seen may follow entries in segments that are gone: the floors that say so come later.
-        let next = log.first().map(|_| log.last().saturating_add(1));
-        if entry.index <= log.state.floor_index || next.is_some_and(|next| entry.index > next) {
+        let next = log.first_index().map(|_| log.last_index().saturating_add(1));
+        if entry.index <= log.state.compacted_index || next.is_some_and(|next| entry.index > next) {
             return Err(format!("{} index {}, where {next:?} comes next", entry.shard, entry.index));
         }
-        log.append(entry.index, entry.term, began, done);
+        log.append(entry.index, entry.term, start, end_batch);
         let entries = self.entries.entry(entry.shard).or_default();
         let keep = entries.partition_point(|(earlier, _)| earlier.index < entry.index);
         entries.truncate(keep);
-        entries.push((entry, done));
+        entries.push((entry, end_batch));
         Ok(())
     }
 }
 
-fn hard_of(logged: &Logged) -> Option<(ShardId, HardState)> {
-    match logged {
-        Logged::HardState { shard, hard, .. } => Some((*shard, *hard)),
-        Logged::Shard { state, .. } => Some((state.shard, state.hard)),
+fn hard_state_of(record: &DiskRecord) -> Option<(ShardId, HardState)> {
+    match record {
+        DiskRecord::HardState { shard, hard, .. } => Some((*shard, *hard)),
+        DiskRecord::Shard { state, .. } => Some((state.shard, state.hard)),
         _ => None,
     }
 }
 
 /// Drops what the shard's log no longer holds.
-fn trim(log: &ShardLog, entries: &mut Vec<Dated>) {
-    let (first, last) = (log.first().unwrap_or(u64::MAX), log.last());
+fn trim(log: &ShardLog, entries: &mut Vec<EntryWithBatch>) {
+    let (first, last) = (log.first_index().unwrap_or(u64::MAX), log.last_index());
     entries.retain(|(entry, _)| (first..=last).contains(&entry.index));
 }
 
 /// What the bytes behind the last batch taken turned out to be.
 #[derive(Default)]
-pub(super) struct Behind {
+pub(super) struct Tail {
     /// Highest batch number seen in any whole sector.
-    pub(super) highest: u64,
+    pub(super) max_batch: u64,
     /// First sector of a later batch, if any: there was an unfinished tail.
-    pub(super) tail: Option<u64>,
+    pub(super) torn_sector: Option<u64>,
     /// A rotten sector that nobody needs, unless a later batch stands in the same segment.
-    far: Option<StorageError>,
+    distant_corruption: Option<StorageError>,
 }
 
 /// Where the log ends.
 #[derive(Clone, Copy)]
-pub(super) struct End {
+pub(super) struct WalEnd {
     /// The segment's bytes from here on are to be judged.
     pub(super) offset: u64,
     /// The last batch taken.
-    pub(super) last: u64,
+    pub(super) last_batch: u64,
     /// It stands in this segment.
-    pub(super) here: bool,
+    pub(super) in_this_segment: bool,
 }
 
 /// Judges a segment's bytes behind the end: a tail, or damage.
-pub(super) async fn judge<D: Disk>(image: &Image<D>, end: End) -> Result<Behind, StorageError> {
-    let mut behind = Behind::default();
-    let left = image.size.saturating_sub(end.offset);
-    let (mut at, mut buf) = (end.offset, DiskBuf::zeroed(left.min(JUDGED_BYTES) as usize));
+pub(super) async fn check_tail<D: Disk>(reader: &SegmentReader<D>, end: WalEnd) -> Result<Tail, StorageError> {
+    let mut tail = Tail::default();
+    let left = reader.size.saturating_sub(end.offset);
+    let (mut at, mut buf) = (end.offset, DiskBuf::zeroed(left.min(TAIL_CHUNK_BYTES) as usize));
     loop {
-        let (got, back) = image.read(at, buf).await?;
-        buf = back;
+        let (got, returned) = reader.read(at, buf).await?;
+        buf = returned;
         let (sectors, _) = buf[..got].as_chunks();
         for sector in sectors {
-            behind.judge_sector(image, at, sector, end)?;
+            tail.check_sector(reader, at, sector, end)?;
             at += SECTOR_BYTES as u64;
         }
         if sectors.is_empty() {
             // Batches follow each other: in a segment without a later batch nothing that far was ever one.
-            return match behind.far.take().filter(|_| !end.here && behind.highest > end.last) {
-                Some(rotten) => Err(rotten),
-                None => Ok(behind),
+            return match tail
+                .distant_corruption
+                .take()
+                .filter(|_| !end.in_this_segment && tail.max_batch > end.last_batch)
+            {
+                Some(corruption) => Err(corruption),
+                None => Ok(tail),
             };
         }
     }
 }
 
-impl Behind {
-    fn judge_sector<D: Disk>(
+impl Tail {
+    fn check_sector<D: Disk>(
         &mut self,
-        image: &Image<D>,
+        reader: &SegmentReader<D>,
         at: u64,
         sector: &[u8; SECTOR_BYTES],
-        end: End,
+        end: WalEnd,
     ) -> Result<(), StorageError> {
         let index = at / SECTOR_BYTES as u64;
-        match sector::look(sector, index as u32, image.seed) {
-            Seen::Zero => {}
-            Seen::Rotten { expected, got } => {
+        match sector::classify(sector, index as u32, reader.seed) {
+            SectorState::Zero => {}
+            SectorState::Corrupt { expected, got } => {
                 let got = format!("crc {got:#010x}: rot, or the sector of another store");
-                let rotten = image.damaged(at, format!("a sector of this log with crc {expected:#010x}"), got);
+                let corruption = reader.corruption(at, format!("a sector of this log with crc {expected:#010x}"), got);
                 if at < end.offset + IN_FLIGHT_BYTES {
-                    return Err(rotten);
+                    return Err(corruption);
                 }
                 // Behind what may be in flight: old bytes that rot there harm nobody.
-                self.far.get_or_insert(rotten);
+                self.distant_corruption.get_or_insert(corruption);
             }
-            Seen::Misplaced { index: place } => {
-                return Err(image.damaged(at, format!("sector {index}"), format!("sector {place}: misdirected")));
+            SectorState::Misdirected { index: found_index } => {
+                return Err(reader.corruption(
+                    at,
+                    format!("sector {index}"),
+                    format!("sector {found_index}: misdirected"),
+                ));
             }
-            Seen::Whole { number, opens } => {
-                self.highest = self.highest.max(number);
-                if number <= end.last {
+            SectorState::Valid { number, starts_batch } => {
+                self.max_batch = self.max_batch.max(number);
+                if number <= end.last_batch {
                     return Ok(());
                 }
-                self.tail = self.tail.or(Some(index));
-                if end.here && number > end.last + IN_FLIGHT_MAX as u64 {
-                    let expected = format!("batch {}, synced before {number} was begun", end.last + 1);
-                    return Err(image.damaged(at, expected, format!("a sector of batch {number}")));
+                self.torn_sector = self.torn_sector.or(Some(index));
+                if end.in_this_segment && number > end.last_batch + IN_FLIGHT_MAX as u64 {
+                    let expected = format!("batch {}, synced before {number} was begun", end.last_batch + 1);
+                    return Err(reader.corruption(at, expected, format!("a sector of batch {number}")));
                 }
-                if opens && at.is_multiple_of(PAGE_BYTES as u64) {
-                    honest(image, at, sector, number, end.last)?;
+                if starts_batch && at.is_multiple_of(PAGE_BYTES as u64) {
+                    check_tail_header(reader, at, sector, number, end.last_batch)?;
                 }
             }
         }
@@ -289,22 +301,22 @@ impl Behind {
 }
 
 /// A batch behind the end must not know of synced batches that were not found, nor belong elsewhere.
-fn honest<D: Disk>(
-    image: &Image<D>,
+fn check_tail_header<D: Disk>(
+    reader: &SegmentReader<D>,
     at: u64,
     sector: &[u8; SECTOR_BYTES],
     number: u64,
     last: u64,
 ) -> Result<(), StorageError> {
-    match batch::claim(sector, image.sequence) {
-        Claim::Synced(synced) if synced > last => {
+    match batch::header_claim(sector, reader.sequence) {
+        HeaderClaim::Synced(synced) if synced > last => {
             let expected = format!("batch {} before it: batch {number} says {synced} was synced", last + 1);
-            Err(image.damaged(at, expected, format!("batch {last} as the last one")))
+            Err(reader.corruption(at, expected, format!("batch {last} as the last one")))
         }
-        Claim::Segment(segment) => {
-            let expected = format!("a batch of segment {}", image.sequence);
-            Err(image.damaged(at, expected, format!("batch {number} of segment {segment}: misdirected")))
+        HeaderClaim::OtherSegment(segment) => {
+            let expected = format!("a batch of segment {}", reader.sequence);
+            Err(reader.corruption(at, expected, format!("batch {number} of segment {segment}: misdirected")))
         }
-        Claim::Synced(_) | Claim::None => Ok(()),
+        HeaderClaim::Synced(_) | HeaderClaim::None => Ok(()),
     }
 }

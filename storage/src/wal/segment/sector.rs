@@ -4,12 +4,12 @@
 pub(crate) const SECTOR_BYTES: usize = 512;
 /// Bytes of it that carry a batch.
 pub(crate) const PAYLOAD_BYTES: usize = 496;
-const NUMBER_AT: usize = 496;
-const INDEX_AT: usize = 504;
-const CRC_AT: usize = 508;
+const NUMBER_OFFSET: usize = 496;
+const INDEX_OFFSET: usize = 504;
+const CRC_OFFSET: usize = 508;
 /// Set in the index of a batch's first sector: no bytes of a client can pass for a batch header.
-const OPENS: u32 = 1 << 31;
-const _: () = assert!(CRC_AT + 4 == SECTOR_BYTES && PAYLOAD_BYTES == NUMBER_AT);
+const BATCH_START_BIT: u32 = 1 << 31;
+const _: () = assert!(CRC_OFFSET + 4 == SECTOR_BYTES && PAYLOAD_BYTES == NUMBER_OFFSET);
 
 /// Where the checksum of this store's sectors starts: a sector of another store is not whole here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,15 +23,15 @@ impl Seed {
 
 /// What a sector turns out to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum SectorState {
     /// Never written.
     Zero,
     /// Written, here, for this batch; `opens`: its first sector.
-    Whole { number: u64, opens: bool },
+    Valid { number: u64, starts_batch: bool },
     /// Neither: rot, or another store's.
-    Rotten { expected: u32, got: u32 },
+    Corrupt { expected: u32, got: u32 },
     /// Whole, but written for another place.
-    Misplaced { index: u32 },
+    Misdirected { index: u32 },
 }
 
 fn u32_at(sector: &[u8; SECTOR_BYTES], at: usize) -> u32 {
@@ -39,37 +39,37 @@ fn u32_at(sector: &[u8; SECTOR_BYTES], at: usize) -> u32 {
 }
 
 /// Batch number as the sector says it, verified or not.
-pub(crate) fn number_of(sector: &[u8; SECTOR_BYTES]) -> u64 {
-    u64::from(u32_at(sector, NUMBER_AT)) | u64::from(u32_at(sector, NUMBER_AT + 4)) << 32
+pub(crate) fn batch_number(sector: &[u8; SECTOR_BYTES]) -> u64 {
+    u64::from(u32_at(sector, NUMBER_OFFSET)) | u64::from(u32_at(sector, NUMBER_OFFSET + 4)) << 32
 }
 
 /// Fills in number, place and checksum around the payload that is already there.
-pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, opens: bool, seed: Seed) {
+pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, starts_batch: bool, seed: Seed) {
     assert!(number != 0);
-    assert!(index < OPENS);
-    let index = if opens { index | OPENS } else { index };
-    sector[NUMBER_AT..INDEX_AT].copy_from_slice(&number.to_le_bytes());
-    sector[INDEX_AT..CRC_AT].copy_from_slice(&index.to_le_bytes());
-    let crc = crc32c::crc32c_append(seed.0, &sector[..CRC_AT]);
-    sector[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+    assert!(index < BATCH_START_BIT);
+    let index = if starts_batch { index | BATCH_START_BIT } else { index };
+    sector[NUMBER_OFFSET..INDEX_OFFSET].copy_from_slice(&number.to_le_bytes());
+    sector[INDEX_OFFSET..CRC_OFFSET].copy_from_slice(&index.to_le_bytes());
+    let crc = crc32c::crc32c_append(seed.0, &sector[..CRC_OFFSET]);
+    sector[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Judges a sector read from place `index` of its segment.
-pub(crate) fn look(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> Seen {
+pub(crate) fn classify(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> SectorState {
     if *sector == [0; SECTOR_BYTES] {
-        return Seen::Zero;
+        return SectorState::Zero;
     }
-    let expected = u32_at(sector, CRC_AT);
-    let got = crc32c::crc32c_append(seed.0, &sector[..CRC_AT]);
-    let number = number_of(sector);
+    let expected = u32_at(sector, CRC_OFFSET);
+    let got = crc32c::crc32c_append(seed.0, &sector[..CRC_OFFSET]);
+    let number = batch_number(sector);
     if expected != got || number == 0 {
-        return Seen::Rotten { expected, got };
+        return SectorState::Corrupt { expected, got };
     }
-    let place = u32_at(sector, INDEX_AT);
-    if place & !OPENS != index {
-        return Seen::Misplaced { index: place & !OPENS };
+    let stored_index = u32_at(sector, INDEX_OFFSET);
+    if stored_index & !BATCH_START_BIT != index {
+        return SectorState::Misdirected { index: stored_index & !BATCH_START_BIT };
     }
-    Seen::Whole { number, opens: place & OPENS != 0 }
+    SectorState::Valid { number, starts_batch: stored_index & BATCH_START_BIT != 0 }
 }
 
 #[cfg(test)]
@@ -77,21 +77,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flipped_bit_makes_a_sector_rotten() {
+    fn every_bit_flip_is_detected() {
         let seed = Seed::new(&[7; 16]);
         let mut sector = [3; SECTOR_BYTES];
         seal(&mut sector, 9, 5, true, seed);
-        assert_eq!(look(&sector, 5, seed), Seen::Whole { number: 9, opens: true });
-        assert_eq!(look(&sector, 6, seed), Seen::Misplaced { index: 5 });
-        assert!(matches!(look(&sector, 5, Seed::new(&[8; 16])), Seen::Rotten { .. }));
+        assert_eq!(classify(&sector, 5, seed), SectorState::Valid { number: 9, starts_batch: true });
+        assert_eq!(classify(&sector, 6, seed), SectorState::Misdirected { index: 5 });
+        assert!(matches!(classify(&sector, 5, Seed::new(&[8; 16])), SectorState::Corrupt { .. }));
         for bit in 0..SECTOR_BYTES * 8 {
             let mut flipped = sector;
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(look(&flipped, 5, seed), Seen::Rotten { .. }), "bit {bit}");
+            assert!(matches!(classify(&flipped, 5, seed), SectorState::Corrupt { .. }), "bit {bit}");
         }
         let mut zero = [0; SECTOR_BYTES];
-        assert_eq!(look(&zero, 5, seed), Seen::Zero);
+        assert_eq!(classify(&zero, 5, seed), SectorState::Zero);
         zero[100] = 1;
-        assert!(matches!(look(&zero, 5, seed), Seen::Rotten { .. }));
+        assert!(matches!(classify(&zero, 5, seed), SectorState::Corrupt { .. }));
     }
 }

@@ -3,7 +3,7 @@ use crate::disk::fault::{Fault, FaultDisk, FaultFile, Faults, block_on};
 use crate::disk::{Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::{DiskError, StorageError};
 use crate::wal::testing::{entry, open, segments, shard_state};
-use crate::wal::{HardState, Log, Record, ShardState};
+use crate::wal::{HardState, Record, ShardState, Wal};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
@@ -13,23 +13,23 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 /// Draws what happens next.
-struct Chance(ChaCha8Rng);
+struct TestRng(ChaCha8Rng);
 
-impl Chance {
+impl TestRng {
     fn below(&mut self, n: u64) -> u64 {
         self.0.next_u64() % n
     }
 }
 
 /// A random record that fits behind all that was committed.
-fn draw(history: &History, chance: &mut Chance) -> Record {
-    let shard = ShardId(1 + chance.below(4) as u32);
-    let Some(known) = history.now.shards.get(&shard) else { return Record::ShardState(shard_state(shard.0)) };
-    let term = known.hard.term.max(known.floor.1);
-    match chance.below(100) {
-        0 => Record::ShardGone(shard),
+fn random_record(history: &History, rng: &mut TestRng) -> Record {
+    let shard = ShardId(1 + rng.below(4) as u32);
+    let Some(model) = history.latest.shards.get(&shard) else { return Record::ShardState(shard_state(shard.0)) };
+    let term = model.hard.term.max(model.compacted.1);
+    match rng.below(100) {
+        0 => Record::ShardRemoved(shard),
         1 => Record::Admitted,
-        2..4 => Record::Peer { store: StoreId::new(2, 0), incarnation: Incarnation(chance.below(9)) },
+        2..4 => Record::Peer { store: StoreId::new(2, 0), incarnation: Incarnation(rng.below(9)) },
         4..14 => {
             let hard = HardState { term: term + 1, vote: (term % 2 == 0).then(|| StoreId::new(3, 1)) };
             Record::HardState { shard, generation: Generation(1), hard }
@@ -37,17 +37,22 @@ fn draw(history: &History, chance: &mut Chance) -> Record {
         14..17 => {
             // A snapshot: ahead of the log, at an entry it holds, or at one it has with another term. What is flushed is
             // committed: no snapshot is older.
-            let flushed = history.flushed.get(&shard).copied().unwrap_or(0).max(known.floor.0);
-            let floor = flushed + 1 + chance.below((known.last() + 3).saturating_sub(flushed).max(1));
-            let floor_term = known.term_of(floor).filter(|_| chance.below(2) == 0).unwrap_or(term + 1);
-            let state = ShardState { floor_index: floor, floor_term, flushed_index: floor, ..shard_state(shard.0) };
+            let flushed = history.flushed.get(&shard).copied().unwrap_or(0).max(model.compacted.0);
+            let compacted = flushed + 1 + rng.below((model.last_index() + 3).saturating_sub(flushed).max(1));
+            let compacted_term = model.term_of(compacted).filter(|_| rng.below(2) == 0).unwrap_or(term + 1);
+            let state = ShardState {
+                compacted_index: compacted,
+                compacted_term,
+                flushed_index: compacted,
+                ..shard_state(shard.0)
+            };
             Record::ShardState(ShardState { hard: HardState { term: term + 1, vote: None }, ..state })
         }
         kind => {
-            let flushed = history.flushed.get(&shard).copied().unwrap_or(0).max(known.floor.0);
-            let next = known.last() + 1;
-            let back = if kind < 25 { chance.below(5).min(next.saturating_sub(flushed + 1)) } else { 0 };
-            let bytes = [0, 10, 100, 1000, 4000, 60_000][chance.below(if kind < 30 { 6 } else { 5 }) as usize];
+            let flushed = history.flushed.get(&shard).copied().unwrap_or(0).max(model.compacted.0);
+            let next = model.last_index() + 1;
+            let back = if kind < 25 { rng.below(5).min(next.saturating_sub(flushed + 1)) } else { 0 };
+            let bytes = [0, 10, 100, 1000, 4000, 60_000][rng.below(if kind < 30 { 6 } else { 5 }) as usize];
             Record::Entry(entry(shard.0, next - back, term, bytes))
         }
     }
@@ -56,7 +61,7 @@ fn draw(history: &History, chance: &mut Chance) -> Record {
 type Pending = (usize, Pin<Box<dyn Future<Output = Result<(), StorageError>>>>);
 
 /// Polls all; when one is done, so are all before it. `false`: the log is gone.
-fn poll(pending: &mut Vec<Pending>, history: &mut History) -> Result<bool, String> {
+fn poll_pending(pending: &mut Vec<Pending>, history: &mut History) -> Result<bool, String> {
     let mut context = Context::from_waker(Waker::noop());
     let (mut alive, mut ready) = (true, 0);
     pending.retain_mut(|(upto, future)| match future.as_mut().poll(&mut context) {
@@ -78,41 +83,41 @@ fn poll(pending: &mut Vec<Pending>, history: &mut History) -> Result<bool, Strin
 }
 
 /// Commits at random until the log is gone, or long enough.
-fn work<D: Disk>(
-    log: &Log<D>,
+fn run_workload<D: Disk>(
+    wal: &Wal<D>,
     disk: &FaultDisk,
     faults: &Faults,
     history: &mut History,
-    chance: &mut Chance,
+    rng: &mut TestRng,
 ) -> Result<(), String> {
     let mut pending: Vec<Pending> = Vec::new();
     let mut maintain: Option<Pin<Box<dyn Future<Output = _>>>> = None;
     for _ in 0..300 {
-        if pending.len() < 12 && chance.below(3) > 0 {
+        if pending.len() < 12 && rng.below(3) > 0 {
             let mut records = Vec::new();
-            for _ in 0..1 + chance.below(3) {
-                let record = draw(history, chance);
+            for _ in 0..1 + rng.below(3) {
+                let record = random_record(history, rng);
                 history.push(std::slice::from_ref(&record));
                 records.push(record);
             }
-            pending.push((history.len(), Box::pin(log.commit(records))));
+            pending.push((history.len(), Box::pin(wal.append(records))));
         }
         if pending.is_empty() {
-            carry(log, history, chance);
+            rewrite_random_entries(wal, history, rng);
         }
-        if chance.below(10) == 0 {
+        if rng.below(10) == 0 {
             // Only what is acknowledged is flushed; here: what all agree on, once nothing is pending.
-            flush(log, history, chance, pending.is_empty());
+            flush(wal, history, rng, pending.is_empty());
         }
         // A segment that cannot be prepared lets votes pass and not entries: what is in the log is then no prefix.
         disk.set_faults(Faults::default());
         let mut context = Context::from_waker(Waker::noop());
-        let future = maintain.get_or_insert_with(|| Box::pin(log.maintain()));
+        let future = maintain.get_or_insert_with(|| Box::pin(wal.maintain()));
         if future.as_mut().poll(&mut context).is_ready() {
             maintain = None;
         }
         disk.set_faults(faults.clone());
-        if !poll(&mut pending, history)? {
+        if !poll_pending(&mut pending, history)? {
             break;
         }
     }
@@ -120,112 +125,112 @@ fn work<D: Disk>(
 }
 
 /// The last entries of a shard are to go along: nobody notices.
-fn carry<D: Disk>(log: &Log<D>, history: &History, chance: &mut Chance) {
-    let shard = ShardId(1 + chance.below(4) as u32);
-    let Some(known) = history.now.shards.get(&shard) else { return };
-    let from = known.last().saturating_sub(chance.below(9)).max(known.floor.0 + 1);
-    let entries = known.entries.iter().zip(known.floor.0 + 1..).filter(|(_, index)| *index >= from);
-    let Some(term) = known.term_of(known.last()).filter(|_| known.last() >= from) else { return };
+fn rewrite_random_entries<D: Disk>(wal: &Wal<D>, history: &History, rng: &mut TestRng) {
+    let shard = ShardId(1 + rng.below(4) as u32);
+    let Some(model) = history.latest.shards.get(&shard) else { return };
+    let from = model.last_index().saturating_sub(rng.below(9)).max(model.compacted.0 + 1);
+    let entries = model.entries.iter().zip(model.compacted.0 + 1..).filter(|(_, index)| *index >= from);
+    let Some(term) = model.term_of(model.last_index()).filter(|_| model.last_index() >= from) else { return };
     let entries = || entries.map(|((term, bytes), index)| entry(shard.0, index, *term, *bytes)).collect();
-    log.carry(shard, (known.last(), term), entries);
+    wal.rewrite_entries(shard, (model.last_index(), term), entries);
 }
 
-fn flush<D: Disk>(log: &Log<D>, history: &mut History, chance: &mut Chance, quiet: bool) {
-    if !quiet {
+fn flush<D: Disk>(wal: &Wal<D>, history: &mut History, rng: &mut TestRng, idle: bool) {
+    if !idle {
         return;
     }
-    for (shard, known) in &history.now.shards {
-        let index = known.last().saturating_sub(chance.below(4)).max(known.floor.0);
+    for (shard, model) in &history.latest.shards {
+        let index = model.last_index().saturating_sub(rng.below(4)).max(model.compacted.0);
         let flushed = history.flushed.entry(*shard).or_default();
         *flushed = index.max(*flushed);
-        log.note_flushed(*shard, index);
+        wal.set_flushed_index(*shard, index);
     }
 }
 
 /// Errors that the disk reports.
-fn honest_faults(chance: &mut Chance) -> Faults {
+fn reported_faults(rng: &mut TestRng) -> Faults {
     let kinds = [Fault::FailedSync, Fault::TornWrite, Fault::ShortWrite, Fault::Eio];
-    let kind = kinds[chance.below(4) as usize];
+    let kind = kinds[rng.below(4) as usize];
     Faults { path: String::new(), rates: vec![(kind, 0.02), (Fault::FailedSync, 0.02)] }
 }
 
 /// One life of a store, from a seed: work, end somehow, recover, maybe end in that, again.
-fn live<D: Disk>(seed: u64, wrap: impl Fn(FaultDisk) -> D) -> Result<u64, String> {
-    let mut chance = Chance(ChaCha8Rng::seed_from_u64(seed));
+fn run_seed<D: Disk>(seed: u64, wrap: impl Fn(FaultDisk) -> D) -> Result<u64, String> {
+    let mut rng = TestRng(ChaCha8Rng::seed_from_u64(seed));
     let mut disk = FaultDisk::new(seed);
-    disk.set_yields(chance.below(4) as u32);
+    disk.set_yields(rng.below(4) as u32);
     let mut history = History::default();
     for _ in 0..8 {
         disk.heal();
-        let faults = if chance.below(3) == 0 { honest_faults(&mut chance) } else { Faults::default() };
+        let faults = if rng.below(3) == 0 { reported_faults(&mut rng) } else { Faults::default() };
         disk.set_faults(faults.clone());
-        if chance.below(2) == 0 {
-            disk.crash_after_writes(chance.below(15));
+        if rng.below(2) == 0 {
+            disk.crash_after_writes(rng.below(15));
         }
         match open(&wrap(disk.clone())) {
-            Ok((log, recovered)) => {
+            Ok((wal, recovered)) => {
                 history.check(&recovered).map_err(|e| format!("seed {seed}: {e}"))?;
-                let limit = chance.below(200);
+                let limit = rng.below(200);
                 disk.crash_after_writes(limit);
-                work(&log, &disk, &faults, &mut history, &mut chance).map_err(|e| format!("seed {seed}: {e}"))?;
-                history.carried += log.stats().carried;
+                run_workload(&wal, &disk, &faults, &mut history, &mut rng).map_err(|e| format!("seed {seed}: {e}"))?;
+                history.rewritten += wal.stats().rewritten;
             }
             Err(_) if disk.is_down() => {}
             Err(StorageError::Disk(_)) => {}
             Err(error) => return Err(format!("seed {seed}: {error}")),
         }
-        disk = match chance.below(6) {
+        disk = match rng.below(6) {
             0 | 1 => disk.crash_process(),
             // Opened again in the same process: writes of the log before are still on their way.
             2 if !disk.is_down() => disk,
             _ => disk.crash_power(),
         };
     }
-    Ok(history.carried)
+    Ok(history.rewritten)
 }
 
 #[test]
-fn what_was_acknowledged_survives_any_crash_and_nothing_is_invented() {
-    let lives: Vec<Result<u64, String>> = (0..40).map(|seed| live(seed, |disk| disk)).collect();
-    let failed: Vec<&String> = lives.iter().filter_map(|life| life.as_ref().err()).collect();
+fn any_crash_recovers_a_prefix_with_all_acknowledged_records() {
+    let runs: Vec<Result<u64, String>> = (0..40).map(|seed| run_seed(seed, |disk| disk)).collect();
+    let failed: Vec<&String> = runs.iter().filter_map(|run| run.as_ref().err()).collect();
     assert!(failed.is_empty(), "{failed:#?}");
-    let carried: u64 = lives.iter().flatten().sum();
-    assert!(carried > 100, "{carried} entries went along into later segments");
+    let rewritten: u64 = runs.iter().flatten().sum();
+    assert!(rewritten > 100, "{rewritten} entries went along into later segments");
 }
 
 /// Found by the test above: killed before the first head was synced and again in the recovery, then power loss, which leaves
 /// two unborn segments and nothing else. That is a new log, not a damaged one.
 #[test]
-fn a_first_boot_that_ended_twice_is_a_new_log() {
-    let mut unborn = 0;
-    for ends in 0..200 {
-        let disk = FaultDisk::new(ends);
-        disk.crash_after_writes(ends % 10);
+fn first_boot_interrupted_twice_yields_an_empty_wal() {
+    let mut uninitialized = 0;
+    for crash_point in 0..200 {
+        let disk = FaultDisk::new(crash_point);
+        disk.crash_after_writes(crash_point % 10);
         let _ = open(&disk);
         let disk = disk.crash_process();
-        disk.crash_after_writes(ends / 10);
+        disk.crash_after_writes(crash_point / 10);
         let _ = open(&disk);
         let disk = disk.crash_power();
-        unborn += usize::from(segments(&disk).len() > 1);
+        uninitialized += usize::from(segments(&disk).len() > 1);
         let (_, recovered) = open(&disk).unwrap();
         assert!(recovered.shards.is_empty());
     }
-    assert!(unborn > 5, "{unborn}");
+    assert!(uninitialized > 5, "{uninitialized}");
 }
 
 #[test]
-fn canary_a_disk_that_skips_syncs_is_caught_by_the_crash_test() {
-    assert!((0..60).any(|seed| live(seed, NoSync).is_err()));
+fn canary_disk_that_skips_syncs_fails_the_crash_test() {
+    assert!((0..60).any(|seed| run_seed(seed, NoSync).is_err()));
 }
 
 /// The same small life, crashed at every change, and its recovery crashed at every change.
 #[test]
-fn a_crash_at_every_change_and_again_at_every_change_of_recovery() {
+fn survives_a_crash_at_every_write_including_during_recovery() {
     for n in 0.. {
         let disk = FaultDisk::new(n);
         let mut history = History::default();
         disk.crash_after_writes(n);
-        script(&disk, &mut history);
+        run_script(&disk, &mut history);
         if !disk.is_down() {
             assert!(n > 50, "the script makes {n} changes");
             return;
@@ -250,17 +255,17 @@ fn a_crash_at_every_change_and_again_at_every_change_of_recovery() {
 }
 
 /// Two segments' worth, with a truncation, a snapshot, a large entry and a recycled segment.
-fn script(disk: &FaultDisk, history: &mut History) {
-    let Ok((log, _)) = open(disk) else { return };
-    let commit = |history: &mut History, records: Vec<Record>| {
+fn run_script(disk: &FaultDisk, history: &mut History) {
+    let Ok((wal, _)) = open(disk) else { return };
+    let append = |history: &mut History, records: Vec<Record>| {
         history.push(&records);
-        let done = block_on(log.commit(records)).is_ok();
+        let done = block_on(wal.append(records)).is_ok();
         if done {
             history.acknowledged = history.len();
         }
         done
     };
-    if !commit(history, vec![Record::ShardState(shard_state(1)), Record::ShardState(shard_state(2)), Record::Admitted])
+    if !append(history, vec![Record::ShardState(shard_state(1)), Record::ShardState(shard_state(2)), Record::Admitted])
     {
         return;
     }
@@ -274,15 +279,15 @@ fn script(disk: &FaultDisk, history: &mut History) {
             },
             Record::Entry(entry(2, index, 1, if index == 4 { 60_000 } else { 3_000 })),
         ];
-        if !commit(history, records) || block_on(log.maintain()).is_err() {
+        if !append(history, records) || block_on(wal.maintain()).is_err() {
             return;
         }
         for shard in [1, 2] {
-            log.note_flushed(ShardId(shard), index);
+            wal.set_flushed_index(ShardId(shard), index);
             history.flushed.insert(ShardId(shard), index);
         }
     }
-    let snapshot = ShardState { floor_index: 20, floor_term: 2, flushed_index: 20, ..shard_state(2) };
+    let snapshot = ShardState { compacted_index: 20, compacted_term: 2, flushed_index: 20, ..shard_state(2) };
     let records = vec![
         Record::Entry(entry(1, 9, 1, 10)),
         Record::Entry(entry(1, 10, 1, 10)),
@@ -290,7 +295,7 @@ fn script(disk: &FaultDisk, history: &mut History) {
         Record::ShardState(snapshot),
         Record::Entry(entry(2, 21, 2, 10)),
     ];
-    let _ = commit(history, records) && block_on(log.maintain()).is_ok();
+    let _ = append(history, records) && block_on(wal.maintain()).is_ok();
 }
 
 /// A disk that never syncs data.
@@ -311,7 +316,7 @@ impl Disk for NoSync {
     async fn write_at(&self, file: &FaultFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         self.0.write_at(file, offset, buf).await
     }
-    async fn commit(&self, file: &FaultFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_durable(&self, file: &FaultFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         self.0.write_at(file, offset, buf).await
     }
     async fn sync(&self, _: &FaultFile) -> Result<(), DiskError> {

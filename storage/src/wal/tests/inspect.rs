@@ -1,100 +1,100 @@
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::error::StorageError;
-use crate::wal::inspect::{Inspected, Logged, inspect};
-use crate::wal::testing::{hard, indexes, logged, open, segments, with_shards};
+use crate::wal::inspect::{DiskRecord, Inspection, inspect};
+use crate::wal::testing::{entry_record, indexes, open, segments, vote_record, with_shards};
 use ringkv_wire::ids::ShardId;
 
-const LOG: &str = "store-0000/log";
+const WAL_DIR: &str = "store-0000/log";
 
 /// Of each entry heard of: shard, index, the batches in which it begins and ends.
-type Heard = Vec<(u32, u64, u64, u64)>;
+type VisitedEntries = Vec<(u32, u64, u64, u64)>;
 
 /// All files with their bytes.
-fn all(disk: &FaultDisk) -> Vec<(String, Option<Vec<u8>>)> {
+fn file_contents(disk: &FaultDisk) -> Vec<(String, Option<Vec<u8>>)> {
     disk.paths().into_iter().map(|path| (path.clone(), disk.peek(&path))).collect()
 }
 
 /// Inspects the log and sees that nothing changed.
-fn inspected(disk: &FaultDisk) -> (Result<Inspected, StorageError>, Heard) {
-    let (before, mut entries) = (all(disk), Heard::new());
-    let found = block_on(inspect(disk, LOG, [7; 16], |standing| {
-        if let Logged::Entry(entry) = standing.record {
-            entries.push((entry.shard.0, entry.index, standing.at.number, standing.ends));
+fn run_inspect(disk: &FaultDisk) -> (Result<Inspection, StorageError>, VisitedEntries) {
+    let (before, mut entries) = (file_contents(disk), VisitedEntries::new());
+    let inspection = block_on(inspect(disk, WAL_DIR, [7; 16], |located| {
+        if let DiskRecord::Entry(entry) = located.record {
+            entries.push((entry.shard.0, entry.index, located.start.number, located.end_batch));
         }
     }));
-    assert!(all(disk) == before, "an inspection changes nothing");
-    (found, entries)
+    assert!(file_contents(disk) == before, "an inspection changes nothing");
+    (inspection, entries)
 }
 
 /// A log over several segments: truncated, reopened, with an entry in fragments and one never synced.
-fn eventful() -> FaultDisk {
+fn disk_with_varied_history() -> FaultDisk {
     let disk = FaultDisk::new(1);
-    let log = with_shards(&disk, 2);
+    let wal = with_shards(&disk, 2);
     for index in 1..=60 {
-        block_on(log.commit(vec![logged(1, index, 1, 3000), logged(2, index, 1, 3000)])).unwrap();
-        block_on(log.maintain()).unwrap();
+        block_on(wal.append(vec![entry_record(1, index, 1, 3000), entry_record(2, index, 1, 3000)])).unwrap();
+        block_on(wal.maintain()).unwrap();
     }
-    block_on(log.commit(vec![hard(2, 5), logged(2, 40, 5, 20_000)])).unwrap();
-    drop(log);
+    block_on(wal.append(vec![vote_record(2, 5), entry_record(2, 40, 5, 20_000)])).unwrap();
+    drop(wal);
     let disk = disk.crash_power();
-    let (log, _) = open(&disk).unwrap();
-    block_on(log.commit(vec![logged(1, 61, 2, 10)])).unwrap();
+    let (wal, _) = open(&disk).unwrap();
+    block_on(wal.append(vec![entry_record(1, 61, 2, 10)])).unwrap();
     disk.crash_after_writes(1);
-    let _cut_off = block_on(log.commit(vec![logged(1, 62, 2, 40_000)]));
+    let _cut_off = block_on(wal.append(vec![entry_record(1, 62, 2, 40_000)]));
     disk.crash_power()
 }
 
 #[test]
-fn an_inspection_finds_what_a_recovery_then_does() {
-    let disk = eventful();
-    let (found, entries) = inspected(&disk);
-    let found = found.unwrap();
+fn inspection_matches_recovery() {
+    let disk = disk_with_varied_history();
+    let (inspection, entries) = run_inspect(&disk);
+    let inspection = inspection.unwrap();
     let (_, opened) = open(&disk.fork(1)).unwrap();
-    assert_eq!(found.recovered.shards, opened.shards);
-    assert_eq!(found.recovered.report.batches, opened.report.batches);
-    assert_eq!((found.recovered.report.rewritten, found.recovered.report.removed), (0, 0));
-    assert!(found.segments.len() > 2 && found.synced <= found.last, "{found:?}");
-    assert_eq!(indexes(&found.recovered, 2).last(), Some(&(40, 5)));
+    assert_eq!(inspection.recovered.shards, opened.shards);
+    assert_eq!(inspection.recovered.report.batches, opened.report.batches);
+    assert_eq!((inspection.recovered.report.rewritten, inspection.recovered.report.removed), (0, 0));
+    assert!(inspection.segments.len() > 2 && inspection.synced_batch <= inspection.last_batch, "{inspection:?}");
+    assert_eq!(indexes(&inspection.recovered, 2).last(), Some(&(40, 5)));
     // What was truncated and what was written again was heard of too, and an entry in fragments ends in a later batch.
-    let of = |shard, index| entries.iter().filter(|heard| (heard.0, heard.1) == (shard, index)).count();
+    let of = |shard, index| entries.iter().filter(|visited| (visited.0, visited.1) == (shard, index)).count();
     assert!(of(2, 40) >= 2 && of(2, 60) >= 1, "{entries:?}");
-    assert!(entries.iter().any(|(.., began, ends)| began < ends), "{entries:?}");
+    assert!(entries.iter().any(|(.., start_batch, end_batch)| start_batch < end_batch), "{entries:?}");
 }
 
 #[test]
-fn damage_is_told_as_a_recovery_tells_it_and_what_stands_before_it_is_heard() {
-    let disk = eventful();
+fn inspection_reports_corruption_and_the_records_before_it() {
+    let disk = disk_with_varied_history();
     let file = segments(&disk).swap_remove(1);
-    let (_, sound) = inspected(&disk);
+    let (_, intact) = run_inspect(&disk);
     assert!(disk.flip_bit(&file, 30_000, 3));
-    let (found, heard) = inspected(&disk);
-    let (found, opened) = (found.map(|_| ()).unwrap_err(), open(&disk.fork(1)).map(|_| ()).unwrap_err());
-    assert_eq!(found.to_string(), opened.to_string());
-    assert!(matches!(found, StorageError::Damaged { .. }), "{found}");
-    assert!(!heard.is_empty() && heard.len() < sound.len() && sound.starts_with(&heard));
+    let (inspection, visited) = run_inspect(&disk);
+    let (inspection, opened) = (inspection.map(|_| ()).unwrap_err(), open(&disk.fork(1)).map(|_| ()).unwrap_err());
+    assert_eq!(inspection.to_string(), opened.to_string());
+    assert!(matches!(inspection, StorageError::Corruption { .. }), "{inspection}");
+    assert!(!visited.is_empty() && visited.len() < intact.len() && intact.starts_with(&visited));
 }
 
 #[test]
-fn a_torn_tail_is_told_and_left() {
+fn torn_tail_is_reported_but_not_truncated() {
     let disk = FaultDisk::new(2);
-    let log = with_shards(&disk, 1);
-    block_on(log.commit(vec![logged(1, 1, 1, 3000)])).unwrap();
+    let wal = with_shards(&disk, 1);
+    block_on(wal.append(vec![entry_record(1, 1, 1, 3000)])).unwrap();
     disk.crash_after_writes(1);
-    assert!(block_on(log.commit(vec![logged(1, 2, 1, 30_000)])).is_err());
+    assert!(block_on(wal.append(vec![entry_record(1, 2, 1, 30_000)])).is_err());
     let torn = (0..50).map(|seed| disk.fork(seed).crash_power()).find_map(|disk| {
-        let found = inspected(&disk).0.unwrap();
-        found.recovered.report.cut.map(|cut| (disk, cut, found))
+        let inspection = run_inspect(&disk).0.unwrap();
+        inspection.recovered.report.truncated_at.map(|cut| (disk, cut, inspection))
     });
-    let (disk, (segment, sector), found) = torn.expect("one of fifty power cuts tears the write");
-    assert_eq!(found.recovered.shards[0].state.shard, ShardId(1));
-    assert_eq!(indexes(&found.recovered, 1), [(1, 1)]);
-    assert_eq!(segment, found.segments.last().unwrap().sequence);
-    assert!(sector * 512 >= found.segments.last().unwrap().end);
-    assert_eq!(open(&disk).unwrap().1.report.cut, Some((segment, sector)));
+    let (disk, (segment, sector), inspection) = torn.expect("one of fifty power cuts tears the write");
+    assert_eq!(inspection.recovered.shards[0].state.shard, ShardId(1));
+    assert_eq!(indexes(&inspection.recovered, 1), [(1, 1)]);
+    assert_eq!(segment, inspection.segments.last().unwrap().sequence);
+    assert!(sector * 512 >= inspection.segments.last().unwrap().end);
+    assert_eq!(open(&disk).unwrap().1.report.truncated_at, Some((segment, sector)));
 }
 
 #[test]
-fn no_log_is_no_damage_for_one_who_only_looks() {
-    let (found, _) = inspected(&FaultDisk::new(3));
-    assert!(matches!(found, Err(StorageError::Disk(_))), "{found:?}");
+fn inspecting_a_missing_wal_is_a_disk_error() {
+    let (inspection, _) = run_inspect(&FaultDisk::new(3));
+    assert!(matches!(inspection, Err(StorageError::Disk(_))), "{inspection:?}");
 }

@@ -1,108 +1,108 @@
 use crate::disk::fault::testing::Tasks;
 use crate::disk::fault::{FaultDisk, OpKind, block_on};
-use crate::wal::testing::{entry, hard, indexes, logged, open, options, segments, with_shards};
-use crate::wal::{Log, Record};
+use crate::wal::testing::{entry, entry_record, indexes, open, options, segments, vote_record, with_shards};
+use crate::wal::{Record, Wal};
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
 
 /// Appends entries from `from` on until the log holds `segments` more, flushing none.
-fn fill(log: &Log<FaultDisk>, from: u64, count: u64) {
+fn fill(wal: &Wal<FaultDisk>, from: u64, count: u64) {
     for index in from..from + count {
-        block_on(log.commit(vec![logged(1, index, 1, 8000)])).unwrap();
-        block_on(log.maintain()).unwrap();
+        block_on(wal.append(vec![entry_record(1, index, 1, 8000)])).unwrap();
+        block_on(wal.maintain()).unwrap();
     }
 }
 
 #[test]
-fn pins_tell_how_much_was_logged_since_each_shards_oldest_unflushed_entry() {
-    let log = with_shards(&FaultDisk::new(1), 3);
-    let pins = || log.pins().iter().map(|pin| (pin.shard.0, pin.index, pin.position)).collect::<Vec<_>>();
-    let first = log.position();
-    block_on(log.commit(vec![logged(2, 1, 1, 100), logged(2, 2, 1, 100)])).unwrap();
-    let second = log.position();
-    fill(&log, 1, 100);
+fn oldest_unflushed_reports_the_position_of_each_shard() {
+    let wal = with_shards(&FaultDisk::new(1), 3);
+    let pins = || wal.oldest_unflushed().iter().map(|pin| (pin.shard.0, pin.index, pin.position)).collect::<Vec<_>>();
+    let first = wal.position();
+    block_on(wal.append(vec![entry_record(2, 1, 1, 100), entry_record(2, 2, 1, 100)])).unwrap();
+    let second = wal.position();
+    fill(&wal, 1, 100);
     assert_eq!(pins(), [(2, 2, first), (1, 1, second)]);
-    log.note_flushed(ShardId(2), 2);
-    log.note_flushed(ShardId(1), 50);
+    wal.set_flushed_index(ShardId(2), 2);
+    wal.set_flushed_index(ShardId(1), 50);
     let [(1, 51, position)] = pins()[..] else { panic!("{:?}", pins()) };
-    assert!((50 * 8000..50 * 16000).contains(&(log.position() - position)), "over several segments");
+    assert!((50 * 8000..50 * 16000).contains(&(wal.position() - position)), "over several segments");
 }
 
 #[test]
-fn what_is_flushed_is_recycled_and_what_is_not_pins_its_segment() {
+fn segments_are_recycled_unless_pinned_by_unflushed_entries() {
     let disk = FaultDisk::new(1);
-    let log = with_shards(&disk, 2);
-    block_on(log.commit(vec![logged(2, 1, 1, 100)])).unwrap();
-    fill(&log, 1, 100);
-    assert_eq!(log.pins_beyond(options().keep_bytes).first().map(|(shard, _)| *shard), Some(ShardId(1)));
-    assert_eq!(log.pins_beyond(options().keep_bytes).get(1), Some(&(ShardId(2), 1)));
-    let full = log.stats();
+    let wal = with_shards(&disk, 2);
+    block_on(wal.append(vec![entry_record(2, 1, 1, 100)])).unwrap();
+    fill(&wal, 1, 100);
+    assert_eq!(wal.unflushed_beyond(options().retention_bytes).first().map(|(shard, _)| *shard), Some(ShardId(1)));
+    assert_eq!(wal.unflushed_beyond(options().retention_bytes).get(1), Some(&(ShardId(2), 1)));
+    let full = wal.stats();
     assert!(full.segments > 7, "{full:?}");
-    log.note_flushed(ShardId(1), 100);
-    block_on(log.maintain()).unwrap();
-    assert_eq!(log.stats().segments, full.segments, "shard 2 pins the first segment");
-    assert_eq!(log.pins_beyond(options().keep_bytes), [(ShardId(2), 1)]);
-    log.note_flushed(ShardId(2), 1);
-    block_on(log.maintain()).unwrap();
-    let lean = log.stats();
+    wal.set_flushed_index(ShardId(1), 100);
+    block_on(wal.maintain()).unwrap();
+    assert_eq!(wal.stats().segments, full.segments, "shard 2 pins the first segment");
+    assert_eq!(wal.unflushed_beyond(options().retention_bytes), [(ShardId(2), 1)]);
+    wal.set_flushed_index(ShardId(2), 1);
+    block_on(wal.maintain()).unwrap();
+    let reclaimed = wal.stats();
     // The current one and the one kept for followers.
-    assert_eq!((lean.segments, log.pins_beyond(options().keep_bytes)), (2, vec![]));
-    assert_eq!(segments(&disk).len() as u64, lean.segments + lean.prepared);
-    let first = log.first_index(ShardId(1));
+    assert_eq!((reclaimed.segments, wal.unflushed_beyond(options().retention_bytes)), (2, vec![]));
+    assert_eq!(segments(&disk).len() as u64, reclaimed.segments + reclaimed.prepared);
+    let first = wal.first_index(ShardId(1));
     assert!((60..100).contains(&first), "{first}");
-    assert!(block_on(log.read_entries(ShardId(1), first - 1, 1 << 20)).unwrap().is_empty());
-    assert_eq!(block_on(log.read_entries(ShardId(1), first, 1)).unwrap(), [entry(1, first, 1, 8000)]);
+    assert!(block_on(wal.read_entries(ShardId(1), first - 1, 1 << 20)).unwrap().is_empty());
+    assert_eq!(block_on(wal.read_entries(ShardId(1), first, 1)).unwrap(), [entry(1, first, 1, 8000)]);
     // Recycled segments never bring old batches back.
-    fill(&log, 101, 100);
-    let first = log.first_index(ShardId(1));
-    let (log, recovered) = open(&disk.crash_power()).unwrap();
+    fill(&wal, 101, 100);
+    let first = wal.first_index(ShardId(1));
+    let (wal, recovered) = open(&disk.crash_power()).unwrap();
     assert_eq!(indexes(&recovered, 1), (first..=200).map(|i| (i, 1)).collect::<Vec<_>>());
     let state = &recovered.shards[0].state;
-    assert_eq!((state.floor_index, state.floor_term), (first - 1, 1));
-    assert_eq!(log.first_index(ShardId(1)), first);
+    assert_eq!((state.compacted_index, state.compacted_term), (first - 1, 1));
+    assert_eq!(wal.first_index(ShardId(1)), first);
 }
 
 /// A shard without a majority applies nothing, and flushes nothing, for hours.
 #[test]
-fn what_cannot_be_flushed_goes_along_and_keeps_no_segment() {
+fn unflushable_entries_are_rewritten_and_pin_no_segment() {
     let disk = FaultDisk::new(1);
-    let log = with_shards(&disk, 2);
-    let behind = || (1..=3).map(|index| entry(2, index, 1, 5_000)).collect::<Vec<_>>();
-    block_on(log.commit(behind().into_iter().map(Record::Entry).collect())).unwrap();
+    let wal = with_shards(&disk, 2);
+    let unapplied = || (1..=3).map(|index| entry(2, index, 1, 5_000)).collect::<Vec<_>>();
+    block_on(wal.append(unapplied().into_iter().map(Record::Entry).collect())).unwrap();
     for round in 0..40 {
-        fill(&log, round * 10 + 1, 10);
-        log.note_flushed(ShardId(1), round * 10 + 10);
-        for (shard, index) in log.pins_beyond(options().keep_bytes) {
+        fill(&wal, round * 10 + 1, 10);
+        wal.set_flushed_index(ShardId(1), round * 10 + 10);
+        for (shard, index) in wal.unflushed_beyond(options().retention_bytes) {
             assert_eq!((shard, index), (ShardId(2), 3));
-            log.carry(shard, (3, 1), behind);
+            wal.rewrite_entries(shard, (3, 1), unapplied);
         }
-        assert!(log.stats().segments <= 5, "{:?}", log.stats());
+        assert!(wal.stats().segments <= 5, "{:?}", wal.stats());
     }
-    assert!(log.stats().recycled > 10, "{:?}", log.stats());
-    assert_eq!(block_on(log.read_entries(ShardId(2), 1, 1 << 20)).unwrap(), behind());
-    let (log, recovered) = open(&disk.crash_power()).unwrap();
-    assert_eq!(recovered.shards[1].entries, behind());
-    assert_eq!(block_on(log.read_entries(ShardId(2), 2, 1 << 20)).unwrap(), behind()[1..]);
+    assert!(wal.stats().recycled > 10, "{:?}", wal.stats());
+    assert_eq!(block_on(wal.read_entries(ShardId(2), 1, 1 << 20)).unwrap(), unapplied());
+    let (wal, recovered) = open(&disk.crash_power()).unwrap();
+    assert_eq!(recovered.shards[1].entries, unapplied());
+    assert_eq!(block_on(wal.read_entries(ShardId(2), 2, 1 << 20)).unwrap(), unapplied()[1..]);
 }
 
 /// Commits wait behind zeros.
 #[test]
-fn the_next_segment_grows_with_the_log_and_is_ready_when_half_of_this_one_is_written() {
+fn next_segment_is_preallocated_in_steps() {
     let disk = FaultDisk::new(5);
-    let log = with_shards(&disk, 1);
+    let wal = with_shards(&disk, 1);
     let segment_bytes = options().segment_bytes;
     // In the second one, which began with one in reserve.
     let mut index = 1;
-    while log.stats().segments < 2 {
-        fill(&log, index, 1);
+    while wal.stats().segments < 2 {
+        fill(&wal, index, 1);
         index += 1;
     }
     let zeros = || segments(&disk).iter().filter_map(|path| Some(disk.peek(path)?.len() as u64)).sum::<u64>();
     let (mut grown, mut steps) = (zeros(), 0);
-    while log.stats().prepared < 2 {
-        assert!(log.wants_care() || zeros() == grown);
-        fill(&log, index, 1);
+    while wal.stats().prepared < 2 {
+        assert!(wal.needs_maintenance() || zeros() == grown);
+        fill(&wal, index, 1);
         index += 1;
         let step = zeros() - grown;
         assert!(step <= segment_bytes / 4, "{step} bytes at once");
@@ -114,79 +114,79 @@ fn the_next_segment_grows_with_the_log_and_is_ready_when_half_of_this_one_is_wri
 }
 
 #[test]
-fn a_reader_keeps_its_segment_from_being_recycled() {
+fn reader_prevents_recycling_of_its_segment() {
     let disk = FaultDisk::new(2);
-    let log = with_shards(&disk, 1);
-    fill(&log, 1, 60);
+    let wal = with_shards(&disk, 1);
+    fill(&wal, 1, 60);
     disk.set_yields(3);
     let mut tasks = Tasks::new();
-    let read = log.read_entries(ShardId(1), 1, 200_000);
+    let read = wal.read_entries(ShardId(1), 1, 200_000);
     tasks.spawn(async {
         let read = read.await.unwrap();
         assert!(read.iter().zip(1..).all(|(e, index)| *e == entry(1, index, 1, 8000)), "{} entries", read.len());
     });
     tasks.poll_all();
-    log.note_flushed(ShardId(1), 60);
+    wal.set_flushed_index(ShardId(1), 60);
     tasks.spawn(async {
         for index in 61..120 {
-            let commit = log.commit(vec![logged(1, index, 1, 8000)]);
-            log.maintain().await.unwrap();
-            commit.await.unwrap();
+            let append = wal.append(vec![entry_record(1, index, 1, 8000)]);
+            wal.maintain().await.unwrap();
+            append.await.unwrap();
         }
     });
     tasks.run();
 }
 
 /// Commits that wait for space, each with whether it is done.
-fn try_commit(log: &Log<FaultDisk>, tasks: &mut Tasks<'_>, record: Record) -> bool {
-    let (log, done) = (log.clone(), Rc::new(Cell::new(false)));
-    let told = done.clone();
+fn try_append(wal: &Wal<FaultDisk>, tasks: &mut Tasks<'_>, record: Record) -> bool {
+    let (wal, done) = (wal.clone(), Rc::new(Cell::new(false)));
+    let done_flag = done.clone();
     tasks.spawn(async move {
-        log.commit(vec![record]).await.unwrap();
-        told.set(true);
+        wal.append(vec![record]).await.unwrap();
+        done_flag.set(true);
     });
     tasks.poll_all();
     done.get()
 }
 
 #[test]
-fn a_full_disk_keeps_what_is_under_way_lets_votes_pass_and_recovers_by_itself() {
-    for outside in [true, false] {
+fn full_disk_accepts_in_flight_entries_and_votes_then_recovers() {
+    for freed_externally in [true, false] {
         let disk = FaultDisk::new(3);
-        let log = with_shards(&disk, 1);
-        fill(&log, 1, 40);
+        let wal = with_shards(&disk, 1);
+        fill(&wal, 1, 40);
         disk.set_capacity(Some(disk.used()));
         let mut index = 40;
-        while !log.full() {
+        while !wal.is_full() {
             index += 1;
-            block_on(log.commit(vec![logged(1, index, 1, 8000)])).unwrap();
-            block_on(log.maintain()).unwrap();
+            block_on(wal.append(vec![entry_record(1, index, 1, 8000)])).unwrap();
+            block_on(wal.maintain()).unwrap();
         }
         // What was under way when it became known: half of this segment, half of the one in reserve.
         let segment = options().segment_bytes;
-        let under_way = segment * 3 / 4 / 12_288;
-        assert!(under_way >= 8);
-        for _ in 0..under_way {
+        let in_flight = segment * 3 / 4 / 12_288;
+        assert!(in_flight >= 8);
+        for _ in 0..in_flight {
             index += 1;
-            block_on(log.commit(vec![logged(1, index, 1, 8000)])).unwrap();
+            block_on(wal.append(vec![entry_record(1, index, 1, 8000)])).unwrap();
         }
         for term in 1..=10 {
-            block_on(log.commit(vec![hard(1, term)])).unwrap();
-            block_on(log.maintain()).unwrap();
+            block_on(wal.append(vec![vote_record(1, term)])).unwrap();
+            block_on(wal.maintain()).unwrap();
         }
-        assert!(log.poisoned().is_none() && log.stats().disk_full && log.queued_bytes() == 0);
+        assert!(wal.poison_error().is_none() && wal.stats().disk_full && wal.queued_bytes() == 0);
         // Space comes back from outside, or from a flush.
-        if outside {
+        if freed_externally {
             disk.set_capacity(None)
         } else {
-            log.note_flushed(ShardId(1), index)
+            wal.set_flushed_index(ShardId(1), index)
         }
         let tries = (0..400).take_while(|_| {
-            block_on(log.maintain()).unwrap();
-            log.full()
+            block_on(wal.maintain()).unwrap();
+            wal.is_full()
         });
         assert!(tries.count() < 400);
-        fill(&log, index + 1, 20);
+        fill(&wal, index + 1, 20);
         let (_, recovered) = open(&disk.crash_power()).unwrap();
         assert_eq!(indexes(&recovered, 1).last(), Some(&(index + 20, 1)));
         assert_eq!(recovered.shards[0].state.hard.term, 10);
@@ -195,54 +195,54 @@ fn a_full_disk_keeps_what_is_under_way_lets_votes_pass_and_recovers_by_itself() 
 
 /// Whoever refuses writes while the log is full does not let it grow either.
 #[test]
-fn a_log_that_rests_since_the_disk_is_full_notices_that_there_is_space() {
+fn idle_wal_on_a_full_disk_detects_freed_space() {
     let disk = FaultDisk::new(3);
-    let log = with_shards(&disk, 1);
-    fill(&log, 1, 40);
+    let wal = with_shards(&disk, 1);
+    fill(&wal, 1, 40);
     disk.set_capacity(Some(disk.used()));
     let index = (41..).find(|index| {
-        fill(&log, *index, 1);
-        log.full()
+        fill(&wal, *index, 1);
+        wal.is_full()
     });
     disk.set_capacity(None);
     let tries = (0..400).take_while(|_| {
-        assert!(log.wants_care());
-        block_on(log.maintain()).unwrap();
-        log.full()
+        assert!(wal.needs_maintenance());
+        block_on(wal.maintain()).unwrap();
+        wal.is_full()
     });
     assert!(tries.count() < 400);
-    fill(&log, index.unwrap() + 1, 20);
+    fill(&wal, index.unwrap() + 1, 20);
 }
 
 #[test]
-fn what_does_not_fit_a_full_disk_waits_until_there_is_space() {
-    for outside in [true, false] {
+fn append_on_a_full_disk_waits_for_space() {
+    for freed_externally in [true, false] {
         let disk = FaultDisk::new(4);
-        let log = with_shards(&disk, 1);
-        fill(&log, 1, 40);
+        let wal = with_shards(&disk, 1);
+        fill(&wal, 1, 40);
         disk.set_capacity(Some(disk.used()));
         let (mut tasks, mut last) = (Tasks::new(), 40);
         loop {
-            block_on(log.maintain()).unwrap();
+            block_on(wal.maintain()).unwrap();
             last += 1;
-            if !try_commit(&log, &mut tasks, logged(1, last, 1, 8000)) {
+            if !try_append(&wal, &mut tasks, entry_record(1, last, 1, 8000)) {
                 break;
             }
         }
-        assert!(log.full() && log.queued_bytes() > 8000);
-        assert!(!try_commit(&log, &mut tasks, hard(1, 1)), "the order of commits stays");
+        assert!(wal.is_full() && wal.queued_bytes() > 8000);
+        assert!(!try_append(&wal, &mut tasks, vote_record(1, 1)), "the order of commits stays");
         assert_eq!(tasks.poll_all(), 2, "nothing fails");
-        if outside {
+        if freed_externally {
             disk.set_capacity(None)
         } else {
-            log.note_flushed(ShardId(1), last - 1)
+            wal.set_flushed_index(ShardId(1), last - 1)
         }
         for _ in 0..400 {
-            block_on(log.maintain()).unwrap();
+            block_on(wal.maintain()).unwrap();
             tasks.poll_all();
         }
         assert_eq!(tasks.poll_all(), 0, "both have found room");
-        assert!(!log.full() && log.queued_bytes() == 0 && log.poisoned().is_none());
+        assert!(!wal.is_full() && wal.queued_bytes() == 0 && wal.poison_error().is_none());
         let (_, recovered) = open(&disk.crash_power()).unwrap();
         assert_eq!(indexes(&recovered, 1).last(), Some(&(last, 1)));
         assert_eq!(recovered.shards[0].state.hard.term, 1);
@@ -250,72 +250,72 @@ fn what_does_not_fit_a_full_disk_waits_until_there_is_space() {
 }
 
 #[test]
-fn a_flush_makes_room_on_a_full_disk_even_when_votes_used_the_reserve() {
+fn flush_frees_space_even_after_votes_used_the_reserve() {
     let disk = FaultDisk::new(4);
-    let log = with_shards(&disk, 1);
-    fill(&log, 1, 40);
+    let wal = with_shards(&disk, 1);
+    fill(&wal, 1, 40);
     disk.set_capacity(Some(disk.used()));
     let mut tasks = Tasks::new();
     let votes = (1..2000).take_while(|term| {
-        block_on(log.maintain()).unwrap();
-        try_commit(&log, &mut tasks, hard(1, *term))
+        block_on(wal.maintain()).unwrap();
+        try_append(&wal, &mut tasks, vote_record(1, *term))
     });
     let votes = votes.count() as u64;
     assert!((10..1999).contains(&votes), "{votes} votes fill the reserve");
-    assert!(log.poisoned().is_none());
-    log.note_flushed(ShardId(1), 40);
-    block_on(log.maintain()).unwrap();
+    assert!(wal.poison_error().is_none());
+    wal.set_flushed_index(ShardId(1), 40);
+    block_on(wal.maintain()).unwrap();
     tasks.poll_all();
-    assert!(!log.full());
-    block_on(log.commit(vec![logged(1, 41, 1, 8000), hard(1, 5000)])).unwrap();
+    assert!(!wal.is_full());
+    block_on(wal.append(vec![entry_record(1, 41, 1, 8000), vote_record(1, 5000)])).unwrap();
     let (_, recovered) = open(&disk.crash_power()).unwrap();
     assert_eq!(indexes(&recovered, 1).last(), Some(&(41, 1)));
 }
 
 #[test]
-fn restarts_in_a_row_pile_up_no_segments() {
+fn repeated_restarts_do_not_accumulate_segments() {
     let mut disk = FaultDisk::new(5);
-    let log = with_shards(&disk, 3);
-    fill(&log, 1, 3);
-    drop(log);
+    let wal = with_shards(&disk, 3);
+    fill(&wal, 1, 3);
+    drop(wal);
     for round in 0..30 {
         disk = if round % 2 == 0 { disk.crash_power() } else { disk.crash_process() };
-        let (log, recovered) = open(&disk).unwrap();
+        let (wal, recovered) = open(&disk).unwrap();
         assert_eq!(indexes(&recovered, 1).len(), 3);
         if round % 3 == 0 {
-            block_on(log.commit(vec![hard(2, round + 1)])).unwrap();
+            block_on(wal.append(vec![vote_record(2, round + 1)])).unwrap();
         }
         assert!(segments(&disk).len() <= 3, "{:?}", segments(&disk));
     }
 }
 
 #[test]
-fn a_head_of_many_shards_takes_many_batches() {
+fn segment_header_with_many_shards_spans_batches() {
     let disk = FaultDisk::new(6);
-    let options = crate::wal::LogOptions { segment_bytes: 1 << 20, ..options() };
-    let start = |disk: &FaultDisk| block_on(Log::open(disk.clone(), "store-0000/log", options)).unwrap();
-    let (log, _) = start(&disk);
+    let options = crate::wal::WalOptions { segment_bytes: 1 << 20, ..options() };
+    let start = |disk: &FaultDisk| block_on(Wal::open(disk.clone(), "store-0000/log", options)).unwrap();
+    let (wal, _) = start(&disk);
     let states = (1..=3000).map(|shard| Record::ShardState(crate::wal::testing::shard_state(shard)));
-    block_on(log.commit(states.collect())).unwrap();
+    block_on(wal.append(states.collect())).unwrap();
     disk.set_yields(4);
     for index in 1..=20 {
-        block_on(log.maintain()).unwrap();
-        block_on(log.commit(vec![logged(1, index, 1, 100_000)])).unwrap();
+        block_on(wal.maintain()).unwrap();
+        block_on(wal.append(vec![entry_record(1, index, 1, 100_000)])).unwrap();
     }
     // The machine stops at some change of a switch: part of a head is no head, and what it says is synced counts for nothing.
     for stop in 0..12 {
         let copy = disk.fork(stop);
-        let (log, _) = start(&copy);
+        let (wal, _) = start(&copy);
         for index in 21..=26 {
-            block_on(log.maintain()).unwrap();
-            block_on(log.commit(vec![logged(1, index, 1, 100_000)])).unwrap();
+            block_on(wal.maintain()).unwrap();
+            block_on(wal.append(vec![entry_record(1, index, 1, 100_000)])).unwrap();
         }
         copy.set_yields(4);
         copy.crash_after_writes(stop);
         let mut tasks = Tasks::new();
         for index in 27..=32 {
-            let commit = log.commit(vec![logged(1, index, 1, 100_000)]);
-            tasks.spawn(async { drop(commit.await) });
+            let append = wal.append(vec![entry_record(1, index, 1, 100_000)]);
+            tasks.spawn(async { drop(append.await) });
         }
         for _ in 0..200 {
             tasks.poll_all();
@@ -328,77 +328,77 @@ fn a_head_of_many_shards_takes_many_batches() {
 
 /// Its pieces fill each segment to the end, and are not to be parted by what goes along.
 #[test]
-fn entries_go_along_between_large_ones() {
+fn entries_are_rewritten_between_fragmented_entries() {
     let disk = FaultDisk::new(1);
-    let log = with_shards(&disk, 2);
-    let behind = || vec![entry(2, 1, 1, 5_000)];
-    block_on(log.commit(behind().into_iter().map(Record::Entry).collect())).unwrap();
+    let wal = with_shards(&disk, 2);
+    let unapplied = || vec![entry(2, 1, 1, 5_000)];
+    block_on(wal.append(unapplied().into_iter().map(Record::Entry).collect())).unwrap();
     for index in 1..=60 {
         let mut tasks = Tasks::new();
-        let commit = log.commit(vec![logged(1, index, 1, 40_000)]);
-        tasks.spawn(async { commit.await.unwrap() });
+        let append = wal.append(vec![entry_record(1, index, 1, 40_000)]);
+        tasks.spawn(async { append.await.unwrap() });
         while tasks.poll_all() > 0 {
-            block_on(log.maintain()).unwrap();
+            block_on(wal.maintain()).unwrap();
         }
-        log.note_flushed(ShardId(1), index);
-        for (shard, _) in log.pins_beyond(options().keep_bytes) {
+        wal.set_flushed_index(ShardId(1), index);
+        for (shard, _) in wal.unflushed_beyond(options().retention_bytes) {
             // What is said to be the last entry and is not yet is not taken along.
-            log.carry(shard, (1, 2), || unreachable!("the log has no such entry"));
-            log.carry(shard, (1, 1), behind);
+            wal.rewrite_entries(shard, (1, 2), || unreachable!("the log has no such entry"));
+            wal.rewrite_entries(shard, (1, 1), unapplied);
         }
-        assert!(log.stats().segments <= 5, "{:?}", log.stats());
+        assert!(wal.stats().segments <= 5, "{:?}", wal.stats());
     }
     let (_, recovered) = open(&disk.crash_power()).unwrap();
-    assert_eq!(recovered.shards[1].entries, behind());
+    assert_eq!(recovered.shards[1].entries, unapplied());
     assert_eq!(indexes(&recovered, 1).last(), Some(&(60, 1)));
 }
 
 #[test]
-fn a_crash_at_any_change_loses_nothing_that_goes_along() {
-    let behind = || (1..=3).map(|index| entry(2, index, 1, 9_000)).collect::<Vec<_>>();
-    let mut carried = 0;
-    for ends in 0.. {
-        let disk = FaultDisk::new(ends);
-        let log = with_shards(&disk, 2);
-        block_on(log.commit(behind().into_iter().map(Record::Entry).collect())).unwrap();
-        disk.crash_after_writes(ends);
+fn crash_at_any_write_loses_no_rewritten_entry() {
+    let unapplied = || (1..=3).map(|index| entry(2, index, 1, 9_000)).collect::<Vec<_>>();
+    let mut rewritten = 0;
+    for crash_point in 0.. {
+        let disk = FaultDisk::new(crash_point);
+        let wal = with_shards(&disk, 2);
+        block_on(wal.append(unapplied().into_iter().map(Record::Entry).collect())).unwrap();
+        disk.crash_after_writes(crash_point);
         for index in 1..=60 {
-            let done = block_on(log.commit(vec![logged(1, index, 1, 8_000)])).and(block_on(log.maintain()));
-            log.note_flushed(ShardId(1), index);
-            log.pins_beyond(0).into_iter().for_each(|(shard, _)| log.carry(shard, (3, 1), behind));
+            let done = block_on(wal.append(vec![entry_record(1, index, 1, 8_000)])).and(block_on(wal.maintain()));
+            wal.set_flushed_index(ShardId(1), index);
+            wal.unflushed_beyond(0).into_iter().for_each(|(shard, _)| wal.rewrite_entries(shard, (3, 1), unapplied));
             if done.is_err() {
                 break;
             }
         }
-        carried = carried.max(log.stats().carried);
-        let is_over = !disk.is_down();
-        for crashed in [disk.fork(ends).crash_power(), disk.crash_process()] {
-            let (_, recovered) = open(&crashed).unwrap_or_else(|error| panic!("crash at {ends}: {error}"));
-            assert_eq!(recovered.shards[1].entries, behind(), "crash at {ends}");
+        rewritten = rewritten.max(wal.stats().rewritten);
+        let finished = !disk.is_down();
+        for crashed in [disk.fork(crash_point).crash_power(), disk.crash_process()] {
+            let (_, recovered) = open(&crashed).unwrap_or_else(|error| panic!("crash at {crash_point}: {error}"));
+            assert_eq!(recovered.shards[1].entries, unapplied(), "crash at {crash_point}");
         }
-        if is_over {
+        if finished {
             break;
         }
     }
-    assert!(carried >= 9, "{carried} went along");
+    assert!(rewritten >= 9, "{rewritten} went along");
 }
 
 #[test]
-fn a_segment_is_closed_before_it_is_removed() {
+fn segment_is_closed_before_it_is_removed() {
     let disk = FaultDisk::new(1);
-    let log = with_shards(&disk, 1);
-    fill(&log, 1, 100);
-    log.note_flushed(ShardId(1), 100);
-    let handles: Vec<_> = log.shared.state.borrow().segments.values().map(|s| Rc::downgrade(&s.handle)).collect();
-    let (seen, removing) = (disk.clone(), Cell::new(false));
-    disk.set_scheduler(Rc::new(move |kind| {
+    let wal = with_shards(&disk, 1);
+    fill(&wal, 1, 100);
+    wal.set_flushed_index(ShardId(1), 100);
+    let handles: Vec<_> = wal.shared.state.borrow().segments.values().map(|s| Rc::downgrade(&s.handle)).collect();
+    let (observed, removing) = (disk.clone(), Cell::new(false));
+    disk.set_latency_model(Rc::new(move |kind| {
         if removing.replace(kind == OpKind::Remove) {
             for open in handles.iter().filter_map(Weak::upgrade) {
-                assert!(seen.paths().contains(&open.path), "{} is open and has no name", open.path);
+                assert!(observed.paths().contains(&open.path), "{} is open and has no name", open.path);
             }
         }
         Box::pin(std::future::ready(()))
     }));
-    block_on(log.maintain()).unwrap();
-    assert!(log.stats().removed > 2, "{:?}", log.stats());
+    block_on(wal.maintain()).unwrap();
+    assert!(wal.stats().removed > 2, "{:?}", wal.stats());
 }

@@ -1,16 +1,16 @@
 //! The bytes that rest do not depend on the disk: the same history makes the same files on each of them.
 
 use super::block_on;
-use crate::harness::{DIR, at, options, sealed};
+use crate::harness::{DIR, flush_point, options, session_records};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::disk::fault::testing::skipped;
-use ringkv_storage::disk::plain::PlainDisk;
+use ringkv_storage::disk::plain::PosixDisk;
 use ringkv_storage::disk::uring::UringDisk;
-use ringkv_storage::disk::uring::ring::{Ring, RingOptions};
+use ringkv_storage::disk::uring::ring::{Uring, UringOptions};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_storage::engine::{Engine, EngineOptions};
-use ringkv_storage::manifest::look;
+use ringkv_storage::manifest::read_trees;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ fn write(shard: u32, n: u64) -> (KeyspaceId, [u8; 8], Option<Bytes>) {
 }
 
 /// Rounds of writes to several trees, flushes, merges over levels, and an opening in the middle.
-async fn history<D: Disk>(disk: &D) {
+async fn write_history<D: Disk>(disk: &D) {
     for boot in 0..2 {
         let engine = Engine::open(disk.clone(), DIR, engine_options(boot)).await.expect("opens");
         for round in boot * ROUNDS / 2..(boot + 1) * ROUNDS / 2 {
@@ -47,14 +47,16 @@ async fn history<D: Disk>(disk: &D) {
                         (keyspace, key, None) => tree.delete(n, keyspace, &key),
                     }
                 }
-                tree.flush(at(first + WRITES - 1), sealed(first + WRITES - 1)).await.expect("flushes");
-                while tree.wants_merge() {
-                    tree.merge().await.expect("merges");
+                tree.flush(flush_point(first + WRITES - 1), session_records(first + WRITES - 1))
+                    .await
+                    .expect("flushes");
+                while tree.needs_compaction() {
+                    tree.compact().await.expect("merges");
                 }
             }
         }
         if boot == 1 {
-            engine.tree(ShardId(0)).settle().await.expect("merges");
+            engine.tree(ShardId(0)).compact_fully().await.expect("merges");
         }
     }
 }
@@ -74,24 +76,24 @@ async fn read_all<D: Disk>(disk: &D) -> Files {
     files
 }
 
-async fn made<D: Disk>(disk: D) -> Files {
-    history(&disk).await;
+async fn produce_files<D: Disk>(disk: D) -> Files {
+    write_history(&disk).await;
     read_all(&disk).await
 }
 
-fn assert_same(expected: &Files, got: &Files, what: &str) {
-    assert_eq!(got.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "{what}");
+fn assert_same(expected: &Files, got: &Files, context: &str) {
+    assert_eq!(got.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "{context}");
     for (path, bytes) in expected {
         let differs = got[path].iter().zip(bytes).position(|(a, b)| a != b);
-        assert!(differs.is_none() && got[path].len() == bytes.len(), "{what}: {path} differs at {differs:?}");
+        assert!(differs.is_none() && got[path].len() == bytes.len(), "{context}: {path} differs at {differs:?}");
     }
 }
 
 /// On the fault disk: what all others must make as well.
 fn expected() -> Files {
     let disk = FaultDisk::new(1);
-    let files = block_on(made(disk.clone()));
-    let trees = block_on(look(&disk, DIR, true)).expect("a manifest");
+    let files = block_on(produce_files(disk.clone()));
+    let trees = block_on(read_trees(&disk, DIR, true)).expect("a manifest");
     let levels: BTreeSet<u8> = trees.values().flat_map(|tree| &tree.tables).map(|table| table.level).collect();
     assert!(trees.len() as u32 == SHARDS && levels.len() > 1, "several trees and levels: {levels:?}");
     let tables = files.keys().filter(|path| path.ends_with(".sst")).count();
@@ -100,12 +102,12 @@ fn expected() -> Files {
 }
 
 #[test]
-fn whatever_the_order_of_the_disk() {
+fn files_are_identical_for_any_io_order() {
     let expected = expected();
     for seed in [2, 3] {
         let disk = FaultDisk::new(seed);
         disk.set_yields(seed as u32);
-        assert_same(&expected, &block_on(made(disk.clone())), "operations that take their time");
+        assert_same(&expected, &block_on(produce_files(disk.clone())), "operations that take their time");
         // Nothing of it was in the page cache only. Names that were removed may come back until the next opening.
         let mut left = block_on(read_all(&disk.crash_power()));
         left.retain(|path, _| expected.contains_key(path));
@@ -114,19 +116,19 @@ fn whatever_the_order_of_the_disk() {
 }
 
 #[test]
-fn on_the_plain_and_the_uring_disk() {
+fn files_are_identical_on_the_posix_and_uring_disks() {
     let (expected, dir) = (expected(), tempfile::tempdir().expect("a directory"));
-    let disk = PlainDisk::open(dir.path()).expect("opens");
-    assert_same(&expected, &block_on(made(disk)), "the plain disk");
-    let ring = match Ring::new(RingOptions { submissions: 16, completions: 64 }) {
-        Ok(ring) => ring,
+    let disk = PosixDisk::open(dir.path()).expect("opens");
+    assert_same(&expected, &block_on(produce_files(disk)), "the plain disk");
+    let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
+        Ok(uring) => uring,
         Err(error) => return skipped("the same bytes on the uring disk", error),
     };
     let dir = tempfile::tempdir().expect("a directory");
-    let disk = UringDisk::open(dir.path(), ring.clone()).expect("opens");
+    let disk = UringDisk::open(dir.path(), uring.clone()).expect("opens");
     if !disk.direct() {
         return skipped("the same bytes on the uring disk", "O_DIRECT is refused");
     }
-    assert_same(&expected, &ring.block_on(made(disk)).expect("the ring turns"), "the uring disk");
-    ring.shutdown().expect("shuts down");
+    assert_same(&expected, &uring.block_on(produce_files(disk)).expect("the ring turns"), "the uring disk");
+    uring.shutdown().expect("shuts down");
 }

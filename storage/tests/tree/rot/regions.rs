@@ -9,24 +9,24 @@ use std::ops::Range;
 #[derive(Default)]
 pub struct Regions {
     pub list: Vec<(&'static str, Range<usize>)>,
-    at: usize,
+    offset: usize,
 }
 
 impl Regions {
-    fn go_to(&mut self, at: usize) {
-        self.at = at;
+    fn seek(&mut self, at: usize) {
+        self.offset = at;
     }
 
     /// Parts that stand side by side.
     fn fields(&mut self, fields: &[(&'static str, usize)]) {
         for (name, bytes) in fields {
-            self.list.push((name, self.at..self.at + bytes));
-            self.at += bytes;
+            self.list.push((name, self.offset..self.offset + bytes));
+            self.offset += bytes;
         }
     }
 }
 
-fn number(bytes: &[u8], at: usize, count: usize) -> usize {
+fn read_le(bytes: &[u8], at: usize, count: usize) -> usize {
     bytes[at..at + count].iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
 }
 
@@ -52,7 +52,7 @@ const INDEX_ENTRY: [(&str, usize); 6] = [
 ];
 
 /// FORMAT.md §2.3
-const PIECE: [(&str, usize); 3] = [("filter: descriptor", 20), ("filter: bytes", 4), ("filter: start", 8)];
+const FILTER_PARTITION: [(&str, usize); 3] = [("filter: descriptor", 20), ("filter: bytes", 4), ("filter: start", 8)];
 
 /// FORMAT.md §2.4
 const PROPERTIES: [(&str, usize); 11] = [
@@ -98,37 +98,38 @@ pub fn of_table(bytes: &[u8]) -> Regions {
     let (footer, mut regions) = (footer_of(bytes), Regions::default());
     let section = |range: &Range<u64>| range.start as usize..range.end as usize;
     let index_range = section(&footer.index.range);
-    let index = Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.skip).expect("an index");
-    for place in (0..index.blocks()).map(|number| index.place(number).expect("a block")) {
-        block(bytes, place.offset as usize..place.end() as usize, &mut regions);
+    let index =
+        Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.shared_prefix_bytes).expect("an index");
+    for handle in (0..index.blocks()).map(|number| index.handle(number).expect("a block")) {
+        block(bytes, handle.offset as usize..handle.end() as usize, &mut regions);
     }
-    regions.go_to(index_range.start);
+    regions.seek(index_range.start);
     regions.fields(&[("index: prefixes", 8 * index.blocks())]);
     (0..index.blocks()).for_each(|_| regions.fields(&INDEX_ENTRY));
-    regions.fields(&[("index: key area", index_range.end - regions.at)]);
+    regions.fields(&[("index: key area", index_range.end - regions.offset)]);
     let filter = section(&footer.filter.range);
-    regions.go_to(filter.start);
-    (0..footer.pieces).for_each(|_| regions.fields(&PIECE));
-    regions.fields(&[("filter: fingerprints", filter.end - regions.at)]);
+    regions.seek(filter.start);
+    (0..footer.filter_partitions).for_each(|_| regions.fields(&FILTER_PARTITION));
+    regions.fields(&[("filter: fingerprints", filter.end - regions.offset)]);
     let properties = section(&footer.properties.range);
-    regions.go_to(properties.start);
+    regions.seek(properties.start);
     regions.fields(&PROPERTIES);
-    regions.fields(&[("properties: keys", properties.end - regions.at)]);
-    regions.go_to(bytes.len() - FOOTER_BYTES);
+    regions.fields(&[("properties: keys", properties.end - regions.offset)]);
+    regions.seek(bytes.len() - FOOTER_BYTES);
     regions.fields(&FOOTER);
-    assert_eq!(regions.at, bytes.len(), "the footer ends the file");
+    assert_eq!(regions.offset, bytes.len(), "the footer ends the file");
     regions
 }
 
 fn block(bytes: &[u8], range: Range<usize>, regions: &mut Regions) {
     let trailer = range.end - TRAILER.iter().map(|(_, bytes)| bytes).sum::<usize>();
-    regions.go_to(range.start);
+    regions.seek(range.start);
     match bytes[trailer + 16] {
         0 => {
-            let (count, prefix) = (number(bytes, trailer + 12, 2), number(bytes, trailer + 14, 2));
+            let (count, prefix) = (read_le(bytes, trailer + 12, 2), read_le(bytes, trailer + 14, 2));
             let parts = [("block: prefix", prefix), ("block: offsets", 2 * count), ("block: tags", count)];
             regions.fields(&parts);
-            regions.fields(&[("block: entries", trailer - regions.at)]);
+            regions.fields(&[("block: entries", trailer - regions.offset)]);
         }
         1 => regions.fields(&[("block: by LZ4", trailer - range.start)]),
         2 => regions.fields(&[("block: by Zstandard", trailer - range.start)]),
@@ -149,7 +150,7 @@ pub fn of_current() -> Regions {
         ("CURRENT: zeros", 4060),
         ("CURRENT: crc", 4),
     ]);
-    assert_eq!(regions.at, 4096);
+    assert_eq!(regions.offset, 4096);
     regions
 }
 
@@ -192,24 +193,24 @@ const PAYLOAD: usize = 496;
 
 /// The edit of one record that begins at `at` of a manifest; answers where it ends as well.
 pub fn of_edit(bytes: &[u8], at: usize) -> (Regions, usize) {
-    let sectors = number(bytes, at + 16, 4);
+    let sectors = read_le(bytes, at + 16, 4);
     let parts = bytes[at..at + sectors * SECTOR].chunks(SECTOR).map(|sector| &sector[..PAYLOAD]);
     let payload = parts.collect::<Vec<_>>().concat();
     let mut inside = Regions::default();
     inside.fields(&EDIT);
-    for _ in 0..number(&payload, 24, 4) {
-        let start = inside.at;
+    for _ in 0..read_le(&payload, 24, 4) {
+        let start = inside.offset;
         inside.fields(&TREE);
-        inside.fields(&[("tree: config", number(&payload, start + 40, 4))]);
-        for _ in 0..number(&payload, start + 4, 4) {
-            let start = inside.at;
+        inside.fields(&[("tree: config", read_le(&payload, start + 40, 4))]);
+        for _ in 0..read_le(&payload, start + 4, 4) {
+            let start = inside.offset;
             inside.fields(&TABLE);
-            let keys = number(&payload, start + 42, 2) + number(&payload, start + 44, 2);
+            let keys = read_le(&payload, start + 42, 2) + read_le(&payload, start + 44, 2);
             inside.fields(&[("table: keys", keys)]);
         }
     }
-    assert_eq!(inside.at, 32 + number(&payload, 20, 4), "the records end where the head says");
-    inside.fields(&[("edit: zeros", payload.len() - inside.at)]);
+    assert_eq!(inside.offset, 32 + read_le(&payload, 20, 4), "the records end where the head says");
+    inside.fields(&[("edit: zeros", payload.len() - inside.offset)]);
     let mut regions = Regions::default();
     for (name, range) in inside.list {
         // Cut at the ends of sectors.
@@ -217,7 +218,7 @@ pub fn of_edit(bytes: &[u8], at: usize) -> (Regions, usize) {
         range.for_each(|byte| regions.list.push((name, at + in_file(byte)..at + in_file(byte) + 1)));
     }
     for sector in 0..sectors {
-        regions.go_to(at + sector * SECTOR + PAYLOAD);
+        regions.seek(at + sector * SECTOR + PAYLOAD);
         regions.fields(&[("sector: number", 8), ("sector: index", 4), ("sector: crc", 4)]);
     }
     (regions, at + sectors * SECTOR)

@@ -1,6 +1,6 @@
 //! The sound stores that edits begin with.
 
-use super::{DIR, KEYSPACE, SHARD, at, key, options};
+use super::{DIR, KEYSPACE, SHARD, flush_point, key, options};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// What an older ringkv wrote (FORMAT.md §2.7).
-const OLD: [(&str, &[u8]); 4] = [
+const V1_FILES: [(&str, &[u8]); 4] = [
     ("CURRENT", include_bytes!("../../../../storage/tests/fixtures/version-1/CURRENT")),
     (
         "MANIFEST-0000000000000001",
@@ -30,12 +30,12 @@ const OLD: [(&str, &[u8]); 4] = [
 ];
 
 thread_local! {
-    static TODAY: OnceCell<Good> = const { OnceCell::new() };
-    static BEFORE: OnceCell<Good> = const { OnceCell::new() };
+    static CURRENT_FIXTURE: OnceCell<Fixture> = const { OnceCell::new() };
+    static V1_FIXTURE: OnceCell<Fixture> = const { OnceCell::new() };
 }
 
 /// A sound store, and where the checksums of its tables stand.
-pub struct Good {
+pub struct Fixture {
     pub disk: FaultDisk,
     pub tables: BTreeMap<String, Layout>,
 }
@@ -47,7 +47,7 @@ pub struct Layout {
 }
 
 /// Flushed tables, stored as they are, above merged ones.
-async fn write_today(disk: &FaultDisk) -> Result<(), StorageError> {
+async fn write_current(disk: &FaultDisk) -> Result<(), StorageError> {
     let engine = Engine::open(disk.clone(), DIR, options()).await?;
     let tree = engine.tree(SHARD);
     for round in 0..3u64 {
@@ -58,19 +58,19 @@ async fn write_today(disk: &FaultDisk) -> Result<(), StorageError> {
                 _ => tree.put(index, KEYSPACE, &key(number), Bytes::from(vec![round as u8; number as usize * 3])),
             }
         }
-        tree.flush(at(60 * (round + 1)), Vec::new()).await?;
+        tree.flush(flush_point(60 * (round + 1)), Vec::new()).await?;
         if round == 1 {
-            tree.settle().await?;
+            tree.compact_fully().await?;
         }
     }
     Ok(())
 }
 
-async fn write_before(disk: &FaultDisk) -> Result<(), StorageError> {
+async fn write_v1(disk: &FaultDisk) -> Result<(), StorageError> {
     for dir in [DIR.to_owned(), format!("{DIR}/tables")] {
         disk.create_dir(&dir).await?;
     }
-    for (name, bytes) in OLD {
+    for (name, bytes) in V1_FILES {
         let file = disk.open(&format!("{DIR}/{name}"), OpenMode::Create).await?;
         let mut buf = DiskBuf::zeroed(bytes.len());
         buf.copy_from_slice(bytes);
@@ -81,17 +81,17 @@ async fn write_before(disk: &FaultDisk) -> Result<(), StorageError> {
 }
 
 /// One of the two, made once.
-pub fn good(old: bool, with: impl FnOnce(&Good)) {
+pub fn with_fixture(v1: bool, with: impl FnOnce(&Fixture)) {
     let make = || {
         let disk = FaultDisk::new(1);
-        let written = block_on(async { if old { write_before(&disk).await } else { write_today(&disk).await } });
+        let written = block_on(async { if v1 { write_v1(&disk).await } else { write_current(&disk).await } });
         written.expect("a good disk");
         let paths = disk.paths().into_iter().filter(|path| path.ends_with(".sst"));
         let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("it is there")))).collect();
-        Good { disk: disk.crash_process(), tables }
+        Fixture { disk: disk.crash_process(), tables }
     };
-    let kept = if old { &BEFORE } else { &TODAY };
-    kept.with(|kept| with(kept.get_or_init(make)));
+    let cached = if v1 { &V1_FIXTURE } else { &CURRENT_FIXTURE };
+    cached.with(|cached| with(cached.get_or_init(make)));
 }
 
 fn layout(bytes: &[u8]) -> Layout {
@@ -100,12 +100,12 @@ fn layout(bytes: &[u8]) -> Layout {
     let (blocks, number) = (footer.blocks as usize, |at: usize, count: usize| {
         section[at..at + count].iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
     });
-    let places: Vec<Range<usize>> = if footer.version == 1 {
+    let ranges: Vec<Range<usize>> = if footer.version == 1 {
         (0..blocks).map(|n| number(32 * n, 8)..number(32 * n, 8) + number(32 * n + 8, 4)).collect()
     } else {
-        let index = Index::new(section, blocks, footer.skip).expect("a good index");
-        let place = |n| index.place(n).expect("a block");
-        (0..blocks).map(|n| place(n).offset as usize..place(n).end() as usize).collect()
+        let index = Index::new(section, blocks, footer.shared_prefix_bytes).expect("a good index");
+        let handle = |n| index.handle(n).expect("a block");
+        (0..blocks).map(|n| handle(n).offset as usize..handle(n).end() as usize).collect()
     };
-    Layout { footer, blocks: places }
+    Layout { footer, blocks: ranges }
 }

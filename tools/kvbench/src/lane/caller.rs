@@ -8,16 +8,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::feed::Slot;
-use super::shift::Shift;
-use crate::history::Asked;
-use crate::keys::Name;
-use crate::store::{Failure, Found, Seen, Target};
-use crate::workload::Act;
+use super::feed::ScheduledCall;
+use super::shift::PhaseState;
+use crate::history::CallSpan;
+use crate::keys::Key;
+use crate::store::{Failure, ReadResult, Target, VersionedValue};
+use crate::workload::WorkloadOp;
 
 /// Who calls.
 #[derive(Debug, Clone, Copy)]
-pub struct Who {
+pub struct CallerId {
     /// Number of the caller.
     pub number: u64,
     /// Number of the client through which it calls.
@@ -25,45 +25,45 @@ pub struct Who {
 }
 
 struct Caller<T> {
-    shift: Rc<Shift>,
+    state: Rc<PhaseState>,
     target: T,
-    who: Who,
+    id: CallerId,
     /// The keys of the present call.
-    numbers: SmallVec<[u64; 1]>,
+    key_numbers: SmallVec<[u64; 1]>,
     /// Values written under a history.
     writes: u64,
 }
 
 /// Makes calls until there are none left.
-pub async fn run<T: Target>(shift: Rc<Shift>, target: T, who: Who) {
-    let rest = shift.workload.rest;
-    let mut caller = Caller { shift: shift.clone(), target, who, numbers: SmallVec::new(), writes: 0 };
+pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
+    let think_time = state.workload.think_time;
+    let mut caller = Caller { state: state.clone(), target, id, key_numbers: SmallVec::new(), writes: 0 };
     let mut now = Instant::now();
-    while let Some(slot) = shift.feed.next(now).await {
-        let act = shift.act();
-        caller.choose(act, slot);
+    while let Some(slot) = state.schedule.next(now).await {
+        let op = state.next_op();
+        caller.choose_keys(op, slot);
         // In a closed loop it is the time of the last answer: one look at the clock a call.
-        let meant = slot.meant.unwrap_or(now);
-        if slot.meant.is_some() {
-            now = shift.made(meant);
+        let scheduled = slot.scheduled.unwrap_or(now);
+        if slot.scheduled.is_some() {
+            now = state.on_started(scheduled);
         }
-        let until = match act {
-            Act::Get => caller.get(now).await,
-            Act::Put | Act::Insert => caller.put(now).await,
-            Act::Delete => caller.delete(now).await,
-            Act::Change => {
+        let completed = match op {
+            WorkloadOp::Get => caller.get(now).await,
+            WorkloadOp::Put | WorkloadOp::Insert => caller.put(now).await,
+            WorkloadOp::Delete => caller.delete(now).await,
+            WorkloadOp::ReadModifyWrite => {
                 let read = caller.get(now).await;
                 caller.put(read).await
             }
         };
-        if act == Act::Insert {
-            let mut keys = shift.keys.borrow_mut();
-            caller.numbers.iter().for_each(|number| keys.inserted(*number));
+        if op == WorkloadOp::Insert {
+            let mut keys = state.chooser.borrow_mut();
+            caller.key_numbers.iter().for_each(|number| keys.mark_inserted(*number));
         }
-        shift.answered(caller.numbers.len() as u64, meant, until);
-        now = until;
-        if !rest.is_zero() {
-            Box::pin(tokio::time::sleep(rest)).await;
+        state.on_completed(caller.key_numbers.len() as u64, scheduled, completed);
+        now = completed;
+        if !think_time.is_zero() {
+            Box::pin(tokio::time::sleep(think_time)).await;
             now = Instant::now();
         }
     }
@@ -72,144 +72,147 @@ pub async fn run<T: Target>(shift: Rc<Shift>, target: T, who: Who) {
 impl<T: Target> Caller<T> {
     /// Chooses the keys of a call. Of a key written twice in one call either value may last, which no history can tell:
     /// there each stands once.
-    fn choose(&mut self, act: Act, slot: Slot) {
-        let all = self.shift.workload.keys;
-        let mut keys = self.shift.keys.borrow_mut();
-        self.numbers.clear();
-        match act {
-            _ if self.shift.kind.takes_each_once() => {
-                self.numbers.extend((slot.first..slot.first + slot.count).map(|place| place % all));
+    fn choose_keys(&mut self, op: WorkloadOp, slot: ScheduledCall) {
+        let key_count = self.state.workload.keys;
+        let mut keys = self.state.chooser.borrow_mut();
+        self.key_numbers.clear();
+        match op {
+            _ if self.state.kind.is_sequential() => {
+                self.key_numbers.extend((slot.first..slot.first + slot.count).map(|position| position % key_count));
             }
-            Act::Insert => self.numbers.extend((0..slot.count).map(|_| keys.insert())),
-            Act::Delete => self.numbers.push(keys.choose()),
-            Act::Get | Act::Put | Act::Change => self.numbers.extend((0..slot.count).map(|_| keys.choose())),
+            WorkloadOp::Insert => self.key_numbers.extend((0..slot.count).map(|_| keys.next_insert())),
+            WorkloadOp::Delete => self.key_numbers.push(keys.choose()),
+            WorkloadOp::Get | WorkloadOp::Put | WorkloadOp::ReadModifyWrite => {
+                self.key_numbers.extend((0..slot.count).map(|_| keys.choose()))
+            }
         }
-        if act != Act::Get && self.shift.notes.borrow().is_some() {
-            self.numbers.sort_unstable();
-            self.numbers.dedup();
+        if op != WorkloadOp::Get && self.state.history.borrow().is_some() {
+            self.key_numbers.sort_unstable();
+            self.key_numbers.dedup();
         }
     }
 
-    fn name(&self, number: u64) -> Name {
-        self.shift.names.name(number)
+    fn key(&self, number: u64) -> Key {
+        self.state.formatter.key(number)
     }
 
-    fn pairs(&self) -> Vec<(Name, Bytes)> {
-        self.numbers.iter().map(|number| (self.name(*number), self.shift.values.of(*number))).collect()
+    fn pairs(&self) -> Vec<(Key, Bytes)> {
+        self.key_numbers.iter().map(|number| (self.key(*number), self.state.values.for_key(*number))).collect()
     }
 
     /// Reads; gives when the answer was there.
-    async fn get(&mut self, from: Instant) -> Instant {
-        if let [number] = self.numbers[..] {
-            let answer = self.target.get(self.name(number)).await;
-            let until = Instant::now();
-            let seen = answer.as_ref().map(|found| found.as_ref().map(Found::borrowed)).map_err(|failure| *failure);
-            self.got(number, self.asked(from, until), &seen);
-            return until;
+    async fn get(&mut self, invoked: Instant) -> Instant {
+        if let [number] = self.key_numbers[..] {
+            let reply = self.target.get(self.key(number)).await;
+            let completed = Instant::now();
+            let result =
+                reply.as_ref().map(|value| value.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure);
+            self.check_read(number, self.span(invoked, completed), &result);
+            return completed;
         }
-        let (mut unanswered, keys) = (self.numbers.iter(), self.numbers.iter().map(|number| self.name(*number)));
-        let see = |until: Instant, answer: Seen<'_>| {
+        let (mut unanswered, keys) = (self.key_numbers.iter(), self.key_numbers.iter().map(|number| self.key(*number)));
+        let on_result = |completed: Instant, reply: ReadResult<'_>| {
             let number = unanswered.next();
-            number.into_iter().for_each(|number| self.got(*number, self.asked(from, until), &answer));
+            number.into_iter().for_each(|number| self.check_read(*number, self.span(invoked, completed), &reply));
         };
-        let until = Box::pin(self.target.get_many(keys, see)).await;
-        self.count_unanswered(self.numbers.len() - unanswered.len());
-        until
+        let completed = Box::pin(self.target.get_many(keys, on_result)).await;
+        self.count_unanswered(self.key_numbers.len() - unanswered.len());
+        completed
     }
 
     /// Writes; gives when the answer was there.
-    async fn put(&mut self, from: Instant) -> Instant {
-        if self.shift.notes.borrow().is_some() {
-            return Box::pin(self.put_noted(from)).await;
+    async fn put(&mut self, invoked: Instant) -> Instant {
+        if self.state.history.borrow().is_some() {
+            return Box::pin(self.put_recorded(invoked)).await;
         }
-        if let [number] = self.numbers[..] {
-            let answer = self.target.put(self.name(number), self.shift.values.of(number)).await;
-            let until = Instant::now();
-            self.count_failed(&answer);
-            return until;
+        if let [number] = self.key_numbers[..] {
+            let reply = self.target.put(self.key(number), self.state.values.for_key(number)).await;
+            let completed = Instant::now();
+            self.count_failed(&reply);
+            return completed;
         }
         let pairs = self.pairs();
-        let answers = Box::pin(self.target.put_many(pairs)).await;
-        let until = Instant::now();
+        let replies = Box::pin(self.target.put_many(pairs)).await;
+        let completed = Instant::now();
         let mut answered = 0;
-        for answer in answers.take(self.numbers.len()) {
-            self.count_failed(&answer);
+        for reply in replies.take(self.key_numbers.len()) {
+            self.count_failed(&reply);
             answered += 1;
         }
         self.count_unanswered(answered);
-        until
+        completed
     }
 
     /// The same under a history, where each write has a value of its own.
-    async fn put_noted(&mut self, from: Instant) -> Instant {
+    async fn put_recorded(&mut self, invoked: Instant) -> Instant {
         let mut pairs = Vec::new();
-        for number in &self.numbers {
+        for number in &self.key_numbers {
             self.writes += 1;
-            let phase = self.shift.kind.name().chars().next().unwrap_or('?');
-            let name = self.name(*number);
-            let tag = format!("{}{phase}{}.{}", self.who.number, self.shift.serial, self.writes);
-            let value = self.shift.values.tagged(&tag, &name);
+            let phase = self.state.kind.name().chars().next().unwrap_or('?');
+            let name = self.key(*number);
+            let tag = format!("{}{phase}{}.{}", self.id.number, self.state.interval_id, self.writes);
+            let value = self.state.values.tagged(&tag, &name);
             pairs.push((name, value));
         }
-        let answers: Vec<_> = match pairs.as_slice() {
+        let replies: Vec<_> = match pairs.as_slice() {
             [(key, value)] => vec![self.target.put(*key, value.clone()).await],
             _ => self.target.put_many(pairs.clone()).await.collect(),
         };
-        let until = Instant::now();
-        self.count_unanswered(answers.len());
-        let asked = self.asked(from, until);
-        for ((key, value), answer) in pairs.iter().zip(&answers) {
-            self.count_failed(answer);
-            if let Some(notes) = self.shift.notes.borrow_mut().as_mut() {
-                notes.wrote(key, value, asked, answer);
+        let completed = Instant::now();
+        self.count_unanswered(replies.len());
+        let span = self.span(invoked, completed);
+        for ((key, value), reply) in pairs.iter().zip(&replies) {
+            self.count_failed(reply);
+            if let Some(history) = self.state.history.borrow_mut().as_mut() {
+                history.record_put(key, value, span, reply);
             }
         }
-        until
+        completed
     }
 
     /// Removes the one key of the call; gives when the answer was there.
-    async fn delete(&mut self, from: Instant) -> Instant {
-        let Some(number) = self.numbers.first().copied() else { return from };
-        let name = self.name(number);
-        let answer = self.target.delete(name).await;
-        let until = Instant::now();
-        self.count_failed(&answer);
-        if let Some(notes) = self.shift.notes.borrow_mut().as_mut() {
-            notes.deleted(&name, self.asked(from, until), &answer);
+    async fn delete(&mut self, invoked: Instant) -> Instant {
+        let Some(number) = self.key_numbers.first().copied() else { return invoked };
+        let key = self.key(number);
+        let reply = self.target.delete(key).await;
+        let completed = Instant::now();
+        self.count_failed(&reply);
+        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+            history.record_delete(&key, self.span(invoked, completed), &reply);
         }
-        until
+        completed
     }
 
-    fn asked(&self, from: Instant, until: Instant) -> Asked {
-        Asked { client: self.who.client, from, until }
+    fn span(&self, invoked: Instant, completed: Instant) -> CallSpan {
+        CallSpan { client: self.id.client, invoked, completed }
     }
 
-    fn count_failed(&self, answer: &Result<u64, Failure>) {
-        if let Err(failure) = answer {
-            self.shift.tally.borrow_mut().errors.count(*failure);
+    fn count_failed(&self, reply: &Result<u64, Failure>) {
+        if let Err(failure) = reply {
+            self.state.counters.borrow_mut().errors.count(*failure);
         }
     }
 
     fn count_unanswered(&self, answered: usize) {
-        let unanswered = self.numbers.len().saturating_sub(answered) as u64;
-        self.shift.tally.borrow_mut().errors.unanswered += unanswered;
+        let unanswered = self.key_numbers.len().saturating_sub(answered) as u64;
+        self.state.counters.borrow_mut().errors.unanswered += unanswered;
     }
 
     /// Judges what was read: a value tells whose it is.
-    fn got(&self, number: u64, asked: Asked, answer: &Seen<'_>) {
-        match answer {
-            Ok(Some(found)) => {
-                let belongs = self.shift.values.belongs(found.bytes, number, || self.name(number));
+    fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
+        match reply {
+            Ok(Some(value)) => {
+                let belongs = self.state.values.matches_key(value.bytes, number, || self.key(number));
                 if !belongs {
-                    self.shift.tally.borrow_mut().errors.wrong += 1;
+                    self.state.counters.borrow_mut().errors.wrong += 1;
                 }
             }
-            Ok(None) if self.shift.absent_is_fine => {}
-            Ok(None) => self.shift.tally.borrow_mut().errors.absent += 1,
-            Err(failure) => self.shift.tally.borrow_mut().errors.count(*failure),
+            Ok(None) if self.state.allow_absent => {}
+            Ok(None) => self.state.counters.borrow_mut().errors.absent += 1,
+            Err(failure) => self.state.counters.borrow_mut().errors.count(*failure),
         }
-        if let Some(notes) = self.shift.notes.borrow_mut().as_mut() {
-            notes.got(&self.name(number), asked, answer);
+        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+            history.record_get(&self.key(number), span, reply);
         }
     }
 }

@@ -7,29 +7,29 @@ use std::time::{Duration, Instant};
 
 /// One call to be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slot {
+pub struct ScheduledCall {
     /// Place of its first key in the phase.
     pub first: u64,
     /// How many keys.
     pub count: u64,
     /// When it is meant to be made; in a closed loop whenever there is somebody to make it.
-    pub meant: Option<Instant>,
+    pub scheduled: Option<Instant>,
 }
 
 /// Where callers get their calls from.
-pub enum Feed {
+pub enum Schedule {
     /// As soon as there is a caller.
     Closed(Quota),
     /// At their times.
-    Open(Gate),
+    Open(RateSchedule),
 }
 
-impl Feed {
+impl Schedule {
     /// The next call, for a caller that knows the time; `None` at the end.
-    pub async fn next(&self, now: Instant) -> Option<Slot> {
+    pub async fn next(&self, now: Instant) -> Option<ScheduledCall> {
         match self {
-            Feed::Closed(quota) => quota.take(now),
-            Feed::Open(gate) => gate.next().await,
+            Schedule::Closed(quota) => quota.take(now),
+            Schedule::Open(schedule) => schedule.next().await,
         }
     }
 }
@@ -39,106 +39,106 @@ pub struct Quota {
     next: Cell<u64>,
     end: u64,
     batch: u64,
-    ends: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl Quota {
     /// `keys` keys from place `first` on, in calls of `batch`, until `ends`.
-    pub fn new(first: u64, keys: u64, batch: u64, ends: Option<Instant>) -> Quota {
-        Quota { next: Cell::new(first), end: first.saturating_add(keys), batch, ends }
+    pub fn new(first: u64, keys: u64, batch: u64, deadline: Option<Instant>) -> Quota {
+        Quota { next: Cell::new(first), end: first.saturating_add(keys), batch, deadline }
     }
 
-    fn take(&self, now: Instant) -> Option<Slot> {
+    fn take(&self, now: Instant) -> Option<ScheduledCall> {
         let first = self.next.get();
-        if first >= self.end || self.ends.is_some_and(|ends| now >= ends) {
+        if first >= self.end || self.deadline.is_some_and(|deadline| now >= deadline) {
             return None;
         }
         let count = self.batch.min(self.end - first);
         self.next.set(first + count);
-        Some(Slot { first, count, meant: None })
+        Some(ScheduledCall { first, count, scheduled: None })
     }
 }
 
 /// Calls at fixed distances. The pacer opens it for those that are due; callers take them, oldest first.
-pub struct Gate {
+pub struct RateSchedule {
     quota: Quota,
     started: Instant,
     /// Nanoseconds between two calls.
-    every_ns: f64,
+    interval_ns: f64,
     due: Cell<u64>,
     taken: Cell<u64>,
-    over: Cell<bool>,
-    idle: RefCell<Vec<Waker>>,
+    closed: Cell<bool>,
+    waiters: RefCell<Vec<Waker>>,
 }
 
-impl Gate {
+impl RateSchedule {
     /// The calls of `quota`, `every_ns` apart, the first at `started`.
-    pub fn new(quota: Quota, started: Instant, every_ns: f64) -> Gate {
-        assert!(every_ns > 0.0, "calls are some time apart");
+    pub fn new(quota: Quota, started: Instant, interval_ns: f64) -> RateSchedule {
+        assert!(interval_ns > 0.0, "calls are some time apart");
         let (due, taken) = (Cell::new(0), Cell::new(0));
-        Gate { quota, started, every_ns, due, taken, over: Cell::new(false), idle: RefCell::default() }
+        RateSchedule { quota, started, interval_ns, due, taken, closed: Cell::new(false), waiters: RefCell::default() }
     }
 
-    fn meant(&self, call: u64) -> Instant {
-        self.started + Duration::from_nanos((call as f64 * self.every_ns) as u64)
+    fn scheduled_time(&self, call: u64) -> Instant {
+        self.started + Duration::from_nanos((call as f64 * self.interval_ns) as u64)
     }
 
     /// Calls in all: those meant before the end.
-    fn calls(&self) -> u64 {
+    fn total_calls(&self) -> u64 {
         let by_keys = (self.quota.end - self.quota.next.get()).div_ceil(self.quota.batch) + self.taken.get();
-        let Some(ends) = self.quota.ends else { return by_keys };
-        let span = ends.saturating_duration_since(self.started);
-        by_keys.min((span.as_nanos() as f64 / self.every_ns).ceil() as u64)
+        let Some(deadline) = self.quota.deadline else { return by_keys };
+        let span = deadline.saturating_duration_since(self.started);
+        by_keys.min((span.as_nanos() as f64 / self.interval_ns).ceil() as u64)
     }
 
     /// Lets out what is due at `now`. Gives the time of the next, `None` when there is none.
-    pub fn open(&self, now: Instant) -> Option<Instant> {
+    pub fn release_due(&self, now: Instant) -> Option<Instant> {
         if now < self.started {
             return Some(self.started);
         }
-        let calls = self.calls();
-        let passed = now.saturating_duration_since(self.started).as_nanos() as f64 / self.every_ns;
+        let calls = self.total_calls();
+        let passed = now.saturating_duration_since(self.started).as_nanos() as f64 / self.interval_ns;
         let due = calls.min(passed as u64 + 1);
-        let fresh = due.saturating_sub(self.due.get());
+        let newly_due = due.saturating_sub(self.due.get());
         self.due.set(due.max(self.due.get()));
-        let mut idle = self.idle.borrow_mut();
-        let left = idle.len().saturating_sub(usize::try_from(fresh).unwrap_or(usize::MAX));
-        idle.drain(left..).for_each(Waker::wake);
-        (due < calls).then(|| self.meant(due))
+        let mut waiters = self.waiters.borrow_mut();
+        let left = waiters.len().saturating_sub(usize::try_from(newly_due).unwrap_or(usize::MAX));
+        waiters.drain(left..).for_each(Waker::wake);
+        (due < calls).then(|| self.scheduled_time(due))
     }
 
     /// Nothing more is let out; what was and is not yet taken still is, unless the time is up.
     pub fn close(&self) {
-        self.over.set(true);
-        self.idle.take().into_iter().for_each(Waker::wake);
+        self.closed.set(true);
+        self.waiters.take().into_iter().for_each(Waker::wake);
     }
 
     /// When its time is up.
-    pub fn ends(&self) -> Option<Instant> {
-        self.quota.ends
+    pub fn deadline(&self) -> Option<Instant> {
+        self.quota.deadline
     }
 
     /// When those calls were meant that were due and that nobody took.
-    pub fn unmade(&self) -> impl Iterator<Item = Instant> {
-        (self.taken.get()..self.due.get()).map(|call| self.meant(call))
+    pub fn unsent(&self) -> impl Iterator<Item = Instant> {
+        (self.taken.get()..self.due.get()).map(|call| self.scheduled_time(call))
     }
 
-    async fn next(&self) -> Option<Slot> {
+    async fn next(&self) -> Option<ScheduledCall> {
         poll_fn(|context| {
-            if self.over.get() && self.quota.ends.is_some() {
+            if self.closed.get() && self.quota.deadline.is_some() {
                 return Poll::Ready(None);
             }
             if self.taken.get() < self.due.get()
                 && let Some(slot) = self.quota.take(self.started)
             {
-                let meant = self.meant(self.taken.get());
+                let scheduled = self.scheduled_time(self.taken.get());
                 self.taken.set(self.taken.get() + 1);
-                return Poll::Ready(Some(Slot { meant: Some(meant), ..slot }));
+                return Poll::Ready(Some(ScheduledCall { scheduled: Some(scheduled), ..slot }));
             }
-            if self.over.get() {
+            if self.closed.get() {
                 return Poll::Ready(None);
             }
-            self.idle.borrow_mut().push(context.waker().clone());
+            self.waiters.borrow_mut().push(context.waker().clone());
             Poll::Pending
         })
         .await
@@ -153,12 +153,12 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn next(gate: &Gate) -> Poll<Option<Slot>> {
-        pin!(gate.next()).poll(&mut Context::from_waker(Waker::noop()))
+    fn next(schedule: &RateSchedule) -> Poll<Option<ScheduledCall>> {
+        pin!(schedule.next()).poll(&mut Context::from_waker(Waker::noop()))
     }
 
     #[test]
-    fn a_quota_is_handed_out_whole() {
+    fn quota_hands_out_every_key() {
         let now = Instant::now();
         let quota = Quota::new(10, 5, 2, Some(now + MS));
         let slots: Vec<_> = std::iter::from_fn(|| quota.take(now)).map(|slot| (slot.first, slot.count)).collect();
@@ -167,31 +167,37 @@ mod tests {
     }
 
     #[test]
-    fn calls_come_at_their_times_however_late_they_are_taken() {
+    fn late_calls_keep_their_scheduled_time() {
         let start = Instant::now();
-        let gate = Gate::new(Quota::new(0, 3, 1, None), start, 1e6);
-        assert!(next(&gate).is_pending());
-        assert_eq!(gate.open(start), Some(start + MS));
-        assert_eq!(next(&gate), Poll::Ready(Some(Slot { first: 0, count: 1, meant: Some(start) })));
-        assert!(next(&gate).is_pending());
-        assert_eq!(gate.open(start + 9 * MS), None, "only three are to be made");
-        gate.close();
-        assert_eq!(next(&gate), Poll::Ready(Some(Slot { first: 1, count: 1, meant: Some(start + MS) })));
-        assert_eq!(next(&gate), Poll::Ready(Some(Slot { first: 2, count: 1, meant: Some(start + 2 * MS) })));
-        assert_eq!(next(&gate), Poll::Ready(None));
-        assert_eq!(gate.unmade().count(), 0);
+        let schedule = RateSchedule::new(Quota::new(0, 3, 1, None), start, 1e6);
+        assert!(next(&schedule).is_pending());
+        assert_eq!(schedule.release_due(start), Some(start + MS));
+        assert_eq!(next(&schedule), Poll::Ready(Some(ScheduledCall { first: 0, count: 1, scheduled: Some(start) })));
+        assert!(next(&schedule).is_pending());
+        assert_eq!(schedule.release_due(start + 9 * MS), None, "only three are to be made");
+        schedule.close();
+        assert_eq!(
+            next(&schedule),
+            Poll::Ready(Some(ScheduledCall { first: 1, count: 1, scheduled: Some(start + MS) }))
+        );
+        assert_eq!(
+            next(&schedule),
+            Poll::Ready(Some(ScheduledCall { first: 2, count: 1, scheduled: Some(start + 2 * MS) }))
+        );
+        assert_eq!(next(&schedule), Poll::Ready(None));
+        assert_eq!(schedule.unsent().count(), 0);
     }
 
     #[test]
-    fn what_nobody_could_make_in_time_is_not_forgotten() {
+    fn calls_missed_by_the_deadline_count_as_unsent() {
         let start = Instant::now();
-        let gate = Gate::new(Quota::new(0, u64::MAX / 2, 1, Some(start + 10 * MS)), start, 1e6);
-        assert_eq!(gate.open(start + 4 * MS), Some(start + 5 * MS));
-        assert!(next(&gate).is_ready());
-        assert_eq!(gate.open(start + 50 * MS), None);
-        gate.close();
-        assert_eq!(next(&gate), Poll::Ready(None));
-        assert_eq!(gate.unmade().collect::<Vec<_>>().len(), 9);
-        assert_eq!(gate.unmade().next(), Some(start + MS));
+        let schedule = RateSchedule::new(Quota::new(0, u64::MAX / 2, 1, Some(start + 10 * MS)), start, 1e6);
+        assert_eq!(schedule.release_due(start + 4 * MS), Some(start + 5 * MS));
+        assert!(next(&schedule).is_ready());
+        assert_eq!(schedule.release_due(start + 50 * MS), None);
+        schedule.close();
+        assert_eq!(next(&schedule), Poll::Ready(None));
+        assert_eq!(schedule.unsent().collect::<Vec<_>>().len(), 9);
+        assert_eq!(schedule.unsent().next(), Some(start + MS));
     }
 }

@@ -5,131 +5,139 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::feed::{Feed, Gate, Quota};
-use super::{Open, Order};
-use crate::choose::{Keys, Turns};
-use crate::history::Notes;
-use crate::keys::Names;
+use super::feed::{Quota, RateSchedule, Schedule};
+use super::{OpenLoopStats, WorkerCommand};
+use crate::choose::{InsertStride, KeyChooser};
+use crate::history::WorkerHistory;
+use crate::keys::KeyFormatter;
 use crate::latency::Latencies;
 use crate::stalls::Stalls;
-use crate::tally::Tally;
+use crate::tally::Counters;
 use crate::values::Values;
-use crate::workload::{Act, Kind, Workload};
+use crate::workload::{PhaseKind, Workload, WorkloadOp};
 
 /// The stretch.
-pub struct Shift {
+pub struct PhaseState {
     pub workload: Arc<Workload>,
-    pub kind: Kind,
-    pub feed: Feed,
-    pub keys: RefCell<Keys>,
-    pub names: Names,
+    pub kind: PhaseKind,
+    pub schedule: Schedule,
+    pub chooser: RefCell<KeyChooser>,
+    pub formatter: KeyFormatter,
     pub values: Values,
-    pub tally: RefCell<Tally>,
-    pub notes: RefCell<Option<Notes>>,
+    pub counters: RefCell<Counters>,
+    pub history: RefCell<Option<WorkerHistory>>,
     stalls: Arc<Stalls>,
     /// Whether a key that is not there is no error.
-    pub absent_is_fine: bool,
+    pub allow_absent: bool,
     /// Differs from stretch to stretch.
-    pub serial: u64,
-    late: RefCell<Latencies>,
+    pub interval_id: u64,
+    start_delay: RefCell<Latencies>,
     /// When somebody here last looked at the clock.
-    latest: Cell<Instant>,
-    answered: Cell<u64>,
-    shown: Arc<AtomicU64>,
+    cached_now: Cell<Instant>,
+    keys_completed: Cell<u64>,
+    shared_progress: Arc<AtomicU64>,
 }
 
-impl Shift {
+impl PhaseState {
     /// Of lane `number` of `lanes`; keys that were answered are shown in `shown`.
-    pub fn new(order: Order, (number, lanes): (usize, usize), shown: Arc<AtomicU64>) -> Shift {
-        let (workload, kind) = (order.workload, order.phase.kind);
-        let (number, lanes) = (number as u64, lanes as u64);
+    pub fn new(
+        command: WorkerCommand,
+        (number, workers): (usize, usize),
+        shared_progress: Arc<AtomicU64>,
+    ) -> PhaseState {
+        let (workload, kind) = (command.workload, command.phase.kind);
+        let (number, workers) = (number as u64, workers as u64);
         // Keys are removed one a call.
-        let batch = if kind == Kind::Delete { 1 } else { workload.batch as u64 };
-        let quota = Quota::new(order.first, order.keys, batch, order.ends);
-        let feed = match order.rate {
-            None => Feed::Closed(quota),
+        let batch = if kind == PhaseKind::Delete { 1 } else { workload.batch as u64 };
+        let quota = Quota::new(command.first_key, command.keys, batch, command.deadline);
+        let schedule = match command.rate {
+            None => Schedule::Closed(quota),
             Some(rate) => {
-                let every_ns = 1e9 * batch as f64 * lanes as f64 / rate;
-                let offset = Duration::from_nanos((every_ns * number as f64 / lanes as f64) as u64);
-                Feed::Open(Gate::new(quota, order.started + offset, every_ns))
+                let interval_ns = 1e9 * batch as f64 * workers as f64 / rate;
+                let offset = Duration::from_nanos((interval_ns * number as f64 / workers as f64) as u64);
+                Schedule::Open(RateSchedule::new(quota, command.started + offset, interval_ns))
             }
         };
-        let turns = Turns { own: number, all: lanes };
+        let stride = InsertStride { offset: number, step: workers };
         let stream = number * 16 + stream(kind);
-        let keys = Keys::new(workload.distribution_of(kind), workload.keys, workload.seed, stream, turns);
-        Shift {
+        let keys = KeyChooser::new(workload.distribution_of(kind), workload.keys, workload.seed, stream, stride);
+        PhaseState {
             kind,
-            feed,
-            keys: RefCell::new(keys),
-            names: Names::new(&workload.prefix),
+            schedule,
+            chooser: RefCell::new(keys),
+            formatter: KeyFormatter::new(&workload.prefix),
             values: Values::new(workload.value_bytes),
-            tally: RefCell::default(),
-            notes: RefCell::new(order.notes),
-            stalls: order.stalls,
-            absent_is_fine: workload.deletes(),
-            serial: order.serial,
-            late: RefCell::default(),
-            latest: Cell::new(order.started),
-            answered: Cell::new(0),
-            shown,
+            counters: RefCell::default(),
+            history: RefCell::new(command.history),
+            stalls: command.stalls,
+            allow_absent: workload.has_deletes(),
+            interval_id: command.interval_id,
+            start_delay: RefCell::default(),
+            cached_now: Cell::new(command.started),
+            keys_completed: Cell::new(0),
+            shared_progress,
             workload,
         }
     }
 
     /// What the next call does.
-    pub fn act(&self) -> Act {
-        self.kind.act(self.workload.deletes_percent, || self.keys.borrow_mut().percent())
+    pub fn next_op(&self) -> WorkloadOp {
+        self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
     }
 
     /// Looks at the clock.
-    pub fn look(&self) -> Instant {
-        self.latest.set(Instant::now());
-        self.latest.get()
+    pub fn refresh_now(&self) -> Instant {
+        self.cached_now.set(Instant::now());
+        self.cached_now.get()
     }
 
     /// A call that was meant at one time is made now. Gives the time as it was last seen: in an open loop the pacer has just looked, or
     /// another caller has, and one look a call is saved.
-    pub fn made(&self, meant: Instant) -> Instant {
-        let now = self.latest.get().max(meant);
-        self.late.borrow_mut().record(now.saturating_duration_since(meant));
+    pub fn on_started(&self, scheduled: Instant) -> Instant {
+        let now = self.cached_now.get().max(scheduled);
+        self.start_delay.borrow_mut().record(now.saturating_duration_since(scheduled));
         now
     }
 
     /// A call of so many keys, meant at one time, was answered at another.
-    pub fn answered(&self, keys: u64, meant: Instant, until: Instant) {
-        self.latest.set(until);
-        let mut tally = self.tally.borrow_mut();
-        tally.took(until.saturating_duration_since(meant), self.stalls.within(meant, until));
-        tally.calls += 1;
-        tally.keys += keys;
-        self.answered.set(self.answered.get() + keys);
-        self.shown.store(self.answered.get(), Ordering::Relaxed);
+    pub fn on_completed(&self, keys: u64, scheduled: Instant, completed: Instant) {
+        self.cached_now.set(completed);
+        let mut counters = self.counters.borrow_mut();
+        counters
+            .record_latency(completed.saturating_duration_since(scheduled), self.stalls.overlap(scheduled, completed));
+        counters.calls += 1;
+        counters.keys += keys;
+        self.keys_completed.set(self.keys_completed.get() + keys);
+        self.shared_progress.store(self.keys_completed.get(), Ordering::Relaxed);
     }
 
     /// Counts the calls that were never made; gives what only an open loop has to tell.
-    pub fn end(&self) -> Open {
-        let mut unmade = 0;
-        if let Feed::Open(gate) = &self.feed
-            && let Some(ends) = gate.ends()
+    pub fn finish(&self) -> OpenLoopStats {
+        let mut unsent = 0;
+        if let Schedule::Open(schedule) = &self.schedule
+            && let Some(deadline) = schedule.deadline()
         {
-            let mut tally = self.tally.borrow_mut();
-            for meant in gate.unmade() {
-                tally.took(ends.saturating_duration_since(meant), self.stalls.within(meant, ends));
-                unmade += 1;
+            let mut counters = self.counters.borrow_mut();
+            for scheduled in schedule.unsent() {
+                counters.record_latency(
+                    deadline.saturating_duration_since(scheduled),
+                    self.stalls.overlap(scheduled, deadline),
+                );
+                unsent += 1;
             }
         }
-        Open { late: self.late.take(), unmade }
+        OpenLoopStats { start_delay: self.start_delay.take(), unsent }
     }
 }
 
 /// Phases choose independently of each other.
-fn stream(kind: Kind) -> u64 {
+fn stream(kind: PhaseKind) -> u64 {
     match kind {
-        Kind::Load | Kind::Verify => 0,
-        Kind::Get => 1,
-        Kind::Put => 2,
-        Kind::Mixed { .. } => 3,
-        Kind::Delete => 4,
-        Kind::Ycsb(_) => 5,
+        PhaseKind::Load | PhaseKind::Verify => 0,
+        PhaseKind::Get => 1,
+        PhaseKind::Put => 2,
+        PhaseKind::Mixed { .. } => 3,
+        PhaseKind::Delete => 4,
+        PhaseKind::Ycsb(_) => 5,
     }
 }

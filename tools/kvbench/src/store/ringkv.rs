@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use ringkv::{Client, Error, Outcome, SessionStats, Written};
+use ringkv::{Client, Error, Outcome, SessionStats, WriteAck};
 
-use super::{Failure, Found, Seen, Source, Target};
-use crate::keys::Name;
+use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use crate::keys::Key;
 
 impl From<&Error> for Failure {
     fn from(error: &Error) -> Failure {
@@ -20,8 +20,8 @@ impl From<&Error> for Failure {
     }
 }
 
-fn version(answer: Result<Written, Error>) -> Result<u64, Failure> {
-    answer.map(|written| written.version).map_err(|error| Failure::from(&error))
+fn version(reply: Result<WriteAck, Error>) -> Result<u64, Failure> {
+    reply.map(|written| written.version).map_err(|error| Failure::from(&error))
 }
 
 impl Target for Client {
@@ -29,41 +29,42 @@ impl Target for Client {
         Client::stats(self).await.ok()
     }
 
-    fn get(&self, key: Name) -> impl Future<Output = Result<Option<Found<Bytes>>, Failure>> {
-        Client::get(self, key).map(|answer| {
-            let value = answer.map_err(|error| Failure::from(&error))?;
-            Ok(value.map(|value| Found { bytes: value.value, version: value.version }))
+    fn get(&self, key: Key) -> impl Future<Output = Result<Option<VersionedValue<Bytes>>, Failure>> {
+        Client::get(self, key).map(|reply| {
+            let value = reply.map_err(|error| Failure::from(&error))?;
+            Ok(value.map(|value| VersionedValue { bytes: value.value, version: value.version }))
         })
     }
 
-    fn put(&self, key: Name, value: Bytes) -> impl Future<Output = Result<u64, Failure>> {
+    fn put(&self, key: Key, value: Bytes) -> impl Future<Output = Result<u64, Failure>> {
         Client::put(self, key, value).map(version)
     }
 
-    fn delete(&self, key: Name) -> impl Future<Output = Result<u64, Failure>> {
+    fn delete(&self, key: Key) -> impl Future<Output = Result<u64, Failure>> {
         Client::delete(self, key).map(version)
     }
 
     async fn get_many(
         &self,
-        keys: impl ExactSizeIterator<Item = Name>,
-        mut see: impl FnMut(Instant, Seen<'_>),
+        keys: impl ExactSizeIterator<Item = Key>,
+        mut on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> Instant {
-        let answers = Client::get_many(self, keys).await;
+        let replies = Client::get_many(self, keys).await;
         let until = Instant::now();
-        for answer in &answers {
-            let found = answer.map(|found| found.map(|found| Found { bytes: found.value(), version: found.version() }));
-            see(until, found.map_err(Failure::from));
+        for reply in &replies {
+            let found =
+                reply.map(|found| found.map(|found| VersionedValue { bytes: found.value(), version: found.version() }));
+            on_result(until, found.map_err(Failure::from));
         }
         until
     }
 
-    async fn put_many(&self, pairs: Vec<(Name, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
+    async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
         Client::put_many(self, pairs).await.into_iter().map(version)
     }
 }
 
-impl Source for ringkv::Builder {
+impl Connector for ringkv::Builder {
     type Target = Client;
 
     async fn connect(&self) -> anyhow::Result<Client> {

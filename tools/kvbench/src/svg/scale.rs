@@ -20,9 +20,9 @@ enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Tick {
     /// Place on the axis, 0 to 1.
-    pub at: f64,
+    pub position: f64,
     /// Value to be written there.
-    pub named: Option<f64>,
+    pub label: Option<f64>,
 }
 
 /// Steps on a linear axis, about.
@@ -31,9 +31,9 @@ const STEPS: f64 = 6.0;
 impl Scale {
     /// From 0 to a round number that holds all of `values`.
     pub fn linear(values: impl Iterator<Item = f64>) -> Scale {
-        let most = values.fold(f64::MIN_POSITIVE, f64::max);
-        let step = step(most);
-        Scale { from: 0.0, to: (most / step).ceil() * step, kind: Kind::Linear }
+        let max = values.fold(f64::MIN_POSITIVE, f64::max);
+        let step = step(max);
+        Scale { from: 0.0, to: (max / step).ceil() * step, kind: Kind::Linear }
     }
 
     /// From 0 to exactly `to`.
@@ -44,9 +44,9 @@ impl Scale {
     /// From a decade or half of one below all of the positive `values` to one above.
     pub fn logarithmic(values: impl Iterator<Item = f64>) -> Scale {
         let positive = values.filter(|value| *value > 0.0 && value.is_finite());
-        let (least, most) = positive.fold((f64::MAX, f64::MIN_POSITIVE), |(a, b), value| (a.min(value), b.max(value)));
-        let (least, most) = if least > most { (1.0, 10.0) } else { (least, most) };
-        let (from, to) = (below(least), above(most));
+        let (min, max) = positive.fold((f64::MAX, f64::MIN_POSITIVE), |(a, b), value| (a.min(value), b.max(value)));
+        let (min, max) = if min > max { (1.0, 10.0) } else { (min, max) };
+        let (from, to) = (round_down(min), round_up(max));
         let to = if to > from * 2.0 { to } else { from * 10.0 };
         Scale { from, to, kind: Kind::Logarithmic }
     }
@@ -57,7 +57,7 @@ impl Scale {
     }
 
     /// Where `value` stands, 0 to 1.
-    pub fn place(&self, value: f64) -> f64 {
+    pub fn position(&self, value: f64) -> f64 {
         let (from, to) = (self.from, self.to);
         let at = match self.kind {
             Kind::Linear => (value - from) / (to - from),
@@ -69,7 +69,8 @@ impl Scale {
 
     /// The lines across the plot.
     pub fn ticks(&self) -> Vec<Tick> {
-        let tick = |value: f64, is_named: bool| Tick { at: self.place(value), named: is_named.then_some(value) };
+        let tick =
+            |value: f64, is_named: bool| Tick { position: self.position(value), label: is_named.then_some(value) };
         match self.kind {
             Kind::Linear => {
                 let step = step(self.to);
@@ -94,20 +95,20 @@ impl Scale {
 }
 
 /// 1, 2 or 5 of a power of ten, so that about six make `most`.
-fn step(most: f64) -> f64 {
-    let least = most / STEPS;
-    let power = 10f64.powf(least.log10().floor());
-    [1.0, 2.0, 5.0, 10.0].map(|n| n * power).into_iter().find(|step| *step >= least * 0.999).unwrap_or(most)
+fn step(max: f64) -> f64 {
+    let min = max / STEPS;
+    let power = 10f64.powf(min.log10().floor());
+    [1.0, 2.0, 5.0, 10.0].map(|n| n * power).into_iter().find(|step| *step >= min * 0.999).unwrap_or(max)
 }
 
 const ROUND: [f64; 4] = [1.0, 2.0, 5.0, 10.0];
 
-fn below(value: f64) -> f64 {
+fn round_down(value: f64) -> f64 {
     let power = 10f64.powf(value.log10().floor());
     ROUND.map(|n| n * power).into_iter().rfind(|round| *round <= value).unwrap_or(power)
 }
 
-fn above(value: f64) -> f64 {
+fn round_up(value: f64) -> f64 {
     let power = 10f64.powf(value.log10().floor());
     ROUND.map(|n| n * power).into_iter().find(|round| *round >= value).unwrap_or(power * 10.0)
 }
@@ -116,35 +117,38 @@ fn above(value: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn named(scale: Scale) -> Vec<f64> {
-        scale.ticks().into_iter().filter_map(|tick| tick.named).collect()
+    fn labels(scale: Scale) -> Vec<f64> {
+        scale.ticks().into_iter().filter_map(|tick| tick.label).collect()
     }
 
     #[test]
-    fn axes_are_round_and_hold_what_they_must() {
+    fn axes_have_round_bounds_that_cover_all_values() {
         let scale = Scale::linear([300.0, 743_000.0].into_iter());
-        assert_eq!(named(scale), [0.0, 200_000.0, 400_000.0, 600_000.0, 800_000.0]);
-        assert_eq!((scale.place(0.0), scale.place(400_000.0), scale.place(800_000.0)), (0.0, 0.5, 1.0));
+        assert_eq!(labels(scale), [0.0, 200_000.0, 400_000.0, 600_000.0, 800_000.0]);
+        assert_eq!((scale.position(0.0), scale.position(400_000.0), scale.position(800_000.0)), (0.0, 0.5, 1.0));
         let scale = Scale::logarithmic([130.0, 9_000.0].into_iter());
-        assert_eq!(named(scale), [100.0, 200.0, 500.0, 1_000.0, 2_000.0, 5_000.0, 10_000.0]);
-        assert_eq!((scale.place(100.0), scale.place(10_000.0)), (0.0, 1.0));
-        assert!((scale.place(1_000.0) - 0.5).abs() < 1e-9);
-        assert_eq!(named(Scale::logarithmic([2.0, 70_000.0].into_iter())), [10.0, 100.0, 1_000.0, 10_000.0, 100_000.0]);
+        assert_eq!(labels(scale), [100.0, 200.0, 500.0, 1_000.0, 2_000.0, 5_000.0, 10_000.0]);
+        assert_eq!((scale.position(100.0), scale.position(10_000.0)), (0.0, 1.0));
+        assert!((scale.position(1_000.0) - 0.5).abs() < 1e-9);
+        assert_eq!(
+            labels(Scale::logarithmic([2.0, 70_000.0].into_iter())),
+            [10.0, 100.0, 1_000.0, 10_000.0, 100_000.0]
+        );
     }
 
     #[test]
-    fn each_nine_takes_as_much_room() {
+    fn nines_are_equally_spaced() {
         let scale = Scale::nines(9_000);
-        assert_eq!(scale.place(0.0), 0.0);
-        assert!((scale.place(0.99) - 0.5).abs() < 1e-9 && (scale.place(0.9999) - 1.0).abs() < 1e-9);
-        assert_eq!(scale.place(1.0), 1.0);
+        assert_eq!(scale.position(0.0), 0.0);
+        assert!((scale.position(0.99) - 0.5).abs() < 1e-9 && (scale.position(0.9999) - 1.0).abs() < 1e-9);
+        assert_eq!(scale.position(1.0), 1.0);
         assert_eq!(scale.ticks().len(), 6, "0, 50%, and four times nine");
     }
 
     #[test]
-    fn nothing_to_show_is_no_reason_to_fail() {
-        assert!(!named(Scale::linear(std::iter::empty())).is_empty());
-        assert!(!named(Scale::logarithmic(std::iter::empty())).is_empty());
-        assert!(!named(Scale::logarithmic([5.0, 5.0].into_iter())).is_empty());
+    fn empty_or_constant_data_still_has_labels() {
+        assert!(!labels(Scale::linear(std::iter::empty())).is_empty());
+        assert!(!labels(Scale::logarithmic(std::iter::empty())).is_empty());
+        assert!(!labels(Scale::logarithmic([5.0, 5.0].into_iter())).is_empty());
     }
 }

@@ -17,17 +17,17 @@ const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// How often a block of ports is looked for.
 const PORT_TRIES: usize = 200;
 /// How long a node may take to end when asked.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is started.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct ClusterConfig {
     /// Number of nodes.
     pub nodes: u16,
     /// Replicas of each shard.
     pub replicas: u8,
     /// `auto`, `glommio` or `plain`.
-    pub host: String,
+    pub io_backend: String,
     /// Holds all data and logs of this cluster.
     pub dir: PathBuf,
     /// Leave the nodes running when the demo ends.
@@ -37,8 +37,8 @@ pub struct Plan {
 /// Nodes on loopback. They end when this is dropped, when the demo dies (their standard input closes), or never, when they are
 /// to be kept.
 pub struct Cluster {
-    plan: Plan,
-    program: PathBuf,
+    config: ClusterConfig,
+    kvnode_path: PathBuf,
     id: String,
     nodes: Vec<Node>,
 }
@@ -51,17 +51,17 @@ struct Node {
 
 impl Cluster {
     /// Starts all nodes of `plan`, each with one store.
-    pub fn start(plan: Plan) -> anyhow::Result<Cluster> {
-        let program = program()?;
-        let first = free_ports(plan.nodes * 2)?;
+    pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
+        let program = kvnode_path()?;
+        let first = free_ports(config.nodes * 2)?;
         let id = format!("{:032x}", rand::rng().random_range(1..u128::MAX));
-        let nodes = (0..plan.nodes).map(|at| Node {
+        let nodes = (0..config.nodes).map(|at| Node {
             number: u32::from(at) + 1,
             listen: SocketAddr::from(([127, 0, 0, 1], first + at * 2)),
             child: None,
         });
-        let mut cluster = Cluster { program, id, nodes: nodes.collect(), plan };
-        for number in 1..=u32::from(cluster.plan.nodes) {
+        let mut cluster = Cluster { kvnode_path: program, id, nodes: nodes.collect(), config };
+        for number in 1..=u32::from(cluster.config.nodes) {
             cluster.launch(number)?;
         }
         Ok(cluster)
@@ -70,10 +70,11 @@ impl Cluster {
     /// Starts node `number`, which is not running.
     pub fn launch(&mut self, number: u32) -> anyhow::Result<()> {
         let members: Vec<String> = self.nodes.iter().map(|node| format!("{}@{}", node.number, node.listen)).collect();
-        let (data, log) = (self.plan.dir.join(format!("node-{number}")), self.log_of(number));
+        let (data, log) = (self.config.dir.join(format!("node-{number}")), self.log_path(number));
         let log = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
-        let mut command = Command::new(&self.program);
-        let (keep, host, replicas) = (self.plan.keep, self.plan.host.clone(), self.plan.replicas.to_string());
+        let mut command = Command::new(&self.kvnode_path);
+        let (keep, host, replicas) =
+            (self.config.keep, self.config.io_backend.clone(), self.config.replicas.to_string());
         let node = self.node(number)?;
         command.arg("--data-dir").arg(&data).args(["--listen", &node.listen.to_string()]);
         command.args(["--node-id", &number.to_string(), "--stores", "1", "--cores", "1"]);
@@ -89,7 +90,7 @@ impl Cluster {
         }
         let cluster = self.id.clone();
         command.args(["--cluster", &cluster]);
-        let child = command.spawn().with_context(|| format!("starting {}", self.program.display()))?;
+        let child = command.spawn().with_context(|| format!("starting {}", self.kvnode_path.display()))?;
         self.node(number)?.child = Some(child);
         Ok(())
     }
@@ -109,13 +110,13 @@ impl Cluster {
     }
 
     /// Where node `number` writes what it has to say.
-    pub fn log_of(&self, number: u32) -> PathBuf {
-        self.plan.dir.join(format!("node-{number}.log"))
+    pub fn log_path(&self, number: u32) -> PathBuf {
+        self.config.dir.join(format!("node-{number}.log"))
     }
 
     /// The folder of data and logs.
     pub fn dir(&self) -> &Path {
-        &self.plan.dir
+        &self.config.dir
     }
 
     /// SIGKILL, and the moment after which the node is certainly dead.
@@ -128,12 +129,12 @@ impl Cluster {
     }
 
     /// Says so when a node has ended by itself, with the end of its log.
-    pub fn check(&mut self) -> anyhow::Result<()> {
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             let Some(child) = node.child.as_mut() else { continue };
             if let Some(status) = child.try_wait()? {
                 node.child = None;
-                let log = self.plan.dir.join(format!("node-{}.log", node.number));
+                let log = self.config.dir.join(format!("node-{}.log", node.number));
                 bail!("node {} ended by itself ({status}); its log ends with:\n{}", node.number, tail(&log));
             }
         }
@@ -141,8 +142,8 @@ impl Cluster {
     }
 
     /// Which host the nodes chose, from the line they log at their start.
-    pub fn host(&self) -> String {
-        let log = self.nodes.first().map(|node| fs::read_to_string(self.log_of(node.number)).unwrap_or_default());
+    pub fn io_backend(&self) -> String {
+        let log = self.nodes.first().map(|node| fs::read_to_string(self.log_path(node.number)).unwrap_or_default());
         let log = log.unwrap_or_default();
         let word = log.split("; host ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
         word.unwrap_or("unknown").to_owned()
@@ -150,24 +151,24 @@ impl Cluster {
 
     /// Asks every node to end; those that do not are killed. Gives the nodes that did not end well.
     pub fn stop(&mut self) -> Vec<u32> {
-        let mut unwell = Vec::new();
+        let mut unclean = Vec::new();
         for node in &mut self.nodes {
             if let Some(child) = &mut node.child {
                 terminate(child);
             }
         }
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         for node in &mut self.nodes {
             let Some(mut child) = node.child.take() else { continue };
-            if !ends_well(&mut child, until) {
-                unwell.push(node.number);
+            if !exits_cleanly(&mut child, deadline) {
+                unclean.push(node.number);
             }
         }
-        unwell
+        unclean
     }
 
     /// Lets the nodes live on.
-    pub fn release(mut self) {
+    pub fn detach(mut self) {
         for node in &mut self.nodes {
             node.child = None;
         }
@@ -182,25 +183,25 @@ impl Drop for Cluster {
 
 fn terminate(child: &Child) {
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        let _gone_already = kill_process(pid, Signal::TERM);
+        let _already_exited = kill_process(pid, Signal::TERM);
     }
 }
 
-fn ends_well(child: &mut Child, until: Instant) -> bool {
-    while Instant::now() < until {
+fn exits_cleanly(child: &mut Child, deadline: Instant) -> bool {
+    while Instant::now() < deadline {
         match child.try_wait() {
             Ok(Some(status)) => return status.success(),
             Ok(None) => std::thread::sleep(Duration::from_millis(10)),
             Err(_) => break,
         }
     }
-    let _gone_already = child.kill();
+    let _already_exited = child.kill();
     let _reaped = child.wait();
     false
 }
 
 /// `kvnode` beside this executable.
-fn program() -> anyhow::Result<PathBuf> {
+fn kvnode_path() -> anyhow::Result<PathBuf> {
     let exe = std::env::current_exe().context("finding this executable")?;
     let program = exe.with_file_name("kvnode");
     if !program.is_file() {
@@ -232,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_of_ports_is_free() {
+    fn free_ports_can_be_bound() {
         let first = free_ports(6).unwrap();
         let taken: Vec<_> = (first..first + 6).map(|port| TcpListener::bind(("127.0.0.1", port)).unwrap()).collect();
         assert_eq!(taken.len(), 6);
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_of_a_log_is_short() {
+    fn tail_returns_the_last_8_lines() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         fs::write(&log, (0..100).map(|line| format!("{line}\n")).collect::<String>()).unwrap();

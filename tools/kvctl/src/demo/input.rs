@@ -58,7 +58,7 @@ impl Input {
     }
 
     /// Whether the values of the lines, as they were read back in the order of their keys, are the licence again.
-    pub fn is_whole<'v>(values: impl Iterator<Item = &'v [u8]>) -> bool {
+    pub fn matches_licence<'v>(values: impl Iterator<Item = &'v [u8]>) -> bool {
         values.eq(LICENCE.lines().map(str::as_bytes))
     }
 }
@@ -72,17 +72,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_licence_makes_many_pairs_and_is_whole_again() {
+    fn licence_splits_into_pairs_and_reassembles() {
         let input = Input::licence();
         assert!(input.pairs.len() > 1_500, "{}", input.pairs.len());
         assert!(input.pairs.is_sorted_by(|a, b| a.0 < b.0));
         let lines = || input.pairs.iter().filter(|(key, _)| key.starts_with(b"line/")).map(|(_, value)| value.as_ref());
-        assert!(Input::is_whole(lines()));
-        assert!(!Input::is_whole(lines().skip(1)));
+        assert!(Input::matches_licence(lines()));
+        assert!(!Input::matches_licence(lines().skip(1)));
     }
 
     #[test]
-    fn a_file_is_read_and_nonsense_is_told_with_its_line() {
+    fn input_file_is_parsed_and_errors_name_the_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("input.tsv");
         let read = |text: &str| {

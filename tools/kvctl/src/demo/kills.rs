@@ -3,26 +3,26 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use kvbench::{Beside, BesideReport};
+use kvbench::{NoiseMonitor, NoiseReport};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
 use super::prober::Probers;
-use super::story::Story;
-use super::tale::{Scene, begin};
+use super::story::Progress;
+use super::tale::{Demo, connect_cluster};
 use super::{DemoArgs, write_json};
 
 /// How long the shards may take to be served again.
-const SERVED_PATIENCE: Duration = Duration::from_secs(20);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Rest before each kill, so that leaders are where they belong.
-const REST: Duration = Duration::from_millis(500);
+const KILL_DELAY: Duration = Duration::from_millis(500);
 /// How often a condition is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What came out.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Kills {
+struct FailoverReport {
     nodes: u16,
     replicas: u8,
     shards: usize,
@@ -39,17 +39,17 @@ struct Kills {
     ended_badly: Vec<u32>,
     /// The machine at the same time.
     #[serde(flatten)]
-    beside: BesideReport,
+    beside: NoiseReport,
     seconds: f64,
 }
 
-impl Kills {
-    fn is_well(&self) -> bool {
+impl FailoverReport {
+    fn passed(&self) -> bool {
         self.all_served_ms.iter().all(Option::is_some) && self.stale_reads == 0 && self.ended_badly.is_empty()
     }
 
     /// Fills in median, 90th percentile (nearest rank) and maximum.
-    fn sum_up(&mut self) {
+    fn compute_percentiles(&mut self) {
         let mut sorted: Vec<f64> = self.all_served_ms.iter().copied().flatten().collect();
         sorted.sort_by(f64::total_cmp);
         let rank = |share: f64| {
@@ -61,90 +61,95 @@ impl Kills {
 }
 
 /// Kills and tells. Exit code 0 only when every shard was served again after every kill and no read was stale.
-pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, story: Story) -> anyhow::Result<ExitCode> {
+pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Progress) -> anyhow::Result<ExitCode> {
     let dir = cluster.dir().to_owned();
-    let beside = Beside::start(Some(&dir), true);
-    let told = measure(&mut cluster, kills, args, &story).await;
-    let beside = beside.stop();
-    story.end();
-    let mut told = match told {
-        Ok(told) => told,
+    let noise = NoiseMonitor::start(Some(&dir), true);
+    let report = measure(&mut cluster, kills, args, &progress).await;
+    let noise = noise.stop();
+    progress.finish();
+    let mut report = match report {
+        Ok(report) => report,
         Err(error) => {
-            let gone = cluster.check();
-            story.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
-            gone?;
+            let liveness = cluster.check_alive();
+            progress.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
+            liveness?;
             return Err(error);
         }
     };
-    told.ended_badly = cluster.stop();
-    told.beside = beside;
-    told.seconds = story.seconds();
-    story.line(&last_words(&told));
-    if told.is_well() {
-        let _what_cannot_be_removed_stays = std::fs::remove_dir_all(&dir);
+    report.ended_badly = cluster.stop();
+    report.beside = noise;
+    report.seconds = progress.elapsed_secs();
+    progress.line(&format_summary(&report));
+    if report.passed() {
+        let _best_effort = std::fs::remove_dir_all(&dir);
     } else {
-        story.line(&format!("  Something went wrong; the data and logs of the nodes are in {}\n", dir.display()));
+        progress.line(&format!("  Something went wrong; the data and logs of the nodes are in {}\n", dir.display()));
     }
-    write_json(args, &told)?;
-    Ok(if told.is_well() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    write_json(args, &report)?;
+    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-fn last_words(told: &Kills) -> String {
+fn format_summary(report: &FailoverReport) -> String {
     let ms = |us: f64| us / 1_000.0;
-    let hiccup = &told.beside.hiccup_us;
-    let flush = told.beside.fdatasync_us.unwrap_or_default();
+    let hiccup = &report.beside.hiccup_us;
+    let fsync = report.beside.fdatasync_us.unwrap_or_default();
     format!(
         "\n  {} kills: every shard served again after median {:.0} ms, 90% within {:.0} ms, longest {:.0} ms\n  \
          beside it: hiccups p99 {:.1} ms, max {:.1} ms; fdatasync p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms. {:.0} s in all.\n",
-        told.all_served_ms.len(),
-        told.median_ms,
-        told.p90_ms,
-        told.max_ms,
+        report.all_served_ms.len(),
+        report.median_ms,
+        report.p90_ms,
+        report.max_ms,
         ms(hiccup.p99),
         ms(hiccup.max),
-        ms(flush.p50),
-        ms(flush.p99),
-        ms(flush.max),
-        told.seconds,
+        ms(fsync.p50),
+        ms(fsync.p99),
+        ms(fsync.max),
+        report.seconds,
     )
 }
 
-async fn measure(cluster: &mut Cluster, kills: u32, args: &DemoArgs, story: &Story) -> anyhow::Result<Kills> {
-    let mut scene = begin(cluster, args, story).await?;
-    let probers = Probers::start(&scene.client, &scene.probes);
+async fn measure(
+    cluster: &mut Cluster,
+    kills: u32,
+    args: &DemoArgs,
+    progress: &Progress,
+) -> anyhow::Result<FailoverReport> {
+    let mut demo = connect_cluster(cluster, args, progress).await?;
+    let probers = Probers::start(&demo.client, &demo.probe_keys);
     let mut killed = Vec::new();
     for number in 1..=kills {
-        story.now(&format!("kill {number} of {kills}"));
-        sleep(REST).await;
-        killed.push(scene.kill_and_restart(&probers).await?);
+        progress.set_status(&format!("kill {number} of {kills}"));
+        sleep(KILL_DELAY).await;
+        killed.push(demo.kill_and_restart(&probers).await?);
     }
     let probed = probers.stop().await?;
     let all_served = |killed: &Instant| {
-        let times = probed.values().map(|probed| probed.served_again_after(*killed));
+        let times = probed.values().map(|probed| probed.failover_time(*killed));
         let longest = times.collect::<Option<Vec<_>>>()?.into_iter().max()?;
         Some((longest.as_secs_f64() * 10_000.0).round() / 10.0)
     };
-    let mut told = Kills {
-        nodes: scene.summary.nodes,
-        replicas: scene.summary.replicas,
-        shards: scene.summary.shards,
-        host: scene.summary.host,
+    let mut report = FailoverReport {
+        nodes: demo.summary.nodes,
+        replicas: demo.summary.replicas,
+        shards: demo.summary.shards,
+        host: demo.summary.host,
         all_served_ms: killed.iter().map(all_served).collect(),
-        stale_reads: probed.values().map(|probed| probed.stale).sum(),
-        ..Kills::default()
+        stale_reads: probed.values().map(|probed| probed.stale_reads).sum(),
+        ..FailoverReport::default()
     };
-    told.sum_up();
-    Ok(told)
+    report.compute_percentiles();
+    Ok(report)
 }
 
-impl Scene<'_> {
+impl Demo<'_> {
     /// Kills the node that leads most, waits until every shard is served, starts it again and waits until it has caught up.
     async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Instant> {
-        let (victim, _) = self.victim(false).await?;
+        let (victim, _) = self.pick_victim(false).await?;
         let killed = self.cluster.kill(victim.0)?;
-        let shards: Vec<_> = self.probes.keys().copied().collect();
-        while !probers.all_answered_since(&shards, killed) && killed.elapsed() < SERVED_PATIENCE {
-            sleep(LOOK).await;
+        let shards: Vec<_> = self.probe_keys.keys().copied().collect();
+        while !probers.all_acked_since(&shards, killed) && killed.elapsed() < FAILOVER_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
         }
         self.restart(victim.0).await?;
         Ok(killed)
@@ -156,15 +161,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_nearest_ranks_and_a_kill_without_end_is_not_well() {
-        let mut told =
-            Kills { all_served_ms: (1..=50).rev().map(|n| Some(f64::from(n))).collect(), ..Kills::default() };
-        told.sum_up();
-        assert_eq!((told.median_ms, told.p90_ms, told.max_ms), (25.0, 45.0, 50.0));
-        assert!(told.is_well());
-        assert!(!Kills { stale_reads: 1, ..told.clone() }.is_well());
-        assert!(!Kills { ended_badly: vec![2], ..told.clone() }.is_well());
-        told.all_served_ms.push(None);
-        assert!(!told.is_well());
+    fn percentiles_use_nearest_rank_and_unfinished_failover_fails() {
+        let mut report = FailoverReport {
+            all_served_ms: (1..=50).rev().map(|n| Some(f64::from(n))).collect(),
+            ..FailoverReport::default()
+        };
+        report.compute_percentiles();
+        assert_eq!((report.median_ms, report.p90_ms, report.max_ms), (25.0, 45.0, 50.0));
+        assert!(report.passed());
+        assert!(!FailoverReport { stale_reads: 1, ..report.clone() }.passed());
+        assert!(!FailoverReport { ended_badly: vec![2], ..report.clone() }.passed());
+        report.all_served_ms.push(None);
+        assert!(!report.passed());
     }
 }

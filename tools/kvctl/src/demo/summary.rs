@@ -33,7 +33,7 @@ pub struct Summary {
     /// The node that was killed.
     pub killed_node: u32,
     /// How long the shards that it led were without a leader.
-    pub leaderless_ms: Leaderless,
+    pub leaderless_ms: FailoverTimes,
     /// What `key` held after its leader was killed; it must be 10.
     pub key: Option<String>,
     /// From the restart of the killed node until it had applied all that was committed.
@@ -50,7 +50,7 @@ pub struct Summary {
 
 /// Milliseconds from the kill until a write was served again.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Leaderless {
+pub struct FailoverTimes {
     /// Half of the shards were faster.
     pub median: f64,
     /// The slowest.
@@ -61,10 +61,10 @@ pub struct Leaderless {
     pub never: Vec<String>,
 }
 
-impl Leaderless {
+impl FailoverTimes {
     /// From the times of each shard; `None` for one that was not served again.
-    pub fn new(times: impl IntoIterator<Item = (String, Option<Duration>)>) -> Leaderless {
-        let mut leaderless = Leaderless::default();
+    pub fn new(times: impl IntoIterator<Item = (String, Option<Duration>)>) -> FailoverTimes {
+        let mut leaderless = FailoverTimes::default();
         for (shard, time) in times {
             match time {
                 Some(time) => {
@@ -83,14 +83,14 @@ impl Leaderless {
 
 impl Summary {
     /// Whether nothing was lost and everything healed.
-    pub fn is_well(&self) -> bool {
-        let nothing_wrong = self.counted().iter().all(|(count, _)| *count == 0);
+    pub fn passed(&self) -> bool {
+        let nothing_wrong = self.error_counts().iter().all(|(count, _)| *count == 0);
         let healed = self.leaderless_ms.never.is_empty() && self.ended_badly.is_empty();
         nothing_wrong && healed && self.key.as_deref() == Some("10")
     }
 
     /// What must be zero, with the words for it.
-    fn counted(&self) -> [(u64, &'static str); 5] {
+    fn error_counts(&self) -> [(u64, &'static str); 5] {
         [
             (self.lost, "acknowledged keys were LOST"),
             (self.input_wrong, "keys did not read back as they were written"),
@@ -101,26 +101,26 @@ impl Summary {
     }
 
     /// The last word.
-    pub fn last_words(&self) -> String {
+    pub fn verdict(&self) -> String {
         let seconds = self.seconds;
-        if self.is_well() {
+        if self.passed() {
             let acknowledged = kvbench::thousands(self.acknowledged as f64);
             return format!("  {acknowledged} keys acknowledged, none lost. {seconds:.1} s in all.");
         }
-        let mut wrong = Vec::new();
-        wrong.extend(
-            self.counted().iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")),
+        let mut problems = Vec::new();
+        problems.extend(
+            self.error_counts().iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")),
         );
         if !self.leaderless_ms.never.is_empty() {
-            wrong.push(format!("no new leader for {}", self.leaderless_ms.never.join(", ")));
+            problems.push(format!("no new leader for {}", self.leaderless_ms.never.join(", ")));
         }
         if self.key.as_deref() != Some("10") {
-            wrong.push(format!("`key` holds {:?} instead of 10", self.key));
+            problems.push(format!("`key` holds {:?} instead of 10", self.key));
         }
         if !self.ended_badly.is_empty() {
-            wrong.push(format!("nodes {:?} did not end in good order", self.ended_badly));
+            problems.push(format!("nodes {:?} did not end in good order", self.ended_badly));
         }
-        format!("  Something went wrong: {}. {seconds:.1} s in all.", wrong.join("; "))
+        format!("  Something went wrong: {}. {seconds:.1} s in all.", problems.join("; "))
     }
 }
 
@@ -128,36 +128,39 @@ impl Summary {
 mod tests {
     use super::*;
 
-    fn well() -> Summary {
+    fn passing() -> Summary {
         Summary { acknowledged: 1_234, key: Some("10".into()), ..Summary::default() }
     }
 
     #[test]
-    fn only_a_flawless_run_is_well() {
-        assert!(well().is_well());
-        assert!(well().last_words().contains("1,234 keys acknowledged, none lost"));
+    fn any_error_fails_the_run() {
+        assert!(passing().passed());
+        assert!(passing().verdict().contains("1,234 keys acknowledged, none lost"));
         let flaws = [
-            Summary { lost: 1, ..well() },
-            Summary { input_wrong: 1, ..well() },
-            Summary { bench_wrong: 1, ..well() },
-            Summary { risen: 1, ..well() },
-            Summary { stale_reads: 1, ..well() },
-            Summary { key: Some("9".into()), ..well() },
-            Summary { key: None, ..well() },
-            Summary { ended_badly: vec![2], ..well() },
-            Summary { leaderless_ms: Leaderless { never: vec!["s1.0".into()], ..Leaderless::default() }, ..well() },
+            Summary { lost: 1, ..passing() },
+            Summary { input_wrong: 1, ..passing() },
+            Summary { bench_wrong: 1, ..passing() },
+            Summary { risen: 1, ..passing() },
+            Summary { stale_reads: 1, ..passing() },
+            Summary { key: Some("9".into()), ..passing() },
+            Summary { key: None, ..passing() },
+            Summary { ended_badly: vec![2], ..passing() },
+            Summary {
+                leaderless_ms: FailoverTimes { never: vec!["s1.0".into()], ..FailoverTimes::default() },
+                ..passing()
+            },
         ];
         for flaw in flaws {
-            assert!(!flaw.is_well(), "{flaw:?}");
-            assert!(flaw.last_words().contains("went wrong"), "{flaw:?}");
+            assert!(!flaw.passed(), "{flaw:?}");
+            assert!(flaw.verdict().contains("went wrong"), "{flaw:?}");
         }
     }
 
     #[test]
-    fn the_json_has_the_promised_fields() {
+    fn json_summary_has_the_documented_fields() {
         let times = [("s1.0", Some(200)), ("s1.1", Some(300)), ("s1.2", Some(250)), ("s1.3", None)];
         let times = times.map(|(shard, ms)| (shard.to_owned(), ms.map(Duration::from_millis)));
-        let summary = Summary { leaderless_ms: Leaderless::new(times), ..well() };
+        let summary = Summary { leaderless_ms: FailoverTimes::new(times), ..passing() };
         let json = serde_json::to_value(&summary).unwrap();
         assert_eq!(json["acknowledged"], 1_234);
         assert_eq!(json["lost"], 0);

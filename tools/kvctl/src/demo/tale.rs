@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use kvbench::{Distribution, Kind, Phase, Surroundings, Workload};
+use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
 use tokio::time::sleep;
 
@@ -13,17 +13,17 @@ use super::DemoArgs;
 use super::cluster::Cluster;
 use super::input::Input;
 use super::prober::{Probers, key_of_each_shard};
-use super::story::Story;
-use super::summary::{Leaderless, Summary};
+use super::story::Progress;
+use super::summary::{FailoverTimes, Summary};
 use super::writers::{CALLERS, Writers, check};
 use crate::status::{self, StoreStatus};
 
 /// How long the nodes may take to find their leaders, or again after the kill.
-const LEADERS_PATIENCE: Duration = Duration::from_secs(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the restarted node may take to catch up.
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(20);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Writes before the kill, and after all shards are served again.
-const WRITES: Duration = Duration::from_millis(1_500);
+const WRITE_DURATION: Duration = Duration::from_millis(1_500);
 /// How long the bench runs, each phase.
 const BENCH_SECONDS: f64 = 2.0;
 /// Keys of the bench.
@@ -31,46 +31,52 @@ const BENCH_KEYS: u64 = 20_000;
 /// Keys in one call where many are asked for.
 const BATCH: usize = 64;
 /// How often a condition is looked at.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Everything that a step needs.
-pub(super) struct Scene<'a> {
+pub(super) struct Demo<'a> {
     pub cluster: &'a mut Cluster,
     pub client: Client,
-    pub probes: BTreeMap<ShardId, Bytes>,
-    pub story: &'a Story,
+    pub probe_keys: BTreeMap<ShardId, Bytes>,
+    pub progress: &'a Progress,
     pub summary: Summary,
 }
 
 /// Plays the demo on nodes that were just started.
-pub async fn tell(cluster: &mut Cluster, input: &Input, args: &DemoArgs, story: &Story) -> anyhow::Result<Summary> {
-    let mut scene = begin(cluster, args, story).await?;
-    scene.load(input).await?;
-    scene.measure().await?;
-    let written = scene.kill(args.replicas > 3).await?;
-    scene.verify(input, written).await?;
-    scene.heal().await?;
-    Ok(scene.summary)
+pub async fn run_steps(
+    cluster: &mut Cluster,
+    input: &Input,
+    args: &DemoArgs,
+    progress: &Progress,
+) -> anyhow::Result<Summary> {
+    let mut demo = connect_cluster(cluster, args, progress).await?;
+    demo.load(input).await?;
+    demo.measure().await?;
+    let written = demo.kill(args.replicas > 3).await?;
+    demo.verify(input, written).await?;
+    demo.restart_victim().await?;
+    Ok(demo.summary)
 }
 
 /// Waits for the map and for a leader of every shard.
-pub(super) async fn begin<'a>(
+pub(super) async fn connect_cluster<'a>(
     cluster: &'a mut Cluster,
     args: &DemoArgs,
-    story: &'a Story,
-) -> anyhow::Result<Scene<'a>> {
-    story.line(&format!("\n  ringkv: {} nodes on this machine, each shard on {} of them\n", args.nodes, args.replicas));
-    story.now("waiting for leaders");
+    progress: &'a Progress,
+) -> anyhow::Result<Demo<'a>> {
+    progress
+        .line(&format!("\n  ringkv: {} nodes on this machine, each shard on {} of them\n", args.nodes, args.replicas));
+    progress.set_status("waiting for leaders");
     let started = Instant::now();
-    let client = Client::builder().seeds(cluster.seeds()).connect_timeout(LEADERS_PATIENCE).connect().await;
+    let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;
     let client = client.context("the nodes do not answer")?;
     let map = client.map().await?;
     let keyspace = map.keyspace("default").context("there is no keyspace `default`")?.id;
-    let probes = key_of_each_shard(&map, keyspace)?;
-    let first_write: Vec<_> = probes.values().map(|key| (key.clone(), Bytes::from_static(b"0"))).collect();
-    for answer in client.put_many(first_write).await {
-        cluster.check()?;
-        answer.context("a shard has no leader")?;
+    let probe_keys = key_of_each_shard(&map, keyspace)?;
+    let first_write: Vec<_> = probe_keys.values().map(|key| (key.clone(), Bytes::from_static(b"0"))).collect();
+    for reply in client.put_many(first_write).await {
+        cluster.check_alive()?;
+        reply.context("a shard has no leader")?;
     }
     let seeds = cluster.seeds();
     let ports = seeds.first().map(|first| first.port()).zip(seeds.last().map(|last| last.port() + 1));
@@ -78,66 +84,68 @@ pub(super) async fn begin<'a>(
     let summary = Summary {
         nodes: args.nodes,
         replicas: args.replicas,
-        shards: probes.len(),
-        host: cluster.host(),
+        shards: probe_keys.len(),
+        host: cluster.io_backend(),
         ..Summary::default()
     };
-    let took = started.elapsed().as_secs_f64();
-    let what = format!(
-        "ports {first}-{last}, host {}; all {} shards have a leader after {took:.1} s",
+    let elapsed = started.elapsed().as_secs_f64();
+    let message = format!(
+        "ports {first}-{last}, host {}; all {} shards have a leader after {elapsed:.1} s",
         summary.host, summary.shards
     );
-    story.done("started", &what);
-    Ok(Scene { cluster, client, probes, story, summary })
+    progress.step_ok("started", &message);
+    Ok(Demo { cluster, client, probe_keys, progress, summary })
 }
 
-impl Scene<'_> {
+impl Demo<'_> {
     /// Writes the input, reads it back, compares.
     async fn load(&mut self, input: &Input) -> anyhow::Result<()> {
-        self.story.now("loading");
+        self.progress.set_status("loading");
         let started = Instant::now();
         for chunk in input.pairs.chunks(BATCH) {
-            for answer in self.client.put_many(chunk.to_vec()).await {
-                answer.context("loading the input")?;
+            for reply in self.client.put_many(chunk.to_vec()).await {
+                reply.context("loading the input")?;
             }
         }
         self.client.put("key", "10").await.context("writing key=10")?;
-        let (count, took) = (input.pairs.len(), started.elapsed().as_secs_f64());
+        let (count, elapsed) = (input.pairs.len(), started.elapsed().as_secs_f64());
         let keys = kvbench::thousands(count as f64);
-        self.story.done("loaded", &format!("{keys} keys in {took:.1} s: {}; and key=10", input.title));
+        self.progress.step_ok("loaded", &format!("{keys} keys in {elapsed:.1} s: {}; and key=10", input.title));
         self.summary.input_keys = count as u64;
 
-        self.story.now("reading back");
+        self.progress.set_status("reading back");
         let started = Instant::now();
         let checked = check(&self.client, &input.pairs).await?;
-        self.summary.input_wrong = checked.wrong();
-        let took = started.elapsed().as_secs_f64();
-        if checked.wrong() > 0 {
-            self.story.wrong(
+        self.summary.input_wrong = checked.mismatches();
+        let elapsed = started.elapsed().as_secs_f64();
+        if checked.mismatches() > 0 {
+            self.progress.step_failed(
                 "read back",
-                &format!("{} of {keys} keys are not what was written: {checked:?}", checked.wrong()),
+                &format!("{} of {keys} keys are not what was written: {checked:?}", checked.mismatches()),
             );
-        } else if input.is_licence && self.is_whole(input).await {
-            let what =
-                format!("all {keys} in {took:.1} s; its lines, put together again, are the licence letter for letter");
-            self.story.done("read back", &what);
+        } else if input.is_licence && self.licence_matches(input).await {
+            let message = format!(
+                "all {keys} in {elapsed:.1} s; its lines, put together again, are the licence letter for letter"
+            );
+            self.progress.step_ok("read back", &message);
         } else {
-            self.story.done("read back", &format!("all {keys} in {took:.1} s, each equal to what was written"));
+            self.progress
+                .step_ok("read back", &format!("all {keys} in {elapsed:.1} s, each equal to what was written"));
         }
         Ok(())
     }
 
-    async fn is_whole(&self, input: &Input) -> bool {
+    async fn licence_matches(&self, input: &Input) -> bool {
         let names = input.pairs.iter().map(|(key, _)| key).filter(|key| key.starts_with(b"line/"));
         let lines = self.client.get_many(names).await;
         let lines: Vec<Bytes> =
             lines.into_iter().filter_map(|line| line.ok().flatten()).map(|value| value.value).collect();
-        Input::is_whole(lines.iter().map(|line| line.as_ref()))
+        Input::matches_licence(lines.iter().map(|line| line.as_ref()))
     }
 
     /// Runs the bench for a moment.
     async fn measure(&mut self) -> anyhow::Result<()> {
-        self.story.now("measuring");
+        self.progress.set_status("measuring");
         let phase = |kind, keys| Phase { kind, keys, seconds: Some(BENCH_SECONDS) };
         let load = Workload {
             keys: BENCH_KEYS,
@@ -146,21 +154,21 @@ impl Scene<'_> {
             batch: BATCH,
             tasks: 16,
             distribution: Some(Distribution::Zipfian { theta: 0.99 }),
-            phases: vec![phase(Kind::Load, BENCH_KEYS)],
+            phases: vec![phase(PhaseKind::Load, BENCH_KEYS)],
             ..Workload::default()
         };
-        let surroundings = Surroundings { probe_dir: Some(self.cluster.dir().to_owned()), ..Surroundings::default() };
+        let options = RunOptions { probe_dir: Some(self.cluster.dir().to_owned()), ..RunOptions::default() };
         let clients = std::slice::from_ref(&self.client);
-        let loaded = kvbench::run(clients, &load, &surroundings, None).await?;
+        let loaded = kvbench::run(clients, &load, &options, None).await?;
         // A slow machine has not loaded all of them in time; what was not loaded is not asked for.
         let keys = loaded.phases.iter().map(|phase| phase.keys).sum::<u64>().max(1);
-        let phases = vec![phase(Kind::Put, u64::MAX / 2), phase(Kind::Get, u64::MAX / 2)];
-        let mut report = kvbench::run(clients, &Workload { keys, phases, ..load }, &surroundings, None).await?;
+        let phases = vec![phase(PhaseKind::Put, u64::MAX / 2), phase(PhaseKind::Get, u64::MAX / 2)];
+        let mut report = kvbench::run(clients, &Workload { keys, phases, ..load }, &options, None).await?;
         report.phases.splice(0..0, loaded.phases);
         let unloaded = report.phases.first().is_some_and(|load| load.errors.total() > 0);
-        let foreign: u64 = report.phases.iter().map(|phase| phase.errors.wrong).sum();
+        let wrong_values: u64 = report.phases.iter().map(|phase| phase.errors.wrong).sum();
         let absent: u64 = report.phases.iter().map(|phase| phase.errors.absent).sum();
-        self.summary.bench_wrong = if unloaded { foreign } else { foreign + absent };
+        self.summary.bench_wrong = if unloaded { wrong_values } else { wrong_values + absent };
         let record = |text: String| serde_json::Value::from(text);
         report.conditions.more.extend([
             (
@@ -170,132 +178,139 @@ impl Scene<'_> {
             ("host".to_owned(), record(self.summary.host.clone())),
             ("shards".to_owned(), record(self.summary.shards.to_string())),
         ]);
-        self.story.done(
+        self.progress.step_ok(
             "measured",
             &format!("calls of {BATCH} keys, 100-byte values, all nodes and the client on one machine:"),
         );
-        self.story.more(&report.to_string());
+        self.progress.details(&report.to_string());
         self.summary.bench = Some(report);
         Ok(())
     }
 
     /// Kills a leader in the middle of writes; waits until its shards are served again.
-    async fn kill(&mut self, of_the_key: bool) -> anyhow::Result<super::writers::Written> {
-        self.story.now("writing");
-        let probers = Probers::start(&self.client, &self.probes);
+    async fn kill(&mut self, kill_key_leader: bool) -> anyhow::Result<super::writers::WriteOutcomes> {
+        self.progress.set_status("writing");
+        let probers = Probers::start(&self.client, &self.probe_keys);
         let writers = Writers::start(&self.client);
         let started = Instant::now();
-        sleep(WRITES).await;
-        let (victim, led) = self.victim(of_the_key).await?;
+        sleep(WRITE_DURATION).await;
+        let (victim, led) = self.pick_victim(kill_key_leader).await?;
         let rate = writers.acknowledged() as f64 / started.elapsed().as_secs_f64();
         let killed = self.cluster.kill(victim.0)?;
-        let what = format!(
+        let message = format!(
             "node {} with SIGKILL, leader of {} of {} shards, while {CALLERS} callers wrote {} keys/s",
             victim.0,
             led.len(),
             self.summary.shards,
             kvbench::thousands(rate),
         );
-        self.story.done("killed", &what);
-        self.story.now("waiting for new leaders");
-        while !probers.all_answered_since(&led, killed) && killed.elapsed() < LEADERS_PATIENCE {
-            sleep(LOOK).await;
+        self.progress.step_ok("killed", &message);
+        self.progress.set_status("waiting for new leaders");
+        while !probers.all_acked_since(&led, killed) && killed.elapsed() < ELECTION_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
         }
         let ten = self.client.get("key").await.context("reading `key` after the kill")?;
         self.summary.key = ten.map(|value| String::from_utf8_lossy(&value.value).into_owned());
-        sleep(WRITES).await;
+        sleep(WRITE_DURATION).await;
         let written = writers.stop().await?;
         let probed = probers.stop().await?;
         self.summary.killed_node = victim.0;
-        self.summary.stale_reads = probed.values().map(|probed| probed.stale).sum();
+        self.summary.stale_reads = probed.values().map(|probed| probed.stale_reads).sum();
         let times = led.iter().map(|shard| {
-            let time = probed.get(shard).and_then(|probed| probed.served_again_after(killed));
+            let time = probed.get(shard).and_then(|probed| probed.failover_time(killed));
             (shard.to_string(), time)
         });
-        self.summary.leaderless_ms = Leaderless::new(times);
-        self.tell_leaderless();
+        self.summary.leaderless_ms = FailoverTimes::new(times);
+        self.report_failover();
         Ok(written)
     }
 
-    fn tell_leaderless(&self) {
+    fn report_failover(&self) {
         let leaderless = &self.summary.leaderless_ms;
         let times = format!("median {:.0} ms, longest {:.0} ms", leaderless.median, leaderless.max);
         let ten = self.summary.key.as_deref().unwrap_or("nothing");
         if leaderless.never.is_empty() {
-            self.story.done(
+            self.progress.step_ok(
                 "taken over",
                 &format!("its shards were without a leader for a {times}; `key` still holds {ten}"),
             );
         } else {
-            self.story.wrong("taken over", &format!("{} shards found no new leader", leaderless.never.len()));
+            self.progress.step_failed("taken over", &format!("{} shards found no new leader", leaderless.never.len()));
         }
         let mut shards: Vec<(&String, &f64)> = leaderless.shards.iter().collect();
-        shards.sort_by_key(|(shard, _)| status::natural(shard));
+        shards.sort_by_key(|(shard, _)| status::natural_sort_key(shard));
         for (shard, ms) in shards {
             let width = (ms / leaderless.max.max(1.0) * 30.0).round() as usize;
-            self.story.more(&format!("{shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
+            self.progress.details(&format!("{shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
         }
     }
 
     /// The node to kill and the shards it leads: the one that leads most (of these the one that took most writes), or the one
     /// that leads the shard of `key`.
-    pub(super) async fn victim(&self, of_the_key: bool) -> anyhow::Result<(NodeId, Vec<ShardId>)> {
+    pub(super) async fn pick_victim(&self, kill_key_leader: bool) -> anyhow::Result<(NodeId, Vec<ShardId>)> {
         let statuses = self.statuses().await?;
         let map = self.client.map().await?;
         let keyspace = map.keyspace("default").context("there is no keyspace `default`")?.id;
-        let of_key = map.shard_of(keyspace, b"key").map(|shard| shard.id.to_string());
+        let key_shard = map.shard_of(keyspace, b"key").map(|shard| shard.id.to_string());
         let leads_key = |status: &StoreStatus| {
-            status.shards.iter().any(|shard| shard.role == "leader" && Some(&shard.shard) == of_key.as_ref())
+            status.shards.iter().any(|shard| shard.role == "leader" && Some(&shard.shard) == key_shard.as_ref())
         };
-        let candidates = statuses.values().filter(|status| !of_the_key || leads_key(status));
-        let victim = candidates.max_by_key(|status| (status.led(), status.writes())).context("nobody leads")?;
+        let candidates = statuses.values().filter(|status| !kill_key_leader || leads_key(status));
+        let victim =
+            candidates.max_by_key(|status| (status.leader_count(), status.writes())).context("nobody leads")?;
         let leads = |id: &ShardId| {
             let name = id.to_string();
             victim.shards.iter().any(|shard| shard.role == "leader" && shard.shard == name)
         };
-        Ok((NodeId(victim.node), self.probes.keys().copied().filter(leads).collect()))
+        Ok((NodeId(victim.node), self.probe_keys.keys().copied().filter(leads).collect()))
     }
 
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
         let mut statuses = BTreeMap::new();
-        for (store, answer) in status::ask_all(&self.client).await? {
-            statuses.insert(store, answer.with_context(|| format!("asking store {store} how it is"))?);
+        for (store, reply) in status::fetch_all(&self.client).await? {
+            statuses.insert(store, reply.with_context(|| format!("asking store {store} how it is"))?);
         }
         Ok(statuses)
     }
 
     /// Reads every key whose write was acknowledged; looks what became of the others.
-    async fn verify(&mut self, input: &Input, written: super::writers::Written) -> anyhow::Result<()> {
-        self.story.now("verifying");
+    async fn verify(&mut self, input: &Input, written: super::writers::WriteOutcomes) -> anyhow::Result<()> {
+        self.progress.set_status("verifying");
         let started = Instant::now();
-        let of_input = check(&self.client, &input.pairs).await?;
-        let of_writes = check(&self.client, &written.acknowledged).await?;
-        let of_unknown = check(&self.client, &written.unknown).await?;
-        let of_refused = check(&self.client, &written.refused).await?;
+        let input_check = check(&self.client, &input.pairs).await?;
+        let acked_check = check(&self.client, &written.acknowledged).await?;
+        let unknown_check = check(&self.client, &written.unknown).await?;
+        let rejected_check = check(&self.client, &written.rejected).await?;
         self.summary.acknowledged = (input.pairs.len() + written.acknowledged.len()) as u64 + 1; // key=10 is one of them
-        self.summary.lost = of_input.wrong() + of_writes.wrong() + u64::from(self.summary.key.as_deref() != Some("10"));
+        self.summary.lost =
+            input_check.mismatches() + acked_check.mismatches() + u64::from(self.summary.key.as_deref() != Some("10"));
         self.summary.unknown = written.unknown.len() as u64;
-        self.summary.risen = of_refused.right + of_refused.different;
+        self.summary.risen = rejected_check.matching + rejected_check.different;
         let acknowledged = kvbench::thousands(self.summary.acknowledged as f64);
-        let took = started.elapsed().as_secs_f64();
-        let others = match (written.unknown.len(), written.refused.len()) {
+        let elapsed = started.elapsed().as_secs_f64();
+        let others = match (written.unknown.len(), written.rejected.len()) {
             (0, 0) => "every write got its answer".to_owned(),
             (unknown, refused) => {
-                format!("{unknown} ended unknown ({} of them are there), {refused} were refused", of_unknown.right)
+                format!(
+                    "{unknown} ended unknown ({} of them are there), {refused} were refused",
+                    unknown_check.matching
+                )
             }
         };
         if self.summary.lost == 0 {
-            self.story
-                .done("verified", &format!("{acknowledged} acknowledged keys in {took:.1} s: none lost; {others}"));
+            self.progress.step_ok(
+                "verified",
+                &format!("{acknowledged} acknowledged keys in {elapsed:.1} s: none lost; {others}"),
+            );
         } else {
-            let what = format!(
-                "{} of {acknowledged} acknowledged keys are LOST: input {of_input:?}, writes {of_writes:?}",
+            let message = format!(
+                "{} of {acknowledged} acknowledged keys are LOST: input {input_check:?}, writes {acked_check:?}",
                 self.summary.lost
             );
-            self.story.wrong("verified", &what);
+            self.progress.step_failed("verified", &message);
         }
         if self.summary.stale_reads > 0 {
-            self.story.wrong(
+            self.progress.step_failed(
                 "verified",
                 &format!("{} reads were older than the write before them", self.summary.stale_reads),
             );
@@ -303,12 +318,13 @@ impl Scene<'_> {
         Ok(())
     }
 
-    async fn heal(&mut self) -> anyhow::Result<()> {
-        self.story.now("restarting the node");
+    async fn restart_victim(&mut self) -> anyhow::Result<()> {
+        self.progress.set_status("restarting the node");
         let victim = self.summary.killed_node;
-        let took = self.restart(victim).await?;
-        self.summary.caught_up_ms = (took.as_secs_f64() * 10_000.0).round() / 10.0;
-        self.story.done("restarted", &format!("node {victim} has caught up after {:.1} s", took.as_secs_f64()));
+        let elapsed = self.restart(victim).await?;
+        self.summary.caught_up_ms = (elapsed.as_secs_f64() * 10_000.0).round() / 10.0;
+        self.progress
+            .step_ok("restarted", &format!("node {victim} has caught up after {:.1} s", elapsed.as_secs_f64()));
         Ok(())
     }
 
@@ -317,31 +333,29 @@ impl Scene<'_> {
         let restarted = Instant::now();
         self.cluster.launch(victim)?;
         loop {
-            self.cluster.check()?;
-            match self.behind(victim).await {
+            self.cluster.check_alive()?;
+            match self.apply_lag(victim).await {
                 Ok(0) => return Ok(restarted.elapsed()),
-                behind if restarted.elapsed() > CATCH_UP_PATIENCE => {
-                    bail!(
-                        "node {victim} has not caught up after {CATCH_UP_PATIENCE:?}: {behind:?} entries are missing"
-                    );
+                lag if restarted.elapsed() > CATCH_UP_TIMEOUT => {
+                    bail!("node {victim} has not caught up after {CATCH_UP_TIMEOUT:?}: {lag:?} entries are missing");
                 }
-                _ => sleep(LOOK).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     /// Entries committed anywhere that `node` has not applied.
-    async fn behind(&self, node: u32) -> anyhow::Result<u64> {
+    async fn apply_lag(&self, node: u32) -> anyhow::Result<u64> {
         let statuses = self.statuses().await?;
-        let mut behind = 0;
+        let mut lag = 0;
         for own in statuses.values().filter(|status| status.node == node) {
             for shard in &own.shards {
                 let others =
                     statuses.values().flat_map(|status| &status.shards).filter(|other| other.shard == shard.shard);
                 let committed = others.map(|other| other.commit).max().unwrap_or_default();
-                behind += committed.saturating_sub(shard.applied);
+                lag += committed.saturating_sub(shard.applied);
             }
         }
-        Ok(behind)
+        Ok(lag)
     }
 }

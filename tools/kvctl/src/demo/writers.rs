@@ -15,7 +15,7 @@ const BATCH: usize = 16;
 /// Keys in one call of the check.
 const CHECK_BATCH: usize = 64;
 /// Keys that one caller remembers, at most: then it rests.
-const REMEMBERED_MAX: usize = 200_000;
+const RECORDED_KEYS_MAX: usize = 200_000;
 
 type Pair = (Bytes, Bytes);
 
@@ -23,18 +23,18 @@ type Pair = (Bytes, Bytes);
 pub struct Writers {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    callers: Vec<JoinHandle<Written>>,
+    tasks: Vec<JoinHandle<WriteOutcomes>>,
 }
 
 /// What was written.
 #[derive(Debug, Default)]
-pub struct Written {
+pub struct WriteOutcomes {
     /// Acknowledged: it must be there.
     pub acknowledged: Vec<Pair>,
     /// Not known: it may be there.
     pub unknown: Vec<Pair>,
     /// Refused: it must not be there.
-    pub refused: Vec<Pair>,
+    pub rejected: Vec<Pair>,
 }
 
 impl Writers {
@@ -42,8 +42,8 @@ impl Writers {
     pub fn start(client: &Client) -> Writers {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let start = |caller| tokio::spawn(write(client.clone(), caller, stop.clone(), acknowledged.clone()));
-        let callers = (0..CALLERS).map(start).collect();
-        Writers { stop, acknowledged, callers }
+        let tasks = (0..CALLERS).map(start).collect();
+        Writers { stop, acknowledged, tasks }
     }
 
     /// Keys acknowledged so far.
@@ -52,23 +52,23 @@ impl Writers {
     }
 
     /// Ends them.
-    pub async fn stop(self) -> anyhow::Result<Written> {
+    pub async fn stop(self) -> anyhow::Result<WriteOutcomes> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Written::default();
-        for caller in self.callers {
+        let mut all = WriteOutcomes::default();
+        for caller in self.tasks {
             let written = caller.await.context("a writer ended by a panic")?;
             all.acknowledged.extend(written.acknowledged);
             all.unknown.extend(written.unknown);
-            all.refused.extend(written.refused);
+            all.rejected.extend(written.rejected);
         }
         Ok(all)
     }
 }
 
-async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> Written {
-    let mut written = Written::default();
+async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> WriteOutcomes {
+    let mut written = WriteOutcomes::default();
     let mut number = 0u64;
-    while !stop.load(Ordering::Relaxed) && written.acknowledged.len() < REMEMBERED_MAX {
+    while !stop.load(Ordering::Relaxed) && written.acknowledged.len() < RECORDED_KEYS_MAX {
         let mut pairs = Vec::with_capacity(BATCH);
         for _ in 0..BATCH {
             number += 1;
@@ -80,12 +80,12 @@ async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledge
             pairs.push((Bytes::from(key), Bytes::from(value)));
         }
         let before = written.acknowledged.len();
-        let answers = client.put_many(pairs.clone()).await;
-        for (pair, answer) in pairs.into_iter().zip(answers) {
-            match answer.map_err(|error| error.outcome()) {
+        let replies = client.put_many(pairs.clone()).await;
+        for (pair, reply) in pairs.into_iter().zip(replies) {
+            match reply.map_err(|error| error.outcome()) {
                 Ok(_) | Err(Outcome::Applied) => written.acknowledged.push(pair),
                 Err(Outcome::Unknown) => written.unknown.push(pair),
-                Err(Outcome::NotApplied) => written.refused.push(pair),
+                Err(Outcome::NotApplied) => written.rejected.push(pair),
             }
         }
         acknowledged.fetch_add((written.acknowledged.len() - before) as u64, Ordering::Relaxed);
@@ -95,9 +95,9 @@ async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledge
 
 /// What a check found.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckResult {
     /// There, with the value that was written.
-    pub right: u64,
+    pub matching: u64,
     /// Not there.
     pub absent: u64,
     /// There with another value.
@@ -106,52 +106,52 @@ pub struct Checked {
     pub unreadable: u64,
 }
 
-impl Checked {
+impl CheckResult {
     /// Keys that are not what they should be.
-    pub fn wrong(&self) -> u64 {
+    pub fn mismatches(&self) -> u64 {
         self.absent + self.different + self.unreadable
     }
 }
 
 /// Reads every key and compares.
-pub async fn check(client: &Client, pairs: &[Pair]) -> anyhow::Result<Checked> {
-    let mut checked = Checked::default();
+pub async fn check(client: &Client, pairs: &[Pair]) -> anyhow::Result<CheckResult> {
+    let mut checked = CheckResult::default();
     let chunks = pairs.chunks(CHECK_BATCH).map(<[Pair]>::to_vec);
     // A few calls at the same time, in order.
-    let mut under_way = std::collections::VecDeque::new();
+    let mut in_flight = std::collections::VecDeque::new();
     for chunk in chunks {
         let client = client.clone();
-        under_way.push_back(tokio::spawn(async move { check_chunk(&client, chunk).await }));
-        if under_way.len() == CALLERS
-            && let Some(oldest) = under_way.pop_front()
+        in_flight.push_back(tokio::spawn(async move { check_chunk(&client, chunk).await }));
+        if in_flight.len() == CALLERS
+            && let Some(oldest) = in_flight.pop_front()
         {
             checked.add(oldest.await.context("a reader ended by a panic")?);
         }
     }
-    for chunk in under_way {
+    for chunk in in_flight {
         checked.add(chunk.await.context("a reader ended by a panic")?);
     }
     Ok(checked)
 }
 
-async fn check_chunk(client: &Client, pairs: Vec<Pair>) -> Checked {
-    let mut checked = Checked::default();
-    let answers = client.get_many(pairs.iter().map(|(key, _)| key)).await;
-    for ((_, value), answer) in pairs.iter().zip(&answers) {
-        match answer {
-            Ok(Some(found)) if found.value() == value.as_ref() => checked.right += 1,
+async fn check_chunk(client: &Client, pairs: Vec<Pair>) -> CheckResult {
+    let mut checked = CheckResult::default();
+    let replies = client.get_many(pairs.iter().map(|(key, _)| key)).await;
+    for ((_, value), reply) in pairs.iter().zip(&replies) {
+        match reply {
+            Ok(Some(found)) if found.value() == value.as_ref() => checked.matching += 1,
             Ok(Some(_)) => checked.different += 1,
             Ok(None) => checked.absent += 1,
             Err(_) => checked.unreadable += 1,
         }
     }
-    checked.unreadable += pairs.len() as u64 - (checked.right + checked.wrong());
+    checked.unreadable += pairs.len() as u64 - (checked.matching + checked.mismatches());
     checked
 }
 
-impl Checked {
-    fn add(&mut self, other: Checked) {
-        self.right += other.right;
+impl CheckResult {
+    fn add(&mut self, other: CheckResult) {
+        self.matching += other.matching;
         self.absent += other.absent;
         self.different += other.different;
         self.unreadable += other.unreadable;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Args;
 use ringkv_storage::disk::files::Root;
-use ringkv_storage::disk::plain::PlainDisk;
+use ringkv_storage::disk::plain::PosixDisk;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
 use serde::Deserialize;
@@ -28,20 +28,20 @@ pub struct StoreArgs {
     #[arg(long, value_name = "N")]
     store: Option<u16>,
     /// Incarnation of the data directory, 16 hex digits, where it has no `identity` to tell it.
-    #[arg(long, value_name = "HEX", value_parser = incarnation)]
-    incarnation: Option<u64>,
+    #[arg(long, value_name = "HEX", value_parser = parse_incarnation)]
+    parse_incarnation: Option<u64>,
 }
 
 /// The directory of one store. As long as this lives, no node opens its data directory.
-pub struct StorePlace {
+pub struct StoreDir {
     /// As it was named.
     pub path: PathBuf,
     /// The store.
     pub id: StoreId,
     /// What its log is sealed with.
-    pub log_identity: [u8; 16],
+    pub wal_identity: [u8; 16],
     /// Every store of the data directory has had a log.
-    pub made: bool,
+    pub initialized: bool,
     _lock: Option<File>,
 }
 
@@ -49,7 +49,7 @@ pub struct StorePlace {
 #[derive(Deserialize)]
 struct Identity {
     node: u32,
-    incarnation: String,
+    parse_incarnation: String,
     made: bool,
 }
 
@@ -61,68 +61,77 @@ struct VersionOnly {
 
 /// What a data directory is held for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Hold {
+pub enum LockMode {
     /// Others may look, too.
-    ToLook,
+    Shared,
     /// Nobody else has it.
-    ToChange,
+    Exclusive,
 }
 
 impl StoreArgs {
     /// The store in this directory of a whole data directory.
-    pub fn of(path: PathBuf) -> StoreArgs {
-        StoreArgs { path, node: None, store: None, incarnation: None }
+    pub fn from_path(path: PathBuf) -> StoreArgs {
+        StoreArgs { path, node: None, store: None, parse_incarnation: None }
     }
 }
 
-impl StorePlace {
+impl StoreDir {
     /// Finds the store that the arguments name.
-    pub fn find(args: &StoreArgs, hold_it: Hold) -> anyhow::Result<StorePlace> {
+    pub fn find(args: &StoreArgs, mode: LockMode) -> anyhow::Result<StoreDir> {
         let path = args.path.clone();
-        let real = path.canonicalize().with_context(|| path.display().to_string())?;
-        if real.join("identity").exists() {
+        let canonical = path.canonicalize().with_context(|| path.display().to_string())?;
+        if canonical.join("identity").exists() {
             bail!("{} is a data directory: name one of its stores, for instance store-0000", path.display());
         }
-        let data = real.parent().context("the root of the file system is no store")?;
-        let lock = hold(data, hold_it)?;
-        let identity = identity(data)?;
-        let said = |what: &str| {
+        let data = canonical.parent().context("the root of the file system is no store")?;
+        let lock = lock_data_dir(data, mode)?;
+        let identity = read_identity(data)?;
+        let missing = |field: &str| {
             format!(
-                "whose log is it? {} has no identity file: give --node, --store and --incarnation ({what})",
+                "whose log is it? {} has no identity file: give --node, --store and --incarnation ({field})",
                 data.display()
             )
         };
-        let node = args.node.or(identity.as_ref().map(|identity| identity.node)).with_context(|| said("the node"))?;
-        let named = real.file_name().and_then(|name| name.to_str()?.strip_prefix("store-")?.parse().ok());
-        let store = args.store.or(named).with_context(|| format!("{}: which store? give --store", path.display()))?;
-        let told = identity.as_ref().map(|identity| incarnation(&identity.incarnation));
-        let told =
-            told.transpose().map_err(|e| anyhow::anyhow!("{}: incarnation: {e}", data.join("identity").display()))?;
-        let incarnation = args.incarnation.or(told).with_context(|| said("the incarnation"))?;
+        let node =
+            args.node.or(identity.as_ref().map(|identity| identity.node)).with_context(|| missing("the node"))?;
+        let from_name = canonical.file_name().and_then(|name| name.to_str()?.strip_prefix("store-")?.parse().ok());
+        let store =
+            args.store.or(from_name).with_context(|| format!("{}: which store? give --store", path.display()))?;
+        let recorded = identity.as_ref().map(|identity| parse_incarnation(&identity.parse_incarnation));
+        let recorded = recorded
+            .transpose()
+            .map_err(|e| anyhow::anyhow!("{}: incarnation: {e}", data.join("identity").display()))?;
+        let incarnation = args.parse_incarnation.or(recorded).with_context(|| missing("the incarnation"))?;
         let id = StoreId::new(node, store);
-        let log_identity = store_identity(id, Incarnation(incarnation));
-        Ok(StorePlace { path, id, log_identity, made: identity.is_some_and(|identity| identity.made), _lock: lock })
+        let wal_identity = store_identity(id, Incarnation(incarnation));
+        Ok(StoreDir {
+            path,
+            id,
+            wal_identity,
+            initialized: identity.is_some_and(|identity| identity.made),
+            _lock: lock,
+        })
     }
 
     /// Its files, which cannot be changed through this.
-    pub fn disk(&self) -> anyhow::Result<PlainDisk> {
-        Ok(PlainDisk::over(Root::read_only(&self.path)?)?)
+    pub fn disk(&self) -> anyhow::Result<PosixDisk> {
+        Ok(PosixDisk::with_root(Root::read_only(&self.path)?)?)
     }
 }
 
 /// Keeps a node from opening the data directory. Fails when one has it. A directory without a lock file gets none: a
 /// node makes it before anything else, so this is a copy, to look at only.
-pub fn hold(data: &Path, what_for: Hold) -> anyhow::Result<Option<File>> {
+pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>> {
     let path = data.join("LOCK");
     let mut file = match File::open(&path) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound && what_for == Hold::ToLook => return Ok(None),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound && mode == LockMode::Shared => return Ok(None),
         file => file.with_context(|| path.display().to_string())?,
     };
-    let how = match what_for {
-        Hold::ToLook => rustix::fs::FlockOperation::NonBlockingLockShared,
-        Hold::ToChange => rustix::fs::FlockOperation::NonBlockingLockExclusive,
+    let operation = match mode {
+        LockMode::Shared => rustix::fs::FlockOperation::NonBlockingLockShared,
+        LockMode::Exclusive => rustix::fs::FlockOperation::NonBlockingLockExclusive,
     };
-    match rustix::fs::flock(&file, how) {
+    match rustix::fs::flock(&file, operation) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut holder = String::new();
@@ -133,7 +142,7 @@ pub fn hold(data: &Path, what_for: Hold) -> anyhow::Result<Option<File>> {
     }
 }
 
-fn identity(data: &Path) -> anyhow::Result<Option<Identity>> {
+fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
     let path = data.join("identity");
     let text = match std::fs::read_to_string(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -147,7 +156,7 @@ fn identity(data: &Path) -> anyhow::Result<Option<Identity>> {
     toml::from_str(&text).map(Some).with_context(|| path.display().to_string())
 }
 
-fn incarnation(digits: &str) -> Result<u64, String> {
+fn parse_incarnation(digits: &str) -> Result<u64, String> {
     match u64::from_str_radix(digits, 16) {
         Ok(number) if digits.len() == 16 && number != 0 => Ok(number),
         _ => Err(format!("{digits:?} is not 16 hex digits, not all zero")),

@@ -26,10 +26,10 @@ use anyhow::bail;
 use clap::Args;
 use serde_json::json;
 
-use super::Damage;
-use super::place::{Hold, StoreArgs, StorePlace};
-use super::tables::of_store;
-use assess::{Assessed, Fate};
+use super::Corruption;
+use super::place::{LockMode, StoreArgs, StoreDir};
+use super::tables::list_store_tables;
+use assess::{TableHealth, TreeAssessment};
 
 /// Which store, and whether to do it.
 #[derive(Debug, Args)]
@@ -47,64 +47,69 @@ pub struct RepairArgs {
 
 /// `kvctl repair`. Exit code 4: something is damaged, and still is.
 pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
-    let hold = if args.accept_loss { Hold::ToChange } else { Hold::ToLook };
-    let place = StorePlace::find(&StoreArgs::of(args.store.clone()), hold)?;
-    let trees = assess(&place).await?;
-    let tell = |line: serde_json::Value, words: String| {
-        if args.json { crate::mention(line) } else { crate::mention(words) }
+    let mode = if args.accept_loss { LockMode::Exclusive } else { LockMode::Shared };
+    let dir = StoreDir::find(&StoreArgs::from_path(args.store.clone()), mode)?;
+    let trees = assess(&dir).await?;
+    let print = |line: serde_json::Value, text: String| {
+        if args.json { crate::print_best_effort(line) } else { crate::print_best_effort(text) }
     };
-    let damaged: Vec<Assessed> = trees.into_iter().filter(|tree| !tree.is_sound()).collect();
-    for tree in &damaged {
-        tree.tell(args.json);
+    let corrupt: Vec<TreeAssessment> = trees.into_iter().filter(|tree| !tree.is_intact()).collect();
+    for tree in &corrupt {
+        tree.print(args.json);
     }
-    if damaged.is_empty() {
-        tell(json!({ "kind": "sound" }), "no tree is damaged".to_owned());
+    if corrupt.is_empty() {
+        print(json!({ "kind": "sound" }), "no tree is damaged".to_owned());
         return Ok(ExitCode::SUCCESS);
     }
-    let wanted: Vec<&Assessed> = damaged.iter().filter(|tree| tree.refusal.is_none()).collect();
+    let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
     if !args.accept_loss {
-        if !args.json && !wanted.is_empty() {
-            let again = format!("kvctl repair --store {} --accept-loss", place.path.display());
-            crate::mention(format_args!("nothing was changed; to give up what is lost and keep the rest: {again}"));
+        if !args.json && !repairable.is_empty() {
+            let command = format!("kvctl repair --store {} --accept-loss", dir.path.display());
+            crate::print_best_effort(format_args!(
+                "nothing was changed; to give up what is lost and keep the rest: {command}"
+            ));
         }
-        return Ok(Damage::code());
+        return Ok(Corruption::exit_code());
     }
-    if !wanted.is_empty() {
-        rewrite::rewrite(&place, &wanted).await?;
+    if !repairable.is_empty() {
+        rewrite::rewrite(&dir, &repairable).await?;
     }
-    let after = assess(&place).await?;
-    for tree in wanted {
+    let after = assess(&dir).await?;
+    for tree in repairable {
         let now = after.iter().find(|now| now.shard == tree.shard);
-        if !now.is_some_and(Assessed::is_sound) {
+        if !now.is_some_and(TreeAssessment::is_intact) {
             bail!("{}: still damaged after it was rewritten; the old files are in lost+found", tree.shard);
         }
         let (shard, lost) = (tree.shard.to_string(), tree.records_lost());
         let line = json!({ "kind": "repaired", "tree": shard, "records_lost": lost });
-        tell(line, format!("REPAIRED tree {shard}: {}; the damaged files are in lost+found", assess::records(lost)));
+        print(
+            line,
+            format!("REPAIRED tree {shard}: {}; the damaged files are in lost+found", assess::describe_loss(lost)),
+        );
     }
-    Ok(if after.iter().all(Assessed::is_sound) { ExitCode::SUCCESS } else { Damage::code() })
+    Ok(if after.iter().all(TreeAssessment::is_intact) { ExitCode::SUCCESS } else { Corruption::exit_code() })
 }
 
 /// Every tree with what is wrong with it.
-async fn assess(place: &StorePlace) -> anyhow::Result<Vec<Assessed>> {
-    let found = of_store(&place.path).await?;
-    if let Some(error) = found.error {
+async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
+    let listing = list_store_tables(&dir.path).await?;
+    if let Some(error) = listing.error {
         bail!("{error}; without its manifest nobody knows what the tables mean: not repaired");
     }
-    let mut trees: Vec<Assessed> = Vec::new();
-    for file in found.files {
-        let Some(shard) = file.named().map(|named| named.shard) else { continue };
+    let mut trees: Vec<TreeAssessment> = Vec::new();
+    for file in listing.files {
+        let Some(shard) = file.listed().map(|listed| listed.shard) else { continue };
         if trees.last().is_none_or(|tree| tree.shard != shard) {
-            let at = found.trees.get(&shard).cloned().unwrap_or_default();
-            trees.push(Assessed { shard, at, tables: Vec::new(), refusal: None });
+            let flush_point = listing.trees.get(&shard).cloned().unwrap_or_default();
+            trees.push(TreeAssessment { shard, flush_point, tables: Vec::new(), refusal: None });
         }
-        let fate = Fate::of(&file).await?;
+        let health = TableHealth::assess(&file).await?;
         if let Some(tree) = trees.last_mut() {
-            tree.tables.push((file, fate));
+            tree.tables.push((file, health));
         }
     }
     for tree in &mut trees {
-        tree.refusal = tree.why_not(place.id).await;
+        tree.refusal = tree.refusal_reason(dir.id).await;
     }
     Ok(trees)
 }

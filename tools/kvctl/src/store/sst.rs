@@ -10,9 +10,9 @@ use comfy_table::{Table, TableStyle};
 use ringkv_storage::error::StorageError;
 use serde_json::json;
 
-use super::Damage;
-use super::place::{self, Hold};
-use super::tables::{Opened, Record, StoreTables, TableFile, lone, of_store, shown};
+use super::Corruption;
+use super::place::{self, LockMode};
+use super::tables::{OpenTable, Record, StoreTables, TableFile, display_key, list_store_tables, standalone_table};
 
 /// What to do with tables. None of it changes a file. Exit code 4: one of them, or a manifest, is damaged.
 #[derive(Debug, Subcommand)]
@@ -50,7 +50,7 @@ pub struct SstArgs {
 struct Tables {
     files: Vec<TableFile>,
     /// What is wrong with the manifests.
-    damage: Vec<Damage>,
+    corruptions: Vec<Corruption>,
     _locks: Vec<File>,
 }
 
@@ -65,52 +65,53 @@ pub async fn run(command: SstCommand) -> anyhow::Result<ExitCode> {
 
 impl Tables {
     async fn find(args: &SstArgs) -> anyhow::Result<Tables> {
-        let mut tables = Tables { files: Vec::new(), damage: Vec::new(), _locks: Vec::new() };
+        let mut tables = Tables { files: Vec::new(), corruptions: Vec::new(), _locks: Vec::new() };
         for path in &args.paths {
-            let real = path.canonicalize().with_context(|| path.display().to_string())?;
-            if real.is_file() {
-                tables.files.push(lone(path)?);
+            let canonical = path.canonicalize().with_context(|| path.display().to_string())?;
+            if canonical.is_file() {
+                tables.files.push(standalone_table(path)?);
                 continue;
             }
-            let (data, stores) = match real.join("identity").exists() {
-                true => (real.as_path(), stores_in(path)?),
-                false => (real.parent().context("the root of the file system is no store")?, vec![path.clone()]),
+            let (data, stores) = match canonical.join("identity").exists() {
+                true => (canonical.as_path(), stores_in(path)?),
+                false => (canonical.parent().context("the root of the file system is no store")?, vec![path.clone()]),
             };
-            tables._locks.extend(place::hold(data, Hold::ToLook)?);
+            tables._locks.extend(place::lock_data_dir(data, LockMode::Shared)?);
             for store in stores {
                 if !store.join("tables").is_dir() {
                     bail!("{}: no table, no store with tables, no data directory", store.display());
                 }
-                let StoreTables { files, error, .. } = of_store(&store).await?;
+                let StoreTables { files, error, .. } = list_store_tables(&store).await?;
                 tables.files.extend(files);
-                tables.damage.extend(error.map(|error| Damage::of(&store, error)).transpose()?);
+                tables.corruptions.extend(error.map(|error| Corruption::from_error(&store, error)).transpose()?);
             }
         }
         Ok(tables)
     }
 
     /// Opens one; what is wrong with it is kept.
-    async fn open(&mut self, at: usize) -> anyhow::Result<Option<Opened>> {
-        let opened = self.files[at].open().await;
-        Ok(match opened {
-            Ok(opened) => {
+    async fn open(&mut self, at: usize) -> anyhow::Result<Option<OpenTable>> {
+        let table = self.files[at].open().await;
+        Ok(match table {
+            Ok(table) => {
                 let root = &self.files[at].root;
-                self.damage.extend(opened.wear().map(|error| Damage::of(root, error)).transpose()?);
-                Some(opened)
+                self.corruptions
+                    .extend(table.metadata_error().map(|error| Corruption::from_error(root, error)).transpose()?);
+                Some(table)
             }
             Err(error) => {
-                self.damage.push(of_table(&self.files[at], error)?);
+                self.corruptions.push(table_corruption(&self.files[at], error)?);
                 None
             }
         })
     }
 
     /// Tells what was found wrong, and the exit code.
-    fn end(&self, json: bool) -> ExitCode {
-        for damage in &self.damage {
-            if json { crate::say(damage.json()) } else { crate::say(damage) }
+    fn finish(&self, json: bool) -> ExitCode {
+        for corruption in &self.corruptions {
+            if json { crate::print_or_exit(corruption.to_json()) } else { crate::print_or_exit(corruption) }
         }
-        if self.damage.is_empty() { ExitCode::SUCCESS } else { Damage::code() }
+        if self.corruptions.is_empty() { ExitCode::SUCCESS } else { Corruption::exit_code() }
     }
 }
 
@@ -145,82 +146,83 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         ("greatest", "greatest key"),
     ];
     let mut tables = Tables::find(args).await?;
-    let mut shown = Table::new();
+    let mut output = Table::new();
     let header = ["file"].into_iter().chain(columns.map(|(_, title)| title));
-    shown.load_style(TableStyle::new()).set_header(header);
+    output.load_style(TableStyle::new()).set_header(header);
     for at in 0..tables.files.len() {
-        let Some(opened) = tables.open(at).await? else { continue };
+        let Some(table) = tables.open(at).await? else { continue };
         let file = &tables.files[at];
-        let mut stats = opened.stats();
+        let mut stats = table.stats();
         stats["kind"] = json!("table");
-        stats["file"] = json!(file.shown());
-        stats["tree"] = json!(file.named().map(|named| named.shard.to_string()));
-        stats["level"] = json!(file.named().map(|named| named.entry.level));
-        stats["run"] = json!(file.named().map(|named| named.entry.run));
-        stats["newer"] = json!(file.named().map(|named| named.newer));
-        let (stored, unread) = opened.stored().await;
+        stats["file"] = json!(file.display_path());
+        stats["tree"] = json!(file.listed().map(|named| named.shard.to_string()));
+        stats["level"] = json!(file.listed().map(|named| named.entry.level));
+        stats["run"] = json!(file.listed().map(|named| named.entry.run));
+        stats["newer"] = json!(file.listed().map(|named| named.newer_runs));
+        let (stored, unreadable) = table.compression_counts().await;
         stats["stored"] = json!(stored);
-        for (number, error) in unread {
-            tables.damage.push(of_block(file, &opened, number, error)?);
+        for (number, error) in unreadable {
+            tables.corruptions.push(block_corruption(file, &table, number, error)?);
         }
         if args.json {
-            crate::say(stats);
+            crate::print_or_exit(stats);
             continue;
         }
-        let short = Path::new(&file.shown()).file_name().map(|name| name.to_string_lossy().into_owned());
+        let short = Path::new(&file.display_path()).file_name().map(|name| name.to_string_lossy().into_owned());
         let cells = columns.map(|(name, _)| match name {
             "stored" => stored.to_string(),
-            name => super::plain(&stats[name]),
+            name => super::unquoted(&stats[name]),
         });
-        shown.add_row(short.into_iter().chain(cells));
+        output.add_row(short.into_iter().chain(cells));
     }
     if !args.json {
-        crate::say(shown);
+        crate::print_or_exit(output);
     }
-    Ok(tables.end(args.json))
+    Ok(tables.finish(args.json))
 }
 
 async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCode> {
-    let (mut tables, mut left) = (Tables::find(args).await?, limit);
+    let (mut tables, mut remaining) = (Tables::find(args).await?, limit);
     for at in 0..tables.files.len() {
-        if left == 0 {
+        if remaining == 0 {
             break;
         }
-        let Some(opened) = tables.open(at).await? else { continue };
-        let (file, mut blocks) = (tables.files[at].shown(), opened.blocks());
+        let Some(table) = tables.open(at).await? else { continue };
+        let (file, mut blocks) = (tables.files[at].display_path(), table.blocks());
         if !args.json {
-            crate::say(format_args!("{file}"));
+            crate::print_or_exit(format_args!("{file}"));
         }
-        while let Some((number, records)) = blocks.next().await.filter(|_| left > 0) {
+        while let Some((number, records)) = blocks.next().await.filter(|_| remaining > 0) {
             match records {
                 Ok(records) => {
-                    let wanted = records.iter().take(usize::try_from(left).unwrap_or(usize::MAX));
-                    left -= wanted.len() as u64;
-                    wanted.for_each(|record| crate::say(line(record, &file, values, args.json)));
+                    let wanted = records.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX));
+                    remaining -= wanted.len() as u64;
+                    wanted.for_each(|record| crate::print_or_exit(format_record(record, &file, values, args.json)));
                 }
-                Err(error) => tables.damage.push(of_block(&tables.files[at], &opened, number, error)?),
+                Err(error) => tables.corruptions.push(block_corruption(&tables.files[at], &table, number, error)?),
             }
         }
     }
-    Ok(tables.end(args.json))
+    Ok(tables.finish(args.json))
 }
 
-fn line(record: &Record, file: &str, values: bool, as_json: bool) -> String {
-    let (key, Record { version, value, .. }) = (shown(record.tree_key()), record);
+fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> String {
+    let (key, Record { version, value, .. }) = (display_key(record.tree_key()), record);
     let (kind, bytes) = (if value.is_some() { "value" } else { "tombstone" }, value.as_ref().map_or(0, |v| v.len()));
     let content = value.as_ref().filter(|_| values).map(|value| value.escape_ascii().to_string());
     if as_json {
-        let mut told = json!({ "kind": kind, "file": file, "key": key, "version": version, "value_bytes": bytes });
-        if record.stored().expires() {
-            told["expiry_ms"] = json!(record.expiry_ms);
+        let mut object = json!({ "kind": kind, "file": file, "key": key, "version": version, "value_bytes": bytes });
+        if record.as_sst_record().expires() {
+            object["expiry_ms"] = json!(record.expiry_ms);
         }
         if let Some(content) = content {
-            told["value"] = json!(content);
+            object["value"] = json!(content);
         }
-        return told.to_string();
+        return object.to_string();
     }
     let content = content.map_or_else(String::new, |content| format!("  {content}"));
-    let until = if record.stored().expires() { format!("  until {} ms", record.expiry_ms) } else { String::new() };
+    let until =
+        if record.as_sst_record().expires() { format!("  until {} ms", record.expiry_ms) } else { String::new() };
     format!("{version:>12} {kind:<9} {bytes:>8}  {key}{until}{content}")
 }
 
@@ -228,44 +230,49 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
     let mut tables = Tables::find(args).await?;
     let mut entries = 0;
     for at in 0..tables.files.len() {
-        let Some(opened) = tables.open(at).await? else { continue };
-        entries += opened.held().0;
-        let Err(first) = opened.verify().await else { continue };
-        let found = of_blocks(&tables.files[at], &opened).await?;
+        let Some(table) = tables.open(at).await? else { continue };
+        entries += table.entries_and_versions().0;
+        let Err(first) = table.verify().await else { continue };
+        let corrupt = corrupt_blocks(&tables.files[at], &table).await?;
         // Sound blocks that do not fit together.
-        let whole = (found.is_empty() && opened.wear().is_none())
-            .then(|| Damage::of(&tables.files[at].root, first))
+        let table_level = (corrupt.is_empty() && table.metadata_error().is_none())
+            .then(|| Corruption::from_error(&tables.files[at].root, first))
             .transpose()?;
-        tables.damage.extend(found.into_iter().map(|(_, damage)| damage).chain(whole));
+        tables.corruptions.extend(corrupt.into_iter().map(|(_, corruption)| corruption).chain(table_level));
     }
-    let (count, found) = (tables.files.len(), tables.damage.len());
+    let (count, corrupt) = (tables.files.len(), tables.corruptions.len());
     if args.json {
-        crate::say(json!({ "kind": "verified", "tables": count, "entries": entries, "damages": found }));
+        crate::print_or_exit(json!({ "kind": "verified", "tables": count, "entries": entries, "damages": corrupt }));
     } else {
-        crate::say(format_args!("{count} tables, {entries} entries, {found} damages"));
+        crate::print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} damages"));
     }
-    Ok(tables.end(args.json))
+    Ok(tables.finish(args.json))
 }
 
 /// Damage to a table that does not open, with the keys that the manifest says it has.
-pub(super) fn of_table(file: &TableFile, error: StorageError) -> anyhow::Result<Damage> {
-    let damage = Damage::of(&file.root, error)?;
-    Ok(Damage { keys: file.range(), ..damage })
+pub(super) fn table_corruption(file: &TableFile, error: StorageError) -> anyhow::Result<Corruption> {
+    let corruption = Corruption::from_error(&file.root, error)?;
+    Ok(Corruption { key_range: file.key_range(), ..corruption })
 }
 
 /// The blocks of a table that cannot be read, by number.
-pub(super) async fn of_blocks(file: &TableFile, opened: &Opened) -> anyhow::Result<Vec<(usize, Damage)>> {
-    let (mut found, mut blocks) = (Vec::new(), opened.blocks());
+pub(super) async fn corrupt_blocks(file: &TableFile, table: &OpenTable) -> anyhow::Result<Vec<(usize, Corruption)>> {
+    let (mut corrupt, mut blocks) = (Vec::new(), table.blocks());
     while let Some((number, records)) = blocks.next().await {
         if let Err(error) = records {
-            found.push((number, of_block(file, opened, number, error)?));
+            corrupt.push((number, block_corruption(file, table, number, error)?));
         }
     }
-    Ok(found)
+    Ok(corrupt)
 }
 
 /// Damage to one block, with the keys that stood in it.
-fn of_block(file: &TableFile, opened: &Opened, number: usize, error: StorageError) -> anyhow::Result<Damage> {
-    let damage = Damage::of(&file.root, error)?;
-    Ok(Damage { keys: Some(opened.range_of(number)), ..damage })
+fn block_corruption(
+    file: &TableFile,
+    table: &OpenTable,
+    number: usize,
+    error: StorageError,
+) -> anyhow::Result<Corruption> {
+    let corruption = Corruption::from_error(&file.root, error)?;
+    Ok(Corruption { key_range: Some(table.block_key_range(number)), ..corruption })
 }

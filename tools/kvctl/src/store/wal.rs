@@ -9,16 +9,16 @@ use comfy_table::{Table, TableStyle};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::RecoveredShard;
-use ringkv_storage::wal::inspect::{Inspected, Standing, inspect, segment_name};
+use ringkv_storage::wal::inspect::{Inspection, LocatedRecord, inspect, segment_name};
 use ringkv_wire::ids::ShardId;
 use serde_json::{Value, json};
 
-use super::place::{Hold, StoreArgs, StorePlace};
-use super::{Damage, plain};
+use super::place::{LockMode, StoreArgs, StoreDir};
+use super::{Corruption, unquoted};
 use row::Row;
 
 /// The log's directory in a store's.
-const LOG: &str = "log";
+const WAL_DIR: &str = "log";
 
 /// What to do with a log. None of it changes the directory. Exit code 4: the log is damaged.
 #[derive(Debug, Subcommand)]
@@ -28,8 +28,8 @@ pub enum WalCommand {
         #[command(flatten)]
         store: StoreArgs,
         /// Only records of this shard: `s1.7`, or its number.
-        #[arg(long, value_parser = shard)]
-        shard: Option<ShardId>,
+        #[arg(long, value_parser = parse_shard)]
+        parse_shard: Option<ShardId>,
         /// Leaves out entries below this index.
         #[arg(long, default_value_t = 0, value_name = "INDEX")]
         from: u64,
@@ -53,108 +53,113 @@ pub enum WalCommand {
 /// `kvctl wal`.
 pub async fn run(command: WalCommand) -> anyhow::Result<ExitCode> {
     match command {
-        WalCommand::Dump { store, shard, from, limit, json } => dump(&store, shard, from, limit, json).await,
+        WalCommand::Dump { store, parse_shard, from, limit, json } => {
+            dump(&store, parse_shard, from, limit, json).await
+        }
         WalCommand::Verify { store, json } => verify(&store, json).await,
     }
 }
 
 async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, json: bool) -> anyhow::Result<ExitCode> {
-    let place = StorePlace::find(args, Hold::ToLook)?;
-    let mut left = limit;
+    let dir = StoreDir::find(args, LockMode::Shared)?;
+    let mut remaining = limit;
     if !json {
-        crate::say(Row::header());
+        crate::print_or_exit(Row::header());
     }
-    let print = |standing: Standing<'_>| {
-        if left == 0 || !row::is_wanted(standing.record, shard, from) {
+    let print = |located: LocatedRecord<'_>| {
+        if remaining == 0 || !row::matches_filter(located.record, shard, from) {
             return;
         }
-        left -= 1;
-        let row = Row::of(standing);
-        if json { crate::say(row.json()) } else { crate::say(row) }
+        remaining -= 1;
+        let row = Row::from_record(located);
+        if json { crate::print_or_exit(row.to_json()) } else { crate::print_or_exit(row) }
     };
-    match read(&place, print).await? {
-        Ok(found) => {
-            if let Some(tail) = tail(&found) {
-                if json { crate::say(tail) } else { eprintln!("kvctl: {}", tail_in_words(&found)) }
+    match read(&dir, print).await? {
+        Ok(inspected) => {
+            if let Some(tail) = tail_json(&inspected) {
+                if json { crate::print_or_exit(tail) } else { eprintln!("kvctl: {}", describe_tail(&inspected)) }
             }
             Ok(ExitCode::SUCCESS)
         }
-        Err(damage) => {
+        Err(corruption) => {
             if json {
-                crate::say(damage.json())
+                crate::print_or_exit(corruption.to_json())
             } else {
-                eprintln!("kvctl: {damage}")
+                eprintln!("kvctl: {corruption}")
             }
-            Ok(Damage::code())
+            Ok(Corruption::exit_code())
         }
     }
 }
 
 async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
-    let place = StorePlace::find(args, Hold::ToLook)?;
+    let dir = StoreDir::find(args, LockMode::Shared)?;
     let (mut batch, mut records) = (None, 0_u64);
-    let count = |standing: Standing<'_>| {
-        batch = Some(standing.at);
+    let count = |located: LocatedRecord<'_>| {
+        batch = Some(located.start);
         records += 1;
     };
-    let found = match read(&place, count).await? {
-        Ok(found) => found,
-        Err(damage) => {
-            let behind = batch.map(|at| (at.number, segment_name(at.segment), at.offset));
-            match (json, behind) {
-                (true, _) => crate::say(damage.json()),
-                (false, None) => crate::say(&damage),
-                (false, Some((number, segment, offset))) => crate::say(format_args!(
-                    "{damage}\nsound before it: {records} records, the last in batch {number}, which begins at offset \
+    let inspected = match read(&dir, count).await? {
+        Ok(inspected) => inspected,
+        Err(corruption) => {
+            let last_valid = batch.map(|at| (at.number, segment_name(at.segment), at.offset));
+            match (json, last_valid) {
+                (true, _) => crate::print_or_exit(corruption.to_json()),
+                (false, None) => crate::print_or_exit(&corruption),
+                (false, Some((number, segment, offset))) => crate::print_or_exit(format_args!(
+                    "{corruption}\nsound before it: {records} records, the last in batch {number}, which begins at offset \
                      {offset} of {segment}"
                 )),
             }
-            return Ok(Damage::code());
+            return Ok(Corruption::exit_code());
         }
     };
     if json {
-        crate::say(summary(&place, &found));
-        found.recovered.shards.iter().for_each(|shard| crate::say(shard_json(shard)));
-        tail(&found).into_iter().for_each(crate::say);
+        crate::print_or_exit(summary_json(&dir, &inspected));
+        inspected.recovered.shards.iter().for_each(|shard| crate::print_or_exit(shard_json(shard)));
+        tail_json(&inspected).into_iter().for_each(crate::print_or_exit);
     } else {
-        crate::say(in_words(&place, &found));
-        crate::say(shards_table(&found.recovered.shards));
-        crate::say("sound");
+        crate::print_or_exit(describe_wal(&dir, &inspected));
+        crate::print_or_exit(shards_table(&inspected.recovered.shards));
+        crate::print_or_exit("sound");
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Walks the log: what it holds, or the damage that a recovery would stop at.
-async fn read(place: &StorePlace, heard: impl FnMut(Standing<'_>)) -> anyhow::Result<Result<Inspected, Damage>> {
-    let disk = place.disk()?;
+async fn read(
+    dir: &StoreDir,
+    on_record: impl FnMut(LocatedRecord<'_>),
+) -> anyhow::Result<Result<Inspection, Corruption>> {
+    let disk = dir.disk()?;
     // A store whose node has made all logs and that has none lost it.
-    let lost = |got: &str| StorageError::Damaged {
-        path: LOG.to_owned(),
+    let lost = |got: &str| StorageError::Corruption {
+        path: WAL_DIR.to_owned(),
         offset: 0,
         expected: "the log that this store had".to_owned(),
         got: got.to_owned(),
     };
-    if place.made && !disk.list("").await?.iter().any(|name| name == LOG) {
-        return Ok(Err(Damage::of(&place.path, lost("no directory"))?));
+    if dir.initialized && !disk.list("").await?.iter().any(|name| name == WAL_DIR) {
+        return Ok(Err(Corruption::from_error(&dir.path, lost("no directory"))?));
     }
-    match inspect(&disk, LOG, place.log_identity, heard).await {
-        Ok(found) if place.made && found.segments.is_empty() => {
-            Ok(Err(Damage::of(&place.path, lost("no segment with a complete head"))?))
+    match inspect(&disk, WAL_DIR, dir.wal_identity, on_record).await {
+        Ok(inspected) if dir.initialized && inspected.segments.is_empty() => {
+            Ok(Err(Corruption::from_error(&dir.path, lost("no segment with a complete head"))?))
         }
-        Ok(found) => Ok(Ok(found)),
-        Err(error) => Ok(Err(Damage::of(&place.path, error)?)),
+        Ok(inspected) => Ok(Ok(inspected)),
+        Err(error) => Ok(Err(Corruption::from_error(&dir.path, error)?)),
     }
 }
 
 /// Where an unfinished tail begins.
-fn tail(found: &Inspected) -> Option<Value> {
-    let (segment, sector) = found.recovered.report.cut?;
-    let file = format!("{LOG}/{}", segment_name(segment));
+fn tail_json(inspected: &Inspection) -> Option<Value> {
+    let (segment, sector) = inspected.recovered.report.truncated_at?;
+    let file = format!("{WAL_DIR}/{}", segment_name(segment));
     Some(json!({ "kind": "tail", "file": file, "segment": segment, "sector": sector, "offset": sector * 512 }))
 }
 
-fn tail_in_words(found: &Inspected) -> String {
-    match found.recovered.report.cut {
+fn describe_tail(inspected: &Inspection) -> String {
+    match inspected.recovered.report.truncated_at {
         None => "no unfinished tail".to_owned(),
         Some((segment, sector)) => {
             let (file, offset) = (segment_name(segment), sector * 512);
@@ -163,31 +168,31 @@ fn tail_in_words(found: &Inspected) -> String {
     }
 }
 
-fn summary(place: &StorePlace, found: &Inspected) -> Value {
-    let report = &found.recovered.report;
+fn summary_json(dir: &StoreDir, inspected: &Inspection) -> Value {
+    let report = &inspected.recovered.report;
     json!({
-        "kind": "log", "store": place.id.to_string(), "segments": report.segments, "other_files": found.others.len(),
-        "batches": report.batches, "entries": report.entries, "last_batch": found.last, "synced": found.synced,
-        "admitted": found.recovered.admitted, "peers": found.recovered.peers.len(),
+        "kind": "log", "store": dir.id.to_string(), "segments": report.segments, "other_files": inspected.unused_segments.len(),
+        "batches": report.batches, "entries": report.entries, "last_batch": inspected.last_batch, "synced": inspected.synced_batch,
+        "admitted": inspected.recovered.admitted, "peers": inspected.recovered.peers.len(),
     })
 }
 
-fn in_words(place: &StorePlace, found: &Inspected) -> String {
-    let report = &found.recovered.report;
-    let range = match (found.segments.first(), found.segments.last()) {
+fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
+    let report = &inspected.recovered.report;
+    let range = match (inspected.segments.first(), inspected.segments.last()) {
         (Some(first), Some(last)) => format!("{} to {}", first.sequence, last.sequence),
         _ => "none".to_owned(),
     };
-    let (others, batches, entries) = (found.others.len(), report.batches, report.entries);
+    let (others, batches, entries) = (inspected.unused_segments.len(), report.batches, report.entries);
     [
-        format!("log of {}", place.id),
+        format!("log of {}", dir.id),
         format!("segments  {} ({range}), {others} files that are no part of it", report.segments),
         format!(
             "batches   {batches}, the last is {}, durable by the log's own word up to {}",
-            found.last, found.synced
+            inspected.last_batch, inspected.synced_batch
         ),
         format!("entries   {entries}"),
-        format!("tail      {}", tail_in_words(found)),
+        format!("tail      {}", describe_tail(inspected)),
     ]
     .join("\n")
 }
@@ -196,9 +201,9 @@ fn shard_json(shard: &RecoveredShard) -> Value {
     let RecoveredShard { state, entries } = shard;
     json!({
         "kind": "shard", "shard": state.shard.to_string(), "generation": state.generation.0,
-        "state": row::state(state.state), "term": state.hard.term,
-        "vote": state.hard.vote.map(|vote| vote.to_string()), "floor": state.floor_index,
-        "floor_term": state.floor_term, "flushed": state.flushed_index, "entries": entries.len(),
+        "state": row::state_name(state.state), "term": state.hard.term,
+        "vote": state.hard.vote.map(|vote| vote.to_string()), "floor": state.compacted_index,
+        "floor_term": state.compacted_term, "flushed": state.flushed_index, "entries": entries.len(),
         "first": entries.first().map(|entry| entry.index), "last": entries.last().map(|entry| entry.index),
     })
 }
@@ -208,16 +213,18 @@ fn shards_table(shards: &[RecoveredShard]) -> Table {
     let mut table = Table::new();
     table.load_style(TableStyle::new()).set_header(names);
     for shard in shards.iter().map(shard_json) {
-        table.add_row(names.map(|name| plain(&shard[name])));
+        table.add_row(names.map(|name| unquoted(&shard[name])));
     }
     table
 }
 
-fn shard(text: &str) -> Result<ShardId, String> {
+fn parse_shard(text: &str) -> Result<ShardId, String> {
     let named = text.strip_prefix('s').and_then(|rest| rest.split_once('.'));
     let found = match named {
-        Some((pool, arc)) => pool.parse().ok().zip(arc.parse().ok().filter(|arc| *arc < 1 << 24)),
+        Some((pool, range_index)) => {
+            pool.parse().ok().zip(range_index.parse().ok().filter(|range_index| *range_index < 1 << 24))
+        }
         None => return text.parse().map(ShardId).map_err(|_| format!("{text:?} is no shard")),
     };
-    found.map(|(pool, arc)| ShardId::new(pool, arc)).ok_or_else(|| format!("{text:?} is no shard"))
+    found.map(|(pool, range_index)| ShardId::new(pool, range_index)).ok_or_else(|| format!("{text:?} is no shard"))
 }

@@ -2,7 +2,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::made::{Made, covers, flip, overwrite};
+use crate::made::{Fixture, covers, flip_bit, overwrite};
 
 const STATS: &[&str] = &["sst", "stats"];
 const DUMP: &[&str] = &["sst", "dump"];
@@ -13,17 +13,17 @@ fn keys(records: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn stats_tell_what_the_manifest_and_the_tables_say() {
-    let made = Made::with_tables();
-    let told = made.look(STATS, &["--json"]);
-    assert_eq!(told.code, 0, "{told:?}");
-    let tables = told.of_kind("table");
+fn stats_match_the_manifest_and_the_tables() {
+    let fixture = Fixture::with_tables();
+    let output = fixture.inspect(STATS, &["--json"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    let tables = output.of_kind("table");
     let of = |at: usize| {
         ["tree", "newer", "entries", "tombstones", "version_min", "version_max"].map(|n| tables[at][n].to_string())
     };
     assert_eq!(of(0), ["\"s1.7\"", "0", "101", "1", "1001", "2000"]);
     assert_eq!(of(1), ["\"s1.7\"", "1", "1000", "0", "1", "1000"]);
-    let (older, file) = (&tables[1], &made.tables()[0]);
+    let (older, file) = (&tables[1], &fixture.tables()[0]);
     assert_eq!(older["file"].as_str(), file.to_str());
     assert_eq!((older["least"].as_str(), older["greatest"].as_str()), (Some("1:key 000\\n"), Some("1:key 999\\n")));
     assert_eq!(older["bytes"], fs::metadata(file).unwrap().len());
@@ -33,21 +33,21 @@ fn stats_tell_what_the_manifest_and_the_tables_say() {
     assert!((7.0..20.0).contains(&number("filter_bits_per_key")), "{older}");
 
     // The same file by itself, and all by the data directory.
-    let mut lone = made.look_at(STATS, file, &["--json"]).of_kind("table").remove(0);
+    let mut lone = fixture.inspect_path(STATS, file, &["--json"]).of_kind("table").remove(0);
     for name in ["level", "run", "tree", "newer"] {
         assert_eq!(lone[name], Value::Null);
         lone[name] = older[name].clone();
     }
     assert_eq!(&lone, older);
-    assert_eq!(made.look_at(STATS, made.data(), &["--json"]).objects(), told.objects());
-    assert!(made.look(STATS, &[]).out.contains("key 999"));
+    assert_eq!(fixture.inspect_path(STATS, fixture.data_dir(), &["--json"]).objects(), output.objects());
+    assert!(fixture.inspect(STATS, &[]).stdout.contains("key 999"));
 }
 
 #[test]
-fn a_file_that_the_manifest_does_not_name_belongs_to_no_tree() {
-    let made = Made::with_tables();
-    fs::copy(&made.tables()[0], made.store().join("tables/00000000000000ff.sst")).unwrap();
-    let tables = made.look(STATS, &["--json"]).of_kind("table");
+fn file_not_in_the_manifest_belongs_to_no_tree() {
+    let fixture = Fixture::with_tables();
+    fs::copy(&fixture.tables()[0], fixture.store_dir().join("tables/00000000000000ff.sst")).unwrap();
+    let tables = fixture.inspect(STATS, &["--json"]).of_kind("table");
     assert_eq!(
         tables.iter().map(|table| table["tree"].as_str()).collect::<Vec<_>>(),
         [Some("s1.7"), Some("s1.7"), None]
@@ -55,66 +55,66 @@ fn a_file_that_the_manifest_does_not_name_belongs_to_no_tree() {
 }
 
 #[test]
-fn a_dump_has_all_records_in_order() {
-    let made = Made::with_tables();
-    let (older, newer) = (made.tables()[0].clone(), made.tables()[1].clone());
-    let told = made.look_at(DUMP, &older, &["--json"]);
-    let records = told.objects();
-    assert_eq!((told.code, records.len()), (0, 1000));
+fn dump_lists_all_records_in_order() {
+    let fixture = Fixture::with_tables();
+    let (older, newer) = (fixture.tables()[0].clone(), fixture.tables()[1].clone());
+    let output = fixture.inspect_path(DUMP, &older, &["--json"]);
+    let records = output.objects();
+    assert_eq!((output.code, records.len()), (0, 1000));
     let expected: Vec<String> = (0..1000).map(|key| format!("1:key {key:03}\\n")).collect();
     assert_eq!(keys(&records), expected);
     assert_eq!((&records[7]["version"], &records[7]["value_bytes"]), (&8.into(), &100.into()));
     assert!(records[7].get("value").is_none());
 
-    let some = made.look_at(DUMP, &newer, &["--json", "--values", "--limit", "2"]).objects();
+    let some = fixture.inspect_path(DUMP, &newer, &["--json", "--values", "--limit", "2"]).objects();
     assert_eq!(keys(&some), ["1:key 000\\n", "1:key 005\\n"]);
     assert_eq!((some[0]["value"].as_str(), &some[1]["kind"]), (Some("w".repeat(50).as_str()), &"tombstone".into()));
-    let words = made.look_at(DUMP, &newer, &["--limit", "2"]).out;
-    assert!(words.lines().count() == 3 && words.contains("2000 tombstone"), "{words}");
-    assert_eq!(made.look(DUMP, &["--json", "--limit", "102"]).objects().len(), 102, "over both tables");
+    let text = fixture.inspect_path(DUMP, &newer, &["--limit", "2"]).stdout;
+    assert!(text.lines().count() == 3 && text.contains("2000 tombstone"), "{text}");
+    assert_eq!(fixture.inspect(DUMP, &["--json", "--limit", "102"]).objects().len(), 102, "over both tables");
 }
 
 #[test]
-fn every_damaged_block_is_told_with_its_keys_and_the_rest_is_dumped() {
-    let made = Made::with_tables();
-    assert_eq!(made.look(VERIFY, &["--json"]).objects()[0]["damages"], 0);
-    let older = made.tables()[0].clone();
+fn corrupt_blocks_are_reported_with_key_ranges_and_skipped() {
+    let fixture = Fixture::with_tables();
+    assert_eq!(fixture.inspect(VERIFY, &["--json"]).objects()[0]["damages"], 0);
+    let older = fixture.tables()[0].clone();
     let flipped = [3 * 4096 + 100, 9 * 4096 + 1];
-    flipped.iter().for_each(|offset| flip(&older, *offset));
-    let told = made.look(VERIFY, &["--json"]);
-    assert_eq!(told.code, 4, "{told:?}");
-    let damages = told.of_kind("damage");
-    assert_eq!(damages.len(), 2);
-    for (damage, flipped) in damages.iter().zip(flipped) {
+    flipped.iter().for_each(|offset| flip_bit(&older, *offset));
+    let output = fixture.inspect(VERIFY, &["--json"]);
+    assert_eq!(output.code, 4, "{output:?}");
+    let corruptions = output.of_kind("damage");
+    assert_eq!(corruptions.len(), 2);
+    for (corruption, flipped) in corruptions.iter().zip(flipped) {
         // Where the block begins.
-        let offset = damage["offset"].as_u64().unwrap();
-        assert!((offset..offset + 4096).contains(&flipped), "{damage}");
+        let offset = corruption["offset"].as_u64().unwrap();
+        assert!((offset..offset + 4096).contains(&flipped), "{corruption}");
     }
-    assert!(damages.iter().all(|damage| damage["file"].as_str() == older.to_str()));
-    assert!(damages[0]["expected"].as_str().unwrap().starts_with("crc"), "{told:?}");
-    assert_eq!(told.of_kind("verified")[0]["damages"], 2);
-    let words = format!("at offset {}: expected crc", damages[1]["offset"]);
-    assert!(made.look(VERIFY, &[]).out.contains(&words));
+    assert!(corruptions.iter().all(|corruption| corruption["file"].as_str() == older.to_str()));
+    assert!(corruptions[0]["expected"].as_str().unwrap().starts_with("crc"), "{output:?}");
+    assert_eq!(output.of_kind("verified")[0]["damages"], 2);
+    let text = format!("at offset {}: expected crc", corruptions[1]["offset"]);
+    assert!(fixture.inspect(VERIFY, &[]).stdout.contains(&text));
 
-    let dumped = made.look_at(DUMP, &older, &["--json"]);
+    let dumped = fixture.inspect_path(DUMP, &older, &["--json"]);
     assert_eq!((dumped.code, dumped.of_kind("damage").len()), (4, 2));
     let values = dumped.of_kind("value");
-    let left = keys(&values);
+    let remaining = keys(&values);
     let missing: Vec<String> =
-        (0..1000).map(|key| format!("1:key {key:03}\\n")).filter(|key| !left.contains(&key.as_str())).collect();
-    assert!((2..200).contains(&missing.len()) && missing.len() + left.len() == 1000);
+        (0..1000).map(|key| format!("1:key {key:03}\\n")).filter(|key| !remaining.contains(&key.as_str())).collect();
+    assert!((2..200).contains(&missing.len()) && missing.len() + remaining.len() == 1000);
     for key in &missing {
-        assert_eq!(damages.iter().filter(|damage| covers(damage, key)).count(), 1, "{key}");
+        assert_eq!(corruptions.iter().filter(|corruption| covers(corruption, key)).count(), 1, "{key}");
     }
-    assert!(!left.iter().any(|key| damages.iter().any(|damage| covers(damage, key))));
+    assert!(!remaining.iter().any(|key| corruptions.iter().any(|corruption| covers(corruption, key))));
 }
 
 #[test]
-fn tables_of_one_run_stand_side_by_side_with_their_level_and_how_blocks_are_stored() {
-    let made = Made::settled(&[]);
-    let told = made.look(STATS, &["--json"]);
-    let tables = told.of_kind("table");
-    assert!(told.code == 0 && tables.len() > 3, "{told:?}");
+fn stats_list_a_run_in_key_order_with_level_and_compression() {
+    let fixture = Fixture::fully_compacted(&[]);
+    let output = fixture.inspect(STATS, &["--json"]);
+    let tables = output.of_kind("table");
+    assert!(output.code == 0 && tables.len() > 3, "{output:?}");
     for table in &tables {
         assert_eq!(["level", "run", "newer"].map(|name| table[name].as_u64().unwrap()), [6, 0, 0]);
         let of = |name: &str| table["stored"][name].as_u64().unwrap();
@@ -125,63 +125,67 @@ fn tables_of_one_run_stand_side_by_side_with_their_level_and_how_blocks_are_stor
     let ends = |table: &Value| ["least", "greatest"].map(|name| table[name].as_str().unwrap().to_owned());
     let ends: Vec<_> = tables.iter().flat_map(ends).collect();
     assert!(ends.is_sorted() && ends[0] == "1:key 000\\n", "{ends:?}");
-    assert!(made.look(STATS, &[]).out.contains(" lz4"));
+    assert!(fixture.inspect(STATS, &[]).stdout.contains(" lz4"));
 
     // Blocks of a table whose keys all begin alike.
-    let table = made.tables().remove(1);
-    let whole = made.look_at(DUMP, &table, &["--json"]).objects();
-    flip(&table, 4096 + 100);
-    let told = made.look_at(DUMP, &table, &["--json"]);
-    let (damage, left) = (told.of_kind("damage").remove(0), told.of_kind("value"));
-    let lost: Vec<&str> = keys(&whole).into_iter().filter(|key| !keys(&left).contains(key)).collect();
-    assert!(lost.len() > 1 && lost.len() + left.len() == whole.len());
-    assert_eq!(keys(&whole).into_iter().filter(|key| covers(&damage, key)).collect::<Vec<_>>(), lost, "{damage}");
-    let told = made.look(STATS, &["--json"]);
-    assert_eq!((told.code, told.of_kind("damage")), (4, vec![damage]), "stats read the blocks");
+    let table = fixture.tables().remove(1);
+    let original = fixture.inspect_path(DUMP, &table, &["--json"]).objects();
+    flip_bit(&table, 4096 + 100);
+    let output = fixture.inspect_path(DUMP, &table, &["--json"]);
+    let (corruption, remaining) = (output.of_kind("damage").remove(0), output.of_kind("value"));
+    let lost: Vec<&str> = keys(&original).into_iter().filter(|key| !keys(&remaining).contains(key)).collect();
+    assert!(lost.len() > 1 && lost.len() + remaining.len() == original.len());
+    assert_eq!(
+        keys(&original).into_iter().filter(|key| covers(&corruption, key)).collect::<Vec<_>>(),
+        lost,
+        "{corruption}"
+    );
+    let output = fixture.inspect(STATS, &["--json"]);
+    assert_eq!((output.code, output.of_kind("damage")), (4, vec![corruption]), "stats read the blocks");
 
     // A table that is gone: what the manifest knows of it.
     fs::remove_file(&table).unwrap();
-    let gone = made.look(VERIFY, &["--json"]).of_kind("damage").remove(0);
-    assert_eq!([&gone["keys_from"], &gone["keys_to"]], [&tables[1]["least"], &tables[1]["greatest"]]);
+    let missing = fixture.inspect(VERIFY, &["--json"]).of_kind("damage").remove(0);
+    assert_eq!([&missing["keys_from"], &missing["keys_to"]], [&tables[1]["least"], &tables[1]["greatest"]]);
 }
 
 #[test]
-fn what_does_not_open_is_told_and_the_others_are_looked_at() {
-    let made = Made::with_tables();
-    let older = made.tables()[0].clone();
+fn unopenable_table_is_reported_and_the_others_are_read() {
+    let fixture = Fixture::with_tables();
+    let older = fixture.tables()[0].clone();
     let end = fs::metadata(&older).unwrap().len();
-    flip(&older, end - 100);
-    let told = made.look(STATS, &["--json"]);
-    assert_eq!((told.code, told.of_kind("table").len(), told.of_kind("damage").len()), (4, 1, 1));
-    assert_eq!(told.of_kind("damage")[0]["offset"], end - 128);
+    flip_bit(&older, end - 100);
+    let output = fixture.inspect(STATS, &["--json"]);
+    assert_eq!((output.code, output.of_kind("table").len(), output.of_kind("damage").len()), (4, 1, 1));
+    assert_eq!(output.of_kind("damage")[0]["offset"], end - 128);
     fs::File::options().write(true).open(&older).unwrap().set_len(5000).unwrap();
-    assert_eq!(made.look(VERIFY, &["--json"]).of_kind("damage")[0]["offset"], 5000);
+    assert_eq!(fixture.inspect(VERIFY, &["--json"]).of_kind("damage")[0]["offset"], 5000);
     fs::remove_file(&older).unwrap();
-    let told = made.look(VERIFY, &["--json"]);
-    assert_eq!((told.code, told.of_kind("damage")[0]["got"].as_str()), (4, Some("no file")));
+    let output = fixture.inspect(VERIFY, &["--json"]);
+    assert_eq!((output.code, output.of_kind("damage")[0]["got"].as_str()), (4, Some("no file")));
 }
 
 #[test]
-fn a_damaged_manifest_is_told_and_the_files_are_looked_at_without_it() {
-    let made = Made::with_tables();
-    overwrite(&made.store().join("CURRENT"), 9, b"x");
-    let told = made.look(VERIFY, &["--json"]);
-    assert_eq!((told.code, &told.of_kind("verified")[0]["tables"]), (4, &2.into()));
-    assert!(told.of_kind("damage")[0]["file"].as_str().unwrap().ends_with("CURRENT"));
-    assert_eq!(made.look(STATS, &["--json"]).of_kind("table")[0]["tree"], Value::Null);
+fn corrupt_manifest_is_reported_and_tables_are_still_read() {
+    let fixture = Fixture::with_tables();
+    overwrite(&fixture.store_dir().join("CURRENT"), 9, b"x");
+    let output = fixture.inspect(VERIFY, &["--json"]);
+    assert_eq!((output.code, &output.of_kind("verified")[0]["tables"]), (4, &2.into()));
+    assert!(output.of_kind("damage")[0]["file"].as_str().unwrap().ends_with("CURRENT"));
+    assert_eq!(fixture.inspect(STATS, &["--json"]).of_kind("table")[0]["tree"], Value::Null);
 }
 
 #[test]
-fn directories_of_a_running_node_are_left_alone_and_what_is_no_table_is_refused() {
-    let made = Made::with_tables();
-    let held = fs::File::open(made.data().join("LOCK")).unwrap();
-    rustix::fs::flock(&held, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
-    for path in [made.data(), &made.store()] {
-        assert_eq!(made.look_at(VERIFY, path, &[]).code, 2);
+fn locked_directories_and_non_table_paths_are_rejected() {
+    let fixture = Fixture::with_tables();
+    let lock = fs::File::open(fixture.data_dir().join("LOCK")).unwrap();
+    rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
+    for path in [fixture.data_dir(), &fixture.store_dir()] {
+        assert_eq!(fixture.inspect_path(VERIFY, path, &[]).code, 2);
     }
     // A table never changes.
-    assert_eq!(made.look_at(VERIFY, &made.tables()[0], &[]).code, 0);
-    assert_eq!(made.look_at(VERIFY, &made.data().join("none"), &[]).code, 2);
-    assert_eq!(made.look_at(VERIFY, &made.store().join("tables"), &[]).code, 2);
-    assert_eq!(made.look_at(VERIFY, &made.data().join("identity"), &[]).code, 4);
+    assert_eq!(fixture.inspect_path(VERIFY, &fixture.tables()[0], &[]).code, 0);
+    assert_eq!(fixture.inspect_path(VERIFY, &fixture.data_dir().join("none"), &[]).code, 2);
+    assert_eq!(fixture.inspect_path(VERIFY, &fixture.store_dir().join("tables"), &[]).code, 2);
+    assert_eq!(fixture.inspect_path(VERIFY, &fixture.data_dir().join("identity"), &[]).code, 4);
 }

@@ -28,23 +28,23 @@ pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
     upper.copy_from_slice(command.name());
     upper.make_ascii_uppercase();
     let keys = || command.args().iter().skip(1).map(|key| Bytes::copy_from_slice(key)).collect();
-    let wrong = || Err(wrong_arguments(command.name()));
+    let arity_error = || Err(wrong_arguments(command.name()));
     let arguments = command.args().len() - 1;
     Some(match (&*upper, arguments) {
-        (b"GET", 1) => Ok(Op::Get(command.owned(1))),
-        (b"SET", 2) => Ok(Op::Set(vec![(command.owned(1), command.owned(2))])),
+        (b"GET", 1) => Ok(Op::Get(command.arg_owned(1))),
+        (b"SET", 2) => Ok(Op::Set(vec![(command.arg_owned(1), command.arg_owned(2))])),
         (b"SET", 3..) => {
             Err(format!("ERR SET: the option '{}' does not exist here", printable(command.arg(3).unwrap_or_default())))
         }
-        (b"STRLEN", 1) => Ok(Op::Strlen(command.owned(1))),
+        (b"STRLEN", 1) => Ok(Op::Strlen(command.arg_owned(1))),
         (b"MGET", 1..) => Ok(Op::Mget(keys())),
         (b"EXISTS", 1..) => Ok(Op::Exists(keys())),
         (b"DEL" | b"UNLINK", 1..) => Ok(Op::Remove(keys())),
         (b"MSET", 2..) if arguments.is_multiple_of(2) => {
-            let pairs = (1..arguments).step_by(2).map(|at| (command.owned(at), command.owned(at + 1)));
+            let pairs = (1..arguments).step_by(2).map(|at| (command.arg_owned(at), command.arg_owned(at + 1)));
             Ok(Op::Set(pairs.collect()))
         }
-        (b"GET" | b"SET" | b"STRLEN" | b"MGET" | b"EXISTS" | b"DEL" | b"UNLINK" | b"MSET", _) => wrong(),
+        (b"GET" | b"SET" | b"STRLEN" | b"MGET" | b"EXISTS" | b"DEL" | b"UNLINK" | b"MSET", _) => arity_error(),
         _ => return None,
     })
 }
@@ -52,23 +52,24 @@ pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::requests::Requests;
+    use crate::resp::requests::RequestDecoder;
 
     fn parsed(line: &str) -> Option<Result<Op, String>> {
-        let (mut requests, mut found) = (Requests::default(), None);
+        let (mut requests, mut op) = (RequestDecoder::default(), None);
         requests.push(format!("{line}\r\n").as_bytes());
-        requests.next(|command| found = parse(command)).unwrap();
-        found
+        requests.next(|command| op = parse(command)).unwrap();
+        op
     }
 
     #[test]
-    fn commands_are_understood_or_refused() {
+    fn commands_are_parsed_or_rejected() {
         assert_eq!(parsed("get a"), Some(Ok(Op::Get("a".into()))));
         assert_eq!(parsed("Mset a 1 b 2"), Some(Ok(Op::Set(vec![("a".into(), "1".into()), ("b".into(), "2".into())]))));
         assert_eq!(parsed("unlink a a"), Some(Ok(Op::Remove(vec!["a".into(), "a".into()]))));
-        for wrong in ["get", "get a b", "set a", "mset a", "mset a 1 b", "del", "strlen", "set a b ex 5", "set a b nx"]
+        for invalid in
+            ["get", "get a b", "set a", "mset a", "mset a 1 b", "del", "strlen", "set a b ex 5", "set a b nx"]
         {
-            assert!(matches!(parsed(wrong), Some(Err(text)) if text.starts_with("ERR ")), "{wrong}");
+            assert!(matches!(parsed(invalid), Some(Err(text)) if text.starts_with("ERR ")), "{invalid}");
         }
         for unknown in ["incr a", "touch a", "getset a b", "averyverylongname a"] {
             assert_eq!(parsed(unknown), None, "{unknown}");

@@ -7,7 +7,7 @@ use memchr::memchr;
 
 /// What is framed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Side {
+enum Mode {
     /// Arrays of bulk strings, or a line.
     Requests,
     /// Anything.
@@ -17,140 +17,146 @@ enum Side {
 /// How far a message was followed.
 #[derive(Debug)]
 pub struct Framer {
-    side: Side,
+    mode: Mode,
     bulk_bytes_max: u64,
     /// Of each array that is open: elements still to come.
-    open: Vec<u64>,
+    open_arrays: Vec<u64>,
     /// Bytes of the present string, its end of line among them, still to come.
-    skip: u64,
+    skip_bytes: u64,
     /// Something of the message has been taken.
-    begun: bool,
+    in_message: bool,
 }
 
 /// What a scan found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanResult {
     /// Bytes that need not be looked at again.
     pub bytes: usize,
     /// They end with the end of a message.
-    pub whole: bool,
+    pub complete: bool,
 }
 
 impl Framer {
     /// For commands: an array of at most [`ARGUMENTS_MAX`] strings of at most `bulk_bytes_max` bytes, or a line.
     pub fn requests(bulk_bytes_max: u64) -> Framer {
-        Framer { side: Side::Requests, bulk_bytes_max, open: Vec::new(), skip: 0, begun: false }
+        Framer { mode: Mode::Requests, bulk_bytes_max, open_arrays: Vec::new(), skip_bytes: 0, in_message: false }
     }
 
     /// For replies of either version, but for RESP3's streams of unknown length, which no server sends.
     pub fn replies() -> Framer {
-        Framer { side: Side::Replies, bulk_bytes_max: 1 << 40, open: Vec::new(), skip: 0, begun: false }
+        Framer {
+            mode: Mode::Replies,
+            bulk_bytes_max: 1 << 40,
+            open_arrays: Vec::new(),
+            skip_bytes: 0,
+            in_message: false,
+        }
     }
 
     /// Looks at bytes which follow those that an earlier scan has taken, up to the end of a message. After a whole one it
     /// is ready for the next.
-    pub fn scan(&mut self, bytes: &[u8]) -> Result<Scanned, ProtocolError> {
+    pub fn scan(&mut self, bytes: &[u8]) -> Result<ScanResult, ProtocolError> {
         let mut at = 0;
         loop {
-            if self.skip > 0 {
-                let here = usize::try_from(self.skip).unwrap_or(usize::MAX).min(bytes.len() - at);
-                at += here;
-                self.skip -= here as u64;
-                if self.skip > 0 {
-                    return Ok(Scanned { bytes: at, whole: false });
+            if self.skip_bytes > 0 {
+                let skipped = usize::try_from(self.skip_bytes).unwrap_or(usize::MAX).min(bytes.len() - at);
+                at += skipped;
+                self.skip_bytes -= skipped as u64;
+                if self.skip_bytes > 0 {
+                    return Ok(ScanResult { bytes: at, complete: false });
                 }
                 if !bytes[..at].ends_with(b"\n") {
-                    return Err(ProtocolError::LineEnd);
+                    return Err(ProtocolError::MissingLineEnd);
                 }
             } else {
                 let rest = bytes.get(at..).unwrap_or_default();
                 let end = memchr(b'\n', rest);
                 if end.unwrap_or(rest.len()) > LINE_BYTES_MAX {
-                    return Err(ProtocolError::Line);
+                    return Err(ProtocolError::LineTooLong);
                 }
-                let Some(end) = end else { return Ok(Scanned { bytes: at, whole: false }) };
-                self.line(rest.get(..end).unwrap_or_default())?;
+                let Some(end) = end else { return Ok(ScanResult { bytes: at, complete: false }) };
+                self.on_line(rest.get(..end).unwrap_or_default())?;
                 at += end + 1;
-                if self.skip > 0 {
+                if self.skip_bytes > 0 {
                     continue;
                 }
             }
-            if self.close() {
-                self.begun = false;
-                return Ok(Scanned { bytes: at, whole: true });
+            if self.close_arrays() {
+                self.in_message = false;
+                return Ok(ScanResult { bytes: at, complete: true });
             }
         }
     }
 
     /// Takes finished arrays off; whether the message is whole.
-    fn close(&mut self) -> bool {
-        while self.open.last() == Some(&0) {
-            self.open.pop();
+    fn close_arrays(&mut self) -> bool {
+        while self.open_arrays.last() == Some(&0) {
+            self.open_arrays.pop();
         }
-        self.open.is_empty()
+        self.open_arrays.is_empty()
     }
 
     /// A line, without its end: an element, or the head of one.
-    fn line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
-        let first = !std::mem::replace(&mut self.begun, true);
-        let inline = self.side == Side::Requests && first && line.first() != Some(&b'*');
+    fn on_line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
+        let first = !std::mem::replace(&mut self.in_message, true);
+        let inline = self.mode == Mode::Requests && first && line.first() != Some(&b'*');
         if inline {
             return Ok(());
         }
         let (&[kind, ref text @ ..], Some(b'\r')) = (line.strip_suffix(b"\r").unwrap_or(line), line.last()) else {
-            return Err(ProtocolError::LineEnd);
+            return Err(ProtocolError::MissingLineEnd);
         };
-        if self.side == Side::Requests && !first && kind != b'$' {
+        if self.mode == Mode::Requests && !first && kind != b'$' {
             return Err(ProtocolError::Argument(kind));
         }
         if kind != b'|' {
-            self.open.last_mut().into_iter().for_each(|left| *left -= 1);
+            self.open_arrays.last_mut().into_iter().for_each(|left| *left -= 1);
         }
         match kind {
-            b'$' | b'=' | b'!' => self.string(text),
-            b'*' | b'~' | b'>' => self.array(text, 1),
-            b'%' => self.array(text, 2),
+            b'$' | b'=' | b'!' => self.begin_string(text),
+            b'*' | b'~' | b'>' => self.begin_array(text, 1),
+            b'%' => self.begin_array(text, 2),
             // An attribute stands before the value that it belongs to.
-            b'|' if self.open.is_empty() => self.array(text, 2).map(|()| self.widen()),
-            b'|' => self.array(text, 2),
+            b'|' if self.open_arrays.is_empty() => self.begin_array(text, 2).map(|()| self.attach_attribute()),
+            b'|' => self.begin_array(text, 2),
             b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Ok(()),
             other => Err(ProtocolError::Type(other)),
         }
     }
 
     /// The outermost attribute takes its value in, so that both are one message.
-    fn widen(&mut self) {
-        self.open.last_mut().into_iter().for_each(|left| *left += 1);
+    fn attach_attribute(&mut self) {
+        self.open_arrays.last_mut().into_iter().for_each(|left| *left += 1);
     }
 
-    fn string(&mut self, text: &[u8]) -> Result<(), ProtocolError> {
-        let wrong = ProtocolError::Length { what: "bulk" };
-        match number(text) {
-            Some(bytes) if bytes <= self.bulk_bytes_max => self.skip = bytes + 2,
-            None if text == b"-1" && self.side == Side::Replies => {}
-            _ => return Err(wrong),
+    fn begin_string(&mut self, text: &[u8]) -> Result<(), ProtocolError> {
+        let invalid = ProtocolError::Length { what: "bulk" };
+        match parse_length(text) {
+            Some(bytes) if bytes <= self.bulk_bytes_max => self.skip_bytes = bytes + 2,
+            None if text == b"-1" && self.mode == Mode::Replies => {}
+            _ => return Err(invalid),
         }
         Ok(())
     }
 
-    fn array(&mut self, text: &[u8], each: u64) -> Result<(), ProtocolError> {
-        let wrong = ProtocolError::Length { what: "multibulk" };
-        let most = if self.side == Side::Requests { ARGUMENTS_MAX as u64 } else { 1 << 40 };
-        let count = match number(text) {
-            Some(count) if count <= most => count,
+    fn begin_array(&mut self, text: &[u8], elements_per_item: u64) -> Result<(), ProtocolError> {
+        let invalid = ProtocolError::Length { what: "multibulk" };
+        let max = if self.mode == Mode::Requests { ARGUMENTS_MAX as u64 } else { 1 << 40 };
+        let count = match parse_length(text) {
+            Some(count) if count <= max => count,
             None if text == b"-1" => 0,
-            _ => return Err(wrong),
+            _ => return Err(invalid),
         };
-        if self.open.len() >= DEPTH_MAX {
-            return Err(ProtocolError::Depth(DEPTH_MAX));
+        if self.open_arrays.len() >= DEPTH_MAX {
+            return Err(ProtocolError::TooDeep(DEPTH_MAX));
         }
-        self.open.push(count * each);
+        self.open_arrays.push(count * elements_per_item);
         Ok(())
     }
 }
 
 /// A number of decimal digits, nothing else: no zero before others, for which a server ends its connection.
-fn number(text: &[u8]) -> Option<u64> {
+fn parse_length(text: &[u8]) -> Option<u64> {
     if text.len() > 1 && text.starts_with(b"0") {
         return None;
     }
@@ -166,27 +172,27 @@ mod tests {
     use super::*;
 
     /// The lengths of the messages in `stream`, which arrives in pieces of `piece` bytes, and the error behind them.
-    fn lengths(mut framer: Framer, stream: &[u8], piece: usize) -> (Vec<usize>, Option<ProtocolError>) {
-        let (mut found, mut start, mut taken, mut there) = (Vec::new(), 0, 0, 0);
-        while there < stream.len() {
-            there = (there + piece).min(stream.len());
+    fn lengths(mut framer: Framer, stream: &[u8], chunk_bytes: usize) -> (Vec<usize>, Option<ProtocolError>) {
+        let (mut found, mut start, mut consumed, mut received) = (Vec::new(), 0, 0, 0);
+        while received < stream.len() {
+            received = (received + chunk_bytes).min(stream.len());
             loop {
-                match framer.scan(&stream[taken..there]) {
+                match framer.scan(&stream[consumed..received]) {
                     Err(error) => return (found, Some(error)),
-                    Ok(scanned) => taken += scanned.bytes,
+                    Ok(scanned) => consumed += scanned.bytes,
                 }
-                if framer.begun || taken == start {
+                if framer.in_message || consumed == start {
                     break;
                 }
-                found.push(taken - start);
-                start = taken;
+                found.push(consumed - start);
+                start = consumed;
             }
         }
         (found, None)
     }
 
     #[test]
-    fn messages_end_where_they_end_however_they_arrive() {
+    fn message_boundaries_do_not_depend_on_chunk_size() {
         let requests =
             [&b"*2\r\n$3\r\nGET\r\n$3\r\na\r\n\r\n"[..], b"PING\r\n", b"*0\r\n", b"*1\r\n$0\r\n\r\n", b"*-1\r\n"];
         let replies = [
@@ -199,19 +205,19 @@ mod tests {
             b"*2\r\n|1\r\n+a\r\n+b\r\n:1\r\n:2\r\n",
             b"*-1\r\n",
         ];
-        for piece in [1, 2, 3, 7, 100] {
+        for chunk_bytes in [1, 2, 3, 7, 100] {
             for (framer, messages) in
                 [(Framer::requests as fn(u64) -> Framer, &requests[..]), (|_| Framer::replies(), &replies[..])]
             {
                 let stream = messages.concat();
                 let expected: Vec<usize> = messages.iter().map(|message| message.len()).collect();
-                assert_eq!(lengths(framer(100), &stream, piece), (expected, None), "pieces of {piece}");
+                assert_eq!(lengths(framer(100), &stream, chunk_bytes), (expected, None), "pieces of {chunk_bytes}");
             }
         }
     }
 
     #[test]
-    fn what_is_wrong_is_refused_at_its_head() {
+    fn malformed_input_is_rejected_at_its_header() {
         let bulk = ProtocolError::Length { what: "bulk" };
         let multibulk = ProtocolError::Length { what: "multibulk" };
         for (bytes, error) in [
@@ -225,15 +231,15 @@ mod tests {
             (b"*many\r\n", multibulk),
             (b"*1\r\n*1\r\n", ProtocolError::Argument(b'*')),
             (b"*1\r\n:1\r\n", ProtocolError::Argument(b':')),
-            (b"*1\r\n$1\r\nabc", ProtocolError::LineEnd),
-            (b"*1\n", ProtocolError::LineEnd),
+            (b"*1\r\n$1\r\nabc", ProtocolError::MissingLineEnd),
+            (b"*1\n", ProtocolError::MissingLineEnd),
         ] {
             let found = lengths(Framer::requests(100), bytes, bytes.len());
             assert_eq!(found, (vec![], Some(error)), "{}", bytes.escape_ascii());
         }
         let deep = b"*1\r\n".repeat(DEPTH_MAX + 1);
-        assert_eq!(lengths(Framer::replies(), &deep, 1).1, Some(ProtocolError::Depth(DEPTH_MAX)));
+        assert_eq!(lengths(Framer::replies(), &deep, 1).1, Some(ProtocolError::TooDeep(DEPTH_MAX)));
         let endless = vec![b'x'; LINE_BYTES_MAX + 1];
-        assert_eq!(lengths(Framer::requests(100), &endless, 1000).1, Some(ProtocolError::Line));
+        assert_eq!(lengths(Framer::requests(100), &endless, 1000).1, Some(ProtocolError::LineTooLong));
     }
 }

@@ -28,12 +28,12 @@ fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
         while let Some(byte) = bytes.next_if(|byte| !byte.is_ascii_whitespace()) {
             match byte {
                 b'"' | b'\'' => {
-                    quoted(byte, &mut bytes, &mut word)?;
+                    parse_quoted(byte, &mut bytes, &mut word)?;
                     if bytes.peek().is_some_and(|next| !next.is_ascii_whitespace()) {
-                        return Err(ProtocolError::Quotes);
+                        return Err(ProtocolError::UnbalancedQuotes);
                     }
                 }
-                plain => word.push(plain),
+                other => word.push(other),
             }
         }
         words.push(word);
@@ -41,13 +41,13 @@ fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
 }
 
 /// Up to the closing `quote`.
-fn quoted(
+fn parse_quoted(
     quote: u8,
     bytes: &mut std::iter::Peekable<impl Iterator<Item = u8>>,
     word: &mut Vec<u8>,
 ) -> Result<(), ProtocolError> {
     loop {
-        let byte = bytes.next().ok_or(ProtocolError::Quotes)?;
+        let byte = bytes.next().ok_or(ProtocolError::UnbalancedQuotes)?;
         if byte == quote {
             return Ok(());
         }
@@ -55,7 +55,7 @@ fn quoted(
             word.push(byte);
             continue;
         }
-        let escaped = bytes.next().ok_or(ProtocolError::Quotes)?;
+        let escaped = bytes.next().ok_or(ProtocolError::UnbalancedQuotes)?;
         match (quote, escaped) {
             (b'\'', b'\'') => word.push(b'\''),
             (b'\'', other) => word.extend([b'\\', other]),
@@ -64,15 +64,16 @@ fn quoted(
             (_, b't') => word.push(b'\t'),
             (_, b'a') => word.push(7),
             (_, b'b') => word.push(8),
-            (_, b'x') => word.push(hex(bytes)?),
+            (_, b'x') => word.push(parse_hex(bytes)?),
             (_, other) => word.push(other),
         }
     }
 }
 
 /// Two hexadecimal digits.
-fn hex(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, ProtocolError> {
-    let mut digit = || bytes.next().and_then(|byte| char::from(byte).to_digit(16)).ok_or(ProtocolError::Quotes);
+fn parse_hex(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, ProtocolError> {
+    let mut digit =
+        || bytes.next().and_then(|byte| char::from(byte).to_digit(16)).ok_or(ProtocolError::UnbalancedQuotes);
     Ok((digit()? * 16 + digit()?) as u8)
 }
 
@@ -91,7 +92,7 @@ mod tests {
         assert_eq!(text("set a ''").unwrap(), ["set", "a", ""]);
         assert_eq!(text("\r\n").unwrap(), Vec::<String>::new());
         for bad in ["get \"a", "get 'a", "get \"a\"b", "get \"\\x4\"", "get \"\\"] {
-            assert_eq!(text(bad), Err(ProtocolError::Quotes), "{bad}");
+            assert_eq!(text(bad), Err(ProtocolError::UnbalancedQuotes), "{bad}");
         }
         assert_eq!(as_array(b"get a\r\n").unwrap().unwrap(), b"*2\r\n$3\r\nget\r\n$1\r\na\r\n");
     }

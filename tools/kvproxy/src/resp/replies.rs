@@ -10,39 +10,39 @@ use redis_protocol::resp2::types::RangeFrame;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply<'b> {
     /// Its bytes.
-    Whole(&'b [u8]),
+    Complete(&'b [u8]),
     /// It was longer than [`REPLY_BYTES_MAX`], and was thrown away as it came.
     TooLong,
 }
 
 /// Bytes of a server that are not yet a whole reply.
 #[derive(Debug)]
-pub struct Replies {
+pub struct ReplyDecoder {
     /// What is there of the present reply.
-    part: Vec<u8>,
+    partial: Vec<u8>,
     /// How much of it the framer has taken.
     scanned: usize,
     framer: Framer,
     too_long: bool,
 }
 
-impl Default for Replies {
-    fn default() -> Replies {
-        Replies { part: Vec::new(), scanned: 0, framer: Framer::replies(), too_long: false }
+impl Default for ReplyDecoder {
+    fn default() -> ReplyDecoder {
+        ReplyDecoder { partial: Vec::new(), scanned: 0, framer: Framer::replies(), too_long: false }
     }
 }
 
-impl Replies {
+impl ReplyDecoder {
     /// Hands every reply that is whole now to `each`. Those that nobody asked for (RESP3's pushes) are passed over.
     ///
     /// # Errors
     /// When these are no replies.
-    pub fn take(&mut self, fresh: &[u8], mut each: impl FnMut(Reply<'_>)) -> Result<(), ProtocolError> {
-        let mut joined = std::mem::take(&mut self.part);
+    pub fn feed(&mut self, input: &[u8], mut on_reply: impl FnMut(Reply<'_>)) -> Result<(), ProtocolError> {
+        let mut joined = std::mem::take(&mut self.partial);
         let bytes = if joined.is_empty() {
-            fresh
+            input
         } else {
-            joined.extend_from_slice(fresh);
+            joined.extend_from_slice(input);
             &joined[..]
         };
         let mut start = 0;
@@ -50,14 +50,14 @@ impl Replies {
         while at < bytes.len() {
             let scanned = self.framer.scan(bytes.get(at..).unwrap_or_default())?;
             at += scanned.bytes;
-            if !scanned.whole {
+            if !scanned.complete {
                 break;
             }
             let reply = bytes.get(start..at).unwrap_or_default();
             if std::mem::take(&mut self.too_long) {
-                each(Reply::TooLong);
+                on_reply(Reply::TooLong);
             } else if reply.first() != Some(&b'>') {
-                each(Reply::Whole(reply));
+                on_reply(Reply::Complete(reply));
             }
             start = at;
         }
@@ -67,9 +67,9 @@ impl Replies {
         }
         self.scanned = at - start;
         if joined.is_empty() || start > 0 {
-            self.part = bytes.get(start..).unwrap_or_default().to_vec();
+            self.partial = bytes.get(start..).unwrap_or_default().to_vec();
         } else {
-            self.part = joined;
+            self.partial = joined;
         }
         Ok(())
     }
@@ -78,12 +78,12 @@ impl Replies {
 /// The elements of an array of strings and nulls, each with its own bytes; `None` when the reply is something else.
 pub fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     let mut framer = Framer::replies();
-    let head = memchr::memchr(b'\n', reply)? + 1;
-    let (count, mut at) = (reply.get(1..head)?.trim_ascii(), head);
+    let header_len = memchr::memchr(b'\n', reply)? + 1;
+    let (count, mut at) = (reply.get(1..header_len)?.trim_ascii(), header_len);
     let count: usize = std::str::from_utf8(count).ok().filter(|_| reply.first() == Some(&b'*'))?.parse().ok()?;
     let mut found = Vec::new();
     for _ in 0..count {
-        let scanned = framer.scan(reply.get(at..)?).ok().filter(|scanned| scanned.whole)?;
+        let scanned = framer.scan(reply.get(at..)?).ok().filter(|scanned| scanned.complete)?;
         found.push(reply.get(at..at + scanned.bytes)?);
         at += scanned.bytes;
     }
@@ -108,40 +108,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_come_in_order_however_they_arrive() {
+    fn replies_are_decoded_in_order_for_any_chunk_size() {
         let stream = b"+OK\r\n$3\r\na\r\n\r\n>2\r\n+invalidate\r\n*0\r\n*2\r\n:1\r\n$-1\r\n:5\r\n";
         let expected = ["+OK\r\n", "$3\r\na\r\n\r\n", "*2\r\n:1\r\n$-1\r\n", ":5\r\n"];
-        for piece in [1, 3, 10, 100] {
-            let (mut replies, mut found) = (Replies::default(), Vec::new());
-            for part in stream.chunks(piece) {
-                let each = |reply: Reply<'_>| match reply {
-                    Reply::Whole(bytes) => found.push(String::from_utf8(bytes.to_vec()).unwrap()),
+        for chunk_bytes in [1, 3, 10, 100] {
+            let (mut replies, mut found) = (ReplyDecoder::default(), Vec::new());
+            for part in stream.chunks(chunk_bytes) {
+                let on_reply = |reply: Reply<'_>| match reply {
+                    Reply::Complete(bytes) => found.push(String::from_utf8(bytes.to_vec()).unwrap()),
                     Reply::TooLong => panic!("none is"),
                 };
-                replies.take(part, each).unwrap();
+                replies.feed(part, on_reply).unwrap();
             }
-            assert_eq!(found, expected, "pieces of {piece}");
-            assert!(replies.part.is_empty());
+            assert_eq!(found, expected, "pieces of {chunk_bytes}");
+            assert!(replies.partial.is_empty());
         }
     }
 
     #[test]
-    fn a_reply_that_is_too_long_is_thrown_away_alone() {
-        let (mut replies, mut found) = (Replies::default(), Vec::new());
+    fn oversized_reply_is_discarded_without_affecting_others() {
+        let (mut replies, mut found) = (ReplyDecoder::default(), Vec::new());
         let long = REPLY_BYTES_MAX + (1 << 20);
-        let mut note = |reply: Reply<'_>| found.push(reply == Reply::TooLong);
-        replies.take(format!("+OK\r\n${long}\r\n").as_bytes(), &mut note).unwrap();
-        let piece = vec![b'x'; 1 << 20];
-        for _ in 0..long / piece.len() {
-            replies.take(&piece, &mut note).unwrap();
-            assert!(replies.part.len() <= REPLY_BYTES_MAX + piece.len());
+        let mut record = |reply: Reply<'_>| found.push(reply == Reply::TooLong);
+        replies.feed(format!("+OK\r\n${long}\r\n").as_bytes(), &mut record).unwrap();
+        let chunk = vec![b'x'; 1 << 20];
+        for _ in 0..long / chunk.len() {
+            replies.feed(&chunk, &mut record).unwrap();
+            assert!(replies.partial.len() <= REPLY_BYTES_MAX + chunk.len());
         }
-        replies.take(b"\r\n+OK\r\n", &mut note).unwrap();
+        replies.feed(b"\r\n+OK\r\n", &mut record).unwrap();
         assert_eq!(found, [false, true, false]);
     }
 
     #[test]
-    fn replies_are_understood() {
+    fn array_integer_and_error_replies_are_parsed() {
         assert_eq!(elements(b"*2\r\n$1\r\na\r\n_\r\n").unwrap(), [&b"$1\r\na\r\n"[..], b"_\r\n"]);
         assert_eq!(elements(b"*1\r\n"), None);
         assert_eq!(elements(b"*1\r\n:1\r\n:2\r\n"), None);

@@ -35,14 +35,14 @@ impl<'b> Command<'b> {
     }
 
     /// A copy of an argument of its own, the empty one when there is none.
-    pub fn owned(&self, at: usize) -> Bytes {
+    pub fn arg_owned(&self, at: usize) -> Bytes {
         Bytes::copy_from_slice(self.arg(at).unwrap_or_default())
     }
 }
 
 /// Bytes of a client that are not yet taken as commands.
 #[derive(Debug)]
-pub struct Requests {
+pub struct RequestDecoder {
     bytes: Vec<u8>,
     /// Start of the present command.
     start: usize,
@@ -51,16 +51,16 @@ pub struct Requests {
     framer: Framer,
 }
 
-impl Default for Requests {
-    fn default() -> Requests {
+impl Default for RequestDecoder {
+    fn default() -> RequestDecoder {
         let framer = Framer::requests(COMMAND_BYTES_MAX as u64);
-        Requests { bytes: Vec::new(), start: 0, scanned: 0, framer }
+        RequestDecoder { bytes: Vec::new(), start: 0, scanned: 0, framer }
     }
 }
 
-impl Requests {
+impl RequestDecoder {
     /// Bytes that came.
-    pub fn push(&mut self, fresh: &[u8]) {
+    pub fn push(&mut self, input: &[u8]) {
         if self.start == self.bytes.len() {
             self.clear();
         } else if self.start > self.bytes.len() / 2 {
@@ -68,16 +68,16 @@ impl Requests {
             self.scanned -= self.start;
             self.start = 0;
         }
-        self.bytes.extend_from_slice(fresh);
+        self.bytes.extend_from_slice(input);
     }
 
     /// The bytes it holds in memory.
-    pub fn held(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
     /// Gives memory back when nothing is left. To be called when no more commands are there.
-    pub fn settle(&mut self) {
+    pub fn release_if_empty(&mut self) {
         if self.start == self.bytes.len() {
             self.clear();
         }
@@ -93,18 +93,19 @@ impl Requests {
     ///
     /// # Errors
     /// When the bytes are no command: the connection cannot go on.
-    pub fn next(&mut self, take: impl FnOnce(&Command<'_>)) -> Result<bool, ProtocolError> {
+    pub fn next(&mut self, on_command: impl FnOnce(&Command<'_>)) -> Result<bool, ProtocolError> {
         loop {
             if self.scanned == self.bytes.len() {
                 return Ok(false);
             }
             let scanned = self.framer.scan(self.bytes.get(self.scanned..).unwrap_or_default())?;
             self.scanned += scanned.bytes;
-            let long = if scanned.whole { self.scanned } else { self.bytes.len() } - self.start > COMMAND_BYTES_MAX;
-            if long {
-                return Err(ProtocolError::Long(COMMAND_BYTES_MAX));
+            let too_long =
+                if scanned.complete { self.scanned } else { self.bytes.len() } - self.start > COMMAND_BYTES_MAX;
+            if too_long {
+                return Err(ProtocolError::CommandTooLarge(COMMAND_BYTES_MAX));
             }
-            if !scanned.whole {
+            if !scanned.complete {
                 return Ok(false);
             }
             let raw = self.bytes.get(self.start..self.scanned).unwrap_or_default();
@@ -112,11 +113,11 @@ impl Requests {
             if raw.first() == Some(&b'*') {
                 let command = Command { raw, args: decode(raw)? };
                 if !command.args.is_empty() {
-                    take(&command);
+                    on_command(&command);
                     return Ok(true);
                 }
             } else if let Some(raw) = inline::as_array(raw)? {
-                take(&Command { raw: &raw, args: decode(&raw)? });
+                on_command(&Command { raw: &raw, args: decode(&raw)? });
                 return Ok(true);
             }
         }
@@ -142,43 +143,43 @@ fn decode(raw: &[u8]) -> Result<Args<'_>, ProtocolError> {
 mod tests {
     use super::*;
 
-    fn commands(stream: &[u8], piece: usize) -> Result<Vec<Vec<String>>, ProtocolError> {
-        let (mut requests, mut found) = (Requests::default(), Vec::new());
-        for part in stream.chunks(piece) {
+    fn commands(stream: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<String>>, ProtocolError> {
+        let (mut requests, mut found) = (RequestDecoder::default(), Vec::new());
+        for part in stream.chunks(chunk_bytes) {
             requests.push(part);
             while requests.next(|command| {
                 found.push(command.args().iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect());
             })? {}
-            requests.settle();
+            requests.release_if_empty();
         }
-        assert_eq!(requests.held(), 0, "all was taken");
+        assert_eq!(requests.capacity(), 0, "all was taken");
         Ok(found)
     }
 
     #[test]
-    fn pipelines_of_both_forms_are_read_in_order() {
+    fn array_and_inline_commands_are_decoded_in_order() {
         let stream = b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n\r\nSET a 'b c'\r\n*0\r\n*-1\r\n*1\r\n$4\r\nPING\r\n";
         let expected = vec![vec!["GET", "a"], vec!["SET", "a", "b c"], vec!["PING"]];
-        for piece in [1, 2, 5, 1000] {
-            assert_eq!(commands(stream, piece).unwrap(), expected, "pieces of {piece}");
+        for chunk_bytes in [1, 2, 5, 1000] {
+            assert_eq!(commands(stream, chunk_bytes).unwrap(), expected, "pieces of {chunk_bytes}");
         }
     }
 
     #[test]
-    fn many_small_strings_cannot_make_a_command_longer_than_allowed() {
-        let mut requests = Requests::default();
+    fn oversized_command_is_rejected_before_it_is_fully_buffered() {
+        let mut requests = RequestDecoder::default();
         requests.push(format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n${COMMAND_BYTES_MAX}\r\n").as_bytes());
-        let piece = vec![b'x'; 1 << 20];
+        let chunk = vec![b'x'; 1 << 20];
         let mut pushed = 0;
         let error = loop {
-            requests.push(&piece);
-            pushed += piece.len();
+            requests.push(&chunk);
+            pushed += chunk.len();
             match requests.next(|_| ()) {
                 Ok(more) => assert!(!more),
                 Err(error) => break error,
             }
         };
-        assert_eq!(error, ProtocolError::Long(COMMAND_BYTES_MAX));
+        assert_eq!(error, ProtocolError::CommandTooLarge(COMMAND_BYTES_MAX));
         assert!(pushed <= COMMAND_BYTES_MAX, "{pushed} bytes were taken");
     }
 }

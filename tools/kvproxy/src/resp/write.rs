@@ -4,20 +4,20 @@ use super::Version;
 
 /// The head of a reply of so many elements.
 pub fn array(out: &mut Vec<u8>, elements: usize) {
-    head(out, b'*', elements);
+    header(out, b'*', elements);
 }
 
 /// The head of a map of so many pairs; version 2 knows only arrays.
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
-        Version::Two => head(out, b'*', pairs * 2),
-        Version::Three => head(out, b'%', pairs),
+        Version::Two => header(out, b'*', pairs * 2),
+        Version::Three => header(out, b'%', pairs),
     }
 }
 
 /// A string of any bytes.
 pub fn bulk(out: &mut Vec<u8>, text: &[u8]) {
-    head(out, b'$', text.len());
+    header(out, b'$', text.len());
     out.extend_from_slice(text);
     out.extend_from_slice(b"\r\n");
 }
@@ -27,7 +27,7 @@ pub fn text(out: &mut Vec<u8>, version: Version, text: &str) {
     match version {
         Version::Two => bulk(out, text.as_bytes()),
         Version::Three => {
-            head(out, b'=', text.len() + 4);
+            header(out, b'=', text.len() + 4);
             out.extend_from_slice(b"txt:");
             out.extend_from_slice(text.as_bytes());
             out.extend_from_slice(b"\r\n");
@@ -54,15 +54,15 @@ pub fn simple(out: &mut Vec<u8>, word: &str) {
 }
 
 /// An error; its first word is its kind. What would break the line becomes spaces.
-pub fn error(out: &mut Vec<u8>, what: &str) {
-    let safe: Vec<u8> = what.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }).collect();
+pub fn error(out: &mut Vec<u8>, message: &str) {
+    let safe: Vec<u8> = message.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }).collect();
     line(out, b'-', &safe);
 }
 
 /// An error as a reply of its own.
-pub fn error_reply(what: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(what.len() + 3);
-    error(&mut out, what);
+pub fn error_reply(message: &str) -> Vec<u8> {
+    let mut out = Vec::with_capacity(message.len() + 3);
+    error(&mut out, message);
     out
 }
 
@@ -72,7 +72,7 @@ fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-fn head(out: &mut Vec<u8>, kind: u8, number: usize) {
+fn header(out: &mut Vec<u8>, kind: u8, number: usize) {
     out.push(kind);
     // Through a buffer on the stack: heads are written for every value.
     let (mut digits, mut at, mut rest) = ([0; 20], 20, number);
@@ -93,8 +93,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_say_the_same_in_their_own_way() {
-        let said = |version| {
+    fn replies_are_encoded_in_resp2_and_resp3() {
+        let encode = |version| {
             let mut out = Vec::new();
             map(&mut out, version, 1);
             text(&mut out, version, "hi");
@@ -105,7 +105,10 @@ mod tests {
             error(&mut out, "ERR a\r\nb");
             String::from_utf8(out).unwrap()
         };
-        assert_eq!(said(Version::Two), "*2\r\n$2\r\nhi\r\n$-1\r\n:-7\r\n+OK\r\n$10\r\nxxxxxxxxxx\r\n-ERR a  b\r\n");
-        assert_eq!(said(Version::Three), "%1\r\n=6\r\ntxt:hi\r\n_\r\n:-7\r\n+OK\r\n$10\r\nxxxxxxxxxx\r\n-ERR a  b\r\n");
+        assert_eq!(encode(Version::Two), "*2\r\n$2\r\nhi\r\n$-1\r\n:-7\r\n+OK\r\n$10\r\nxxxxxxxxxx\r\n-ERR a  b\r\n");
+        assert_eq!(
+            encode(Version::Three),
+            "%1\r\n=6\r\ntxt:hi\r\n_\r\n:-7\r\n+OK\r\n$10\r\nxxxxxxxxxx\r\n-ERR a  b\r\n"
+        );
     }
 }

@@ -17,33 +17,33 @@ pub struct Health {
 
 /// What a probe found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ProbeResult {
     /// It answers.
-    Well,
+    Healthy,
     /// It does not answer in time, or answers that it cannot serve yet.
-    Silent,
+    Unresponsive,
     /// Nobody listens there.
     Refused,
 }
 
 impl Health {
     /// After one more probe.
-    pub fn after(self, found: Found) -> Health {
+    pub fn after_probe(self, result: ProbeResult) -> Health {
         let missed = self.missed.saturating_add(1);
-        match found {
-            Found::Well => Health { up: true, missed: 0 },
-            Found::Silent => Health { up: self.up && missed < PROBES_MISSED_MAX, missed },
-            Found::Refused => Health { up: false, missed },
+        match result {
+            ProbeResult::Healthy => Health { up: true, missed: 0 },
+            ProbeResult::Unresponsive => Health { up: self.up && missed < PROBES_MISSED_MAX, missed },
+            ProbeResult::Refused => Health { up: false, missed },
         }
     }
 
     /// How long until the next probe. `chance` spreads the proxies of one server: 0.0 to 1.0.
-    pub fn pause(self, chance: f64) -> Duration {
+    pub fn probe_delay(self, jitter: f64) -> Duration {
         if self.up {
             return PROBE_INTERVAL;
         }
         let doubled = BACKOFF_MIN * 2u32.saturating_pow(self.missed.saturating_sub(1).min(16));
-        doubled.min(BACKOFF_MAX).mul_f64(0.75 + chance / 2.0)
+        doubled.min(BACKOFF_MAX).mul_f64(0.75 + jitter / 2.0)
     }
 }
 
@@ -55,15 +55,19 @@ pub struct Probe {
 
 impl Probe {
     /// Asks once.
-    pub async fn ask(&mut self, server: &str) -> Found {
-        let asked = timeout(PROBE_TIMEOUT, self.ping(server)).await.map_err(io::Error::from).flatten();
-        match asked {
-            Ok(true) => Found::Well,
-            Ok(false) => Found::Silent,
+    pub async fn check(&mut self, server: &str) -> ProbeResult {
+        let outcome = timeout(PROBE_TIMEOUT, self.ping(server)).await.map_err(io::Error::from).flatten();
+        match outcome {
+            Ok(true) => ProbeResult::Healthy,
+            Ok(false) => ProbeResult::Unresponsive,
             Err(error) => {
                 self.stream = None;
                 // A connection that was lost is tried again at once: only a second failure tells something.
-                if error.kind() == io::ErrorKind::ConnectionRefused { Found::Refused } else { Found::Silent }
+                if error.kind() == io::ErrorKind::ConnectionRefused {
+                    ProbeResult::Refused
+                } else {
+                    ProbeResult::Unresponsive
+                }
             }
         }
     }
@@ -71,14 +75,14 @@ impl Probe {
     /// Whether it answers `PONG`: one that is loading its data does not.
     async fn ping(&mut self, server: &str) -> io::Result<bool> {
         if let Some(stream) = &mut self.stream
-            && let Ok(well) = exchange(stream).await
+            && let Ok(healthy) = exchange(stream).await
         {
-            return Ok(well);
+            return Ok(healthy);
         }
         let mut stream = TcpStream::connect(server).await?;
-        let well = exchange(&mut stream).await?;
+        let healthy = exchange(&mut stream).await?;
         self.stream = Some(stream);
-        Ok(well)
+        Ok(healthy)
     }
 }
 
@@ -100,33 +104,33 @@ async fn exchange(stream: &mut TcpStream) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    fn after(found: &[Found]) -> Health {
-        found.iter().fold(Health::default(), |health, found| health.after(*found))
+    fn after(result: &[ProbeResult]) -> Health {
+        result.iter().fold(Health::default(), |health, result| health.after_probe(*result))
     }
 
     #[test]
-    fn one_silence_is_forgiven_two_are_not_a_refusal_never() {
-        use Found::{Refused, Silent, Well};
-        for (found, up) in [
-            (&[Well][..], true),
-            (&[Well, Silent], true),
-            (&[Well, Silent, Silent], false),
-            (&[Well, Silent, Well, Silent], true),
-            (&[Well, Refused], false),
-            (&[Well, Refused, Silent], false),
-            (&[Well, Refused, Well], true),
-            (&[Silent], false),
+    fn server_is_down_after_two_missed_probes_or_one_refusal() {
+        use ProbeResult::{Healthy, Refused, Unresponsive};
+        for (result, up) in [
+            (&[Healthy][..], true),
+            (&[Healthy, Unresponsive], true),
+            (&[Healthy, Unresponsive, Unresponsive], false),
+            (&[Healthy, Unresponsive, Healthy, Unresponsive], true),
+            (&[Healthy, Refused], false),
+            (&[Healthy, Refused, Unresponsive], false),
+            (&[Healthy, Refused, Healthy], true),
+            (&[Unresponsive], false),
         ] {
-            assert_eq!(after(found).up, up, "{found:?}");
+            assert_eq!(after(result).up, up, "{result:?}");
         }
     }
 
     #[test]
-    fn pauses_grow_and_are_bounded() {
-        let pauses: Vec<Duration> = (1..100).map(|n| after(&vec![Found::Refused; n]).pause(0.5)).collect();
-        assert_eq!(pauses[0], BACKOFF_MIN);
-        assert!(pauses.is_sorted() && pauses.last() == Some(&BACKOFF_MAX));
-        assert!(after(&[Found::Refused; 50]).pause(1.0) < BACKOFF_MAX * 2);
-        assert_eq!(after(&[Found::Well]).pause(0.9), PROBE_INTERVAL);
+    fn probe_backoff_grows_and_is_bounded() {
+        let delays: Vec<Duration> = (1..100).map(|n| after(&vec![ProbeResult::Refused; n]).probe_delay(0.5)).collect();
+        assert_eq!(delays[0], BACKOFF_MIN);
+        assert!(delays.is_sorted() && delays.last() == Some(&BACKOFF_MAX));
+        assert!(after(&[ProbeResult::Refused; 50]).probe_delay(1.0) < BACKOFF_MAX * 2);
+        assert_eq!(after(&[ProbeResult::Healthy]).probe_delay(0.9), PROBE_INTERVAL);
     }
 }

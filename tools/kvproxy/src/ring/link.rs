@@ -1,9 +1,9 @@
 //! The connection to one Redis server that all clients share: commands out, answers back to who waits, in order.
 
-use crate::limits::{PROBE_TIMEOUT, PROBES_STILL_MAX, QUEUE_BYTES_MAX, READ_BYTES};
-use crate::outbox::{Outbox, Place};
+use crate::limits::{PROBE_TIMEOUT, PROBES_STALLED_MAX, QUEUE_BYTES_MAX, READ_BYTES};
+use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::Version;
-use crate::resp::replies::{Replies, Reply};
+use crate::resp::replies::{Reply, ReplyDecoder};
 use crate::resp::write;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 struct Waiter {
     /// `None`: the answer to the link's own greeting.
     outbox: Option<Rc<Outbox>>,
-    place: Place,
+    slot: ReplySlot,
 }
 
 /// A link: dialled when there is something to send, and again after it broke.
@@ -27,11 +27,11 @@ pub struct Link {
     queue: RefCell<Queue>,
     wake: Notify,
     /// The server does not answer: what is there must end.
-    cut: Cell<bool>,
+    abort_requested: Cell<bool>,
     /// Bytes have moved since the last look.
-    moved: Cell<bool>,
+    progressed: Cell<bool>,
     /// Looks in a row that found commands waiting and no byte moved.
-    still: Cell<u32>,
+    stalled_probes: Cell<u32>,
     /// Told when the connection fails.
     failed: Rc<Notify>,
 }
@@ -50,20 +50,29 @@ impl Link {
     /// A link to `server` that speaks `version`. Each failure is told to `failed`.
     pub fn new(server: &str, version: Version, failed: Rc<Notify>) -> Rc<Link> {
         let (queue, wake) = (RefCell::default(), Notify::new());
-        let (cut, moved, still) = (Cell::default(), Cell::default(), Cell::default());
-        Rc::new(Link { server: server.to_owned(), version, queue, wake, cut, moved, still, failed })
+        let (abort_requested, progressed, stalled_probes) = (Cell::default(), Cell::default(), Cell::default());
+        Rc::new(Link {
+            server: server.to_owned(),
+            version,
+            queue,
+            wake,
+            abort_requested,
+            progressed,
+            stalled_probes,
+            failed,
+        })
     }
 
     /// Sends a command; its answer goes to `place`.
-    pub fn send(&self, command: &[u8], outbox: &Rc<Outbox>, place: Place) {
+    pub fn send(&self, command: &[u8], outbox: &Rc<Outbox>, slot: ReplySlot) {
         let mut queue = self.queue.borrow_mut();
         if queue.out.len() + command.len() > QUEUE_BYTES_MAX {
             drop(queue);
             let text = format!("NOTAPPLIED too many commands wait for {}", self.server);
-            return outbox.answer(place, Reply::Whole(&write::error_reply(&text)));
+            return outbox.complete(slot, Reply::Complete(&write::error_reply(&text)));
         }
         queue.out.extend_from_slice(command);
-        queue.waiting.push_back(Waiter { outbox: Some(outbox.clone()), place });
+        queue.waiting.push_back(Waiter { outbox: Some(outbox.clone()), slot });
         queue.unsent += 1;
         drop(queue);
         self.wake.notify_one();
@@ -71,19 +80,19 @@ impl Link {
 
     /// The server is given up: commands without an answer fail now. A connection without any ends too, since the server
     /// that returns may not know it any more.
-    pub fn cut(&self) {
-        self.cut.set(true);
+    pub fn abort(&self) {
+        self.abort_requested.set(true);
         self.wake.notify_one();
     }
 
     /// The server has answered a probe. A connection on which nothing moves for many of them, though commands wait, was lost
     /// on the way without a word.
-    pub fn look(&self) {
-        let well = self.moved.take() || self.queue.borrow().waiting.is_empty();
-        self.still.set(if well { 0 } else { self.still.get() + 1 });
-        if self.still.get() >= PROBES_STILL_MAX {
-            self.still.set(0);
-            self.cut();
+    pub fn check_stalled(&self) {
+        let healthy = self.progressed.take() || self.queue.borrow().waiting.is_empty();
+        self.stalled_probes.set(if healthy { 0 } else { self.stalled_probes.get() + 1 });
+        if self.stalled_probes.get() >= PROBES_STALLED_MAX {
+            self.stalled_probes.set(0);
+            self.abort();
         }
     }
 
@@ -94,12 +103,12 @@ impl Link {
             while self.queue.borrow().waiting.is_empty() {
                 self.wake.notified().await;
             }
-            let dialled = timeout(PROBE_TIMEOUT, TcpStream::connect(&self.server)).await;
-            let error = match dialled.map_err(io::Error::from).flatten() {
+            let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(&self.server)).await;
+            let error = match connected.map_err(io::Error::from).flatten() {
                 Ok(stream) => self.drive(stream, &mut scratch).await,
                 Err(error) => error,
             };
-            self.fail(&error);
+            self.fail_pending(&error);
             self.failed.notify_one();
         }
     }
@@ -112,66 +121,66 @@ impl Link {
         }
         tracing::debug!(server = self.server, version = ?self.version, "connected");
         // What was cut before was another connection.
-        self.cut.set(false);
-        let (mut replies, mut sending, mut sent) = (Replies::default(), self.greeting(), 0);
+        self.abort_requested.set(false);
+        let (mut replies, mut write_buf, mut sent) = (ReplyDecoder::default(), self.handshake(), 0);
         loop {
-            if sent == sending.len() {
-                sending.clear();
+            if sent == write_buf.len() {
+                write_buf.clear();
                 sent = 0;
                 let mut queue = self.queue.borrow_mut();
-                std::mem::swap(&mut queue.out, &mut sending);
+                std::mem::swap(&mut queue.out, &mut write_buf);
                 queue.unsent = 0;
             }
-            if self.cut.take() {
+            if self.abort_requested.take() {
                 return io::ErrorKind::TimedOut.into();
             }
-            let moved = tokio::select! {
+            let result = tokio::select! {
                 ready = stream.readable() => ready.and_then(|()| self.receive(&stream, &mut replies, scratch)),
-                ready = stream.writable(), if sent < sending.len() => ready.and_then(|()| {
-                    let bytes = would_block(stream.try_write(sending.get(sent..).unwrap_or_default()))?;
+                ready = stream.writable(), if sent < write_buf.len() => ready.and_then(|()| {
+                    let bytes = zero_if_would_block(stream.try_write(write_buf.get(sent..).unwrap_or_default()))?;
                     sent += bytes;
-                    self.moved.set(self.moved.get() || bytes > 0);
+                    self.progressed.set(self.progressed.get() || bytes > 0);
                     Ok(())
                 }),
                 () = self.wake.notified() => Ok(()),
             };
-            if let Err(error) = moved {
+            if let Err(error) = result {
                 return error;
             }
         }
     }
 
     /// What is said first.
-    fn greeting(&self) -> Vec<u8> {
+    fn handshake(&self) -> Vec<u8> {
         if self.version == Version::Two {
             return Vec::new();
         }
         let mut queue = self.queue.borrow_mut();
-        let place = queue.waiting.front().map(|waiter| waiter.place);
-        place.into_iter().for_each(|place| queue.waiting.push_front(Waiter { outbox: None, place }));
+        let slot = queue.waiting.front().map(|waiter| waiter.slot);
+        slot.into_iter().for_each(|slot| queue.waiting.push_front(Waiter { outbox: None, slot }));
         b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n".to_vec()
     }
 
-    fn receive(&self, stream: &TcpStream, replies: &mut Replies, scratch: &mut [u8]) -> io::Result<()> {
+    fn receive(&self, stream: &TcpStream, replies: &mut ReplyDecoder, scratch: &mut [u8]) -> io::Result<()> {
         let bytes = match stream.try_read(scratch) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            read => would_block(read)?,
+            read => zero_if_would_block(read)?,
         };
-        self.moved.set(self.moved.get() || bytes > 0);
-        let mut unasked = false;
-        let each = |reply: Reply<'_>| {
+        self.progressed.set(self.progressed.get() || bytes > 0);
+        let mut unsolicited = false;
+        let on_reply = |reply: Reply<'_>| {
             let waiter = self.queue.borrow_mut().waiting.pop_front();
-            unasked |= waiter.is_none();
-            if let Some(Waiter { outbox: Some(outbox), place }) = waiter {
-                outbox.answer(place, reply);
+            unsolicited |= waiter.is_none();
+            if let Some(Waiter { outbox: Some(outbox), slot }) = waiter {
+                outbox.complete(slot, reply);
             }
         };
-        replies.take(scratch.get(..bytes).unwrap_or_default(), each).map_err(io::Error::other)?;
-        if unasked { Err(io::Error::other("an answer that nobody asked for")) } else { Ok(()) }
+        replies.feed(scratch.get(..bytes).unwrap_or_default(), on_reply).map_err(io::Error::other)?;
+        if unsolicited { Err(io::Error::other("an answer that nobody asked for")) } else { Ok(()) }
     }
 
     /// Answers who waits: of a command that was sent it is not known whether it was done.
-    fn fail(&self, error: &io::Error) {
+    fn fail_pending(&self, error: &io::Error) {
         let queue = self.queue.take();
         let sent = queue.waiting.len() - queue.unsent;
         tracing::warn!(server = self.server, %error, sent, unsent = queue.unsent, "the connection failed");
@@ -180,58 +189,58 @@ impl Link {
         let [unknown, not_sent] = [unknown, not_sent].map(|text| write::error_reply(&text));
         for (at, waiter) in queue.waiting.into_iter().enumerate() {
             let text = if at < sent { &unknown } else { &not_sent };
-            waiter.outbox.into_iter().for_each(|outbox| outbox.answer(waiter.place, Reply::Whole(text)));
+            waiter.outbox.into_iter().for_each(|outbox| outbox.complete(waiter.slot, Reply::Complete(text)));
         }
     }
 }
 
 /// A call that would have had to wait has moved nothing.
-pub(crate) fn would_block(moved: io::Result<usize>) -> io::Result<usize> {
-    match moved {
+pub(crate) fn zero_if_would_block(result: io::Result<usize>) -> io::Result<usize> {
+    match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Ok(0),
-        moved => moved,
+        result => result,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budget::Budget;
+    use crate::budget::MemoryBudget;
     use std::time::Duration;
     use tokio::runtime::Builder;
     use tokio::task::{LocalSet, spawn_local};
 
     fn outbox() -> Rc<Outbox> {
-        Outbox::new(1 << 20, Budget::new(1 << 20), Rc::default())
+        Outbox::new(1 << 20, MemoryBudget::new(1 << 20), Rc::default())
     }
 
-    fn taken(outbox: &Outbox) -> String {
+    fn take_text(outbox: &Outbox) -> String {
         let mut out = Vec::new();
-        outbox.take(&mut out);
+        outbox.take_output(&mut out);
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn what_no_byte_was_sent_of_is_not_applied() {
+    fn unsent_command_fails_as_not_applied() {
         let (failed, outbox) = (Rc::new(Notify::new()), outbox());
         let link = Link::new("127.0.0.1:1", Version::Three, failed.clone());
-        link.send(b"*1\r\n$4\r\nPING\r\n", &outbox, outbox.wait());
+        link.send(b"*1\r\n$4\r\nPING\r\n", &outbox, outbox.reserve());
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         LocalSet::new().block_on(&runtime, async {
             spawn_local(link.run());
             timeout(Duration::from_secs(30), failed.notified()).await.unwrap();
         });
-        assert!(taken(&outbox).starts_with("-NOTAPPLIED 127.0.0.1:1 cannot be reached: "));
+        assert!(take_text(&outbox).starts_with("-NOTAPPLIED 127.0.0.1:1 cannot be reached: "));
     }
 
     #[test]
-    fn what_waits_for_a_server_is_bounded() {
+    fn server_queue_is_bounded() {
         let link = Link::new("a:1", Version::Two, Rc::default());
-        let (half, waits, refused) = (vec![b'x'; QUEUE_BYTES_MAX / 2], outbox(), outbox());
-        (0..2).for_each(|_| link.send(&half, &waits, waits.wait()));
-        link.send(b"x", &refused, refused.wait());
-        assert_eq!((taken(&waits).as_str(), waits.pending()), ("", 2));
-        assert!(taken(&refused).starts_with("-NOTAPPLIED too many commands wait for a:1"));
+        let (half, queued, rejected) = (vec![b'x'; QUEUE_BYTES_MAX / 2], outbox(), outbox());
+        (0..2).for_each(|_| link.send(&half, &queued, queued.reserve()));
+        link.send(b"x", &rejected, rejected.reserve());
+        assert_eq!((take_text(&queued).as_str(), queued.pending()), ("", 2));
+        assert!(take_text(&rejected).starts_with("-NOTAPPLIED too many commands wait for a:1"));
         assert_eq!(link.queue.borrow().out.len(), QUEUE_BYTES_MAX);
     }
 }

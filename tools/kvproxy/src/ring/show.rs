@@ -8,13 +8,13 @@ use serde::Serialize;
 use std::fmt;
 
 /// Positions there are.
-const WHOLE: f64 = 4_294_967_296.0;
+const RING_SIZE: f64 = 4_294_967_296.0;
 /// Keys of which is counted how many `hash % N` would move.
-const SAMPLE: u32 = 100_000;
+const SAMPLE_KEYS: u32 = 100_000;
 
 /// A ring, told.
 #[derive(Debug, Serialize)]
-pub struct Tale {
+pub struct RingReport {
     /// Of each server.
     pub servers: Vec<Share>,
     /// What changes would move: each server's leave, then the join that was asked for, or of one more ordinary server.
@@ -63,11 +63,11 @@ pub struct Token {
 ///
 /// # Errors
 /// When the list of servers is wrong, with the one that joins or without.
-pub fn tell(servers: &[Server], joining: Option<Server>, tokens: bool) -> Result<Tale, ServersError> {
+pub fn report(servers: &[Server], joining: Option<Server>, tokens: bool) -> Result<RingReport, ServersError> {
     let ring = servers::ring(servers)?;
-    let one_more = || (1..).map(|n| Server { name: format!("new-server:{n}"), weight: 100 });
-    let fresh = |server: &Server| servers.iter().all(|other| other.name != server.name);
-    let joining = joining.or_else(|| one_more().find(fresh)).ok_or(ServersError::None)?;
+    let candidates = || (1..).map(|n| Server { name: format!("new-server:{n}"), weight: 100 });
+    let is_unused = |server: &Server| servers.iter().all(|other| other.name != server.name);
+    let joining = joining.or_else(|| candidates().find(is_unused)).ok_or(ServersError::Empty)?;
     let mut changes = Vec::new();
     for (at, leaving) in servers.iter().enumerate().filter(|_| servers.len() > 1) {
         let mut rest = servers.to_vec();
@@ -79,32 +79,32 @@ pub fn tell(servers: &[Server], joining: Option<Server>, tokens: bool) -> Result
     let name = |at: usize| servers.get(at).map_or_else(String::new, |server| server.name.clone());
     let all = ring.tokens().map(|(Position(position), at)| Token { position, server: name(at) });
     let tokens = all.filter(|_| tokens).collect();
-    Ok(Tale { servers: shares(servers, &ring), changes, tokens })
+    Ok(RingReport { servers: shares(servers, &ring), changes, tokens })
 }
 
 fn shares(servers: &[Server], ring: &Ring) -> Vec<Share> {
     let mut widths = vec![(0, 0u64); servers.len()];
-    for (width, at) in arcs(ring) {
+    for (width, at) in range_widths(ring) {
         widths.get_mut(at).into_iter().for_each(|(tokens, sum)| (*tokens, *sum) = (*tokens + 1, *sum + width));
     }
     let share = |(server, (tokens, sum)): (&Server, (usize, u64))| Share {
         server: server.name.clone(),
         weight: server.weight,
         tokens,
-        percent: sum as f64 / WHOLE * 100.0,
+        percent: sum as f64 / RING_SIZE * 100.0,
     };
     servers.iter().zip(widths).map(share).collect()
 }
 
 /// The width of each token's arc, with its owner.
-fn arcs(ring: &Ring) -> Vec<(u64, usize)> {
+fn range_widths(ring: &Ring) -> Vec<(u64, usize)> {
     let tokens: Vec<(u32, usize)> = ring.tokens().map(|(position, at)| (position.0, at)).collect();
     let mut before = tokens.last().map_or(0, |last| i64::from(last.0) - (1 << 32));
-    let arc = |(position, at): (u32, usize)| {
+    let range_width = |(position, at): (u32, usize)| {
         let width = i64::from(position) - std::mem::replace(&mut before, i64::from(position));
         (width.unsigned_abs(), at)
     };
-    tokens.into_iter().map(arc).collect()
+    tokens.into_iter().map(range_width).collect()
 }
 
 /// What moves when the servers become `after`.
@@ -120,7 +120,7 @@ fn change(
     edges.sort_unstable();
     edges.dedup();
     let owner = |ring: &Ring, servers: &[Server], at: u32| {
-        ring.first(Position(at), |_| true).and_then(|at| servers.get(at)).map(|server| server.name.clone())
+        ring.first_successor(Position(at), |_| true).and_then(|at| servers.get(at)).map(|server| server.name.clone())
     };
     let mut last = edges.last().map_or(0, |last| i64::from(*last) - (1 << 32));
     let mut moved = 0;
@@ -133,23 +133,23 @@ fn change(
     Ok(Change {
         change,
         server: server.name.clone(),
-        moves_percent: moved as f64 / WHOLE * 100.0,
-        modulo_moves_percent: modulo(before, after),
+        moves_percent: moved as f64 / RING_SIZE * 100.0,
+        modulo_moves_percent: modulo_moves_percent(before, after),
     })
 }
 
 /// The same for `hash % N`, counted over keys.
-fn modulo(before: &[Server], after: &[Server]) -> f64 {
-    let of =
+fn modulo_moves_percent(before: &[Server], after: &[Server]) -> f64 {
+    let owner_of =
         |servers: &[Server], hash: u64| servers.get((hash % servers.len() as u64) as usize).map(|s| s.name.clone());
     let moves = |key: &u32| {
-        let (hash, _) = servers::place(format!("key:{key}").as_bytes());
-        of(before, hash) != of(after, hash)
+        let (hash, _) = servers::key_position(format!("key:{key}").as_bytes());
+        owner_of(before, hash) != owner_of(after, hash)
     };
-    (0..SAMPLE).filter(moves).count() as f64 / f64::from(SAMPLE) * 100.0
+    (0..SAMPLE_KEYS).filter(moves).count() as f64 / f64::from(SAMPLE_KEYS) * 100.0
 }
 
-impl fmt::Display for Tale {
+impl fmt::Display for RingReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shares = Table::new();
         shares.load_style(TableStyle::new()).set_header(["server", "weight", "virtual nodes", "share"]);
@@ -177,28 +177,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_add_up_and_changes_move_no_more_than_they_must() {
+    fn shares_sum_to_100_and_changes_move_minimal_keys() {
         let servers: Vec<Server> = ["a:1", "b:1", "c:1*200"].map(|server| server.parse().unwrap()).into();
-        let tale = tell(&servers, None, true).unwrap();
-        let sum: f64 = tale.servers.iter().map(|share| share.percent).sum();
+        let summary = report(&servers, None, true).unwrap();
+        let sum: f64 = summary.servers.iter().map(|share| share.percent).sum();
         assert!((sum - 100.0).abs() < 1e-6, "{sum}");
-        assert_eq!(tale.tokens.len(), 150 + 150 + 300);
-        assert!(tale.tokens.is_sorted_by_key(|token| token.position));
-        assert_eq!(tale.changes.len(), 4);
-        for (share, leave) in tale.servers.iter().zip(&tale.changes) {
+        assert_eq!(summary.tokens.len(), 150 + 150 + 300);
+        assert!(summary.tokens.is_sorted_by_key(|token| token.position));
+        assert_eq!(summary.changes.len(), 4);
+        for (share, leave) in summary.servers.iter().zip(&summary.changes) {
             assert!((share.percent - leave.moves_percent).abs() < 1e-6, "a leave moves what the server had: {leave:?}");
             assert!(leave.modulo_moves_percent > leave.moves_percent, "{leave:?}");
         }
-        let join = &tale.changes[3];
+        let join = &summary.changes[3];
         assert!((15.0..25.0).contains(&join.moves_percent), "a fifth of the weight: {join:?}");
         assert!((70.0..80.0).contains(&join.modulo_moves_percent), "three of four: {join:?}");
     }
 
     #[test]
-    fn one_server_holds_all() {
-        let tale = tell(&["a:1".parse().unwrap()], Some("b:1".parse().unwrap()), false).unwrap();
-        assert!((tale.servers[0].percent - 100.0).abs() < 1e-6);
-        assert_eq!(tale.changes.len(), 1);
-        assert!(tale.to_string().contains("b:1 join"));
+    fn single_server_owns_the_whole_ring() {
+        let summary = report(&["a:1".parse().unwrap()], Some("b:1".parse().unwrap()), false).unwrap();
+        assert!((summary.servers[0].percent - 100.0).abs() < 1e-6);
+        assert_eq!(summary.changes.len(), 1);
+        assert!(summary.to_string().contains("b:1 join"));
     }
 }

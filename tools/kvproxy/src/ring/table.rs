@@ -17,7 +17,7 @@ pub enum Routing {
         step: usize,
     },
     /// The keys follow their number, which is at argument `at`; another key may stand at argument 1.
-    Counted {
+    NumKeys {
         /// Argument of the number.
         at: usize,
         /// Argument 1 is a key too.
@@ -26,7 +26,7 @@ pub enum Routing {
     /// Split among servers, the answers joined.
     Split(Split),
     /// Refused, with the reason.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
 /// A command that is split.
@@ -43,7 +43,7 @@ pub enum Split {
 }
 
 /// Commands with one key, as the first argument.
-const ONE: &str =
+const SINGLE_KEY: &str =
     "APPEND BITCOUNT BITFIELD BITFIELD_RO BITPOS DECR DECRBY DUMP EXPIRE EXPIREAT EXPIRETIME GEOADD GEODIST
     GEOHASH GEOPOS GEORADIUS_RO GEORADIUSBYMEMBER_RO GEOSEARCH GET GETBIT GETDEL GETEX GETRANGE GETSET HDEL HEXISTS
     HEXPIRE HEXPIREAT HEXPIRETIME HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET HPERSIST
@@ -55,20 +55,20 @@ const ONE: &str =
     ZRANGEBYSCORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
     ZREVRANK ZSCAN ZSCORE";
 /// Commands with one key, behind the name of a subcommand.
-const SECOND: &str = "OBJECT XGROUP XINFO";
+const KEY_AFTER_SUBCOMMAND: &str = "OBJECT XGROUP XINFO";
 /// Commands with a key as first and second argument.
-const TWO: &str = "COPY GEOSEARCHSTORE LCS LMOVE RENAME RENAMENX RPOPLPUSH SMOVE ZRANGESTORE";
+const TWO_KEYS: &str = "COPY GEOSEARCHSTORE LCS LMOVE RENAME RENAMENX RPOPLPUSH SMOVE ZRANGESTORE";
 /// Commands all of whose arguments are keys.
-const ALL: &str = "PFCOUNT PFMERGE SDIFF SDIFFSTORE SINTER SINTERSTORE SUNION SUNIONSTORE";
+const ALL_KEYS: &str = "PFCOUNT PFMERGE SDIFF SDIFFSTORE SINTER SINTERSTORE SUNION SUNIONSTORE";
 /// Commands whose keys are counted by their first argument.
-const COUNTED: &str = "LMPOP SINTERCARD ZDIFF ZINTER ZINTERCARD ZMPOP ZUNION";
+const NUMKEYS: &str = "LMPOP SINTERCARD ZDIFF ZINTER ZINTERCARD ZMPOP ZUNION";
 /// The same behind a key that is written.
-const COUNTED_TARGET: &str = "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE";
+const NUMKEYS_WITH_DEST: &str = "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE";
 /// Commands that count the keys they change.
 const REMOVE: &str = "DEL UNLINK TOUCH";
 
 /// What is refused, by reason.
-const REFUSED: [(&str, &str); 6] = [
+const UNSUPPORTED: [(&str, &str); 6] = [
     (
         "connections to servers are shared: no command may wait",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN WAIT WAITAOF XREAD XREADGROUP",
@@ -98,20 +98,20 @@ static TABLE: LazyLock<HashMap<&'static str, Routing>> = LazyLock::new(|| {
         table.extend(names.split_whitespace().map(|name| (name, routing)));
     };
     let keys = |first, last, step| Routing::Keys { first, last, step };
-    add(ONE, keys(1, 1, 1));
-    add(SECOND, keys(2, 2, 1));
-    add(TWO, keys(1, 2, 1));
-    add(ALL, keys(1, -1, 1));
+    add(SINGLE_KEY, keys(1, 1, 1));
+    add(KEY_AFTER_SUBCOMMAND, keys(2, 2, 1));
+    add(TWO_KEYS, keys(1, 2, 1));
+    add(ALL_KEYS, keys(1, -1, 1));
     add("BITOP", keys(2, -1, 1));
     add("MSETNX", keys(1, -1, 2));
-    add(COUNTED, Routing::Counted { at: 1, target: false });
-    add(COUNTED_TARGET, Routing::Counted { at: 2, target: true });
+    add(NUMKEYS, Routing::NumKeys { at: 1, target: false });
+    add(NUMKEYS_WITH_DEST, Routing::NumKeys { at: 2, target: true });
     add("MGET", Routing::Split(Split::Mget));
     add("MSET", Routing::Split(Split::Mset));
     add(REMOVE, Routing::Split(Split::Remove));
     add("EXISTS", Routing::Split(Split::Count));
-    for (reason, names) in REFUSED {
-        add(names, Routing::Refused(reason));
+    for (reason, names) in UNSUPPORTED {
+        add(names, Routing::Unsupported(reason));
     }
     table
 });
@@ -128,14 +128,18 @@ pub fn routing(name: &[u8]) -> Option<Routing> {
 impl Routing {
     /// The places of the keys in a command of `count` arguments; `None` when it has none where they should be. `number`
     /// gives the number that an argument is.
-    pub fn keys(self, count: usize, number: impl Fn(usize) -> Option<usize>) -> Option<impl Iterator<Item = usize>> {
+    pub fn key_positions(
+        self,
+        count: usize,
+        number: impl Fn(usize) -> Option<usize>,
+    ) -> Option<impl Iterator<Item = usize>> {
         let (target, first, last, step) = match self {
             Routing::Keys { first, last, step } => {
                 let last = if last < 0 { count.checked_sub(last.unsigned_abs())? } else { last.unsigned_abs() };
                 (false, first, last, step)
             }
-            Routing::Counted { at, target } => (target, at + 1, at.checked_add(number(at).filter(|n| *n > 0)?)?, 1),
-            Routing::Split(_) | Routing::Refused(_) => return None,
+            Routing::NumKeys { at, target } => (target, at + 1, at.checked_add(number(at).filter(|n| *n > 0)?)?, 1),
+            Routing::Split(_) | Routing::Unsupported(_) => return None,
         };
         let target = target.then_some(1);
         (first <= last && last < count).then(|| target.into_iter().chain((first..=last).step_by(step)))
@@ -149,13 +153,13 @@ mod tests {
     fn keys(line: &str) -> Option<Vec<String>> {
         let words: Vec<&str> = line.split(' ').collect();
         let number = |at: usize| words.get(at)?.parse().ok();
-        let places = routing(words[0].as_bytes())?.keys(words.len(), number)?;
-        Some(places.map(|at| words[at].to_owned()).collect())
+        let positions = routing(words[0].as_bytes())?.key_positions(words.len(), number)?;
+        Some(positions.map(|at| words[at].to_owned()).collect())
     }
 
     #[test]
-    fn keys_are_found_where_they_stand() {
-        for (line, found) in [
+    fn key_positions_match_each_command() {
+        for (line, expected) in [
             ("get a", vec!["a"]),
             ("SET a b EX 5", vec!["a"]),
             ("object encoding a", vec!["a"]),
@@ -166,7 +170,7 @@ mod tests {
             ("zunion 2 a b WITHSCORES", vec!["a", "b"]),
             ("zunionstore a 2 b c", vec!["a", "b", "c"]),
         ] {
-            assert_eq!(keys(line).unwrap(), found, "{line}");
+            assert_eq!(keys(line).unwrap(), expected, "{line}");
         }
         for line in [
             "get",
@@ -185,10 +189,19 @@ mod tests {
     }
 
     #[test]
-    fn no_command_has_two_meanings() {
-        let lists = [ONE, SECOND, TWO, ALL, COUNTED, COUNTED_TARGET, REMOVE, "BITOP MSETNX MGET MSET EXISTS"];
+    fn no_command_is_listed_twice() {
+        let lists = [
+            SINGLE_KEY,
+            KEY_AFTER_SUBCOMMAND,
+            TWO_KEYS,
+            ALL_KEYS,
+            NUMKEYS,
+            NUMKEYS_WITH_DEST,
+            REMOVE,
+            "BITOP MSETNX MGET MSET EXISTS",
+        ];
         let names = lists.iter().flat_map(|list| list.split_whitespace());
-        let refused = REFUSED.iter().flat_map(|(_, names)| names.split_whitespace());
-        assert_eq!(names.chain(refused).count(), TABLE.len());
+        let unsupported = UNSUPPORTED.iter().flat_map(|(_, names)| names.split_whitespace());
+        assert_eq!(names.chain(unsupported).count(), TABLE.len());
     }
 }

@@ -12,13 +12,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long anything that must come may take.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for something that must come.
-pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
-        assert!(Instant::now() < until, "it never came: {what}");
+        assert!(Instant::now() < deadline, "it never came: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -100,14 +100,14 @@ impl Proxy {
     }
 
     /// One counter, by the beginning of its line.
-    pub fn counted(&self, line: &str) -> f64 {
+    pub fn metric(&self, prefix: &str) -> f64 {
         let mut stream = TcpStream::connect(self.metrics.unwrap()).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
         let mut page = String::new();
         stream.read_to_string(&mut page).unwrap();
         assert!(page.contains("# EOF"), "{page}");
         // What never happened has no line yet.
-        page.lines().find_map(|found| found.strip_prefix(line)).map_or(0.0, |found| found.trim().parse().unwrap())
+        page.lines().find_map(|found| found.strip_prefix(prefix)).map_or(0.0, |found| found.trim().parse().unwrap())
     }
 }
 
@@ -117,7 +117,7 @@ pub struct Client(pub TcpStream);
 impl Client {
     pub fn connect(to: SocketAddr) -> Client {
         let stream = TcpStream::connect(to).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         Client(stream)
     }
@@ -134,21 +134,21 @@ impl Client {
     }
 
     /// Nothing comes for a while.
-    pub fn hears_nothing(&mut self) {
+    pub fn expect_silence(&mut self) {
         self.0.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         let error = self.0.peek(&mut [0]).expect_err("something came");
         assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
-        self.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.0.set_read_timeout(Some(TIMEOUT)).unwrap();
     }
 
     /// Asks in a line, and compares the answer.
-    pub fn ask(&mut self, line: &str, answer: &str) {
+    pub fn assert_reply(&mut self, line: &str, reply: &str) {
         self.send(format!("{line}\r\n").as_bytes());
-        self.expect(answer);
+        self.expect(reply);
     }
 
     /// A line of an answer, without its end.
-    pub fn line(&mut self) -> String {
+    pub fn read_line(&mut self) -> String {
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") {
             self.0.read_exact(&mut byte).unwrap();
@@ -158,7 +158,7 @@ impl Client {
     }
 
     /// The same, or as much of it as came before the connection ended.
-    pub fn rest_of_line(&mut self) -> String {
+    pub fn read_line_or_eof(&mut self) -> String {
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") && self.0.read(&mut byte).is_ok_and(|bytes| bytes > 0) {
             line.push(byte[0]);
@@ -167,19 +167,19 @@ impl Client {
     }
 
     /// Asks in a line; gives the first line of the answer.
-    pub fn say(&mut self, line: &str) -> String {
+    pub fn request(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\n").as_bytes());
-        self.line()
+        self.read_line()
     }
 
     /// The whole answer to a line, on a connection that ends with it.
-    pub fn say_all(&mut self, line: &str) -> String {
+    pub fn request_and_quit(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\nQUIT\r\n").as_bytes());
-        self.rest()
+        self.read_to_end()
     }
 
     /// Everything that comes until the other side closes.
-    pub fn rest(&mut self) -> String {
+    pub fn read_to_end(&mut self) -> String {
         let mut rest = Vec::new();
         let mut chunk = [0; 4096];
         loop {
@@ -195,7 +195,7 @@ impl Client {
 }
 
 /// A program beside this test's own build output.
-pub fn built(name: &str) -> PathBuf {
+pub fn binary_path(name: &str) -> PathBuf {
     let exe = std::env::current_exe().unwrap();
     let program = exe.parent().unwrap().parent().unwrap().join(name);
     assert!(program.is_file(), "{} is not there: `cargo build -p {name}` first", program.display());

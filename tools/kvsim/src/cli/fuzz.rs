@@ -1,12 +1,12 @@
 //! `kvsim fuzz`: many seeds.
 
-use super::{Shape, run_seed, say};
+use super::{SimArgs, print_line, run_seed};
 use clap::Args;
 use comfy_table::{Table, TableStyle};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use kvsim::marks::{Tally, WANTED_PER_1000};
+use kvsim::marks::{REQUIRED_PER_1000, Totals};
 use kvsim::report;
-use kvsim::sim::quiet_panics;
+use kvsim::sim::silence_panics;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Without a terminal the progress is told this often.
-const TELL: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// See [`fuzz`].
 #[derive(Debug, Args)]
@@ -41,144 +41,150 @@ pub struct FuzzArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    shape: Shape,
+    shape: SimArgs,
 }
 
 /// Runs seeds until the time is up or there are no more. Exit code 1 when something is wrong.
 pub fn fuzz(args: &FuzzArgs) -> ExitCode {
-    quiet_panics();
-    let show = Show::new();
-    let work = Work { args, next: AtomicU64::new(args.from), tally: Mutex::default(), begun: Instant::now(), show };
+    silence_panics();
+    let display = ProgressDisplay::new();
+    let work = Fuzzer {
+        args,
+        next_seed: AtomicU64::new(args.from),
+        totals: Mutex::default(),
+        started: Instant::now(),
+        display,
+    };
     std::thread::scope(|scope| {
         for _ in 0..args.jobs {
             // A run never leaves its thread, and its panics are reported with its seed.
-            scope.spawn(|| work.seeds());
+            scope.spawn(|| work.run_seeds());
         }
     });
-    work.end()
+    work.finish()
 }
 
-struct Work<'a> {
+struct Fuzzer<'a> {
     args: &'a FuzzArgs,
-    next: AtomicU64,
-    tally: Mutex<Tally>,
-    begun: Instant,
-    show: Show,
+    next_seed: AtomicU64,
+    totals: Mutex<Totals>,
+    started: Instant,
+    display: ProgressDisplay,
 }
 
-impl Work<'_> {
-    fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+impl Fuzzer<'_> {
+    fn totals(&self) -> MutexGuard<'_, Totals> {
+        self.totals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn seeds(&self) {
+    fn run_seeds(&self) {
         let options = self.args.shape.options();
         let end = self.args.seeds.map_or(u64::MAX, |seeds| self.args.from.saturating_add(seeds));
-        let until = self.args.seconds.map(|seconds| self.begun + Duration::from_secs(seconds));
-        while until.is_none_or(|until| Instant::now() < until) {
-            let seed = self.next.fetch_add(1, Ordering::Relaxed);
+        let deadline = self.args.seconds.map(|seconds| self.started + Duration::from_secs(seconds));
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            let seed = self.next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
                 return;
             }
             let (outcome, cpu_ns) = run_seed(seed, &options, self.args.once);
             let runs = if self.args.once { 1 } else { 2 };
-            let mut tally = self.tally();
-            tally.add(seed, &outcome, runs, cpu_ns);
-            self.show.progress(|| progress(&tally, self.begun.elapsed()));
+            let mut totals = self.totals();
+            totals.add(seed, &outcome, runs, cpu_ns);
+            self.display.update(|| progress(&totals, self.started.elapsed()));
             if self.args.json {
-                self.show.say(report::json(seed, &options, &outcome, cpu_ns));
-            } else if !outcome.wrong.is_empty() {
-                self.show.say(report::line(seed, &options, &outcome));
+                self.display.print_line(report::json(seed, &options, &outcome, cpu_ns));
+            } else if !outcome.violations.is_empty() {
+                self.display.print_line(report::format_outcome(seed, &options, &outcome));
             }
         }
     }
 
-    fn end(self) -> ExitCode {
-        self.show.end();
-        let elapsed = self.begun.elapsed();
-        let tally = self.tally.into_inner().unwrap_or_else(PoisonError::into_inner);
+    fn finish(self) -> ExitCode {
+        self.display.finish();
+        let elapsed = self.started.elapsed();
+        let totals = self.totals.into_inner().unwrap_or_else(PoisonError::into_inner);
         if self.args.json {
-            say(report::summary(&tally, elapsed.as_secs_f64()));
+            print_line(report::summary_json(&totals, elapsed.as_secs_f64()));
         } else {
-            say(table(&tally));
-            say(format_args!("{}\n{}", counted(&tally), progress(&tally, elapsed)));
-            if !tally.wrong.is_empty() {
-                say(format_args!("seeds with findings: {:?}", tally.wrong));
+            print_line(coverage_table(&totals));
+            print_line(format_args!("{}\n{}", eligibility_line(&totals), progress(&totals, elapsed)));
+            if !totals.failed_seeds.is_empty() {
+                print_line(format_args!("seeds with findings: {:?}", totals.failed_seeds));
             }
         }
-        let missing = self.args.require_marks && !tally.missing().is_empty();
-        ExitCode::from(u8::from(missing || !tally.wrong.is_empty()))
+        let missing = self.args.require_marks && !totals.missing().is_empty();
+        ExitCode::from(u8::from(missing || !totals.failed_seeds.is_empty()))
     }
 }
 
 /// What all came to, in one line.
-fn progress(tally: &Tally, elapsed: Duration) -> String {
+fn progress(totals: &Totals, elapsed: Duration) -> String {
     format!(
         "{} seeds, {:.2}/s, {:.1} simulated hours, {:.0} times real time, {} faults, {} operations ({} acknowledged), {} findings",
-        tally.seeds,
-        tally.seeds as f64 / elapsed.as_secs_f64().max(1e-3),
-        tally.virtual_ns as f64 / 3.6e12,
-        tally.times_real(),
-        tally.faults,
-        tally.operations.0,
-        tally.operations.1,
-        tally.wrong.len(),
+        totals.seeds,
+        totals.seeds as f64 / elapsed.as_secs_f64().max(1e-3),
+        totals.virtual_ns as f64 / 3.6e12,
+        totals.speedup(),
+        totals.faults,
+        totals.operations.0,
+        totals.operations.1,
+        totals.failed_seeds.len(),
     )
 }
 
-fn counted(tally: &Tally) -> String {
+fn eligibility_line(totals: &Totals) -> String {
     format!(
         "{} of {} seeds count (50 operations asked per simulated second, 30% of them acknowledged)",
-        tally.counted, tally.seeds
+        totals.eligible, totals.seeds
     )
 }
 
 /// How often each mark was reached.
-fn table(tally: &Tally) -> Table {
+fn coverage_table(totals: &Totals) -> Table {
     let mut table = Table::new();
     table.load_style(TableStyle::new()).set_header(["mark", "times", "seeds", "per 1000", ""]);
-    for (mark, reached) in &tally.marks {
-        let per_1000 = tally.per_1000(reached).map_or_else(|| "-".to_owned(), |n| n.to_string());
-        let verdict = if tally.is_missing(reached) { format!("MISSING (< {WANTED_PER_1000})") } else { String::new() };
-        table.add_row([mark.clone(), reached.times.to_string(), reached.seeds.to_string(), per_1000, verdict]);
+    for (probe, hits) in &totals.probes {
+        let per_1000 = totals.per_1000(hits).map_or_else(|| "-".to_owned(), |n| n.to_string());
+        let verdict = if totals.is_missing(hits) { format!("MISSING (< {REQUIRED_PER_1000})") } else { String::new() };
+        table.add_row([probe.clone(), hits.hits.to_string(), hits.seeds.to_string(), per_1000, verdict]);
     }
     table
 }
 
 /// Where progress is shown: a line that changes on a terminal, else a line now and then.
-struct Show {
+struct ProgressDisplay {
     bar: ProgressBar,
-    terminal: bool,
-    told: Mutex<Instant>,
+    is_terminal: bool,
+    last_printed: Mutex<Instant>,
 }
 
-impl Show {
-    fn new() -> Show {
-        let terminal = std::io::stderr().is_terminal();
+impl ProgressDisplay {
+    fn new() -> ProgressDisplay {
+        let is_terminal = std::io::stderr().is_terminal();
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         let style = ProgressStyle::with_template("{spinner} {wide_msg}");
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-        Show { bar, terminal, told: Mutex::new(Instant::now()) }
+        ProgressDisplay { bar, is_terminal, last_printed: Mutex::new(Instant::now()) }
     }
 
-    fn progress(&self, line: impl FnOnce() -> String) {
-        if self.terminal {
+    fn update(&self, line: impl FnOnce() -> String) {
+        if self.is_terminal {
             self.bar.set_message(line());
             self.bar.tick();
             return;
         }
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.elapsed() >= TELL {
+        let mut told = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
+        if told.elapsed() >= PROGRESS_INTERVAL {
             *told = Instant::now();
             eprintln!("{}", line());
         }
     }
 
-    fn say(&self, what: impl std::fmt::Display) {
-        self.bar.suspend(|| say(what));
+    fn print_line(&self, line: impl std::fmt::Display) {
+        self.bar.suspend(|| print_line(line));
     }
 
-    fn end(&self) {
+    fn finish(&self) {
         self.bar.finish_and_clear();
     }
 }
@@ -189,14 +195,19 @@ mod tests {
     use kvsim::sim::Outcome;
 
     #[test]
-    fn the_table_says_what_is_missing() {
-        let mut tally = Tally::default();
-        let counts = [("flushes".to_owned(), 3)].into_iter().collect();
+    fn coverage_table_flags_missing_probes() {
+        let mut totals = Totals::default();
+        let counters = [("flushes".to_owned(), 3)].into_iter().collect();
         let (operations, load_ns) = ((100, 90), 1_000_000_000);
-        tally.add(0, &Outcome { operations, in_load: operations, load_ns, counts, ..Outcome::default() }, 1, 1);
-        let text = table(&tally).to_string();
+        totals.add(
+            0,
+            &Outcome { operations, load_operations: operations, load_ns, counters, ..Outcome::default() },
+            1,
+            1,
+        );
+        let text = coverage_table(&totals).to_string();
         let row =
-            |mark: &str| text.lines().find(|line| line.trim_start().starts_with(mark)).unwrap_or_default().to_owned();
+            |probe: &str| text.lines().find(|line| line.trim_start().starts_with(probe)).unwrap_or_default().to_owned();
         assert!(row("flush").contains("1000") && !row("flush").contains("MISSING"), "{text}");
         assert!(row("merge").contains("MISSING"), "{text}");
     }

@@ -2,13 +2,13 @@
 
 mod objects;
 
-use super::{Chosen, say};
+use super::{SeedArgs, print_line};
 use clap::Args;
-use kvsim::events::seconds;
+use kvsim::events::format_seconds;
 use kvsim::plan::Options;
 use kvsim::report;
 use kvsim::sim::{run, virtual_now_ns};
-use objects::Objects;
+use objects::JsonFormat;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -19,7 +19,7 @@ use tracing_subscriber::fmt::time::FormatTime;
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: SeedArgs,
     /// Up to this virtual time: `37.5s`, `1500ms`, `2m`; to the end when not given.
     #[arg(long)]
     until: Option<VirtualTime>,
@@ -56,51 +56,61 @@ impl FromStr for VirtualTime {
 pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     let level = if args.verbose { tracing::Level::DEBUG } else { tracing::Level::INFO };
     let from_ns = args.from_time.0;
-    let told = tracing_subscriber::fmt().with_max_level(level).with_writer(move || From { from_ns });
+    let subscriber = tracing_subscriber::fmt().with_max_level(level).with_writer(move || StdoutAfter { from_ns });
     if args.json {
-        told.event_format(Objects).init();
+        subscriber.event_format(JsonFormat).init();
     } else {
-        told.with_timer(Virtual).with_ansi(false).init();
+        subscriber.with_timer(VirtualTimer).with_ansi(false).init();
     }
     let until_ns = args.until.map(|until| until.0);
-    let options = Options { follow: true, verbose: args.verbose, until_ns, quiet_ns: from_ns, ..args.chosen.options() };
+    let options = Options {
+        trace_events: true,
+        verbose: args.verbose,
+        until_ns,
+        quiet_until_ns: from_ns,
+        ..args.chosen.options()
+    };
     let outcome = run(args.chosen.seed, &options);
-    let code = ExitCode::from(u8::from(!outcome.wrong.is_empty()));
+    let code = ExitCode::from(u8::from(!outcome.violations.is_empty()));
     if args.json {
-        say(report::json(args.chosen.seed, &options, &outcome, 0));
+        print_line(report::json(args.chosen.seed, &options, &outcome, 0));
         return Ok(code);
     }
-    for what in &outcome.wrong {
-        say(format_args!("WRONG {}", what.trim_end()));
+    for violation in &outcome.violations {
+        print_line(format_args!("WRONG {}", violation.trim_end()));
     }
     let faults = outcome.faults.len();
-    say(format_args!("{} the end: trace {:016x}, {faults} faults", seconds(outcome.virtual_ns), outcome.trace));
+    print_line(format_args!(
+        "{} the end: trace {:016x}, {faults} faults",
+        format_seconds(outcome.virtual_ns),
+        outcome.trace
+    ));
     Ok(code)
 }
 
 /// Virtual time in front of each line.
-struct Virtual;
+struct VirtualTimer;
 
-impl FormatTime for Virtual {
+impl FormatTime for VirtualTimer {
     fn format_time(&self, w: &mut Writer<'_>) -> std::fmt::Result {
-        write!(w, "{}", seconds(virtual_now_ns()))
+        write!(w, "{}", format_seconds(virtual_now_ns()))
     }
 }
 
 /// Standard output from a virtual time on.
-struct From {
+struct StdoutAfter {
     from_ns: u64,
 }
 
-impl Write for From {
+impl Write for StdoutAfter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if virtual_now_ns() >= self.from_ns {
-            let _nobody_reads = io::stdout().write_all(bytes);
+            let _ignored = io::stdout().write_all(bytes);
         }
         Ok(bytes.len())
     }
     fn flush(&mut self) -> io::Result<()> {
-        let _nobody_reads = io::stdout().flush();
+        let _ignored = io::stdout().flush();
         Ok(())
     }
 }
@@ -110,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read() {
+    fn virtual_times_are_parsed() {
         for (text, ns) in
             [("37.5s", 37_500_000_000), ("1500ms", 1_500_000_000), ("2m", 120_000_000_000), ("3", 3_000_000_000)]
         {

@@ -1,6 +1,6 @@
 //! `kvsim run`: one seed.
 
-use super::{Chosen, run_seed, say};
+use super::{SeedArgs, print_line, run_seed};
 use anyhow::Context;
 use clap::Args;
 use kvsim::plan::Plan;
@@ -14,7 +14,7 @@ use std::process::ExitCode;
 #[derive(Debug, Args)]
 pub struct RunArgs {
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: SeedArgs,
     /// Runs it once: faster, but nobody sees whether two runs are the same.
     #[arg(long)]
     once: bool,
@@ -37,13 +37,13 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     }
     let (outcome, cpu_ns) = run_seed(seed, &options, args.once);
     if args.json {
-        say(report::json(seed, &options, &outcome, cpu_ns));
+        print_line(report::json(seed, &options, &outcome, cpu_ns));
     } else {
-        say(report::line(seed, &options, &outcome));
+        print_line(report::format_outcome(seed, &options, &outcome));
     }
     if let Some(path) = &args.history {
         let file = File::create(path).with_context(|| path.display().to_string())?;
         lincheck::write(&outcome.history, BufWriter::new(file))?;
     }
-    Ok(ExitCode::from(u8::from(!outcome.wrong.is_empty())))
+    Ok(ExitCode::from(u8::from(!outcome.violations.is_empty())))
 }

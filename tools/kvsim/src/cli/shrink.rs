@@ -1,17 +1,17 @@
 //! `kvsim shrink`: a smaller variant of a failing seed.
 
-use super::{Chosen, say};
+use super::{SeedArgs, print_line};
 use clap::Args;
 use kvsim::report;
-use kvsim::shrink::{self, Shrunk, property};
-use kvsim::sim::{quiet_panics, run};
+use kvsim::shrink::{self, ShrinkResult, violated_property};
+use kvsim::sim::{run, silence_panics};
 use std::process::ExitCode;
 
 /// See [`shrink`].
 #[derive(Debug, Args)]
 pub struct ShrinkArgs {
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: SeedArgs,
     /// Tries at most so many variants.
     #[arg(long, default_value_t = 200)]
     runs: u64,
@@ -22,30 +22,30 @@ pub struct ShrinkArgs {
 
 /// Makes a seed smaller as long as it breaks the same property. Exit code 1 when it does, 0 when nothing is wrong with it.
 pub fn shrink(args: &ShrinkArgs) -> ExitCode {
-    quiet_panics();
+    silence_panics();
     let (seed, options) = (args.chosen.seed, args.chosen.options());
-    let tell = |found: &Shrunk| {
-        let faults = found.outcome.faults.len();
+    let on_progress = |shrunk: &ShrinkResult| {
+        let faults = shrunk.outcome.faults.len();
         eprintln!(
             "run {}: still fails with {faults} faults: kvsim {}",
-            found.runs,
-            report::command("run", seed, &found.options)
+            shrunk.runs,
+            report::command_line("run", seed, &shrunk.options)
         );
     };
-    let Some(found) = shrink::shrink(&options, args.runs, |options| run(seed, options), tell) else {
+    let Some(shrunk) = shrink::shrink(&options, args.runs, |options| run(seed, options), on_progress) else {
         eprintln!("seed {seed}: nothing is wrong, so there is nothing to make smaller");
         return ExitCode::SUCCESS;
     };
     if args.json {
-        say(report::json(seed, &found.options, &found.outcome, 0));
+        print_line(report::json(seed, &shrunk.options, &shrunk.outcome, 0));
     } else {
-        let first = found.outcome.wrong.first().map_or("", String::as_str);
-        say(report::line(seed, &found.options, &found.outcome));
-        say(format_args!("broken: {} ({} runs)", property(first), found.runs));
-        for fault in &found.outcome.faults {
-            say(format_args!("fault {} at {:.3} s: {}", fault.ordinal, fault.at_ns as f64 / 1e9, fault.kind.name()));
+        let first = shrunk.outcome.violations.first().map_or("", String::as_str);
+        print_line(report::format_outcome(seed, &shrunk.options, &shrunk.outcome));
+        print_line(format_args!("broken: {} ({} runs)", violated_property(first), shrunk.runs));
+        for fault in &shrunk.outcome.faults {
+            print_line(format_args!("fault {} at {:.3} s: {}", fault.id, fault.at_ns as f64 / 1e9, fault.kind.name()));
         }
-        say(format_args!("smallest: kvsim {}", report::command("run", seed, &found.options)));
+        print_line(format_args!("smallest: kvsim {}", report::command_line("run", seed, &shrunk.options)));
     }
     ExitCode::from(1)
 }

@@ -10,32 +10,34 @@ use crate::plan::FaultKind;
 const DRIFT_PPM: u64 = 90_000;
 
 impl Fault {
-    pub(super) fn to_clock(&self) {
-        let (n, now) = (self.node(), self.cluster().exec.now_ns());
+    pub(super) fn inject_clock_fault(&self) {
+        let (n, now) = (self.random_node(), self.cluster().exec.now_ns());
         match self.kind {
             FaultKind::ClockDrift => {
-                self.nodes().iter().for_each(|node| node.clock.set_drift(now, self.signed(DRIFT_PPM)))
+                self.nodes().iter().for_each(|node| node.clock.set_drift(now, self.random_signed(DRIFT_PPM)))
             }
-            FaultKind::ClockRun => {
-                let ppm = *self.dice.pick(&[-500_000, 1_000_000]);
+            FaultKind::ClockRate => {
+                let ppm = *self.rng.pick(&[-500_000, 1_000_000]);
                 self.nodes()[n].clock.set_drift(now, ppm);
             }
-            FaultKind::ClockLeap => self.nodes()[n].clock.leap(now, self.dice.between(50, 5_000) * MS),
-            FaultKind::WallClocks => self.nodes().iter().for_each(|node| node.clock.set_wall(self.jump())),
+            FaultKind::MonotonicJump => self.nodes()[n].clock.jump_monotonic(now, self.rng.between(50, 5_000) * MS),
+            FaultKind::WallClocks => {
+                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(self.random_jump_ms()))
+            }
             _ => {
                 // One clock at a time: the median of the voters' clocks stays right.
-                self.nodes().iter().for_each(|node| node.clock.set_wall(0));
-                self.nodes()[n].clock.set_wall(self.jump());
+                self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
+                self.nodes()[n].clock.set_wall_offset(self.random_jump_ms());
             }
         }
     }
 
-    fn signed(&self, most: u64) -> i64 {
-        self.dice.between(0, 2 * most) as i64 - most as i64
+    fn random_signed(&self, max: u64) -> i64 {
+        self.rng.between(0, 2 * max) as i64 - max as i64
     }
 
-    fn jump(&self) -> i64 {
-        let ms = *self.dice.pick(&[1_000, 60_000, 3_600_000, 86_400_000]);
-        if self.dice.chance(1, 2) { ms } else { -ms }
+    fn random_jump_ms(&self) -> i64 {
+        let ms = *self.rng.pick(&[1_000, 60_000, 3_600_000, 86_400_000]);
+        if self.rng.ratio(1, 2) { ms } else { -ms }
     }
 }

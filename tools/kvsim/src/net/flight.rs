@@ -1,15 +1,15 @@
 //! Bytes under way: taken from an end, carried over a link, handed over at the other end.
 
-use super::conn::{Net, Port, State, conn_id};
-use super::{Machine, Quality};
+use super::conn::{EventSink, Net, State, conn_id};
+use super::{LinkQuality, Machine};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 
 impl State {
     /// How a direction between two machines behaves.
-    pub fn quality(&self, from: Machine, to: Machine) -> Quality {
-        *self.qualities.get(&(from, to)).unwrap_or(&self.usual)
+    pub fn quality(&self, from: Machine, to: Machine) -> LinkQuality {
+        *self.qualities.get(&(from, to)).unwrap_or(&self.default_quality)
     }
 }
 
@@ -17,88 +17,89 @@ impl Net {
     /// How long so many bytes take, ns.
     pub(super) fn delay_ns(&self, from: Machine, to: Machine, bytes: usize) -> u64 {
         let quality = self.0.state.borrow().quality(from, to);
-        self.flight_ns(&quality) + sending_ns(&quality, bytes)
+        self.propagation_ns(&quality) + transmission_ns(&quality, bytes)
     }
 
-    fn flight_ns(&self, quality: &Quality) -> u64 {
-        let mut delay = self.0.dice.between(quality.delay_ns.0, quality.delay_ns.1);
-        if self.0.dice.chance(quality.stalls, 10_000) {
-            delay += self.0.dice.between(quality.stall_ns.0, quality.stall_ns.1);
+    fn propagation_ns(&self, quality: &LinkQuality) -> u64 {
+        let mut delay = self.0.rng.between(quality.delay_ns.0, quality.delay_ns.1);
+        if self.0.rng.ratio(quality.stalls_per_10k, 10_000) {
+            delay += self.0.rng.between(quality.stall_ns.0, quality.stall_ns.1);
         }
         delay
     }
 
     /// Sends what was queued since the last time. Called when no task is ready.
-    pub fn flush(&self) {
+    pub fn transmit_all(&self) {
         loop {
             let dirty = std::mem::take(&mut self.0.state.borrow_mut().dirty);
             if dirty.is_empty() {
                 return;
             }
-            dirty.into_iter().for_each(|(id, side)| self.ship(id, side, self.0.exec.now_ns()));
+            dirty.into_iter().for_each(|(id, side)| self.transmit(id, side, self.0.exec.now_ns()));
         }
     }
 
     /// What is queued leaves, or is lost; it was first sent at `first_ns`.
-    pub(super) fn ship(&self, id: u64, side: usize, first_ns: u64) {
+    pub(super) fn transmit(&self, id: u64, side: usize, first_ns: u64) {
         let mut state = self.0.state.borrow_mut();
         let Some([Some(a), Some(b)]) = state.conns.get(&id).map(|conn| &conn.ends) else { return };
         let (end, other) = if side == 0 { (a, b) } else { (b, a) };
-        if (end.queued.is_empty() && !end.fin) || end.unacked.is_waiting() {
+        if (end.queued.is_empty() && !end.fin_pending) || end.unacked.awaits_retransmit() {
             return;
         }
         let (from, to) = (end.machine, other.machine);
-        let (quality, reaches) = (state.quality(from, to), state.reaches(from, to));
+        let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to));
         let Some(end) = state.conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
-        if !reaches {
-            end.unacked.lost(first_ns);
+        if !reachable {
+            end.unacked.on_lost(first_ns);
             drop(state);
-            return self.watch(id, side);
+            return self.arm_user_timeout(id, side);
         }
-        let mut bytes = join(&mut end.queued);
-        end.flying_bytes += std::mem::take(&mut end.queued_bytes);
-        let (fin, last) = (std::mem::take(&mut end.fin), end.last_arrival_ns);
-        let (now, sending) = (self.0.exec.now_ns(), sending_ns(&quality, bytes.len()));
+        let mut bytes = concat_queued(&mut end.queued);
+        end.in_flight_bytes += std::mem::take(&mut end.queued_bytes);
+        let (fin, last) = (std::mem::take(&mut end.fin_pending), end.last_arrival_ns);
+        let (now, sending) = (self.0.exec.now_ns(), transmission_ns(&quality, bytes.len()));
         // What a slow link carries is acknowledged piece by piece.
-        end.unacked.left(first_ns.max(now + sending));
-        if quality.alters > 0 && !bytes.is_empty() && self.0.dice.chance(quality.alters, 10_000) {
-            bytes = self.altered(&bytes);
+        end.unacked.on_sent(first_ns.max(now + sending));
+        if quality.corruptions_per_10k > 0 && !bytes.is_empty() && self.0.rng.ratio(quality.corruptions_per_10k, 10_000)
+        {
+            bytes = self.corrupt_one_byte(&bytes);
         }
-        let arrival = (now + self.flight_ns(&quality) + sending).max(last);
+        let arrival = (now + self.propagation_ns(&quality) + sending).max(last);
         end.last_arrival_ns = arrival;
         drop(state);
-        self.watch(id, side);
-        self.later(arrival - now, move |net| net.arrive(id, 1 - side, bytes, fin));
+        self.arm_user_timeout(id, side);
+        self.run_after(arrival - now, move |net| net.on_arrival(id, 1 - side, bytes, fin));
     }
 
     /// The same with one byte changed.
-    fn altered(&self, bytes: &[u8]) -> Bytes {
-        let mut altered = BytesMut::from(bytes);
-        let at = self.0.dice.below(bytes.len() as u64) as usize;
-        altered[at] ^= self.0.dice.between(1, 255) as u8;
-        altered.freeze()
+    fn corrupt_one_byte(&self, bytes: &[u8]) -> Bytes {
+        let mut corrupt = BytesMut::from(bytes);
+        let at = self.0.rng.below(bytes.len() as u64) as usize;
+        corrupt[at] ^= self.0.rng.between(1, 255) as u8;
+        corrupt.freeze()
     }
 
-    fn arrive(&self, id: u64, side: usize, bytes: Bytes, fin: bool) {
-        self.0.exec.note(id << 1 | side as u64);
-        self.0.exec.note(u64::from(crc32c::crc32c(&bytes)) << 32 | bytes.len() as u64);
+    fn on_arrival(&self, id: u64, side: usize, bytes: Bytes, fin: bool) {
+        self.0.exec.add_to_trace(id << 1 | side as u64);
+        self.0.exec.add_to_trace(u64::from(crc32c::crc32c(&bytes)) << 32 | bytes.len() as u64);
         let mut state = self.0.state.borrow_mut();
         let Some(conn) = state.conns.get_mut(&id) else { return };
         if let Some(sender) = &mut conn.ends[1 - side] {
-            sender.flying_bytes = sender.flying_bytes.saturating_sub(bytes.len());
+            sender.in_flight_bytes = sender.in_flight_bytes.saturating_sub(bytes.len());
         }
         let Some(end) = &mut conn.ends[side] else { return };
-        let Some(port) = end.port.clone() else {
+        let Some(port) = end.sink.clone() else {
             let now_ns = self.0.exec.now_ns();
-            let acks = end.takes(now_ns) || (bytes.is_empty() && end.is_known(now_ns));
+            let acks = end.is_receiving(now_ns) || (bytes.is_empty() && end.has_kernel_state(now_ns));
             drop(state);
             if acks {
                 self.acknowledge(id, 1 - side);
-                return self.forget(id);
+                return self.remove_if_closed(id);
             }
             // What had been sent from here and has not left dies with it (RFC 2525 §2.17).
             self.abort(id, side);
-            return self.reset_by_kernel(id, 1 - side);
+            return self.send_reset(id, 1 - side);
         };
         let mut bytes = bytes;
         let mut opened = None;
@@ -106,7 +107,7 @@ impl Net {
             let missing = (HELLO_BYTES - hello.len()).min(bytes.len());
             hello.extend_from_slice(&bytes.split_to(missing));
             match <&[u8; HELLO_BYTES]>::try_from(&hello[..]) {
-                Ok(whole) => opened = Some(Hello::decode(whole)),
+                Ok(complete) => opened = Some(Hello::decode(complete)),
                 Err(_) => end.hello = Some(hello),
             }
         }
@@ -117,32 +118,34 @@ impl Net {
             Some(Err(_)) => return self.close(conn_id(id, side)),
             None => {}
         }
-        self.hand_over(&*port, conn_id(id, side), bytes);
+        self.deliver(&*port, conn_id(id, side), bytes);
         if fin {
-            self.end(id, side);
+            self.notify_closed(id, side);
         }
     }
 
     /// What `side` sent came to a machine that knows of no such connection, or where nobody takes what arrives. If that machine
     /// runs it answers with a reset, which waits for nothing that was sent before.
-    pub(super) fn reset_by_kernel(&self, id: u64, side: usize) {
-        let way = {
+    pub(super) fn send_reset(&self, id: u64, side: usize) {
+        let route = {
             let state = self.0.state.borrow();
             let ends =
                 state.conns.get(&id).and_then(|conn| Some((conn.ends[1 - side].as_ref()?, conn.ends[side].as_ref()?)));
             let now_ns = self.0.exec.now_ns();
-            let way = ends.filter(|(gone, _)| gone.silent_ns <= now_ns).map(|(gone, end)| (gone.machine, end.machine));
-            way.filter(|(gone, end)| state.reaches(*gone, *end))
+            let route = ends
+                .filter(|(closed, _)| closed.silent_until_ns <= now_ns)
+                .map(|(closed, end)| (closed.machine, end.machine));
+            route.filter(|(closed, end)| state.is_reachable(*closed, *end))
         };
-        if let Some((gone, end)) = way {
-            self.later(self.delay_ns(gone, end, 0), move |net| net.abort(id, side));
+        if let Some((closed, end)) = route {
+            self.run_after(self.delay_ns(closed, end, 0), move |net| net.abort(id, side));
         }
     }
 
     /// The bytes of one arrival, now and then in two pieces.
-    fn hand_over(&self, port: &dyn Port, conn: ConnId, mut bytes: Bytes) {
-        if bytes.len() > 1 && self.0.dice.chance(1, 16) {
-            let first = bytes.split_to(self.0.dice.between(1, bytes.len() as u64 - 1) as usize);
+    fn deliver(&self, port: &dyn EventSink, conn: ConnId, mut bytes: Bytes) {
+        if bytes.len() > 1 && self.0.rng.ratio(1, 16) {
+            let first = bytes.split_to(self.0.rng.between(1, bytes.len() as u64 - 1) as usize);
             port.event(NetEvent::Received { conn, bytes: first });
         }
         if !bytes.is_empty() {
@@ -151,11 +154,11 @@ impl Net {
     }
 }
 
-fn sending_ns(quality: &Quality, bytes: usize) -> u64 {
+fn transmission_ns(quality: &LinkQuality, bytes: usize) -> u64 {
     bytes as u64 * 1_000_000_000 / quality.bytes_per_s.max(1)
 }
 
-fn join(queued: &mut Vec<Bytes>) -> Bytes {
+fn concat_queued(queued: &mut Vec<Bytes>) -> Bytes {
     if queued.len() == 1 {
         return queued.pop().unwrap_or_default();
     }

@@ -1,104 +1,110 @@
 //! What is known of one group from all its replicas together: who led which term, which entries there are, which are
 //! committed.
 
-use super::Life;
-use super::look::{Look, Seen, majority};
-use super::platter::{Platters, held};
+use super::StoreRun;
+use super::look::{ReplicaSummary, ReplicaView, is_majority};
+use super::platter::{DiskStates, log_state};
 use ringkv_core::raft::Role;
-use ringkv_storage::wal::shadow::Held;
+use ringkv_storage::wal::shadow::DurableLog;
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 
 /// An entry, wherever it stands: the term of the one before it, and its body's checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct EntryFingerprint {
     /// Term of the entry before it.
-    pub before: u64,
+    pub prev_term: u64,
     /// Checksum of its body.
     pub crc: u32,
 }
 
 /// One replica in its present life, as it was after its last step.
-pub struct Replica {
+pub struct TrackedReplica {
     /// Its life.
-    pub life: Life,
+    pub run: StoreRun,
     /// All but the log.
-    pub seen: Seen,
+    pub state: ReplicaSummary,
     /// Its log.
-    pub log: Held,
+    pub log: DurableLog,
 }
 
 /// One group.
-pub struct Group {
+pub struct RaftGroup {
     /// Which.
     pub shard: ShardId,
     /// Who led each term.
-    pub leaders: BTreeMap<u64, Life>,
+    pub leaders: BTreeMap<u64, StoreRun>,
     /// Every entry that was ever in a log, by index and term.
-    pub entries: BTreeMap<(u64, u64), Known>,
+    pub entries: BTreeMap<(u64, u64), EntryFingerprint>,
     /// Of each committed entry, at its index - 1: its term, and the term of the leader that committed it.
     pub committed: Vec<(u64, u64)>,
     /// The replicas that were looked at.
-    pub replicas: BTreeMap<StoreId, Replica>,
+    pub replicas: BTreeMap<StoreId, TrackedReplica>,
     /// Role and term of the replica that stepped last, when the step changed them.
-    pub turned: Option<(Role, u64)>,
+    pub role_change: Option<(Role, u64)>,
 }
 
-impl Group {
+impl RaftGroup {
     /// Nothing is known.
-    pub fn new(shard: ShardId) -> Group {
+    pub fn new(shard: ShardId) -> RaftGroup {
         let (leaders, entries, committed, replicas) = Default::default();
-        Group { shard, leaders, entries, committed, replicas, turned: None }
+        RaftGroup { shard, leaders, entries, committed, replicas, role_change: None }
     }
 
     /// The term of a committed entry.
-    pub fn committed(&self, index: u64) -> Option<u64> {
+    pub fn committed_term(&self, index: u64) -> Option<u64> {
         self.committed.get(usize::try_from(index.checked_sub(1)?).ok()?).map(|(term, _)| *term)
     }
 
     /// Somebody leads. Election Safety (Raft §5.2).
-    pub fn leads(&mut self, life: Life, term: u64) -> Option<String> {
-        let first = *self.leaders.entry(term).or_insert(life);
-        let (a, b) = (first.0, life.0);
-        (first != life).then(|| format!("Election Safety: {}: two leaders of term {term}: {a} and {b}", self.shard))
+    pub fn check_single_leader(&mut self, run: StoreRun, term: u64) -> Option<String> {
+        let first = *self.leaders.entry(term).or_insert(run);
+        let (a, b) = (first.0, run.0);
+        (first != run).then(|| format!("Election Safety: {}: two leaders of term {term}: {a} and {b}", self.shard))
     }
 
     /// A replica was opened: all of it is new to the checks. Its disk has judged what it must hold.
-    pub fn opened(&mut self, life: Life, look: &dyn Look, platters: &Platters) -> Vec<String> {
-        let log = held(look);
-        let floor = log.floor;
-        let empty = Held::new(log.hard, floor, []);
-        let seen = Seen { role: Role::Follower, commit: floor.0, last: floor, ..look.seen() };
-        self.replicas.insert(life.0, Replica { life, seen, log: empty });
-        let mut wrong: Vec<String> = self.floor_fits(floor).into_iter().collect();
-        wrong.extend(self.stepped(life, look, platters));
-        wrong
+    pub fn on_open(&mut self, run: StoreRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
+        let log = log_state(view);
+        let compacted = log.compacted;
+        let empty = DurableLog::new(log.hard, compacted, []);
+        let state = ReplicaSummary { role: Role::Follower, commit: compacted.0, last: compacted, ..view.summary() };
+        self.replicas.insert(run.0, TrackedReplica { run, state, log: empty });
+        let mut violations: Vec<String> = self.check_compacted(compacted).into_iter().collect();
+        violations.extend(self.on_step(run, view, disk_states));
+        violations
     }
 
     /// What lies below a floor was applied, so it was committed.
-    pub fn floor_fits(&self, floor: (u64, u64)) -> Option<String> {
-        let known = if floor.0 == 0 { Some(0) } else { self.committed(floor.0) };
-        (known != Some(floor.1))
-            .then(|| format!("a log begins behind {floor:?}, but the term committed there is {known:?}"))
+    pub fn check_compacted(&self, compacted: (u64, u64)) -> Option<String> {
+        let committed_term = if compacted.0 == 0 { Some(0) } else { self.committed_term(compacted.0) };
+        (committed_term != Some(compacted.1))
+            .then(|| format!("a log begins behind {compacted:?}, but the term committed there is {committed_term:?}"))
     }
 
     /// A leader was elected: a majority's durable votes stand behind it.
-    pub fn elected(&self, leader: StoreId, term: u64, look: &dyn Look, platters: &Platters) -> Option<String> {
+    pub fn check_votes_durable(
+        &self,
+        leader: StoreId,
+        term: u64,
+        view: &dyn ReplicaView,
+        disk_states: &DiskStates,
+    ) -> Option<String> {
         let voted = |store: StoreId| {
-            let Some(platter) = platters.get(&store) else { return true };
-            let hard = platter.held(self.shard).map(|held| held.hard).unwrap_or_default();
-            platter.damaged || hard.term > term || (hard.term == term && hard.vote == Some(leader))
+            let Some(disk_state) = disk_states.get(&store) else { return true };
+            let hard = disk_state.durable_state(self.shard).map(|durable_log| durable_log.hard).unwrap_or_default();
+            disk_state.corrupt || hard.term > term || (hard.term == term && hard.vote == Some(leader))
         };
-        (!majority(look.config(), voted))
+        (!is_majority(view.config(), voted))
             .then(|| format!("Election Safety: {leader} leads term {term} without a majority's durable votes"))
     }
 
     /// A new leader has every entry that leaders of lower terms committed. Its log matches all others (checked by itself), so
     /// the last one stands for all. Leader Completeness (Raft §5.4.3).
-    pub fn is_complete(&self, term: u64, log: &Held) -> Option<String> {
-        let at = self.committed.iter().rposition(|(_, by)| *by < term)?;
+    pub fn check_leader_completeness(&self, term: u64, log: &DurableLog) -> Option<String> {
+        let at = self.committed.iter().rposition(|(_, leader_term)| *leader_term < term)?;
         let (index, entry_term) = (at as u64 + 1, self.committed[at].0);
-        let has = log.floor.0 >= index || log.term_at(index) == Some(entry_term);
+        let has = log.compacted.0 >= index || log.term_at(index) == Some(entry_term);
         (!has).then(|| {
             let found = log.term_at(index);
             format!(
@@ -108,43 +114,57 @@ impl Group {
     }
 
     /// A leader of `term` says that everything up to `index` is committed: durable on a majority, as the disks tell.
-    pub fn commits(&mut self, term: u64, index: u64, look: &dyn Look, platters: &Platters) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let entry = look.term_at(index);
+    pub fn on_leader_commit(
+        &mut self,
+        term: u64,
+        index: u64,
+        view: &dyn ReplicaView,
+        disk_states: &DiskStates,
+    ) -> Vec<String> {
+        let mut violations = Vec::new();
+        let entry = view.term_at(index);
         if entry != Some(term) {
-            wrong.push(format!(
+            violations.push(format!(
                 "a leader of term {term} commits by counting entry {index} of term {entry:?} (Raft §5.4.2)"
             ));
         }
         let has = |store: StoreId| {
-            let Some(platter) = platters.get(&store) else { return true };
-            let there = platter.held(self.shard);
-            platter.damaged || there.is_some_and(|held| held.floor.0 >= index || held.term_at(index) == entry)
+            let Some(disk_state) = disk_states.get(&store) else { return true };
+            let stored = disk_state.durable_state(self.shard);
+            disk_state.corrupt
+                || stored
+                    .is_some_and(|durable_log| durable_log.compacted.0 >= index || durable_log.term_at(index) == entry)
         };
-        if !majority(look.config(), has) {
-            wrong.push(format!("entry {index} of term {entry:?} counts as committed, durable on less than a majority"));
+        if !is_majority(view.config(), has) {
+            violations
+                .push(format!("entry {index} of term {entry:?} counts as committed, durable on less than a majority"));
         }
         for at in self.committed.len() as u64 + 1..=index {
-            self.committed.push((look.term_at(at).unwrap_or_default(), term));
+            self.committed.push((view.term_at(at).unwrap_or_default(), term));
         }
         // Leaders of later terms must have had it from the start.
-        let later = self.replicas.values().filter(|r| r.seen.role == Role::Leader && r.seen.hard.0 > term);
-        let missing = later.filter_map(|r| self.is_complete(r.seen.hard.0, &r.log));
-        wrong.extend(missing.collect::<Vec<_>>());
-        wrong
+        let later = self.replicas.values().filter(|r| r.state.role == Role::Leader && r.state.hard_state.0 > term);
+        let missing = later.filter_map(|r| self.check_leader_completeness(r.state.hard_state.0, &r.log));
+        violations.extend(missing.collect::<Vec<_>>());
+        violations
     }
 
     /// An entry stands in a log. Log Matching (Raft §5.3): equal index and term mean equal entries, and equal ones before;
     /// and only the leader of a term makes its entries.
-    pub fn holds(&mut self, at: (u64, u64), known: Known, made: bool) -> Option<String> {
+    pub fn check_log_matching(
+        &mut self,
+        at: (u64, u64),
+        fingerprint: EntryFingerprint,
+        is_author: bool,
+    ) -> Option<String> {
         match self.entries.get(&at) {
-            Some(first) if *first != known => {
-                Some(format!("Log Matching: entry {} of term {} is {first:?} and {known:?}", at.0, at.1))
+            Some(first) if *first != fingerprint => {
+                Some(format!("Log Matching: entry {} of term {} is {first:?} and {fingerprint:?}", at.0, at.1))
             }
             Some(_) => None,
             None => {
-                self.entries.insert(at, known);
-                (!made).then(|| format!("entry {} of term {} stands in a log, and no leader made it", at.0, at.1))
+                self.entries.insert(at, fingerprint);
+                (!is_author).then(|| format!("entry {} of term {} stands in a log, and no leader made it", at.0, at.1))
             }
         }
     }

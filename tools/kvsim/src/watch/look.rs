@@ -6,23 +6,23 @@ use ringkv_wire::msg::config::{Configuration, Replica};
 
 /// A replica between two steps, but for its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct ReplicaSummary {
     /// Its role.
     pub role: Role,
     /// Term and vote.
-    pub hard: (u64, Option<StoreId>),
+    pub hard_state: (u64, Option<StoreId>),
     /// Commit index.
     pub commit: u64,
     /// Index and term behind which its log begins.
-    pub floor: (u64, u64),
+    pub compacted: (u64, u64),
     /// Index and term of its last entry.
     pub last: (u64, u64),
 }
 
 /// A replica, as a check sees it.
-pub trait Look {
+pub trait ReplicaView {
     /// All but the log.
-    fn seen(&self) -> Seen;
+    fn summary(&self) -> ReplicaSummary;
     /// The term of an entry, from the floor to the last one.
     fn term_at(&self, index: u64) -> Option<u64>;
     /// Checksum of an entry's body, when memory holds the entry: always of what was just appended.
@@ -31,14 +31,14 @@ pub trait Look {
     fn config(&self) -> &Configuration;
 }
 
-impl Look for Raft {
-    fn seen(&self) -> Seen {
+impl ReplicaView for Raft {
+    fn summary(&self) -> ReplicaSummary {
         let last = self.last_index();
-        Seen {
+        ReplicaSummary {
             role: self.role(),
-            hard: self.hard_state(),
+            hard_state: self.hard_state(),
             commit: self.commit(),
-            floor: self.floor(),
+            compacted: self.compacted(),
             last: (last, self.term_at(last).unwrap_or_default()),
         }
     }
@@ -57,7 +57,7 @@ impl Look for Raft {
 }
 
 /// Whether those for whom `yes` holds are a majority; of both halves while a joint configuration holds (Raft §6).
-pub fn majority(config: &Configuration, yes: impl Fn(StoreId) -> bool) -> bool {
-    let most = |half: &[Replica]| half.iter().filter(|replica| yes(replica.store)).count() * 2 > half.len();
-    most(&config.voters) && (config.outgoing.is_empty() || most(&config.outgoing))
+pub fn is_majority(config: &Configuration, predicate: impl Fn(StoreId) -> bool) -> bool {
+    let has_quorum = |half: &[Replica]| half.iter().filter(|replica| predicate(replica.store)).count() * 2 > half.len();
+    has_quorum(&config.voters) && (config.outgoing.is_empty() || has_quorum(&config.outgoing))
 }

@@ -1,156 +1,172 @@
 //! What each store's disk durably holds, whatever the store says; and whether a new life finds it again.
 
-use super::look::Look;
+use super::look::ReplicaView;
 use ringkv_storage::wal::HardState;
-use ringkv_storage::wal::shadow::{Held, Shadow};
+use ringkv_storage::wal::shadow::{DurableLog, DurableModel};
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 
 /// One store's disk, over all its lives.
-pub struct Platter {
-    shadow: Shadow,
+pub struct DiskState {
+    model: DurableModel,
     /// What was durable when the last life that had opened ended.
-    before: BTreeMap<ShardId, Held>,
+    before_restart: BTreeMap<ShardId, DurableLog>,
     /// What the tables were said to hold durably, by index.
     flushed: BTreeMap<ShardId, u64>,
     /// The present life has opened.
     opened: bool,
     /// Log or manifest were damaged in silence, or wiped: what this store promised may be gone.
-    pub damaged: bool,
+    pub corrupt: bool,
 }
 
 /// The disks of all stores.
-pub type Platters = BTreeMap<StoreId, Platter>;
+pub type DiskStates = BTreeMap<StoreId, DiskState>;
 
 /// A replica's term, vote and log.
-pub fn held(look: &dyn Look) -> Held {
-    let seen = look.seen();
-    let terms = (seen.floor.0 + 1..=seen.last.0).map_while(|index| look.term_at(index));
-    Held::new(HardState { term: seen.hard.0, vote: seen.hard.1 }, seen.floor, terms)
+pub fn log_state(view: &dyn ReplicaView) -> DurableLog {
+    let state = view.summary();
+    let terms = (state.compacted.0 + 1..=state.last.0).map_while(|index| view.term_at(index));
+    DurableLog::new(HardState { term: state.hard_state.0, vote: state.hard_state.1 }, state.compacted, terms)
 }
 
-impl Platter {
+impl DiskState {
     /// An empty disk of a store whose log has this identity.
-    pub fn new(log_identity: [u8; 16]) -> Platter {
-        let (shadow, before, flushed) = (Shadow::new(log_identity), BTreeMap::new(), BTreeMap::new());
-        Platter { shadow, before, flushed, opened: false, damaged: false }
+    pub fn new(log_identity: [u8; 16]) -> DiskState {
+        let (model, before_restart, flushed) = (DurableModel::new(log_identity), BTreeMap::new(), BTreeMap::new());
+        DiskState { model, before_restart, flushed, opened: false, corrupt: false }
     }
 
     /// A write has become durable.
-    pub fn wrote(&mut self, name: &str, offset: u64, bytes: &[u8]) {
-        self.shadow.wrote(name, offset, bytes);
+    pub fn on_synced(&mut self, name: &str, offset: u64, bytes: &[u8]) {
+        self.model.on_durable_write(name, offset, bytes);
     }
 
     /// What is durable now, for tests of other checks.
     #[cfg(test)]
-    pub fn recovered(&mut self, shard: ShardId, held: Held) {
-        self.shadow.recovered(shard, held);
+    pub fn set_recovered(&mut self, shard: ShardId, durable_log: DurableLog) {
+        self.model.set_recovered(shard, durable_log);
     }
 
     /// A new life begins: it has read nothing yet. Lives that never opened promised nothing.
-    pub fn begins(&mut self) {
+    pub fn on_store_start(&mut self) {
         if std::mem::replace(&mut self.opened, false) {
-            self.before = self.shadow.shards().clone();
+            self.before_restart = self.model.shards().clone();
         }
     }
 
     /// The tables say that they hold everything up to `index`.
-    pub fn flushed(&mut self, shard: ShardId, index: u64) {
+    pub fn on_flush(&mut self, shard: ShardId, index: u64) {
         let flushed = self.flushed.entry(shard).or_default();
         *flushed = index.max(*flushed);
     }
 
     /// A shard as it is durable now.
-    pub fn held(&self, shard: ShardId) -> Option<&Held> {
-        self.shadow.shard(shard)
+    pub fn durable_state(&self, shard: ShardId) -> Option<&DurableLog> {
+        self.model.shard(shard)
     }
 
     /// A replica was opened. Durable is durable: what was there before is there again, or a later leader replaced it.
-    pub fn opened(&mut self, shard: ShardId, look: &dyn Look, committed: impl Fn(u64) -> Option<u64>) -> Vec<String> {
+    pub fn on_open(
+        &mut self,
+        shard: ShardId,
+        view: &dyn ReplicaView,
+        committed: impl Fn(u64) -> Option<u64>,
+    ) -> Vec<String> {
         self.opened = true;
-        let found = held(look);
-        let mut wrong = Vec::new();
-        if let Some(before) = self.before.get(&shard).filter(|_| !self.damaged) {
-            wrong.extend(lost(before, &found, committed));
+        let recovered = log_state(view);
+        let mut violations = Vec::new();
+        if let Some(before) = self.before_restart.get(&shard).filter(|_| !self.corrupt) {
+            violations.extend(find_lost_state(before, &recovered, committed));
         }
-        let (flushed, commit) = (self.flushed.get(&shard).copied().unwrap_or(0), look.seen().commit);
-        if commit < flushed && !self.damaged {
-            wrong.push(format!("its tables held {flushed} durably, and now {commit}"));
+        let (flushed, commit) = (self.flushed.get(&shard).copied().unwrap_or(0), view.summary().commit);
+        if commit < flushed && !self.corrupt {
+            violations.push(format!("its tables held {flushed} durably, and now {commit}"));
         }
-        self.shadow.recovered(shard, found);
-        wrong
+        self.model.set_recovered(shard, recovered);
+        violations
     }
 }
 
 /// What of `before` is not in `found`.
-fn lost(before: &Held, found: &Held, committed: impl Fn(u64) -> Option<u64>) -> Option<String> {
-    if !found.hard.follows(&before.hard) {
-        return Some(format!("{:?} were durable, and now {:?} are", before.hard, found.hard));
+fn find_lost_state(
+    before: &DurableLog,
+    recovered: &DurableLog,
+    committed: impl Fn(u64) -> Option<u64>,
+) -> Option<String> {
+    if !recovered.hard.can_follow(&before.hard) {
+        return Some(format!("{:?} were durable, and now {:?} are", before.hard, recovered.hard));
     }
-    let from = before.floor.0.max(found.floor.0);
-    if found.last() < before.floor.0 {
-        return Some(format!("its log was durable up to {}, and now ends at {}", before.last(), found.last()));
+    let from = before.compacted.0.max(recovered.compacted.0);
+    if recovered.last_index() < before.compacted.0 {
+        return Some(format!(
+            "its log was durable up to {}, and now ends at {}",
+            before.last_index(),
+            recovered.last_index()
+        ));
     }
-    let index = (from + 1..=before.last()).find(|&index| found.term_at(index) != before.term_at(index))?;
+    let index = (from + 1..=before.last_index()).find(|&index| recovered.term_at(index) != before.term_at(index))?;
     let term = before.term_at(index).unwrap_or_default();
     // A tail that a later leader replaced, by writes that no sync had covered yet.
-    let replaced = found.term_at(index).unwrap_or(found.last_term()) > term;
+    let replaced = recovered.term_at(index).unwrap_or(recovered.last_term()) > term;
     if replaced && committed(index) != Some(term) {
         return None;
     }
-    let now = found.term_at(index);
-    Some(format!("entry {index} of term {term} was durable; now its term is {now:?}, the log ends at {}", found.last()))
+    let now = recovered.term_at(index);
+    Some(format!(
+        "entry {index} of term {term} was durable; now its term is {now:?}, the log ends at {}",
+        recovered.last_index()
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(term: u64, floor: (u64, u64), terms: &[u64]) -> Held {
-        Held::new(HardState { term, vote: None }, floor, terms.iter().copied())
+    fn state_with(term: u64, compacted: (u64, u64), terms: &[u64]) -> DurableLog {
+        DurableLog::new(HardState { term, vote: None }, compacted, terms.iter().copied())
     }
 
-    fn verdict(before: &Held, found: &Held, committed: u64) -> Option<String> {
-        lost(before, found, |index| (index <= committed).then(|| before.term_at(index)).flatten())
+    fn verdict(before: &DurableLog, recovered: &DurableLog, committed: u64) -> Option<String> {
+        find_lost_state(before, recovered, |index| (index <= committed).then(|| before.term_at(index)).flatten())
     }
 
     #[test]
-    fn what_is_there_again_passes() {
-        let before = of(3, (2, 1), &[1, 1, 3]);
-        let right = [
-            of(3, (2, 1), &[1, 1, 3]),
-            of(4, (2, 1), &[1, 1, 3, 3]),
-            of(3, (4, 1), &[3]),
-            of(9, (8, 3), &[]),
-            of(4, (2, 1), &[1, 4]),
+    fn recovered_durable_state_passes() {
+        let before = state_with(3, (2, 1), &[1, 1, 3]);
+        let valid = [
+            state_with(3, (2, 1), &[1, 1, 3]),
+            state_with(4, (2, 1), &[1, 1, 3, 3]),
+            state_with(3, (4, 1), &[3]),
+            state_with(9, (8, 3), &[]),
+            state_with(4, (2, 1), &[1, 4]),
         ];
-        for found in right {
-            assert_eq!(verdict(&before, &found, 3), None, "{found:?}");
+        for recovered in valid {
+            assert_eq!(verdict(&before, &recovered, 3), None, "{recovered:?}");
         }
     }
 
     #[test]
-    fn what_was_durable_and_is_gone_is_named() {
-        let before = of(3, (2, 1), &[1, 1, 3]);
+    fn lost_durable_state_is_reported() {
+        let before = state_with(3, (2, 1), &[1, 1, 3]);
         let by = |n| {
-            let mut held = before.clone();
-            held.hard.vote = Some(StoreId::new(n, 0));
-            held
+            let mut durable_log = before.clone();
+            durable_log.hard.vote = Some(StoreId::new(n, 0));
+            durable_log
         };
         let (voted, other) = (by(2), by(1));
-        let wrong = [
-            (&before, of(2, (2, 1), &[1, 1, 3]), "durable, and now"),
+        let violations = [
+            (&before, state_with(2, (2, 1), &[1, 1, 3]), "durable, and now"),
             (&voted, before.clone(), "durable, and now"),
             (&voted, other, "durable, and now"),
-            (&before, of(3, (2, 1), &[1, 1]), "entry 5"),
-            (&before, of(3, (2, 1), &[1, 1, 2]), "entry 5"),
-            (&before, of(3, (0, 0), &[]), "ends at 0"),
+            (&before, state_with(3, (2, 1), &[1, 1]), "entry 5"),
+            (&before, state_with(3, (2, 1), &[1, 1, 2]), "entry 5"),
+            (&before, state_with(3, (0, 0), &[]), "ends at 0"),
             // Replaced by a later leader, but committed.
-            (&before, of(4, (2, 1), &[4]), "entry 3"),
+            (&before, state_with(4, (2, 1), &[4]), "entry 3"),
         ];
-        for (before, found, word) in wrong {
-            let verdict = verdict(before, &found, 3).unwrap_or_default();
-            assert!(verdict.contains(word), "{found:?}: {verdict}");
+        for (before, recovered, expected) in violations {
+            let verdict = verdict(before, &recovered, 3).unwrap_or_default();
+            assert!(verdict.contains(expected), "{recovered:?}: {verdict}");
         }
     }
 }

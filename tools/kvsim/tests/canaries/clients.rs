@@ -1,6 +1,6 @@
 //! Flaws of what clients are promised: once, and whole.
 
-use crate::flaw::{Flaw, Life};
+use crate::flaw::{Flaw, StoreContext};
 use bytes::Bytes;
 use ringkv_shard::host::Host;
 use ringkv_wire::entry::Operations;
@@ -10,19 +10,19 @@ use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use std::cell::Cell;
 
 /// Takes a request that was sent again for a new one, of another client.
-pub struct KnowsNoRetry {
-    strangers: Cell<u64>,
+pub struct TreatsRetryAsNew {
+    next_client_id: Cell<u64>,
 }
 
-impl KnowsNoRetry {
+impl TreatsRetryAsNew {
     /// In this life: no other gives the same names.
-    pub fn new(life: &Life) -> KnowsNoRetry {
-        KnowsNoRetry { strangers: Cell::new(life.host.now().boot_ns << 8 | u64::from(life.config.id.node.0)) }
+    pub fn new(ctx: &StoreContext) -> TreatsRetryAsNew {
+        TreatsRetryAsNew { next_client_id: Cell::new(ctx.host.now().boot_ns << 8 | u64::from(ctx.config.id.node.0)) }
     }
 }
 
-impl Flaw for KnowsNoRetry {
-    fn asked(&self, request: &mut Message) {
+impl Flaw for TreatsRetryAsNew {
+    fn on_request(&self, request: &mut Message) {
         if request.kind != Kind::Write {
             return;
         }
@@ -31,8 +31,8 @@ impl Flaw for KnowsNoRetry {
             return;
         }
         let mut ops = Operations::decode(write.body).expect("sessions speak the protocol");
-        self.strangers.set(self.strangers.get() + 1);
-        ops.client.0[..8].copy_from_slice(&self.strangers.get().to_le_bytes());
+        self.next_client_id.set(self.next_client_id.get() + 1);
+        ops.client.0[..8].copy_from_slice(&self.next_client_id.get().to_le_bytes());
         let mut body = Vec::new();
         WriteRequest::encode(&write.header, &ops, &mut body);
         request.body = Bytes::from(body);
@@ -40,10 +40,10 @@ impl Flaw for KnowsNoRetry {
 }
 
 /// Ships a snapshot without its oldest table.
-pub struct ShipsTooLittle;
+pub struct OmitsSnapshotTable;
 
-impl Flaw for ShipsTooLittle {
-    fn shipped(&self, message: &mut SnapshotMessage) {
+impl Flaw for OmitsSnapshotTable {
+    fn on_snapshot_send(&self, message: &mut SnapshotMessage) {
         if let SnapshotBody::Offer { tables, .. } = &mut message.body {
             tables.pop();
         }

@@ -1,6 +1,6 @@
 //! A disk that lies about what is durable.
 
-use crate::flaw::Syncs;
+use crate::flaw::SyncMode;
 use kvsim::host::VirtualHost;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::{FaultDisk, FaultFile};
@@ -11,53 +11,53 @@ use std::rc::Rc;
 
 /// The fault disk of one life of a store, with a flaw.
 #[derive(Clone)]
-pub struct WrongDisk {
+pub struct FlawedDisk {
     inner: FaultDisk,
     host: VirtualHost,
-    syncs: Syncs,
+    sync_mode: SyncMode,
 }
 
 /// A file of it.
 #[derive(Clone)]
-pub struct WrongFile {
+pub struct FlawedFile {
     inner: FaultFile,
     path: Rc<str>,
 }
 
-impl WrongDisk {
+impl FlawedDisk {
     /// The disk of `host`.
-    pub fn new(host: VirtualHost, syncs: Syncs) -> WrongDisk {
-        WrongDisk { inner: host.disk(), host, syncs }
+    pub fn new(host: VirtualHost, sync_mode: SyncMode) -> FlawedDisk {
+        FlawedDisk { inner: host.disk(), host, sync_mode }
     }
 
-    fn told(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
-        if self.syncs == Syncs::Deaf { Ok(()) } else { result }
+    fn filter_error(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
+        if self.sync_mode == SyncMode::IgnoreErrors { Ok(()) } else { result }
     }
 }
 
-impl Disk for WrongDisk {
-    type File = WrongFile;
+impl Disk for FlawedDisk {
+    type File = FlawedFile;
 
-    async fn open(&self, path: &str, mode: OpenMode) -> Result<WrongFile, DiskError> {
-        Ok(WrongFile { inner: self.inner.open(path, mode).await?, path: path.into() })
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<FlawedFile, DiskError> {
+        Ok(FlawedFile { inner: self.inner.open(path, mode).await?, path: path.into() })
     }
 
-    async fn size(&self, file: &WrongFile) -> Result<u64, DiskError> {
+    async fn size(&self, file: &FlawedFile) -> Result<u64, DiskError> {
         self.inner.size(&file.inner).await
     }
 
-    async fn read_at(&self, file: &WrongFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+    async fn read_at(&self, file: &FlawedFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         self.inner.read_at(&file.inner, offset, buf).await
     }
 
-    async fn write_at(&self, file: &WrongFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+    async fn write_at(&self, file: &FlawedFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         self.inner.write_at(&file.inner, offset, buf).await
     }
 
-    async fn commit(&self, file: &WrongFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        let Syncs::Late(ns) = self.syncs else {
-            let (result, buf) = self.inner.commit(&file.inner, offset, buf).await;
-            return (self.told(result), buf);
+    async fn write_durable(&self, file: &FlawedFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
+        let SyncMode::Delayed(ns) = self.sync_mode else {
+            let (result, buf) = self.inner.write_durable(&file.inner, offset, buf).await;
+            return (self.filter_error(result), buf);
         };
         let (result, buf) = self.inner.write_at(&file.inner, offset, buf).await;
         if file.path.contains("/log/") && result.is_ok() {
@@ -75,17 +75,17 @@ impl Disk for WrongDisk {
         (result, buf)
     }
 
-    async fn sync(&self, file: &WrongFile) -> Result<(), DiskError> {
+    async fn sync(&self, file: &FlawedFile) -> Result<(), DiskError> {
         let result = self.inner.sync(&file.inner).await;
-        self.told(result)
+        self.filter_error(result)
     }
 
-    async fn allocate(&self, file: &WrongFile, bytes: u64) -> Result<(), DiskError> {
+    async fn allocate(&self, file: &FlawedFile, bytes: u64) -> Result<(), DiskError> {
         self.inner.allocate(&file.inner, bytes).await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
-        if self.syncs == Syncs::Nameless { Ok(()) } else { self.inner.sync_dir(path).await }
+        if self.sync_mode == SyncMode::SkipDirSync { Ok(()) } else { self.inner.sync_dir(path).await }
     }
 
     async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
@@ -106,7 +106,7 @@ impl Disk for WrongDisk {
 
     async fn map(
         &self,
-        file: &WrongFile,
+        file: &FlawedFile,
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {

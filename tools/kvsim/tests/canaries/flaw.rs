@@ -9,7 +9,7 @@ use ringkv_wire::msg::snapshot::SnapshotMessage;
 use std::rc::Rc;
 
 /// One life of a store, before it opens.
-pub struct Life {
+pub struct StoreContext {
     /// Its host, as it is in truth.
     pub host: VirtualHost,
     /// What it is told.
@@ -23,52 +23,52 @@ pub trait Flaw {
         now
     }
     /// The boot time at which this store's clock shows `shown_ns`.
-    fn wakes_ns(&self, shown_ns: u64) -> u64 {
-        shown_ns
+    fn real_deadline_ns(&self, local_ns: u64) -> u64 {
+        local_ns
     }
     /// Messages of one frame from a peer, before the store sees them.
-    fn heard(&self, _from: StoreId, _messages: &mut Vec<PeerMessage>) {}
+    fn on_receive(&self, _from: StoreId, _messages: &mut Vec<PeerMessage>) {}
     /// Messages of one frame to a peer, before they leave.
-    fn said(&self, _to: StoreId, _messages: &mut Vec<PeerMessage>) {}
+    fn on_send(&self, _to: StoreId, _messages: &mut Vec<PeerMessage>) {}
     /// A message about a snapshot, before it leaves.
-    fn shipped(&self, _message: &mut SnapshotMessage) {}
+    fn on_snapshot_send(&self, _message: &mut SnapshotMessage) {}
     /// A client's request, before the store sees it.
-    fn asked(&self, _request: &mut Message) {}
+    fn on_request(&self, _request: &mut Message) {}
     /// Whether what peers sent is to be heard one turn later than what clients sent.
-    fn peers_wait(&self) -> bool {
+    fn delay_peers(&self) -> bool {
         false
     }
     /// Messages that the store is to see although nobody sent them now. Asked for after each turn's events.
-    fn forged(&self) -> Vec<(StoreId, PeerMessage)> {
+    fn take_forged(&self) -> Vec<(StoreId, PeerMessage)> {
         Vec::new()
     }
     /// What the store's disk makes of being asked for durability.
-    fn syncs(&self) -> Syncs {
-        Syncs::Honest
+    fn sync_mode(&self) -> SyncMode {
+        SyncMode::Correct
     }
 }
 
 /// What a disk makes of being asked for durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Syncs {
+pub enum SyncMode {
     /// It does what it says.
-    Honest,
+    Correct,
     /// A commit to the log is answered when it is written, and synced so much later, ns.
-    Late(u64),
+    Delayed(u64),
     /// An error of a commit or a sync is called success.
-    Deaf,
+    IgnoreErrors,
     /// Names are never made durable.
-    Nameless,
+    SkipDirSync,
 }
 
 /// Nothing is wrong.
-pub struct Right;
-impl Flaw for Right {}
+pub struct NoFlaw;
+impl Flaw for NoFlaw {}
 
 /// Makes the flaw of each life, within one run. May edit the life's disk.
-pub type Make = Box<dyn Fn(&Life) -> Rc<dyn Flaw>>;
+pub type FlawFactory = Box<dyn Fn(&StoreContext) -> Rc<dyn Flaw>>;
 
 /// Wraps a flaw that needs to know nothing of its life.
-pub fn always<F: Flaw + 'static>(flaw: impl Fn() -> F + 'static) -> Make {
+pub fn always<F: Flaw + 'static>(flaw: impl Fn() -> F + 'static) -> FlawFactory {
     Box::new(move |_| Rc::new(flaw()))
 }

@@ -1,13 +1,13 @@
 //! All canaries: what is wrong with them, and where each is caught soonest.
 
-use crate::clients::{KnowsNoRetry, ShipsTooLittle};
+use crate::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
 use crate::elections::{
-    CommitsWhatIsNotMatched, CountsTheUnanswered, Heard, HearsThePast, HearsTwice, SwapsNeighbours, VotesForAnyLog,
-    VotesTwice,
+    CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
+    VotesForAnyLog, VotesTwice,
 };
-use crate::flaw::{Flaw, Life, Make, Right, Syncs, always};
+use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use crate::rest;
-use crate::time::{ClientsFirst, EndlessLease, LateAnswers, Lease, SlowClock};
+use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use std::rc::Rc;
 
 /// A store that is wrong on purpose.
@@ -15,73 +15,73 @@ pub struct Canary {
     /// What is wrong with it.
     pub name: &'static str,
     /// A seed that catches it, and after how many seconds of load: where the test begins. Found by `scan_quick`.
-    pub at: (u64, u64),
+    pub known_seed: (u64, u64),
     /// What it breaks: the finding has one of these words; any other finding is not this canary's.
-    pub words: &'static [&'static str],
+    pub expected: &'static [&'static str],
     /// Begins a run of such stores.
-    pub make: fn() -> Make,
+    pub factory: fn() -> FlawFactory,
 }
 
-struct Disk(Syncs);
-impl Flaw for Disk {
-    fn syncs(&self) -> Syncs {
+struct SyncFlaw(SyncMode);
+impl Flaw for SyncFlaw {
+    fn sync_mode(&self) -> SyncMode {
         self.0
     }
 }
 
 /// A flaw that edits the disk before each life.
-fn at_rest(edit: fn(&Life)) -> Make {
-    Box::new(move |life| {
-        edit(life);
-        Rc::new(Right)
+fn edit_on_restart(edit: fn(&StoreContext)) -> FlawFactory {
+    Box::new(move |ctx| {
+        edit(ctx);
+        Rc::new(NoFlaw)
     })
 }
 
 /// A flaw that knows its life.
-fn each<F: Flaw + 'static>(flaw: impl Fn(Life) -> F + 'static) -> Make {
-    Box::new(move |life| Rc::new(flaw(Life { host: life.host.clone(), config: life.config.clone() })))
+fn with_context<F: Flaw + 'static>(flaw: impl Fn(StoreContext) -> F + 'static) -> FlawFactory {
+    Box::new(move |ctx| Rc::new(flaw(StoreContext { host: ctx.host.clone(), config: ctx.config.clone() })))
 }
 
 /// A flaw of one node; the others are right.
-fn on_node_1<F: Flaw + Copy + 'static>(flaw: F) -> Make {
-    Box::new(move |life| if life.config.id.node.0 == 1 { Rc::new(flaw) as Rc<dyn Flaw> } else { Rc::new(Right) })
+fn on_node_1<F: Flaw + Copy + 'static>(flaw: F) -> FlawFactory {
+    Box::new(move |ctx| if ctx.config.id.node.0 == 1 { Rc::new(flaw) as Rc<dyn Flaw> } else { Rc::new(NoFlaw) })
 }
 
 /// How long after an acknowledgement the log is synced, ns.
-const LATE_NS: u64 = 100_000_000;
+const SYNC_DELAY_NS: u64 = 100_000_000;
 
 /// Not wrong, or only as the protocol survives it: these must pass where the canaries are caught.
-pub const SOUND: &[Canary] = &[
-    sound("no flaw", || always(|| Right)),
-    sound("peers' messages twice", || always(|| HearsTwice)),
-    sound("messages from before the restart", || {
-        let heard = Heard::default();
-        Box::new(move |life| Rc::new(HearsThePast::new(life, &heard)))
+pub const BENIGN: &[Canary] = &[
+    benign("no flaw", || always(|| NoFlaw)),
+    benign("peers' messages twice", || always(|| DuplicatesMessages)),
+    benign("messages from before the restart", || {
+        let heard = ReceivedMessages::default();
+        Box::new(move |life| Rc::new(ReplaysOldMessages::new(life, &heard)))
     }),
-    sound("late answers to heartbeats", || each(|life| LateAnswers::new(life, Lease::FromTheRound))),
-    sound("clients before peers after a pause", || always(|| ClientsFirst::new(false))),
+    benign("late answers to heartbeats", || with_context(|life| LateReplies::new(life, LeaseStart::AtSend))),
+    benign("clients before peers after a pause", || always(|| ClientsFirst::new(false))),
 ];
 
-const fn sound(name: &'static str, make: fn() -> Make) -> Canary {
-    Canary { name, at: (0, 0), words: &[], make }
+const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {
+    Canary { name, known_seed: (0, 0), expected: &[], factory }
 }
 
 /// A promise left a store before the disk held it.
-const ANSWERED: &str = "Durable before answered";
+const NOT_PERSISTED: &str = "Durable before answered";
 /// A read did not show what had been acknowledged before it began.
-const STALE: &[&str] = &["acknowledged and lost", "not linearizable"];
+const STALE_READ: &[&str] = &["acknowledged and lost", "not linearizable"];
 
 macro_rules! canaries {
     ($($(#[$attribute:meta])* $name:ident, $text:literal, $at:expr, $words:expr, $make:expr;)*) => {
         /// Each must be caught.
-        pub const CANARIES: &[Canary] = &[$(Canary { name: $text, at: $at, words: $words, make: $make }),*];
+        pub const CANARIES: &[Canary] = &[$(Canary { name: $text, known_seed: $at, expected: $words, factory: $make }),*];
         /// One test for each.
         mod caught {
             $(#[test]
             $(#[$attribute])*
             fn $name() {
                 let canary = super::CANARIES.iter().find(|canary| canary.name == $text);
-                crate::scan::must_be_caught(canary.expect("it is in the list"));
+                crate::scan::assert_caught(canary.expect("it is in the list"));
             })*
         }
     };
@@ -89,44 +89,44 @@ macro_rules! canaries {
 
 canaries! {
     vote_not_persisted, "vote not persisted", (0, 8), &["Promises survive"],
-        || at_rest(rest::votes_forgotten);
-    two_votes, "two votes in a term", (1, 105), &[ANSWERED], || always(VotesTwice::default);
+        || edit_on_restart(rest::erase_votes);
+    two_votes, "two votes in a term", (1, 105), &[NOT_PERSISTED], || always(VotesTwice::default);
     vote_for_a_shorter_log, "vote for a shorter log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
-    acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[ANSWERED],
-        || always(|| Disk(Syncs::Late(LATE_NS)));
-    failed_fsync, "failed fsync ignored", (0, 17), &[ANSWERED, "durable on less than a majority", "Promises survive"],
-        || always(|| Disk(Syncs::Deaf));
+    acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[NOT_PERSISTED],
+        || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
+    failed_fsync, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, "durable on less than a majority", "Promises survive"],
+        || always(|| SyncFlaw(SyncMode::IgnoreErrors));
     names_not_synced, "names never synced", (0, 9), &["Promises survive", "a store stopped"],
-        || always(|| Disk(Syncs::Nameless));
+        || always(|| SyncFlaw(SyncMode::SkipDirSync));
     minority, "commit counted from a minority", (0, 2), &["durable on less than a majority"],
-        || each(CountsTheUnanswered::new);
+        || with_context(ForgesAcks::new);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     commit_not_matched, "commit beyond what matched", (2, 46), &["it commits entry"],
-        || always(CommitsWhatIsNotMatched::default);
+        || always(CommitsUnmatched::default);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    lease_from_the_answer, "lease counted from the answer", (2, 120), STALE,
-        || each(|life| LateAnswers::new(life, Lease::FromTheAnswer));
+    lease_from_the_answer, "lease counted from the answer", (2, 120), STALE_READ,
+        || with_context(|life| LateReplies::new(life, LeaseStart::AtReply));
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    endless_lease, "lease without end", (0, 120), STALE, || each(EndlessLease::new);
+    endless_lease, "lease without end", (0, 120), STALE_READ, || with_context(EndlessLease::new);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    stale_after_a_pause, "stale read after a pause", (10, 120), STALE, || always(|| ClientsFirst::new(true));
+    stale_after_a_pause, "stale read after a pause", (10, 120), STALE_READ, || always(|| ClientsFirst::new(true));
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    slow_clock, "clock beyond its bound", (2, 120), STALE, || each(|life| SlowClock::new(&life, 4));
+    slow_clock, "clock beyond its bound", (2, 120), STALE_READ, || with_context(|life| SlowClock::new(&life, 4));
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     retry_taken_for_new, "retry taken for new", (0, 120), &["applied twice", "Exactly-once"],
-        || each(|life| KnowsNoRetry::new(&life));
+        || with_context(|life| TreatsRetryAsNew::new(&life));
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     session_table, "session table forgotten", (0, 30), &["replicas differ", "Exactly-once"],
-        || at_rest(rest::sessions_forgotten);
-    log_cut, "log cut below commit", (0, 9), &["Promises survive"], || at_rest(rest::cut_too_short);
-    batch_chain, "batch chain ignored", (0, 9), &["Promises survive"], || at_rest(rest::hole_passes);
-    floor_lost, "floor lost at reuse", (0, 26), &["a store stopped"], || at_rest(rest::floor_lost);
+        || edit_on_restart(rest::scramble_session_ids);
+    log_cut, "log cut below commit", (0, 9), &["Promises survive"], || edit_on_restart(rest::truncate_tail);
+    batch_chain, "batch chain ignored", (0, 9), &["Promises survive"], || edit_on_restart(rest::drop_middle_entry);
+    floor_lost, "floor lost at reuse", (0, 26), &["a store stopped"], || edit_on_restart(rest::erase_compacted_index);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     snapshot_lacks, "snapshot lacks a table", (2, 30), &["replicas differ", "State Machine Safety"],
-        || always(|| ShipsTooLittle);
+        || always(|| OmitsSnapshotTable);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     value_altered, "value altered at rest", (0, 30), &["replicas differ", "was never written"],
-        || at_rest(rest::value_altered);
-    order_changed, "order of entries changed", (0, 3), &["Log Matching"], || on_node_1(SwapsNeighbours);
+        || edit_on_restart(rest::corrupt_values);
+    order_changed, "order of entries changed", (0, 3), &["Log Matching"], || on_node_1(SwapsAdjacentEntries);
 }

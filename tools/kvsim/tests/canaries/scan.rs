@@ -1,9 +1,9 @@
 //! Running canaries: until one is caught, or over many seeds with a table of what caught it.
 
-use crate::host::wrong;
-use crate::list::{CANARIES, Canary, SOUND};
+use crate::host::flawed_runner;
+use crate::list::{BENIGN, CANARIES, Canary};
 use kvsim::plan::{Options, Plan};
-use kvsim::sim::{Outcome, quiet_panics, run_with};
+use kvsim::sim::{Outcome, run_with, silence_panics};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -12,21 +12,21 @@ const SEEDS: u64 = 300;
 const SECONDS: u64 = 120;
 
 /// Runs a seed on such stores.
-pub fn go(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
-    run_with(seed, &Options { seconds: Some(seconds), ..Options::default() }, wrong((canary.make)()))
+pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
+    run_with(seed, &Options { seconds: Some(seconds), ..Options::default() }, flawed_runner((canary.factory)()))
 }
 
 /// The finding that a flaw leads to, and by which words it is known.
-fn its(canary: &Canary, wrong: Vec<String>) -> Option<(&'static str, String)> {
+fn expected_violation(canary: &Canary, violations: Vec<String>) -> Option<(&'static str, String)> {
     let named = |finding: String| {
-        let words = canary.words.iter().find(|words| finding.contains(**words));
-        words.map(|words| (*words, finding))
+        let pattern = canary.expected.iter().find(|pattern| finding.contains(**pattern));
+        pattern.map(|pattern| (*pattern, finding))
     };
-    wrong.into_iter().find_map(named)
+    violations.into_iter().find_map(named)
 }
 
-fn finding(canary: &Canary, seed: u64, seconds: u64) -> Option<String> {
-    its(canary, go(canary, seed, seconds).wrong).map(|(_, finding)| finding)
+fn run_and_match(canary: &Canary, seed: u64, seconds: u64) -> Option<String> {
+    expected_violation(canary, run_canary(canary, seed, seconds).violations).map(|(_, finding)| finding)
 }
 
 fn first_line(finding: &str) -> &str {
@@ -35,33 +35,37 @@ fn first_line(finding: &str) -> &str {
 
 /// Begins with the seed that is known to catch it; goes on from 0 when seeds have changed their meaning since. A store without
 /// the flaw passes the same seed.
-pub fn must_be_caught(canary: &Canary) {
-    let seeds = std::iter::once(canary.at).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
-    let caught = seeds.into_iter().find(|&(seed, seconds)| finding(canary, seed, seconds).is_some());
+pub fn assert_caught(canary: &Canary) {
+    let seeds = std::iter::once(canary.known_seed).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
+    let caught = seeds.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
     let Some((seed, seconds)) = caught else { panic!("{}: not caught by {SEEDS} seeds", canary.name) };
-    assert_eq!(go(&SOUND[0], seed, seconds).wrong, Vec::<String>::new(), "seed {seed}: it was not the flaw");
-    if (seed, seconds) != canary.at {
-        println!("{}: caught by seed {seed}, {seconds} s, no longer by {:?}", canary.name, canary.at);
+    assert_eq!(
+        run_canary(&BENIGN[0], seed, seconds).violations,
+        Vec::<String>::new(),
+        "seed {seed}: it was not the flaw"
+    );
+    if (seed, seconds) != canary.known_seed {
+        println!("{}: caught by seed {seed}, {seconds} s, no longer by {:?}", canary.name, canary.known_seed);
     }
 }
 
-fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
+fn env_number(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn chosen() -> impl Iterator<Item = &'static Canary> {
+fn selected_canaries() -> impl Iterator<Item = &'static Canary> {
     let only = std::env::var("ONLY").unwrap_or_default();
-    SOUND.iter().chain(CANARIES).filter(move |canary| canary.name.contains(&only))
+    BENIGN.iter().chain(CANARIES).filter(move |canary| canary.name.contains(&only))
 }
 
 fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
-    let (mut by, mut caught, mut tried) = (BTreeMap::<&str, u64>::new(), Vec::new(), 0);
-    let (begun, mut first) = (Instant::now(), String::new());
+    let (mut by_pattern, mut caught, mut tried) = (BTreeMap::<&str, u64>::new(), Vec::new(), 0);
+    let (started, mut first) = (Instant::now(), String::new());
     while tried < seeds && caught.len() < enough {
-        let wrong = go(canary, tried, seconds).wrong;
-        let other = wrong.first().map(|other| first_line(other).to_owned()).unwrap_or_default();
-        if let Some((words, found)) = its(canary, wrong) {
-            *by.entry(words).or_default() += 1;
+        let violations = run_canary(canary, tried, seconds).violations;
+        let other = violations.first().map(|other| first_line(other).to_owned()).unwrap_or_default();
+        if let Some((pattern, found)) = expected_violation(canary, violations) {
+            *by_pattern.entry(pattern).or_default() += 1;
             if caught.is_empty() {
                 first = first_line(&found).chars().take(200).collect();
             }
@@ -71,52 +75,52 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
         }
         tried += 1;
     }
-    let (took, share) = (begun.elapsed().as_secs(), 100 * caught.len() as u64 / tried.max(1));
+    let (took, share) = (started.elapsed().as_secs(), 100 * caught.len() as u64 / tried.max(1));
     let (name, at) = (canary.name, caught.first());
-    println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by:?} {took} s: {first}", caught.len());
+    println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by_pattern:?} {took} s: {first}", caught.len());
 }
 
 /// The honest measure: every canary from seed 0.
 #[test]
 #[ignore = "minutes to hours: see the head of main.rs"]
 fn scan_all() {
-    quiet_panics();
-    let (seeds, seconds) = (number("SEEDS", SEEDS), number("SECONDS", SECONDS));
-    chosen().for_each(|canary| scan(canary, seeds, seconds, number("ENOUGH", 10) as usize));
+    silence_panics();
+    let (seeds, seconds) = (env_number("SEEDS", SEEDS), env_number("SECONDS", SECONDS));
+    selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
 }
 
 /// For the list: the seed that catches a canary soonest.
 #[test]
 #[ignore = "minutes: see the head of main.rs"]
 fn scan_quick() {
-    quiet_panics();
-    for canary in chosen().skip_while(|canary| canary.at == (0, 0)) {
+    silence_panics();
+    for canary in selected_canaries().skip_while(|canary| canary.known_seed == (0, 0)) {
         let tries = [5, 10, 20, 40, 80, 120]
             .into_iter()
-            .flat_map(|seconds| (0..number("SEEDS", 30)).map(move |s| (s, seconds)));
-        let at = tries.into_iter().find(|&(seed, seconds)| finding(canary, seed, seconds).is_some());
-        let what = at.and_then(|(seed, seconds)| finding(canary, seed, seconds)).unwrap_or_default();
-        println!("{:36} {at:?} {}", canary.name, first_line(&what));
+            .flat_map(|seconds| (0..env_number("SEEDS", 30)).map(move |s| (s, seconds)));
+        let at = tries.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
+        let message = at.and_then(|(seed, seconds)| run_and_match(canary, seed, seconds)).unwrap_or_default();
+        println!("{:36} {at:?} {}", canary.name, first_line(&message));
     }
 }
 
 #[test]
-fn without_a_flaw_nothing_changes() {
+fn flawless_wrapper_leaves_the_trace_unchanged() {
     let options = Options { seconds: Some(5), ..Options::default() };
     // Where a turn takes in all that came: the wrapped host passes whole messages on, which come to other shares.
-    let whole = |seed: &u64| Plan::new(*seed, &options).budgets.turn_bytes >= 256 << 10;
-    for seed in (0..).filter(whole).take(3) {
-        let (shipped, wrapped) = (kvsim::sim::run(seed, &options), go(&SOUND[0], seed, 5));
-        assert_eq!(wrapped.wrong, Vec::<String>::new(), "seed {seed}");
-        assert_eq!(wrapped.trace, shipped.trace, "seed {seed}");
+    let large_ingress = |seed: &u64| Plan::new(*seed, &options).limits.ingress_bytes >= 256 << 10;
+    for seed in (0..).filter(large_ingress).take(3) {
+        let (production, wrapped) = (kvsim::sim::run(seed, &options), run_canary(&BENIGN[0], seed, 5));
+        assert_eq!(wrapped.violations, Vec::<String>::new(), "seed {seed}");
+        assert_eq!(wrapped.trace, production.trace, "seed {seed}");
     }
 }
 
 #[test]
-fn what_the_protocol_survives_is_not_caught() {
-    for sound in SOUND {
+fn benign_flaws_are_not_reported() {
+    for benign in BENIGN {
         for seed in [4, 10] {
-            assert_eq!(go(sound, seed, 8).wrong, Vec::<String>::new(), "{}, seed {seed}", sound.name);
+            assert_eq!(run_canary(benign, seed, 8).violations, Vec::<String>::new(), "{}, seed {seed}", benign.name);
         }
     }
 }

@@ -1,15 +1,15 @@
 //! A hex editor for tables: reads blocks as FORMAT.md §2 says, lets their entries be edited, and makes their checksums right
 //! again.
 
-use crate::flaw::Life;
+use crate::flaw::StoreContext;
 use ringkv_shard::host::Host;
 use ringkv_storage::sst::TableId;
 
-const FOOTER: usize = 128;
-const TRAILER: usize = 24;
+const FOOTER_BYTES: usize = 128;
+const TRAILER_BYTES: usize = 24;
 
 /// An entry of a block, in place.
-pub struct Item<'b> {
+pub struct BlockEntry<'b> {
     /// Its keyspace.
     pub keyspace: u32,
     /// Its key.
@@ -18,13 +18,13 @@ pub struct Item<'b> {
     pub value: &'b mut [u8],
 }
 
-fn number<const N: usize>(bytes: &[u8], at: usize) -> usize {
+fn read_le<const N: usize>(bytes: &[u8], at: usize) -> usize {
     bytes[at..at + N].iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte))
 }
 
-fn is_whole(block: &[u8], id: &TableId, offset: usize) -> bool {
+fn is_valid_block(block: &[u8], id: &TableId, offset: usize) -> bool {
     let end = block.len().saturating_sub(4);
-    end >= 4 && id.checksum(offset as u64, &block[..end]) as usize == number::<4>(block, end)
+    end >= 4 && id.checksum(offset as u64, &block[..end]) as usize == read_le::<4>(block, end)
 }
 
 /// Takes a number of as many bytes as it needs.
@@ -42,16 +42,16 @@ fn varint(bytes: &[u8], at: &mut usize) -> usize {
 }
 
 /// Shows every entry of a block; whether one was changed. What merges made smaller is left alone: flushes are not.
-fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(Item) -> bool) -> bool {
-    let trailer = block.len() - TRAILER;
+fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> bool {
+    let trailer = block.len() - TRAILER_BYTES;
     if block[trailer + 16] != 0 {
         return false;
     }
-    let (count, offsets) = (number::<2>(block, trailer + 12), number::<2>(block, trailer + 14));
+    let (count, offsets) = (read_le::<2>(block, trailer + 12), read_le::<2>(block, trailer + 14));
     let (entries, prefix) = (offsets + 3 * count, block[..offsets].to_vec());
     let mut changed = false;
     for entry in 0..count {
-        let mut at = entries + number::<2>(block, offsets + 2 * entry);
+        let mut at = entries + read_le::<2>(block, offsets + 2 * entry);
         let head = varint(block, &mut at);
         let value = if head & 3 == 2 { 0 } else { varint(block, &mut at) };
         varint(block, &mut at);
@@ -59,27 +59,28 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(Item) -> bool) -> bool {
             varint(block, &mut at);
         }
         let suffix_end = at + (head >> 2);
-        let laid = [&prefix, &block[at..suffix_end]].concat();
-        let keyspace = u32::from_be_bytes(laid[..4].try_into().expect("four bytes"));
-        changed |= edit(Item { keyspace, key: &laid[4..], value: &mut block[suffix_end..suffix_end + value] });
+        let full_key = [&prefix, &block[at..suffix_end]].concat();
+        let keyspace = u32::from_be_bytes(full_key[..4].try_into().expect("four bytes"));
+        changed |=
+            edit(BlockEntry { keyspace, key: &full_key[4..], value: &mut block[suffix_end..suffix_end + value] });
     }
     changed
 }
 
 /// Shows every entry of every table of the life's store; `edit` says whether it changed one.
-pub fn edit(life: &Life, mut edit: impl FnMut(Item) -> bool) {
-    let (disk, dir) = (life.host.disk(), format!("{}/tables/", life.config.dir));
+pub fn edit(ctx: &StoreContext, mut edit: impl FnMut(BlockEntry) -> bool) {
+    let (disk, dir) = (ctx.host.disk(), format!("{}/tables/", ctx.config.dir));
     for path in disk.paths().into_iter().filter(|path| path.starts_with(&dir)) {
         let mut bytes = disk.peek(&path).unwrap_or_default();
-        let Some(footer) = bytes.len().checked_sub(FOOTER).map(|at| bytes[at..].to_vec()) else { continue };
+        let Some(footer) = bytes.len().checked_sub(FOOTER_BYTES).map(|at| bytes[at..].to_vec()) else { continue };
         if !footer.starts_with(b"RKST") {
             continue; // A crash came before the end.
         }
         let id = TableId(footer[8..24].try_into().expect("sixteen bytes"));
-        let (index, blocks) = (number::<8>(&footer, 40), number::<4>(&footer, 56));
+        let (index, blocks) = (read_le::<8>(&footer, 40), read_le::<4>(&footer, 56));
         for at in (index + 8 * blocks..).step_by(24).take(blocks) {
-            let (offset, length) = (number::<8>(&bytes, at), number::<4>(&bytes, at + 8));
-            let Some(block) = bytes.get_mut(offset..offset + length).filter(|block| is_whole(block, &id, offset))
+            let (offset, length) = (read_le::<8>(&bytes, at), read_le::<4>(&bytes, at + 8));
+            let Some(block) = bytes.get_mut(offset..offset + length).filter(|block| is_valid_block(block, &id, offset))
             else {
                 continue; // Torn: an orphan that the manifest does not name.
             };

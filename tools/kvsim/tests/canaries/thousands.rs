@@ -6,18 +6,18 @@ use kvsim::sim::run;
 /// Memtables of a few entries, a log that forgets soon, and nodes that die all the time.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-fn flushes_merges_shippings_and_redone_entries_by_the_thousand() {
+fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
     let options = Options {
         shards: Some(64),
         seconds: Some(120),
         ops_per_s: Some(1_000),
         faults: Some(vec![FaultKind::KillProcess, FaultKind::PowerLoss]),
-        tiny: true,
+        tiny_limits: true,
         ..Options::default()
     };
     let outcome = run(402, &options);
-    assert_eq!(outcome.wrong, Vec::<String>::new());
-    let counted = |name: &str| outcome.counts.get(name).copied().unwrap_or_default();
-    let counts = ["flushes", "merges", "snapshots_installed", "redone"].map(counted);
+    assert_eq!(outcome.violations, Vec::<String>::new());
+    let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
+    let counts = ["flushes", "merges", "snapshots_installed", "redone"].map(counter);
     assert!(counts.iter().all(|&count| count > 1_000), "{counts:?}");
 }

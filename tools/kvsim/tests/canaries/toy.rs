@@ -3,16 +3,16 @@
 #![expect(clippy::unwrap_used, reason = "a toy may stop at what the shipped session must never send")]
 
 use bytes::Bytes;
-use kvsim::cluster::Runner;
+use kvsim::cluster::StoreRunner;
 use kvsim::host::VirtualHost;
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::{Outcome, run_with};
 use ringkv_core::raft::Role;
-use ringkv_shard::config::{Control, ShardView, StoreConfig, StoreView};
+use ringkv_shard::config::{ShardView, StoreConfig, StoreHandle, StoreView};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::client::{
     ReadRequest, ReadResult, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_read_result,
@@ -27,29 +27,29 @@ use std::rc::Rc;
 enum Flaw {
     None,
     /// Now and then a read is answered from before the last write.
-    Stale,
+    StaleReads,
     /// Now and then a write is acknowledged and not done.
-    Drops,
+    DropsWrites,
     /// It says that it leads although another does.
     TwoLeaders,
     /// It draws from a chance that is not the seed's.
-    Chance,
+    Nondeterministic,
 }
 
 /// A store without replication: the first replica of a shard keeps it in memory. Right as long as nobody dies.
-struct Toy {
+struct ToyStore {
     host: VirtualHost,
     config: StoreConfig,
     flaw: Flaw,
     decoders: BTreeMap<ConnId, Decoder>,
     data: BTreeMap<Bytes, (Bytes, u64)>,
-    old: BTreeMap<Bytes, (Bytes, u64)>,
-    done: BTreeMap<(ShardId, [u8; 16], u64), WriteResult>,
+    previous: BTreeMap<Bytes, (Bytes, u64)>,
+    results: BTreeMap<(ShardId, [u8; 16], u64), WriteResult>,
     index: u64,
 }
 
-impl Toy {
-    fn leads(&self, shard: ShardId) -> Option<&ShardInfo> {
+impl ToyStore {
+    fn led_shard(&self, shard: ShardId) -> Option<&ShardInfo> {
         self.config.map.shard(shard).filter(|info| info.replicas[0] == self.config.id)
     }
 
@@ -68,7 +68,7 @@ impl Toy {
         }
     }
 
-    fn refuse(&self, shard: ShardId, status: Status, out: &mut Vec<u8>) -> Kind {
+    fn reject(&self, shard: ShardId, status: Status, out: &mut Vec<u8>) -> Kind {
         self.header(shard, status).encode(0, out);
         Kind::Refused
     }
@@ -76,21 +76,21 @@ impl Toy {
     fn write(&mut self, body: Bytes, out: &mut Vec<u8>) -> Kind {
         let request = WriteRequest::decode(body).unwrap();
         let shard = request.header.shard;
-        if self.leads(shard).is_none() {
-            return self.refuse(shard, Status::NotLeader, out);
+        if self.led_shard(shard).is_none() {
+            return self.reject(shard, Status::NotLeader, out);
         }
         let ops = Operations::decode(request.body).unwrap();
         self.index += 1;
         let mut results = Vec::new();
         for op in ops.ops {
             let result = WriteResult { status: Status::Ok, version: self.index };
-            let seen = self.done.entry((shard, ops.client.0, op.seq)).or_insert(result);
+            let seen = self.results.entry((shard, ops.client.0, op.seq)).or_insert(result);
             results.push(*seen);
-            if seen.version != self.index || (self.flaw == Flaw::Drops && self.host.random().is_multiple_of(10)) {
+            if seen.version != self.index || (self.flaw == Flaw::DropsWrites && self.host.random().is_multiple_of(10)) {
                 continue;
             }
             if let Some(old) = self.data.get(&op.key) {
-                self.old.insert(op.key.clone(), old.clone());
+                self.previous.insert(op.key.clone(), old.clone());
             }
             match op.kind {
                 OpKind::Put => self.data.insert(op.key, (op.value, self.index)),
@@ -104,14 +104,14 @@ impl Toy {
     fn read(&mut self, body: Bytes, out: &mut Vec<u8>) -> Kind {
         for part in ReadRequest::decode_all(body).unwrap() {
             let shard = part.header.shard;
-            if self.leads(shard).is_none() {
-                self.refuse(shard, Status::NotLeader, out);
+            if self.led_shard(shard).is_none() {
+                self.reject(shard, Status::NotLeader, out);
                 continue;
             }
             self.header(shard, Status::Ok).encode(part.keys.len() as u32, out);
             for (_, key) in part.keys.iter() {
-                let stale = self.flaw == Flaw::Stale && self.host.random().is_multiple_of(10);
-                let found = if stale { self.old.get(key) } else { self.data.get(key) };
+                let stale = self.flaw == Flaw::StaleReads && self.host.random().is_multiple_of(10);
+                let found = if stale { self.previous.get(key) } else { self.data.get(key) };
                 let found = found.map(|(value, version)| ReadResult::Found { value: value.clone(), version: *version });
                 put_read_result(&found.unwrap_or(ReadResult::Absent), out);
             }
@@ -119,7 +119,7 @@ impl Toy {
         Kind::ReadReply
     }
 
-    fn message(&mut self, conn: ConnId, message: Message) {
+    fn on_message(&mut self, conn: ConnId, message: Message) {
         let mut body = Vec::new();
         let kind = match message.kind {
             Kind::Write => self.write(message.body, &mut body),
@@ -136,11 +136,11 @@ impl Toy {
         self.host.send(conn, Bytes::from(frame));
     }
 
-    fn event(&mut self, event: NetEvent) {
+    fn on_event(&mut self, event: NetEvent) {
         match event {
             NetEvent::Opened { conn, .. } => {
                 let hello = Hello {
-                    answer: Answer::Welcome,
+                    status: HandshakeStatus::Accepted,
                     cluster: self.config.map.cluster,
                     from: self.config.id,
                     ..Hello::client(Default::default(), self.config.id)
@@ -155,7 +155,7 @@ impl Toy {
                 while let Some(message) = decoder.next().unwrap() {
                     messages.push(message);
                 }
-                messages.into_iter().for_each(|message| self.message(conn, message));
+                messages.into_iter().for_each(|message| self.on_message(conn, message));
             }
             NetEvent::Closed { conn } => drop(self.decoders.remove(&conn)),
         }
@@ -187,73 +187,79 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
     }
 }
 
-fn toy(flaw: Flaw) -> Runner {
-    Rc::new(move |host: VirtualHost, config: StoreConfig, control: Control| {
+fn toy_runner(flaw: Flaw) -> StoreRunner {
+    Rc::new(move |host: VirtualHost, config: StoreConfig, control: StoreHandle| {
         let seen = config.clone();
         // Another term in each life: only what it forgets is wrong.
         let term = if flaw == Flaw::TwoLeaders { 1 } else { host.exec().now_ns() + 1 };
         control.attach(Rc::new(|| {}), Rc::new(move || view(&seen, flaw, term)));
-        let (decoders, data, old, done) = Default::default();
-        let mut toy = Toy { host: host.clone(), config, flaw, decoders, data, old, done, index: 0 };
+        let (decoders, data, previous, results) = Default::default();
+        let mut toy = ToyStore { host: host.clone(), config, flaw, decoders, data, previous, results, index: 0 };
         Box::pin(async move {
             let mut events = Vec::new();
             loop {
                 host.wait(u64::MAX).await;
                 host.take_events(&mut events);
-                if flaw == Flaw::Chance {
+                if flaw == Flaw::Nondeterministic {
                     let here = &events as *const Vec<NetEvent> as u64 ^ std::process::id() as u64;
-                    host.exec().note(here ^ u64::from(std::time::Instant::now().elapsed().subsec_nanos()));
+                    host.exec().add_to_trace(here ^ u64::from(std::time::Instant::now().elapsed().subsec_nanos()));
                 }
-                events.drain(..).for_each(|event| toy.event(event));
+                events.drain(..).for_each(|event| toy.on_event(event));
             }
         })
     })
 }
 
-fn go(seed: u64, flaw: Flaw, calm: bool) -> Outcome {
-    run_with(seed, &Options { nodes: Some(3), seconds: Some(10), calm, ..Options::default() }, toy(flaw))
+fn run_toy(seed: u64, flaw: Flaw, no_faults: bool) -> Outcome {
+    run_with(seed, &Options { nodes: Some(3), seconds: Some(10), no_faults, ..Options::default() }, toy_runner(flaw))
 }
 
 #[test]
-fn a_right_store_passes_when_all_is_calm() {
+fn correct_store_passes_without_faults() {
     for seed in 0..10 {
-        let outcome = go(seed, Flaw::None, true);
-        assert_eq!(outcome.wrong, Vec::<String>::new(), "seed {seed}");
+        let outcome = run_toy(seed, Flaw::None, true);
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
         assert!(outcome.operations.1 > 20, "seed {seed}: {:?}", outcome.operations);
-        assert_eq!(outcome.trace, go(seed, Flaw::None, true).trace, "seed {seed}");
+        assert_eq!(outcome.trace, run_toy(seed, Flaw::None, true).trace, "seed {seed}");
     }
 }
 
 /// How many of 10 seeds find it.
-fn found(flaw: Flaw, calm: bool, word: &str) -> usize {
-    (0..10).filter(|&seed| go(seed, flaw, calm).wrong.iter().any(|wrong| wrong.contains(word))).count()
+fn count_detections(flaw: Flaw, calm: bool, expected: &str) -> usize {
+    (0..10)
+        .filter(|&seed| run_toy(seed, flaw, calm).violations.iter().any(|violation| violation.contains(expected)))
+        .count()
 }
 
 #[test]
-fn a_store_that_forgets_is_caught() {
+fn data_loss_on_restart_is_caught() {
     let options =
         Options { nodes: Some(3), seconds: Some(10), faults: Some(vec![FaultKind::KillProcess]), ..Options::default() };
-    let forgets =
-        |&seed: &u64| run_with(seed, &options, toy(Flaw::None)).wrong.iter().any(|w| w.contains("not linearizable"));
+    let forgets = |&seed: &u64| {
+        run_with(seed, &options, toy_runner(Flaw::None)).violations.iter().any(|w| w.contains("not linearizable"))
+    };
     assert!((0..10).filter(forgets).count() >= 3);
 }
 
 #[test]
 fn stale_reads_are_caught() {
-    assert!(found(Flaw::Stale, true, "not linearizable") >= 8);
+    assert!(count_detections(Flaw::StaleReads, true, "not linearizable") >= 8);
 }
 
 #[test]
 fn dropped_writes_are_caught() {
-    assert!(found(Flaw::Drops, true, "not linearizable") >= 8);
+    assert!(count_detections(Flaw::DropsWrites, true, "not linearizable") >= 8);
 }
 
 #[test]
 fn two_leaders_are_caught() {
-    assert_eq!(found(Flaw::TwoLeaders, true, "two leaders"), 10);
+    assert_eq!(count_detections(Flaw::TwoLeaders, true, "two leaders"), 10);
 }
 
 #[test]
-fn chance_that_is_not_the_seeds_is_caught() {
-    assert!((0..10).any(|seed| go(seed, Flaw::Chance, true).trace != go(seed, Flaw::Chance, true).trace));
+fn nondeterminism_is_caught() {
+    assert!(
+        (0..10).any(|seed| run_toy(seed, Flaw::Nondeterministic, true).trace
+            != run_toy(seed, Flaw::Nondeterministic, true).trace)
+    );
 }

@@ -1,19 +1,19 @@
 //! A follower that the log no longer reaches.
 
-use crate::scene::Scene;
+use crate::scene::Harness;
 
 /// While it fetches the leader's tables more is written than the log keeps: what follows on them must still be there.
 #[test]
-fn a_follower_catches_up_while_writes_go_on() {
-    let scene = Scene::new(11, 3);
-    let fill = |keys: std::ops::Range<u32>| keys.for_each(|n| assert!(scene.put(&format!("large{n}"), 20_000)));
+fn follower_catches_up_by_snapshot_under_write_load() {
+    let harness = Harness::new(11, 3);
+    let fill = |keys: std::ops::Range<u32>| keys.for_each(|n| assert!(harness.put(&format!("large{n}"), 20_000)));
     fill(0..50);
-    let follower = (scene.leader() + 1) % 3;
-    scene.cluster.kill(follower, false);
+    let follower = (harness.leader() + 1) % 3;
+    harness.cluster.kill(follower, false);
     fill(0..1000);
-    scene.cluster.start(follower);
+    harness.cluster.start(follower);
     let applied = |n: usize| {
-        scene
+        harness
             .cluster
             .views()
             .iter()
@@ -23,8 +23,8 @@ fn a_follower_catches_up_while_writes_go_on() {
     };
     let caught_up = (0..100).any(|_| {
         fill(0..50);
-        applied(follower) >= applied(scene.leader()).map(|applied| applied - 50)
+        applied(follower) >= applied(harness.leader()).map(|applied| applied - 50)
     });
     assert!(caught_up, "it never does");
-    scene.judge();
+    harness.verify();
 }

@@ -1,33 +1,34 @@
 //! A shard that is without a majority for long, and what others have of that.
 
-use crate::scene::{KEYS, Scene};
+use crate::scene::{Harness, KEYS};
 use ringkv_core::raft::Role;
 
 /// It can apply nothing of what its leader still took in, and others go on writing to the same log.
 #[test]
-fn a_shard_without_a_majority_does_not_keep_the_log_of_its_store() {
-    let scene = Scene::spread(1);
-    scene.fill(100);
-    let led = scene.cluster.views().into_iter().find_map(|view| {
+fn shard_without_quorum_does_not_pin_the_wal() {
+    let harness = Harness::multi_shard(1);
+    harness.fill(100);
+    let led = harness.cluster.views().into_iter().find_map(|view| {
         let led = view.shards.iter().find(|shard| shard.role == Role::Leader)?;
         Some((view.id, led.shard))
     });
     let (leader, shard) = led.expect("somebody leads");
-    let info = scene.cluster.map.shards.iter().find(|info| info.id == shard).expect("it is on the map");
-    let gone: Vec<usize> =
+    let info = harness.cluster.map.shards.iter().find(|info| info.id == shard).expect("it is on the map");
+    let killed: Vec<usize> =
         info.replicas.iter().filter(|store| **store != leader).map(|s| s.node.0 as usize - 1).collect();
-    gone.iter().for_each(|n| scene.cluster.kill(*n, true));
+    killed.iter().for_each(|n| harness.cluster.kill(*n, true));
     let key = |n: u64| format!("k{n}");
-    let (well, stuck): (Vec<u64>, Vec<u64>) = (0..KEYS).partition(|n| scene.put_within(&key(*n), 5_000, 4_000));
-    assert!(!well.is_empty() && !stuck.is_empty(), "{well:?} and {stuck:?}");
-    for n in well.iter().cycle().take(500) {
-        assert!(scene.put(&key(*n), 60_000), "k{n}");
+    let (available, stuck): (Vec<u64>, Vec<u64>) =
+        (0..KEYS).partition(|n| harness.put_with_timeout(&key(*n), 5_000, 4_000));
+    assert!(!available.is_empty() && !stuck.is_empty(), "{available:?} and {stuck:?}");
+    for n in available.iter().cycle().take(500) {
+        assert!(harness.put(&key(*n), 60_000), "k{n}");
         // Of 2 MiB: the one that takes batches, two that are ready, one that is being made anew, and one that is moved out of.
-        assert!(scene.log_bytes() <= 6 * (2 << 20), "{} bytes", scene.log_bytes());
+        assert!(harness.max_wal_bytes() <= 6 * (2 << 20), "{} bytes", harness.max_wal_bytes());
     }
-    gone.iter().for_each(|n| scene.cluster.start(*n));
-    scene.read_all();
-    let findings = lincheck::check(&scene.history.take()).findings;
+    killed.iter().for_each(|n| harness.cluster.start(*n));
+    harness.read_all();
+    let findings = lincheck::check(&harness.history.take()).findings;
     assert!(findings.is_empty(), "{}", findings[0]);
-    scene.cluster.clear();
+    harness.cluster.clear();
 }

@@ -10,7 +10,7 @@ const FORMAT: &str = "storage/FORMAT.md";
 
 /// Where PROTOCOL.md states a limit, with `{}` for the number. A limit that is not listed here must be named or stated
 /// somewhere on the page.
-const STATED: [(&str, &str); 10] = [
+const LIMIT_PHRASES: [(&str, &str); 10] = [
     ("VERSION", "Version {}. All numbers little-endian"),
     ("KEY_BYTES_MAX", "key bytes, 1..={}"),
     ("VALUE_BYTES_MAX", "value bytes, at most {}"),
@@ -37,28 +37,32 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 }
 
 fn check_limits(limits: &File, page: &File, findings: &mut Vec<Finding>) {
-    let words = flat(&page.text);
+    let words = collapse_whitespace(&page.text);
     for (name, value, offset) in constants(limits) {
         let Some(value) = value else {
             findings.push(Finding::new(limits, offset, format!("`{name}`: tidy cannot read this number")));
             continue;
         };
-        let spelled = spellings(&name, value);
-        let phrase = STATED.iter().find(|(stated, _)| *stated == name).map(|(_, phrase)| *phrase);
-        let said = match phrase {
-            Some(phrase) => spelled.iter().any(|number| words.contains(&phrase.replace("{}", number))),
-            None => words.contains(&name) || spelled.iter().any(|number| has_number(&words, number)),
+        let forms = spellings(&name, value);
+        let phrase = LIMIT_PHRASES.iter().find(|(stated, _)| *stated == name).map(|(_, phrase)| *phrase);
+        let documented = match phrase {
+            Some(phrase) => forms.iter().any(|number| words.contains(&phrase.replace("{}", number))),
+            None => words.contains(&name) || forms.iter().any(|number| has_number(&words, number)),
         };
-        if !said {
-            let first = spelled.first().cloned().unwrap_or_default();
-            let wanted = phrase.map_or(format!("`{name}` or {first}"), |phrase| phrase.replace("{}", &first));
-            findings.push(Finding::new(limits, offset, format!("{PROTOCOL} does not say so: `{wanted}` is not on it")));
+        if !documented {
+            let first = forms.first().cloned().unwrap_or_default();
+            let expected = phrase.map_or(format!("`{name}` or {first}"), |phrase| phrase.replace("{}", &first));
+            findings.push(Finding::new(
+                limits,
+                offset,
+                format!("{PROTOCOL} does not say so: `{expected}` is not on it"),
+            ));
         }
     }
 }
 
 /// The text with line breaks and runs of spaces made one space.
-fn flat(text: &str) -> String {
+fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -87,22 +91,22 @@ fn evaluate(text: &str) -> Option<u64> {
 
 /// The ways in which a page may write the number.
 fn spellings(name: &str, value: u64) -> Vec<String> {
-    let mut ways = Vec::new();
+    let mut forms = Vec::new();
     if name.ends_with("_MS") && value.is_multiple_of(1_000) {
-        ways.push(format!("{} s", value / 1_000));
+        forms.push(format!("{} s", value / 1_000));
     }
     if name.ends_with("_MS") {
-        ways.push(format!("{} ms", with_commas(value)));
-        return ways;
+        forms.push(format!("{} ms", with_commas(value)));
+        return forms;
     }
     for (unit, bytes) in [("MiB", 1 << 20), ("KiB", 1 << 10)] {
         if value >= bytes && value.is_multiple_of(bytes) {
-            ways.push(format!("{} {unit}", value / bytes));
+            forms.push(format!("{} {unit}", value / bytes));
         }
     }
-    ways.push(with_commas(value));
-    ways.push(value.to_string());
-    ways
+    forms.push(with_commas(value));
+    forms.push(value.to_string());
+    forms
 }
 
 fn with_commas(value: u64) -> String {
@@ -133,10 +137,10 @@ fn check_magics(tree: &Tree, page: &File, findings: &mut Vec<Finding>) {
         let rest = page.text.get(offset + "magic `".len()..).unwrap_or_default();
         let magic = rest.split('`').next().unwrap_or_default();
         let literal = format!("b\"{magic}\"");
-        let mut code = tree.rust().filter(|file| file.path.starts_with(&format!("{folder}/src/")));
+        let mut code = tree.rust_files().filter(|file| file.path.starts_with(&format!("{folder}/src/")));
         if !code.any(|file| file.text.contains(&literal)) {
-            let what = format!("the magic `{magic}` is nowhere in {folder}/src (as {literal})");
-            findings.push(Finding::new(page, offset, what));
+            let message = format!("the magic `{magic}` is nowhere in {folder}/src (as {literal})");
+            findings.push(Finding::new(page, offset, message));
         }
     }
 }
@@ -145,26 +149,27 @@ fn check_magics(tree: &Tree, page: &File, findings: &mut Vec<Finding>) {
 mod tests {
     use super::*;
 
-    fn found(limit: &str, page: &str) -> usize {
-        check(&Tree::of(&[(LIMITS, limit), (PROTOCOL, page)])).len()
+    fn count_findings(limit: &str, page: &str) -> usize {
+        check(&Tree::from_files(&[(LIMITS, limit), (PROTOCOL, page)])).len()
     }
 
     #[test]
     fn canary_limits() {
-        assert_eq!(found("pub const KEY_BYTES_MAX: usize = 65_535;", "key bytes,\n 1..=65,535 |"), 0);
-        assert_eq!(found("pub const KEY_BYTES_MAX: usize = 65_534;", "key bytes, 1..=65,535 |"), 1);
-        assert_eq!(found("pub const VALUE_BYTES_MAX: usize = 16 << 20;", "value bytes, at most 16 MiB"), 0);
-        assert_eq!(found("pub const VALUE_BYTES_MAX: usize = 17 << 20;", "value bytes, at most 16 MiB"), 1);
-        assert_eq!(found("pub const HELLO_TIMEOUT_MS: u64 = 3_000;", "exactly its size within 2 s"), 1);
-        assert_eq!(found("pub const NEW: u64 = 77;", "177 and 770"), 1);
-        assert_eq!(found("pub const NEW: u64 = 77;", "77 of them"), 0);
-        assert_eq!(found("pub const ODD: u64 = other();", "77"), 1);
+        assert_eq!(count_findings("pub const KEY_BYTES_MAX: usize = 65_535;", "key bytes,\n 1..=65,535 |"), 0);
+        assert_eq!(count_findings("pub const KEY_BYTES_MAX: usize = 65_534;", "key bytes, 1..=65,535 |"), 1);
+        assert_eq!(count_findings("pub const VALUE_BYTES_MAX: usize = 16 << 20;", "value bytes, at most 16 MiB"), 0);
+        assert_eq!(count_findings("pub const VALUE_BYTES_MAX: usize = 17 << 20;", "value bytes, at most 16 MiB"), 1);
+        assert_eq!(count_findings("pub const HELLO_TIMEOUT_MS: u64 = 3_000;", "exactly its size within 2 s"), 1);
+        assert_eq!(count_findings("pub const NEW: u64 = 77;", "177 and 770"), 1);
+        assert_eq!(count_findings("pub const NEW: u64 = 77;", "77 of them"), 0);
+        assert_eq!(count_findings("pub const ODD: u64 = other();", "77"), 1);
     }
 
     #[test]
     fn canary_magics() {
-        let with =
-            |code: &str| check(&Tree::of(&[(FORMAT, "| 4 | magic `RKLB` |"), ("storage/src/wal.rs", code)])).len();
+        let with = |code: &str| {
+            check(&Tree::from_files(&[(FORMAT, "| 4 | magic `RKLB` |"), ("storage/src/wal.rs", code)])).len()
+        };
         assert_eq!(with("const MAGIC: [u8; 4] = *b\"RKLB\";"), 0);
         assert_eq!(with("const MAGIC: [u8; 4] = *b\"RKLC\";"), 1);
     }

@@ -1,6 +1,6 @@
 //! Imports across crate boundaries, as ARCHITECTURE.md's table has them.
 
-use crate::modules::{reached, test_ranges};
+use crate::modules::{reachable_files, test_ranges};
 use crate::paths::paths;
 use crate::tree::File;
 use crate::{Finding, Tree};
@@ -21,30 +21,35 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 7] = [
     ("client", "ringkv", &["ringkv_wire", "ringkv_session"], &[]),
 ];
 /// Every name of ours that an import can begin with. Tools and benches may import all but the node.
-const OURS: [&str; 8] =
+const WORKSPACE_CRATES: [&str; 8] =
     ["ringkv_wire", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_session", "ringkv", "kvnode", "kvsim"];
 
 /// Paths that some folders may not name outside their tests.
-struct Outside {
+struct ImportBan {
     folders: &'static [&'static str],
     except: &'static [&'static str],
     banned: &'static [&'static str],
-    why: &'static str,
+    reason: &'static str,
 }
 
-const PURE: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
-const DISKS: &[&str] = &["storage/src/disk", "storage/src/db"];
+const SANS_IO_CRATES: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
+const IO_DIRS: &[&str] = &["storage/src/disk", "storage/src/db"];
 
-const OUTSIDE: [Outside; 7] = [
-    Outside {
+const IMPORT_BANS: [ImportBan; 7] = [
+    ImportBan {
         folders: &[""],
         except: &["server/node/src/host/glommio"],
         banned: &["glommio"],
-        why: "only host/glommio names glommio",
+        reason: "only host/glommio names glommio",
     },
     // Its examples are programs of users.
-    Outside { folders: PURE, except: &["storage/examples"], banned: &["tokio"], why: "this crate knows no runtime" },
-    Outside {
+    ImportBan {
+        folders: SANS_IO_CRATES,
+        except: &["storage/examples"],
+        banned: &["tokio"],
+        reason: "this crate knows no runtime",
+    },
+    ImportBan {
         folders: &["wire", "server/core", "client/session", "server/shard"],
         except: &[],
         banned: &[
@@ -55,41 +60,41 @@ const OUTSIDE: [Outside; 7] = [
             "std::net::TcpListener",
             "std::net::UdpSocket",
         ],
-        why: "this crate does no I/O and starts no threads",
+        reason: "this crate does no I/O and starts no threads",
     },
-    Outside {
+    ImportBan {
         folders: &["storage"],
         // Its examples are programs of users.
         except: &["storage/src/disk", "storage/src/db", "storage/examples"],
         banned: &["std::fs", "std::thread", "std::net", "io_uring", "rustix", "libc"],
-        why: "the engine sees the world only through `Disk`",
+        reason: "the engine sees the world only through `Disk`",
     },
-    Outside {
+    ImportBan {
         folders: &["storage"],
         // Memory of its own, not a file's; and the log of the embedded database, which is a mapping.
         except: &["storage/src/disk", "storage/src/memory.rs", "storage/src/db/log"],
         banned: &["memmap2"],
-        why: "files are mapped by the disks and by the mapped log",
+        reason: "files are mapped by the disks and by the mapped log",
     },
-    Outside {
-        folders: PURE,
-        except: DISKS,
+    ImportBan {
+        folders: SANS_IO_CRATES,
+        except: IO_DIRS,
         banned: &["std::time::Instant", "std::time::SystemTime", "rand::rng", "rand::random", "rand::thread_rng"],
-        why: "time and chance are arguments",
+        reason: "time and chance are arguments",
     },
-    Outside {
+    ImportBan {
         folders: &["client", "tools", "benches"],
         except: &[],
         banned: &["io_uring"],
-        why: "the ring belongs to storage and node",
+        reason: "the ring belongs to storage and node",
     },
 ];
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
-    let reached = reached(tree);
+    let reachable = reachable_files(tree);
     let mut findings = Vec::new();
-    for file in tree.rust() {
-        let test = reached.get(&file.path).copied().unwrap_or(false);
+    for file in tree.rust_files() {
+        let test = reachable.get(&file.path).copied().unwrap_or(false);
         check_file(file, test, &mut findings);
     }
     for file in tree.files.iter().filter(|file| file.path.ends_with("Cargo.toml")) {
@@ -100,25 +105,25 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 
 fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
     let tests = test_ranges(file);
-    for named in paths(&file.code) {
-        let test = test_file || tests.iter().any(|range| range.contains(&named.offset));
-        let first = named.path.split("::").next().unwrap_or_default();
+    for path_ref in paths(&file.code) {
+        let test = test_file || tests.iter().any(|range| range.contains(&path_ref.offset));
+        let first = path_ref.path.split("::").next().unwrap_or_default();
         if file.code.contains(&format!("mod {first}")) {
             continue; // a module of this file under the same name
         }
-        if OURS.contains(&first) && !may_import(&file.path, first, test) {
+        if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test) {
             findings.push(Finding::new(
                 file,
-                named.offset,
+                path_ref.offset,
                 format!("`{first}` may not be imported here (ARCHITECTURE.md)"),
             ));
         }
-        for rule in OUTSIDE {
-            let here = rule.folders.iter().any(|folder| is_in(&file.path, folder));
+        for rule in IMPORT_BANS {
+            let applies = rule.folders.iter().any(|folder| is_in(&file.path, folder));
             let excepted = rule.except.iter().any(|except| file.path.starts_with(except));
-            let hit = rule.banned.iter().find(|path| named.is_under(path));
-            if let Some(path) = hit.filter(|_| here && !excepted && !test) {
-                findings.push(Finding::new(file, named.offset, format!("`{path}`: {}", rule.why)));
+            let hit = rule.banned.iter().find(|path| path_ref.is_under(path));
+            if let Some(path) = hit.filter(|_| applies && !excepted && !test) {
+                findings.push(Finding::new(file, path_ref.offset, format!("`{path}`: {}", rule.reason)));
             }
         }
     }
@@ -137,20 +142,20 @@ fn check_manifest(file: &File, findings: &mut Vec<Finding>) {
             continue;
         }
         let name = line.split(['.', ' ', '=']).next().unwrap_or_default().replace('-', "_");
-        if OURS.contains(&name.as_str()) && !may_import(&file.path, &name, test) {
-            let what = format!("may not depend on `{name}` (ARCHITECTURE.md)");
-            findings.push(Finding::whole(&file.path, what));
+        if WORKSPACE_CRATES.contains(&name.as_str()) && !may_import(&file.path, &name, test) {
+            let message = format!("may not depend on `{name}` (ARCHITECTURE.md)");
+            findings.push(Finding::for_file(&file.path, message));
         }
         if name == "glommio" && !is_in(&file.path, "server/node") {
-            findings.push(Finding::whole(&file.path, "only server/node depends on glommio"));
+            findings.push(Finding::for_file(&file.path, "only server/node depends on glommio"));
         }
     }
 }
 
 fn may_import(path: &str, name: &str, test: bool) -> bool {
     // `client/session` lies inside `client`: the deepest folder decides.
-    let home = CRATES.iter().filter(|(folder, ..)| is_in(path, folder)).max_by_key(|(folder, ..)| folder.len());
-    match home {
+    let owner = CRATES.iter().filter(|(folder, ..)| is_in(path, folder)).max_by_key(|(folder, ..)| folder.len());
+    match owner {
         Some((_, own, allowed, in_tests)) => {
             *own == name || allowed.contains(&name) || (test && in_tests.contains(&name))
         }
@@ -166,40 +171,40 @@ fn is_in(path: &str, folder: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn found(path: &str, text: &str) -> usize {
-        check(&Tree::of(&[(path, text)])).len()
+    fn count_findings(path: &str, text: &str) -> usize {
+        check(&Tree::from_files(&[(path, text)])).len()
     }
 
     #[test]
-    fn canary_our_own_crates() {
-        assert_eq!(found("wire/src/lib.rs", "use ringkv_storage::Log;"), 1);
-        assert_eq!(found("wire/src/lib.rs", "fn f() { ringkv_core::raft::x() }"), 1);
-        assert_eq!(found("client/session/src/lib.rs", "use ringkv::Client;"), 1);
-        assert_eq!(found("client/src/lib.rs", "use {ringkv_session::S, ringkv_shard::T};"), 1);
-        assert_eq!(found("tools/kvctl/src/main.rs", "use kvnode::Config;"), 1);
-        assert_eq!(found("storage/src/lib.rs", "use ringkv_wire::ids;"), 0);
-        assert_eq!(found("server/node/src/main.rs", "use ringkv::Client;"), 1);
-        assert_eq!(found("server/node/src/main.rs", "#[cfg(test)]\nmod tests { use ringkv::Client; }"), 0);
+    fn canary_workspace_crate_imports() {
+        assert_eq!(count_findings("wire/src/lib.rs", "use ringkv_storage::Log;"), 1);
+        assert_eq!(count_findings("wire/src/lib.rs", "fn f() { ringkv_core::raft::x() }"), 1);
+        assert_eq!(count_findings("client/session/src/lib.rs", "use ringkv::Client;"), 1);
+        assert_eq!(count_findings("client/src/lib.rs", "use {ringkv_session::S, ringkv_shard::T};"), 1);
+        assert_eq!(count_findings("tools/kvctl/src/main.rs", "use kvnode::Config;"), 1);
+        assert_eq!(count_findings("storage/src/lib.rs", "use ringkv_wire::ids;"), 0);
+        assert_eq!(count_findings("server/node/src/main.rs", "use ringkv::Client;"), 1);
+        assert_eq!(count_findings("server/node/src/main.rs", "#[cfg(test)]\nmod tests { use ringkv::Client; }"), 0);
     }
 
     #[test]
-    fn canary_runtimes_and_the_world() {
-        assert_eq!(found("server/node/src/boot.rs", "use glommio::LocalExecutor;"), 1);
-        assert_eq!(found("server/node/src/host/glommio/net.rs", "use glommio::LocalExecutor;"), 0);
-        assert_eq!(found("server/node/src/host.rs", "pub mod glommio;\nuse glommio::GlommioHost;"), 0);
-        assert_eq!(found("server/shard/src/store.rs", "fn f() { tokio::spawn(async {}); }"), 1);
-        assert_eq!(found("server/core/src/raft.rs", "use std::{collections::BTreeMap, time::Instant};"), 1);
-        assert_eq!(found("storage/src/wal.rs", "use std::fs;"), 1);
-        assert_eq!(found("storage/src/disk/plain.rs", "use std::fs;"), 0);
-        assert_eq!(found("storage/src/wal.rs", "#[cfg(test)]\nmod tests { use std::fs; }"), 0);
+    fn canary_runtime_and_io_imports() {
+        assert_eq!(count_findings("server/node/src/boot.rs", "use glommio::LocalExecutor;"), 1);
+        assert_eq!(count_findings("server/node/src/host/glommio/net.rs", "use glommio::LocalExecutor;"), 0);
+        assert_eq!(count_findings("server/node/src/host.rs", "pub mod glommio;\nuse glommio::GlommioHost;"), 0);
+        assert_eq!(count_findings("server/shard/src/store.rs", "fn f() { tokio::spawn(async {}); }"), 1);
+        assert_eq!(count_findings("server/core/src/raft.rs", "use std::{collections::BTreeMap, time::Instant};"), 1);
+        assert_eq!(count_findings("storage/src/wal.rs", "use std::fs;"), 1);
+        assert_eq!(count_findings("storage/src/disk/plain.rs", "use std::fs;"), 0);
+        assert_eq!(count_findings("storage/src/wal.rs", "#[cfg(test)]\nmod tests { use std::fs; }"), 0);
     }
 
     #[test]
     fn canary_manifests() {
-        assert_eq!(found("wire/Cargo.toml", "[dependencies]\nringkv-storage.workspace = true"), 1);
-        assert_eq!(found("client/Cargo.toml", "[dev-dependencies]\nringkv-shard = { path = \"x\" }"), 1);
+        assert_eq!(count_findings("wire/Cargo.toml", "[dependencies]\nringkv-storage.workspace = true"), 1);
+        assert_eq!(count_findings("client/Cargo.toml", "[dev-dependencies]\nringkv-shard = { path = \"x\" }"), 1);
         assert_eq!(
-            found("tools/kvsim/Cargo.toml", "[dependencies]\nglommio = \"1\"\nringkv-shard.workspace = true"),
+            count_findings("tools/kvsim/Cargo.toml", "[dependencies]\nglommio = \"1\"\nringkv-shard.workspace = true"),
             1
         );
     }

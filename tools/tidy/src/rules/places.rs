@@ -23,7 +23,7 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         if file.path == "Cargo.lock" {
             let sources = file.text.lines().filter_map(|line| line.strip_prefix("source = "));
             if let Some(other) = sources.map(|source| source.trim_matches('"')).find(|source| *source != LOCK_SOURCE) {
-                findings.push(Finding::whole(&file.path, format!("a package from elsewhere: {other}")));
+                findings.push(Finding::for_file(&file.path, format!("a package from elsewhere: {other}")));
             }
             continue;
         }
@@ -51,17 +51,18 @@ mod tests {
     #[test]
     fn canary_paths_and_hosts() {
         for path in PATHS {
-            assert_eq!(check(&Tree::of(&[("a.md", &format!("see {path}x"))])).len(), 1, "{path}");
-            assert_eq!(check(&Tree::of(&[("a.md", &format!("see target{path}x"))])).len(), 0, "{path}");
+            assert_eq!(check(&Tree::from_files(&[("a.md", &format!("see {path}x"))])).len(), 1, "{path}");
+            assert_eq!(check(&Tree::from_files(&[("a.md", &format!("see target{path}x"))])).len(), 0, "{path}");
         }
         for host in HOSTS {
-            assert_eq!(check(&Tree::of(&[("a.sh", &format!("https://{host}/x"))])).len(), 1, "{host}");
+            assert_eq!(check(&Tree::from_files(&[("a.sh", &format!("https://{host}/x"))])).len(), 1, "{host}");
         }
     }
 
     #[test]
     fn canary_lock_file() {
-        let lock = |source: &str| check(&Tree::of(&[("Cargo.lock", &format!("source = \"{source}\"\n"))])).len();
+        let lock =
+            |source: &str| check(&Tree::from_files(&[("Cargo.lock", &format!("source = \"{source}\"\n"))])).len();
         assert_eq!(lock(LOCK_SOURCE), 0);
         assert_eq!(lock("registry+https://mirror.example/index"), 1);
     }

@@ -13,50 +13,50 @@ const RATCHET: &str = "tools/tidy/long-functions.txt";
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for file in tree.rust().filter(|file| file.lines() > FILE_LINES_MAX) {
-        let what = format!("{} lines; a file has at most {FILE_LINES_MAX}: give it rooms", file.lines());
-        findings.push(Finding::whole(&file.path, what));
+    for file in tree.rust_files().filter(|file| file.lines() > FILE_LINES_MAX) {
+        let message = format!("{} lines; a file has at most {FILE_LINES_MAX}: give it rooms", file.lines());
+        findings.push(Finding::for_file(&file.path, message));
     }
-    let known = known(tree, &mut findings);
+    let allowlist = parse_ratchet(tree, &mut findings);
     let mut seen: BTreeMap<(&str, String), usize> = BTreeMap::new();
-    for file in tree.rust() {
+    for file in tree.rust_files() {
         for function in functions(file).into_iter().filter(|function| function.lines > FUNCTION_LINES_MAX) {
             let allowed =
-                known.get(&(file.path.as_str(), function.name.as_str())).copied().unwrap_or(FUNCTION_LINES_MAX);
+                allowlist.get(&(file.path.as_str(), function.name.as_str())).copied().unwrap_or(FUNCTION_LINES_MAX);
             if function.lines > allowed {
-                let what = format!("`{}` has {} lines; at most {allowed}", function.name, function.lines);
-                findings.push(Finding::new(file, function.offset, what));
+                let message = format!("`{}` has {} lines; at most {allowed}", function.name, function.lines);
+                findings.push(Finding::new(file, function.offset, message));
             }
             let longest = seen.entry((file.path.as_str(), function.name)).or_default();
             *longest = function.lines.max(*longest);
         }
     }
-    for ((path, name), allowed) in known {
-        let now = seen.get(&(path, name.to_owned())).copied().unwrap_or_default();
-        if now < allowed {
-            let what = match now {
+    for ((path, name), allowed) in allowlist {
+        let current = seen.get(&(path, name.to_owned())).copied().unwrap_or_default();
+        if current < allowed {
+            let message = match current {
                 0 => format!("`{name}` in {path} is no longer too long: take it off the list"),
-                _ => format!("`{name}` in {path} shrank to {now} lines: write that number"),
+                _ => format!("`{name}` in {path} shrank to {current} lines: write that number"),
             };
-            findings.push(Finding::whole(RATCHET, what));
+            findings.push(Finding::for_file(RATCHET, message));
         }
     }
     findings
 }
 
-fn known<'t>(tree: &'t Tree, findings: &mut Vec<Finding>) -> BTreeMap<(&'t str, &'t str), usize> {
+fn parse_ratchet<'t>(tree: &'t Tree, findings: &mut Vec<Finding>) -> BTreeMap<(&'t str, &'t str), usize> {
     let text = tree.get(RATCHET).map_or("", |file| file.text.as_str());
-    let mut known = BTreeMap::new();
+    let mut allowlist = BTreeMap::new();
     for line in text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
         let mut words = line.split_whitespace();
         match (words.next(), words.next(), words.next().and_then(|lines| lines.parse().ok())) {
             (Some(path), Some(name), Some(lines)) => {
-                known.insert((path, name), lines);
+                allowlist.insert((path, name), lines);
             }
-            _ => findings.push(Finding::whole(RATCHET, format!("not `path name lines`: {line}"))),
+            _ => findings.push(Finding::for_file(RATCHET, format!("not `path name lines`: {line}"))),
         }
     }
-    known
+    allowlist
 }
 
 #[cfg(test)]
@@ -69,23 +69,24 @@ mod tests {
 
     #[test]
     fn canary_long_file() {
-        assert_eq!(check(&Tree::of(&[("a.rs", &"\n".repeat(1_001))])).len(), 1);
-        assert_eq!(check(&Tree::of(&[("a.rs", &"\n".repeat(1_000))])), vec![]);
+        assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_001))])).len(), 1);
+        assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_000))])), vec![]);
     }
 
     #[test]
     fn canary_long_function() {
-        assert_eq!(check(&Tree::of(&[("a.rs", &long(71))])).len(), 1);
-        assert_eq!(check(&Tree::of(&[("a.rs", &long(70))])), vec![]);
+        assert_eq!(check(&Tree::from_files(&[("a.rs", &long(71))])).len(), 1);
+        assert_eq!(check(&Tree::from_files(&[("a.rs", &long(70))])), vec![]);
     }
 
     #[test]
     fn canary_the_ratchet_only_shrinks() {
-        let listed = |lines: usize| check(&Tree::of(&[("a.rs", &long(lines)), (RATCHET, "# known\na.rs long 80\n")]));
+        let listed =
+            |lines: usize| check(&Tree::from_files(&[("a.rs", &long(lines)), (RATCHET, "# known\na.rs long 80\n")]));
         assert_eq!(listed(80), vec![]);
-        assert!(listed(81).iter().any(|finding| finding.what.contains("at most 80")));
-        assert!(listed(75).iter().any(|finding| finding.what.contains("shrank to 75")));
-        assert!(listed(60).iter().any(|finding| finding.what.contains("no longer")));
-        assert_eq!(check(&Tree::of(&[(RATCHET, "a.rs long many")])).len(), 1);
+        assert!(listed(81).iter().any(|finding| finding.message.contains("at most 80")));
+        assert!(listed(75).iter().any(|finding| finding.message.contains("shrank to 75")));
+        assert!(listed(60).iter().any(|finding| finding.message.contains("no longer")));
+        assert_eq!(check(&Tree::from_files(&[(RATCHET, "a.rs long many")])).len(), 1);
     }
 }

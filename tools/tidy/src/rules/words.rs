@@ -5,7 +5,7 @@ use crate::tree::File;
 use crate::{Finding, Tree};
 
 /// In code: what it is, and what to do instead.
-const CODE: [(&str, &str); 5] = [
+const BANNED_IN_CODE: [(&str, &str); 5] = [
     ("todo!", "finish it, or leave it out"),
     ("unimplemented!", "finish it, or leave it out"),
     ("dbg!", "take it out; `tracing` stays"),
@@ -14,28 +14,28 @@ const CODE: [(&str, &str); 5] = [
 ];
 
 /// Anywhere in text: notes to oneself. Written in halves so that this file does not name them.
-const NOTES: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
+const BANNED_MARKERS: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| !file.path.ends_with(".lock")) {
-        for (word, instead) in CODE {
-            for offset in words(&file.code, word) {
-                findings.push(Finding::new(file, offset, format!("`{word}`: {instead}")));
+        for (word, advice) in BANNED_IN_CODE {
+            for offset in word_offsets(&file.code, word) {
+                findings.push(Finding::new(file, offset, format!("`{word}`: {advice}")));
             }
         }
-        for note in NOTES {
-            for offset in words(&file.text, note) {
-                findings.push(Finding::new(file, offset, format!("a note to oneself ({note}): do it, or file it")));
+        for marker in BANNED_MARKERS {
+            for offset in word_offsets(&file.text, marker) {
+                findings.push(Finding::new(file, offset, format!("a note to oneself ({marker}): do it, or file it")));
             }
         }
-        bare_matches(file, &mut findings);
+        check_bare_matches(file, &mut findings);
     }
     findings
 }
 
 /// Places of `word` that are not part of a longer word.
-fn words<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
+fn word_offsets<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
     text.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
         let before = offset.checked_sub(1).and_then(|at| text.as_bytes().get(at)).copied();
         let after = text.as_bytes().get(offset + word.len()).copied();
@@ -45,8 +45,8 @@ fn words<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
 }
 
 /// `matches!(..);` as a statement computes a bool and drops it: an assertion that cannot fail.
-fn bare_matches(file: &File, findings: &mut Vec<Finding>) {
-    for offset in words(&file.code, "matches!") {
+fn check_bare_matches(file: &File, findings: &mut Vec<Finding>) {
+    for offset in word_offsets(&file.code, "matches!") {
         let before = file.code.get(..offset).unwrap_or_default().trim_end();
         let starts_statement = before.is_empty() || before.ends_with([';', '{', '}']);
         let mut depth = 0;
@@ -69,33 +69,33 @@ fn bare_matches(file: &File, findings: &mut Vec<Finding>) {
 mod tests {
     use super::*;
 
-    fn found(path: &str, text: &str) -> usize {
-        check(&Tree::of(&[(path, text)])).len()
+    fn count_findings(path: &str, text: &str) -> usize {
+        check(&Tree::from_files(&[(path, text)])).len()
     }
 
     #[test]
     fn canary_banned_calls() {
-        assert_eq!(found("a.rs", "fn f() { todo!() }"), 1);
-        assert_eq!(found("a.rs", "fn f() { unimplemented!(\"x\") }"), 1);
-        assert_eq!(found("a.rs", "fn f() { dbg!(1); }"), 1);
-        assert_eq!(found("a.rs", "#[allow(dead_code)]\nfn f() {}"), 1);
-        assert_eq!(found("a.rs", "#![allow(dead_code)]"), 1);
-        assert_eq!(found("a.rs", "// todo! and #[allow( in prose are fine\nfn not_a_todo!() {}"), 0);
+        assert_eq!(count_findings("a.rs", "fn f() { todo!() }"), 1);
+        assert_eq!(count_findings("a.rs", "fn f() { unimplemented!(\"x\") }"), 1);
+        assert_eq!(count_findings("a.rs", "fn f() { dbg!(1); }"), 1);
+        assert_eq!(count_findings("a.rs", "#[allow(dead_code)]\nfn f() {}"), 1);
+        assert_eq!(count_findings("a.rs", "#![allow(dead_code)]"), 1);
+        assert_eq!(count_findings("a.rs", "// todo! and #[allow( in prose are fine\nfn not_a_todo!() {}"), 0);
     }
 
     #[test]
-    fn canary_notes() {
-        for note in NOTES {
-            assert_eq!(found("a.rs", &format!("// {note}: later")), 1, "{note}");
-            assert_eq!(found("a.md", &format!("{note} later")), 1, "{note}");
-            assert_eq!(found("a.md", &format!("x{note}y")), 0, "{note}");
+    fn canary_markers() {
+        for marker in BANNED_MARKERS {
+            assert_eq!(count_findings("a.rs", &format!("// {marker}: later")), 1, "{marker}");
+            assert_eq!(count_findings("a.md", &format!("{marker} later")), 1, "{marker}");
+            assert_eq!(count_findings("a.md", &format!("x{marker}y")), 0, "{marker}");
         }
     }
 
     #[test]
     fn canary_bare_matches() {
-        assert_eq!(found("a.rs", "fn f() { g();\n matches!(x, Some((_, 1))); }"), 1);
-        assert_eq!(found("a.rs", "fn f() { assert!(matches!(x, Some(_))); let y = matches!(x, 1); }"), 0);
-        assert_eq!(found("a.rs", "fn f() -> bool { matches!(x, 1) }"), 0);
+        assert_eq!(count_findings("a.rs", "fn f() { g();\n matches!(x, Some((_, 1))); }"), 1);
+        assert_eq!(count_findings("a.rs", "fn f() { assert!(matches!(x, Some(_))); let y = matches!(x, 1); }"), 0);
+        assert_eq!(count_findings("a.rs", "fn f() -> bool { matches!(x, 1) }"), 0);
     }
 }

@@ -1,14 +1,14 @@
 //! One connection of host/glommio: a multishot receive into the core's provided buffers, one send in flight, and the way it
 //! ends.
 
-use crate::host::core::SHARE_BYTES;
+use crate::host::core::READ_QUOTA_BYTES;
 use crate::host::glommio::Inner;
-use crate::host::glommio::socket::{Shared, fd};
+use crate::host::glommio::socket::{SharedFd, fd};
 use crate::host::outbox::Outbox;
 use bytes::Bytes;
 use io_uring::opcode;
 use ringkv_shard::host::{ConnId, NetEvent};
-use ringkv_storage::disk::uring::ring::{Completion, Owner, Ticket};
+use ringkv_storage::disk::uring::ring::{Completion, OpId, OpOwner};
 use rustix::net::Shutdown;
 use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
 use std::collections::VecDeque;
@@ -24,11 +24,11 @@ const SLICES_MAX: usize = 16;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other side may take to close after we did: dropping a socket with unread bytes resets the connection, and
 /// a reset overtakes what was sent last.
-pub(super) const LINGER: Duration = Duration::from_secs(1);
+pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client's share at a store that rests: what has gathered is to be one commit. Answers to writes are short, and the first read
 /// ends it, as does more than a turn can take.
-const RESTED_SHARE_BYTES: usize = 256 << 10;
+const BATCHING_QUOTA_BYTES: usize = 256 << 10;
 /// What may have arrived beyond its share before nothing more is read.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;
 
@@ -50,24 +50,24 @@ enum State {
 pub(super) struct Conn {
     pub id: ConnId,
     /// Whether it counts as a client.
-    pub client: bool,
+    pub is_client: bool,
     host: Rc<Inner>,
-    socket: OnceCell<Shared>,
+    socket: OnceCell<SharedFd>,
     state: Cell<State>,
     /// The receive in flight.
-    receiving: Cell<Option<Ticket>>,
+    receiving: Cell<Option<OpId>>,
     /// Nothing is read until the store, or the other side, has caught up.
     paused: Cell<bool>,
     /// The receive in flight was asked to end.
-    stopping: Cell<bool>,
+    cancelling: Cell<bool>,
     /// Arrived, and not yet given to the store.
     inbox: RefCell<Inbox>,
     out: RefCell<Outbox>,
     /// In the core's list of those to be flushed.
     dirty: Cell<bool>,
     sending: Cell<bool>,
-    flight: UnsafeCell<Flight>,
-    dialler: Cell<Option<Waker>>,
+    in_flight: UnsafeCell<InFlightSend>,
+    dial_waker: Cell<Option<Waker>>,
 }
 
 /// A multishot receive may bring a megabyte before the store gets its turn; a store that is given all of it at once answers
@@ -77,56 +77,56 @@ struct Inbox {
     queue: VecDeque<Bytes>,
     bytes: usize,
     /// How much the store was given since it last took its events, and which time that was.
-    given_bytes: usize,
-    given_at: u64,
+    delivered_bytes: usize,
+    drain_count: u64,
     /// The other side has closed behind all this.
-    ended: bool,
+    eof: bool,
 }
 
 /// What a send in flight points at. Belongs to the kernel while `sending`.
-struct Flight {
+struct InFlightSend {
     /// Clones: the outbox may be dropped meanwhile.
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
     slices: [MaybeUninit<libc::iovec>; SLICES_MAX],
     header: MaybeUninit<libc::msghdr>,
 }
 
 impl Conn {
-    pub fn new(id: ConnId, client: bool, host: Rc<Inner>) -> Conn {
+    pub fn new(id: ConnId, is_client: bool, host: Rc<Inner>) -> Conn {
         Conn {
             id,
-            client,
+            is_client,
             host,
             socket: OnceCell::new(),
             state: Cell::new(State::Open),
             receiving: Cell::new(None),
             paused: Cell::new(false),
-            stopping: Cell::new(false),
+            cancelling: Cell::new(false),
             inbox: RefCell::default(),
             out: RefCell::default(),
             dirty: Cell::new(false),
             sending: Cell::new(false),
-            flight: UnsafeCell::new(Flight {
-                pieces: Vec::new(),
+            in_flight: UnsafeCell::new(InFlightSend {
+                chunks: Vec::new(),
                 slices: [MaybeUninit::uninit(); SLICES_MAX],
                 header: MaybeUninit::uninit(),
             }),
-            dialler: Cell::new(None),
+            dial_waker: Cell::new(None),
         }
     }
 
     /// Begins to move bytes over a socket on which both hellos were said.
-    pub fn live(self: &Rc<Self>, socket: Shared) {
-        crate::host::socket::prepare(&*socket);
+    pub fn start(self: &Rc<Self>, socket: SharedFd) {
+        crate::host::socket::set_options(&*socket);
         assert!(self.socket.set(socket).is_ok(), "a connection gets its socket once");
         self.receive();
         self.flush();
     }
 
     /// Resolves when the store no longer wants the connection.
-    pub async fn unwanted(&self) {
+    pub async fn cancelled(&self) {
         poll_fn(|cx| {
-            self.dialler.set(Some(cx.waker().clone()));
+            self.dial_waker.set(Some(cx.waker().clone()));
             if self.state.get() == State::Open { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
@@ -140,7 +140,7 @@ impl Conn {
         }
         out.push(bytes);
         if !self.sending.get() && self.socket.get().is_some() && !self.dirty.replace(true) {
-            self.host.core.touch(self.clone());
+            self.host.reactor.mark_dirty(self.clone());
         }
         out.bytes()
     }
@@ -161,7 +161,7 @@ impl Conn {
         if self.out.borrow().is_empty() {
             return self.linger();
         }
-        self.end_after(CLOSE_TIMEOUT, State::Closing);
+        self.kill_after(CLOSE_TIMEOUT, State::Closing);
     }
 
     /// Closes now; what is queued is dropped.
@@ -170,35 +170,35 @@ impl Conn {
             return;
         }
         *self.out.borrow_mut() = Outbox::default();
-        self.forget_inbox();
+        self.clear_inbox();
         // Ends what is in flight, so that the ring lets go.
         if let Some(socket) = self.socket.get() {
             let _ = rustix::net::shutdown(&**socket, Shutdown::Both);
         }
-        self.host.gone(self);
-        if let Some(dialler) = self.dialler.take() {
-            dialler.wake();
+        self.host.on_conn_closed(self);
+        if let Some(waker) = self.dial_waker.take() {
+            waker.wake();
         }
     }
 
     /// Lets the last bytes arrive: closes our half and reads until the other side closes its own, for a bounded time.
     fn linger(self: &Rc<Self>) {
         self.state.set(State::Lingering);
-        self.forget_inbox();
-        self.host.gone(self);
+        self.clear_inbox();
+        self.host.on_conn_closed(self);
         if let Some(socket) = self.socket.get() {
             let _ = rustix::net::shutdown(&**socket, Shutdown::Write);
         }
         self.paused.set(false);
         self.receive();
-        self.end_after(LINGER, State::Lingering);
+        self.kill_after(LINGER_TIMEOUT, State::Lingering);
     }
 
     /// Kills the connection unless it has left `state` by then.
-    fn end_after(self: &Rc<Self>, time: Duration, state: State) {
+    fn kill_after(self: &Rc<Self>, timeout: Duration, state: State) {
         let conn = Rc::downgrade(self);
         glommio::spawn_local(async move {
-            glommio::timer::sleep(time).await;
+            glommio::timer::sleep(timeout).await;
             if let Some(conn) = conn.upgrade()
                 && conn.state.get() == state
             {
@@ -214,19 +214,19 @@ impl Conn {
         if self.receiving.get().is_some() || self.paused.get() || self.state.get() == State::Dead {
             return;
         }
-        let entry = opcode::RecvMulti::new(fd(socket), self.host.core.provided.group()).build();
+        let entry = opcode::RecvMulti::new(fd(socket), self.host.reactor.buffers.group()).build();
         // SAFETY: the descriptor is the connection's, which the ring holds; the buffers are the ring's.
-        let ticket = unsafe { self.host.core.ring.push(entry, self.clone(), RECEIVE) };
+        let ticket = unsafe { self.host.reactor.uring.push(entry, self.clone(), RECEIVE) };
         self.receiving.set(Some(ticket));
     }
 
-    fn received(self: &Rc<Self>, done: Completion) {
+    fn on_receive(self: &Rc<Self>, done: Completion) {
         // SAFETY: the completion is of a receive from that group, and taken here, once.
-        let arrived = unsafe { self.host.core.provided.take(&done) };
-        let stopped = done.last && self.stopping.get();
+        let arrived = unsafe { self.host.reactor.buffers.take(&done) };
+        let stopped = done.last && self.cancelling.get();
         if done.last {
             self.receiving.set(None);
-            self.stopping.set(false);
+            self.cancelling.set(false);
         }
         match done.result {
             n if n > 0 => {
@@ -242,34 +242,34 @@ impl Conn {
             // A pause, which may be over. Else the whole ring is ending.
             e if e == -libc::ECANCELED && stopped => {}
             // The end: what came before it is still the store's.
-            0 if self.inbox.borrow().bytes > 0 => self.inbox.borrow_mut().ended = true,
+            0 if self.inbox.borrow().bytes > 0 => self.inbox.borrow_mut().eof = true,
             _ => return self.kill(),
         }
-        self.read_on();
+        self.resume_reading();
     }
 
     /// Gives the store its share of what has arrived, and receives more or not, as the limits say.
-    pub fn read_on(self: &Rc<Self>) {
+    pub fn resume_reading(self: &Rc<Self>) {
         if self.state.get() == State::Open {
             self.deliver();
             let inbox = self.inbox.borrow();
-            if inbox.ended && inbox.bytes == 0 {
+            if inbox.eof && inbox.bytes == 0 {
                 drop(inbox);
                 return self.kill();
             }
             let (limit, all) = (self.host.limits.received_bytes_pause, self.host.received_bytes.get());
             // What other connections hold back, since nobody takes their answers, is no reason to be deaf to this one.
-            let behind = self.host.event_bytes.get() >= limit || (all >= limit && inbox.bytes > 0);
-            let pause = behind || inbox.ended || inbox.bytes >= INBOX_BYTES_PAUSE || self.clogged();
+            let store_lagging = self.host.event_bytes.get() >= limit || (all >= limit && inbox.bytes > 0);
+            let pause = store_lagging || inbox.eof || inbox.bytes >= INBOX_BYTES_PAUSE || self.is_backlogged();
             if pause || inbox.bytes > 0 {
-                self.host.held.borrow_mut().insert(self.id, self.clone());
+                self.host.deferred.borrow_mut().insert(self.id, self.clone());
             }
             if pause
                 && !self.paused.get()
                 && let Some(ticket) = self.receiving.get()
             {
-                self.host.core.ring.cancel(ticket);
-                self.stopping.set(true);
+                self.host.reactor.uring.cancel(ticket);
+                self.cancelling.set(true);
             }
             self.paused.set(pause);
         }
@@ -277,29 +277,29 @@ impl Conn {
     }
 
     /// Whether the other side takes its answers too slowly to be given more.
-    fn clogged(&self) -> bool {
-        self.client && self.backlog_bytes() > self.host.limits.backlog_bytes_pause
+    fn is_backlogged(&self) -> bool {
+        self.is_client && self.backlog_bytes() > self.host.limits.backlog_bytes_pause
     }
 
     fn deliver(&self) {
         let mut inbox = self.inbox.borrow_mut();
-        if inbox.given_at != self.host.takes.get() {
-            (inbox.given_at, inbox.given_bytes) = (self.host.takes.get(), 0);
+        if inbox.drain_count != self.host.drain_count.get() {
+            (inbox.drain_count, inbox.delivered_bytes) = (self.host.drain_count.get(), 0);
         }
-        let share = match (self.client, self.host.rested.get()) {
-            (true, false) => SHARE_BYTES,
-            (true, true) => RESTED_SHARE_BYTES,
+        let quota = match (self.is_client, self.host.batching.get()) {
+            (true, false) => READ_QUOTA_BYTES,
+            (true, true) => BATCHING_QUOTA_BYTES,
             (false, _) => usize::MAX,
         };
-        while inbox.given_bytes < share && !self.clogged() {
+        while inbox.delivered_bytes < quota && !self.is_backlogged() {
             let Some(bytes) = inbox.queue.pop_front() else { return };
             inbox.bytes -= bytes.len();
-            inbox.given_bytes += bytes.len();
-            self.host.push(NetEvent::Received { conn: self.id, bytes });
+            inbox.delivered_bytes += bytes.len();
+            self.host.push_event(NetEvent::Received { conn: self.id, bytes });
         }
     }
 
-    fn forget_inbox(&self) {
+    fn clear_inbox(&self) {
         let inbox = self.inbox.take();
         self.host.received_bytes.set(self.host.received_bytes.get() - inbox.bytes);
     }
@@ -313,33 +313,33 @@ impl Conn {
             return;
         }
         // SAFETY: nothing is in flight, so the kernel does not look at it, and no other borrow of it outlives a call.
-        let flight = unsafe { &mut *self.flight.get() };
-        flight.pieces.extend(out.pieces().take(SLICES_MAX).cloned());
-        let entry = match &flight.pieces[..] {
-            [piece] => {
-                opcode::Send::new(fd(socket), piece.as_ptr(), piece.len() as u32).flags(libc::MSG_NOSIGNAL).build()
+        let send = unsafe { &mut *self.in_flight.get() };
+        send.chunks.extend(out.chunks().take(SLICES_MAX).cloned());
+        let entry = match &send.chunks[..] {
+            [chunk] => {
+                opcode::Send::new(fd(socket), chunk.as_ptr(), chunk.len() as u32).flags(libc::MSG_NOSIGNAL).build()
             }
-            pieces => {
-                for (slice, piece) in flight.slices.iter_mut().zip(pieces) {
-                    slice.write(libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() });
+            chunks => {
+                for (slice, chunk) in send.slices.iter_mut().zip(chunks) {
+                    slice.write(libc::iovec { iov_base: chunk.as_ptr().cast_mut().cast(), iov_len: chunk.len() });
                 }
                 // SAFETY: a header of zeros has no name, no control data and no slices.
-                let header = flight.header.write(unsafe { std::mem::zeroed() });
-                header.msg_iov = flight.slices.as_mut_ptr().cast();
-                header.msg_iovlen = pieces.len();
+                let header = send.header.write(unsafe { std::mem::zeroed() });
+                header.msg_iov = send.slices.as_mut_ptr().cast();
+                header.msg_iovlen = chunks.len();
                 opcode::SendMsg::new(fd(socket), header).flags(libc::MSG_NOSIGNAL as u32).build()
             }
         };
         self.sending.set(true);
         // SAFETY: descriptor, header, slices and pieces are in the connection, which the ring holds and which does not move;
         // while `sending`, nothing touches the flight. The pieces' bytes are shared and never written.
-        unsafe { self.host.core.ring.push(entry, self.clone(), SEND) };
+        unsafe { self.host.reactor.uring.push(entry, self.clone(), SEND) };
     }
 
-    fn sent(self: &Rc<Self>, result: i32) {
+    fn on_send(self: &Rc<Self>, result: i32) {
         self.sending.set(false);
         // SAFETY: the send has completed, so the kernel is done with it.
-        unsafe { &mut *self.flight.get() }.pieces.clear();
+        unsafe { &mut *self.in_flight.get() }.chunks.clear();
         if self.state.get() == State::Dead {
             return;
         }
@@ -353,16 +353,16 @@ impl Conn {
             self.linger();
         }
         if self.paused.get() {
-            self.read_on();
+            self.resume_reading();
         }
     }
 }
 
-impl Owner for Conn {
+impl OpOwner for Conn {
     fn complete(self: Rc<Self>, tag: u32, done: Completion) {
         match tag {
-            RECEIVE => self.received(done),
-            _ => self.sent(done.result),
+            RECEIVE => self.on_receive(done),
+            _ => self.on_send(done.result),
         }
     }
 }

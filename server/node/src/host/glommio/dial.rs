@@ -1,13 +1,13 @@
 //! Connections that host/glommio opens, and those it refuses.
 
 use crate::door::HELLO_TIMEOUT;
-use crate::host::glommio::conn::{Conn, LINGER};
-use crate::host::glommio::socket::{self, Shared};
-use crate::host::glommio::{Inner, timed};
-use crate::host::socket::refusal;
+use crate::host::glommio::conn::{Conn, LINGER_TIMEOUT};
+use crate::host::glommio::socket::{self, SharedFd};
+use crate::host::glommio::{Inner, with_timeout};
+use crate::host::socket::rejection;
 use ringkv_shard::host::NetEvent;
-use ringkv_storage::disk::uring::ring::Ring;
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_storage::disk::uring::ring::Uring;
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -16,30 +16,30 @@ use std::rc::Rc;
 pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
     let opened = tokio::select! {
         biased;
-        () = conn.unwanted() => None,
-        opened = timed(HELLO_TIMEOUT, open(&host.core.ring, to, hello)) => opened.and_then(Result::ok),
+        () = conn.cancelled() => None,
+        opened = with_timeout(HELLO_TIMEOUT, open(&host.reactor.uring, to, hello)) => opened.and_then(Result::ok),
     };
     match opened {
         Some((socket, hello)) => {
-            host.push(NetEvent::Opened { conn: conn.id, hello, inbound: false });
-            conn.live(socket);
+            host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
+            conn.start(socket);
         }
         None => conn.kill(),
     }
 }
 
-async fn open(ring: &Ring, to: SocketAddr, hello: Hello) -> io::Result<(Shared, Hello)> {
-    let socket = socket::connect(ring, to).await?;
-    socket::write_hello(ring, &socket, hello).await?;
-    let answer = socket::read_hello(ring, &socket).await?;
-    Ok((socket, answer))
+async fn open(uring: &Uring, to: SocketAddr, hello: Hello) -> io::Result<(SharedFd, Hello)> {
+    let socket = socket::connect(uring, to).await?;
+    socket::write_hello(uring, &socket, hello).await?;
+    let reply = socket::read_hello(uring, &socket).await?;
+    Ok((socket, reply))
 }
 
 /// Answers a hello with a refusal, for what it is worth.
-pub(super) async fn refuse(host: Rc<Inner>, socket: Shared, hello: Hello, answer: Answer) {
-    let saying = socket::write_hello(&host.core.ring, &socket, refusal(hello, answer));
-    let said = matches!(timed(HELLO_TIMEOUT, saying).await, Some(Ok(())));
-    tracing::debug!(?answer, said, "a connection refused");
+pub(super) async fn reject(host: Rc<Inner>, socket: SharedFd, hello: Hello, status: HandshakeStatus) {
+    let sending = socket::write_hello(&host.reactor.uring, &socket, rejection(hello, status));
+    let said = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
+    tracing::debug!(?status, said, "a connection refused");
     // Whoever does not close in time is reset.
-    let _ = timed(LINGER, socket::linger(&host.core.ring, &socket)).await;
+    let _ = with_timeout(LINGER_TIMEOUT, socket::linger(&host.reactor.uring, &socket)).await;
 }

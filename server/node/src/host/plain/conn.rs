@@ -1,6 +1,6 @@
 //! One connection of host/plain: what is queued to leave, and the task that moves its bytes.
 
-use crate::host::core::SHARE_BYTES;
+use crate::host::core::READ_QUOTA_BYTES;
 use crate::host::outbox::Outbox;
 use crate::host::plain::Inner;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ const READ_BYTES_MIN: usize = 16 << 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other side may take to close after we did: dropping a socket with unread bytes resets the connection, and
 /// a reset overtakes what was sent last.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -40,18 +40,18 @@ enum State {
 pub(super) struct Conn {
     pub id: ConnId,
     /// Whether it counts as a client.
-    pub client: bool,
+    pub is_client: bool,
     state: Cell<State>,
     out: RefCell<Outbox>,
     task: RefCell<Option<Waker>>,
     /// Bytes given to the store since it last took its events, and which time that was.
-    given: Cell<(u64, usize)>,
+    delivered: Cell<(u64, usize)>,
 }
 
 impl Conn {
-    pub fn new(id: ConnId, client: bool) -> Conn {
+    pub fn new(id: ConnId, is_client: bool) -> Conn {
         let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
-        Conn { id, client, state, out, task, given: Cell::default() }
+        Conn { id, is_client, state, out, task, delivered: Cell::default() }
     }
 
     /// Queues bytes; answers how many are queued now. The task sends them when this turn is over.
@@ -61,7 +61,7 @@ impl Conn {
             return out.bytes();
         }
         out.push(bytes);
-        self.rouse();
+        self.wake_task();
         out.bytes()
     }
 
@@ -75,7 +75,7 @@ impl Conn {
             return;
         }
         self.state.set(State::Closing);
-        self.rouse();
+        self.wake_task();
         let conn = Rc::downgrade(self);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(CLOSE_TIMEOUT).await;
@@ -89,11 +89,11 @@ impl Conn {
     pub fn kill(&self) {
         self.state.set(State::Dead);
         *self.out.borrow_mut() = Outbox::default();
-        self.rouse();
+        self.wake_task();
     }
 
     /// Resolves when the store no longer wants the connection.
-    pub async fn unwanted(&self) {
+    pub async fn cancelled(&self) {
         poll_fn(|cx| {
             *self.task.borrow_mut() = Some(cx.waker().clone());
             if self.state.get() == State::Open { Poll::Pending } else { Poll::Ready(()) }
@@ -101,7 +101,7 @@ impl Conn {
         .await;
     }
 
-    fn rouse(&self) {
+    fn wake_task(&self) {
         if let Some(task) = self.task.borrow_mut().take() {
             task.wake();
         }
@@ -109,23 +109,23 @@ impl Conn {
 }
 
 /// Moves a connection's bytes until it ends, and tells the store.
-pub(super) async fn live(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream) {
-    crate::host::socket::prepare(&stream);
-    let (mut from, mut to) = stream.split();
+pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream) {
+    crate::host::socket::set_options(&stream);
+    let (mut reader, mut writer) = stream.split();
     // The writer first: its progress may let the reader go on in the same poll.
     let flushed = tokio::select! {
         biased;
-        flushed = write(&conn, &mut to) => flushed,
-        () = read(&host, &conn, &mut from) => false,
+        flushed = write(&conn, &mut writer) => flushed,
+        () = read(&host, &conn, &mut reader) => false,
     };
-    host.gone(&conn);
+    host.on_conn_closed(&conn);
     if flushed {
         linger(&mut stream).await;
     }
 }
 
 /// Writes what is queued, all of a turn in one call. Ends with true when the connection was closed and nothing is left.
-async fn write(conn: &Conn, to: &mut WriteHalf<'_>) -> bool {
+async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
     poll_fn(|cx| {
         *conn.task.borrow_mut() = Some(cx.waker().clone());
         loop {
@@ -137,8 +137,8 @@ async fn write(conn: &Conn, to: &mut WriteHalf<'_>) -> bool {
                 State::Open | State::Closing => {}
             }
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let filled = slices.iter_mut().zip(out.pieces()).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
-            let wrote = ready!(Pin::new(&mut *to).poll_write_vectored(cx, &slices[..filled]));
+            let filled = slices.iter_mut().zip(out.chunks()).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count();
+            let wrote = ready!(Pin::new(&mut *writer).poll_write_vectored(cx, &slices[..filled]));
             match wrote {
                 Ok(0) | Err(_) => return Poll::Ready(false),
                 Ok(n) => out.advance(n),
@@ -149,15 +149,15 @@ async fn write(conn: &Conn, to: &mut WriteHalf<'_>) -> bool {
 }
 
 /// Reads while the store keeps up. Ends at the other side's end.
-async fn read(host: &Inner, conn: &Conn, from: &mut ReadHalf<'_>) {
+async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
     loop {
         poll_fn(|cx| {
-            let behind = host.received_bytes.get() >= host.limits.received_bytes_pause;
-            let clogged = conn.client && conn.backlog_bytes() > host.limits.backlog_bytes_pause;
+            let store_lagging = host.received_bytes.get() >= host.limits.received_bytes_pause;
+            let backlogged = conn.is_client && conn.backlog_bytes() > host.limits.backlog_bytes_pause;
             // Given all that a socket may bring before its turn, a store would answer all of it at once.
-            let (at, given) = conn.given.get();
-            let sated = conn.client && at == host.takes.get() && given >= SHARE_BYTES;
-            if behind || clogged || sated {
+            let (drain_count, delivered) = conn.delivered.get();
+            let quota_used = conn.is_client && drain_count == host.drain_count.get() && delivered >= READ_QUOTA_BYTES;
+            if store_lagging || backlogged || quota_used {
                 host.paused.borrow_mut().insert(conn.id, cx.waker().clone());
                 return Poll::Pending;
             }
@@ -170,17 +170,17 @@ async fn read(host: &Inner, conn: &Conn, from: &mut ReadHalf<'_>) {
                 scratch.reserve(READ_BYTES);
             }
             // Stateless: it may be made anew at each poll.
-            let got = ready!(pin!(from.read_buf(&mut *scratch)).poll(cx));
+            let got = ready!(pin!(reader.read_buf(&mut *scratch)).poll(cx));
             Poll::Ready(got.map(|_| scratch.split().freeze()))
         })
         .await;
         match got {
             Ok(bytes) if !bytes.is_empty() => {
                 if conn.state.get() == State::Open {
-                    let (at, given) = conn.given.get();
-                    let before = if at == host.takes.get() { given } else { 0 };
-                    conn.given.set((host.takes.get(), before + bytes.len()));
-                    host.push(NetEvent::Received { conn: conn.id, bytes });
+                    let (drain_count, delivered) = conn.delivered.get();
+                    let before = if drain_count == host.drain_count.get() { delivered } else { 0 };
+                    conn.delivered.set((host.drain_count.get(), before + bytes.len()));
+                    host.push_event(NetEvent::Received { conn: conn.id, bytes });
                 }
             }
             Ok(_) | Err(_) => return,
@@ -190,12 +190,12 @@ async fn read(host: &Inner, conn: &Conn, from: &mut ReadHalf<'_>) {
 
 /// Lets the last bytes arrive: closes our half and reads until the other side closes its own, for a bounded time.
 pub(super) async fn linger(stream: &mut TcpStream) {
-    let patient = async {
+    let drain = async {
         if stream.shutdown().await.is_ok() {
             let mut rest = [0; 4096];
             while stream.read(&mut rest).await.is_ok_and(|n| n > 0) {}
         }
     };
     // Whoever does not close in time is reset.
-    let _ = tokio::time::timeout(LINGER, patient).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }

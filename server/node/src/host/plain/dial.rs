@@ -3,9 +3,9 @@
 use crate::door::{HELLO_TIMEOUT, read_hello};
 use crate::host::plain::Inner;
 use crate::host::plain::conn::{self, Conn};
-use crate::host::socket::refusal;
+use crate::host::socket::rejection;
 use ringkv_shard::host::NetEvent;
-use ringkv_wire::hello::{Answer, Hello};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -16,28 +16,28 @@ use tokio::net::TcpStream;
 pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
     let opened = tokio::select! {
         biased;
-        () = conn.unwanted() => None,
+        () = conn.cancelled() => None,
         opened = tokio::time::timeout(HELLO_TIMEOUT, open(to, hello)) => opened.ok().and_then(Result::ok),
     };
     match opened {
         Some((stream, hello)) => {
-            host.push(NetEvent::Opened { conn: conn.id, hello, inbound: false });
-            conn::live(host, conn, stream).await;
+            host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
+            conn::run(host, conn, stream).await;
         }
-        None => host.gone(&conn),
+        None => host.on_conn_closed(&conn),
     }
 }
 
 async fn open(to: SocketAddr, hello: Hello) -> io::Result<(TcpStream, Hello)> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(&hello.encode()).await?;
-    let answer = read_hello(&mut stream).await?;
-    Ok((stream, answer))
+    let reply = read_hello(&mut stream).await?;
+    Ok((stream, reply))
 }
 
 /// Answers a hello with a refusal, for what it is worth.
-pub(super) async fn refuse(mut stream: TcpStream, hello: Hello, answer: Answer) {
-    let said = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&refusal(hello, answer).encode())).await;
-    tracing::debug!(?answer, said = said.is_ok(), "a connection refused");
+pub(super) async fn reject(mut stream: TcpStream, hello: Hello, status: HandshakeStatus) {
+    let said = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&rejection(hello, status).encode())).await;
+    tracing::debug!(?status, said = said.is_ok(), "a connection refused");
     conn::linger(&mut stream).await;
 }

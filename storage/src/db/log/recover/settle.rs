@@ -1,41 +1,41 @@
 //! Making what was found durable, and clearing away what is not part of the log. May end anywhere and begin again: the
 //! same records are found.
 
-use super::walk::Image;
-use super::{Kept, Live, Position, Segments, Survey};
-use crate::db::log::frame::FrameHead;
-use crate::db::log::head::HEAD_BYTES;
-use crate::db::log::recover::survey::Member;
-use crate::db::log::segment::{DIR, sync_head};
+use super::walk::MappedSegment;
+use super::{LiveSegment, Position, ScanResult, SegmentListing, Segments};
+use crate::db::log::frame::FrameHeader;
+use crate::db::log::head::HEADER_BYTES;
+use crate::db::log::recover::survey::ActiveSegment;
+use crate::db::log::segment::{DIR, sync_header};
 use crate::disk::OpenMode;
 use crate::disk::files::Root;
 use crate::error::{DiskError, StorageError};
 
 /// Bytes written again at once.
-const STEP_BYTES: usize = 1 << 20;
+const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 
 /// Writes again what nothing proves to be durable, cuts off what is void, removes files; answers what stays.
-pub(super) fn settle(root: &Root, found: &Survey, kept: &Kept) -> Result<Segments, StorageError> {
+pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResult) -> Result<Segments, StorageError> {
     let mut segments = Segments::default();
-    for (at, member) in found.members.iter().enumerate() {
-        match kept.ends.get(at) {
-            Some(&end) if end > HEAD_BYTES => {
-                let bytes = harden(root, member, end, kept.synced)?;
-                let (path, first_seq) = (member.path.clone(), member.born.first_seq);
-                segments.live.push_back(Live { path, first_seq, bytes, open: None });
+    for (at, segment) in listing.segments.iter().enumerate() {
+        match scanned.end_offsets.get(at) {
+            Some(&end) if end > HEADER_BYTES => {
+                let bytes = make_durable(root, segment, end, scanned.synced)?;
+                let (path, first_seq) = (segment.path.clone(), segment.activation.first_seq);
+                segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
             // Nothing in it, but until the next one is durable it may be the only one whose head says that there is a log. Who wrote that
             // may have died before it was synced.
             Some(_) => {
-                sync_head(&root.open_file(&member.path, OpenMode::Write)?)?;
-                let (path, first_seq, bytes) = (member.path.clone(), member.born.first_seq, member.bytes);
-                segments.live.push_back(Live { path, first_seq, bytes, open: None });
+                sync_header(&root.open_file(&segment.path, OpenMode::Write)?)?;
+                let (path, first_seq, bytes) = (segment.path.clone(), segment.activation.first_seq, segment.bytes);
+                segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
             // Void. It must be gone before a segment is begun that claims its numbers.
-            None => root.remove(&member.path)?,
+            None => root.remove(&segment.path)?,
         }
     }
-    for path in found.unfinished.iter().chain(&found.needless) {
+    for path in listing.unfinished.iter().chain(&listing.obsolete) {
         root.remove(path)?;
     }
     root.sync_dir(DIR)?;
@@ -46,16 +46,16 @@ pub(super) fn settle(root: &Root, found: &Survey, kept: &Kept) -> Result<Segment
 ///
 /// What nothing proves to be durable is written again, the same bytes to the same place: after a failed sync of a process
 /// before, the page cache shows what the disk may not hold, and a sync alone would say that all is well.
-fn harden(root: &Root, member: &Member, end: usize, synced: Position) -> Result<u64, DiskError> {
-    let file = root.open_file(&member.path, OpenMode::Write)?;
+fn make_durable(root: &Root, segment: &ActiveSegment, end: usize, synced: Position) -> Result<u64, DiskError> {
+    let file = root.open_file(&segment.path, OpenMode::Write)?;
     let bytes = end.next_multiple_of(4096) as u64;
-    if member.bound.is_none_or(|bound| bound - 1 > synced.0) {
-        let image = Image::load(root, &member.path)?;
-        let mut at = unproved(image.bytes(), member, end, synced);
+    if segment.end_seq.is_none_or(|bound| bound - 1 > synced.0) {
+        let mapped = MappedSegment::load(root, &segment.path)?;
+        let mut at = first_unsynced_offset(mapped.bytes(), segment, end, synced);
         while at < end {
-            let step = STEP_BYTES.min(end - at);
+            let step = REWRITE_CHUNK_BYTES.min(end - at);
             // Copied first: the system would read the page that it writes.
-            let copy = image.bytes()[at..at + step].to_vec();
+            let copy = mapped.bytes()[at..at + step].to_vec();
             file.write_at(at as u64, &copy)?;
             at += step;
         }
@@ -68,11 +68,11 @@ fn harden(root: &Root, member: &Member, end: usize, synced: Position) -> Result<
 }
 
 /// Where the first frame begins that ends behind the record `synced`.
-fn unproved(bytes: &[u8], member: &Member, end: usize, synced: Position) -> usize {
-    let mut at = HEAD_BYTES;
+fn first_unsynced_offset(bytes: &[u8], segment: &ActiveSegment, end: usize, synced: Position) -> usize {
+    let mut at = HEADER_BYTES;
     while at < end {
-        match FrameHead::read(bytes, at, member.salt) {
-            Some(head) if head.next_seq().is_some_and(|next| next - 1 <= synced.0) => at = head.end(at),
+        match FrameHeader::read(bytes, at, segment.salt) {
+            Some(header) if header.next_seq().is_some_and(|next| next - 1 <= synced.0) => at = header.end(at),
             _ => break,
         }
     }

@@ -1,7 +1,7 @@
 //! Any life of a log, opened again at any point, holds what was written.
 
 use super::power::Machine;
-use super::rig::Owned;
+use super::rig::OwnedOp;
 use crate::sst::NEVER_MS;
 use proptest::prelude::*;
 use rand_chacha::ChaCha8Rng;
@@ -9,21 +9,21 @@ use rand_chacha::rand_core::SeedableRng;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Append(Vec<Owned>),
+    Append(Vec<OwnedOp>),
     Sync,
     Flush(u8),
     Reopen,
     Crash(u64),
 }
 
-fn op() -> impl Strategy<Value = Owned> {
+fn op() -> impl Strategy<Value = OwnedOp> {
     let value = prop_oneof![8 => 0..200_usize, 2 => 0..5000_usize, 1 => 0..40_000_usize];
     let value = proptest::option::weighted(0.8, (value, any::<u8>()));
     let expiry = prop_oneof![Just(NEVER_MS), any::<u64>()];
     (any::<u32>(), proptest::collection::vec(any::<u8>(), 0..40), value, expiry).prop_map(
         |(keyspace, key, value, expiry)| {
             let expiry_ms = if value.is_some() { expiry } else { NEVER_MS };
-            Owned { keyspace, key, value: value.map(|(bytes, fill)| vec![fill; bytes]), expiry_ms }
+            OwnedOp { keyspace, key, value: value.map(|(bytes, fill)| vec![fill; bytes]), expiry_ms }
         },
     )
 }
@@ -42,7 +42,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_written_is_found(steps in proptest::collection::vec(step(), 1..50)) {
+    fn written_records_are_recovered(steps in proptest::collection::vec(step(), 1..50)) {
         let mut machine = Machine::new();
         for step in steps {
             match step {

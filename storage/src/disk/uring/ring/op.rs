@@ -1,6 +1,6 @@
 //! Futures of entries that complete once.
 
-use super::{Completion, Owner, Ring, Ticket};
+use super::{Completion, OpId, OpOwner, Uring};
 use io_uring::squeue::Entry;
 use std::cell::{Cell, UnsafeCell};
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -10,14 +10,14 @@ use std::task::{Context, Poll, Waker};
 
 /// What came of an [`Op`].
 #[derive(Debug)]
-pub struct Done<T> {
+pub struct OpResult<T> {
     /// The system call's result. Negative: an error number.
     pub result: i32,
     /// What it kept alive.
-    pub keep: T,
+    pub resources: T,
 }
 
-impl<T> Done<T> {
+impl<T> OpResult<T> {
     /// The result as the system's error.
     pub fn ok(self) -> Result<i32, std::io::Error> {
         to_result(self.result)
@@ -34,23 +34,23 @@ pub fn to_result(result: i32) -> Result<i32, std::io::Error> {
 #[must_use = "an operation is watched by polling it"]
 pub struct Op<T> {
     shared: Rc<Shared<T>>,
-    ticket: Ticket,
+    id: OpId,
 }
 
 struct Shared<T> {
     /// While there is no `result` the kernel may be using it: nobody else touches it.
-    keep: UnsafeCell<Option<T>>,
+    resources: UnsafeCell<Option<T>>,
     result: Cell<Option<i32>>,
     waker: Cell<Option<Waker>>,
     /// Whether the result is a new descriptor, to be closed when nobody takes it.
-    opens: bool,
+    returns_fd: bool,
 }
 
 impl<T> Drop for Shared<T> {
     fn drop(&mut self) {
         if let Some(result @ 0..) = self.result.get()
-            && self.opens
-            && self.keep.get_mut().is_some()
+            && self.returns_fd
+            && self.resources.get_mut().is_some()
         {
             // SAFETY: the kernel opened it for this operation, and what was kept was not taken, so neither was the result.
             drop(unsafe { OwnedFd::from_raw_fd(result) });
@@ -58,86 +58,92 @@ impl<T> Drop for Shared<T> {
     }
 }
 
-impl<T: 'static> Owner for Shared<T> {
-    fn complete(self: Rc<Self>, _tag: u32, done: Completion) {
-        assert!(done.last, "an operation's entry completes once");
-        self.result.set(Some(done.result));
+impl<T: 'static> OpOwner for Shared<T> {
+    fn complete(self: Rc<Self>, _tag: u32, completion: Completion) {
+        assert!(completion.last, "an operation's entry completes once");
+        self.result.set(Some(completion.result));
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 }
 
-impl Ring {
+impl Uring {
     /// Pushes the entry that `make` builds over what `keep` owns, at the place where it stays.
     ///
     /// # Safety
     /// The entry points only at memory and descriptors owned by the `T` it was shown (inside it or on its heap) or living
     /// as long as the process; it is not multishot.
-    pub unsafe fn op<T: 'static>(&self, keep: T, make: impl FnOnce(&mut T) -> Entry) -> Op<T> {
+    pub unsafe fn op<T: 'static>(&self, resources: T, build: impl FnOnce(&mut T) -> Entry) -> Op<T> {
         // SAFETY: the caller's.
-        unsafe { self.single(keep, false, make) }
+        unsafe { self.single_shot(resources, false, build) }
     }
 
     /// As [`Ring::op`] for an entry whose result is a new descriptor: closed when the future is dropped before it gave it.
     ///
     /// # Safety
     /// As for [`Ring::op`].
-    pub unsafe fn op_opening<T: 'static>(&self, keep: T, make: impl FnOnce(&mut T) -> Entry) -> Op<T> {
+    pub unsafe fn op_with_fd_result<T: 'static>(&self, resources: T, build: impl FnOnce(&mut T) -> Entry) -> Op<T> {
         // SAFETY: the caller's.
-        unsafe { self.single(keep, true, make) }
+        unsafe { self.single_shot(resources, true, build) }
     }
 
-    unsafe fn single<T: 'static>(&self, keep: T, opens: bool, make: impl FnOnce(&mut T) -> Entry) -> Op<T> {
-        let (keep, result, waker) = (UnsafeCell::new(Some(keep)), Cell::new(None), Cell::new(None));
-        let shared = Rc::new(Shared { keep, result, waker, opens });
+    unsafe fn single_shot<T: 'static>(
+        &self,
+        resources: T,
+        returns_fd: bool,
+        build: impl FnOnce(&mut T) -> Entry,
+    ) -> Op<T> {
+        let (resources, result, waker) = (UnsafeCell::new(Some(resources)), Cell::new(None), Cell::new(None));
+        let shared = Rc::new(Shared { resources, result, waker, returns_fd });
         // SAFETY: nothing else refers to the cell yet.
-        let entry = make(unsafe { (*shared.keep.get()).as_mut() }.expect("put there above"));
+        let entry = build(unsafe { (*shared.resources.get()).as_mut() }.expect("put there above"));
         // SAFETY: `shared` owns `keep` in place and touches it only after the last completion; the rest is the caller's.
-        let ticket = unsafe { self.push(entry, shared.clone(), 0) };
-        Op { shared, ticket }
+        let id = unsafe { self.push(entry, shared.clone(), 0) };
+        Op { shared, id }
     }
 }
 
 impl<T> Future for Op<T> {
-    type Output = Done<T>;
+    type Output = OpResult<T>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Done<T>> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<OpResult<T>> {
         let Some(result) = self.shared.result.get() else {
             self.shared.waker.set(Some(cx.waker().clone()));
             return Poll::Pending;
         };
         // SAFETY: the entry has completed, so the kernel is done with it, and the ring's owner reference does not touch it.
-        let keep = unsafe { (*self.shared.keep.get()).take() }.expect("an operation is not polled after it was ready");
-        Poll::Ready(Done { result, keep })
+        let resources =
+            unsafe { (*self.shared.resources.get()).take() }.expect("an operation is not polled after it was ready");
+        Poll::Ready(OpResult { result, resources })
     }
 }
 
 impl<T> Op<T> {
     /// The same operation, given up by the kernel when the future is dropped: for waits on others that may never end.
-    pub fn cancel_on_drop(self, ring: &Ring) -> Cancelling<T> {
-        Cancelling { op: self, ring: ring.clone() }
+    pub fn cancel_on_drop(self, uring: &Uring) -> CancelOnDrop<T> {
+        CancelOnDrop { op: self, uring: uring.clone() }
     }
 }
 
 /// See [`Op::cancel_on_drop`].
 #[must_use = "dropping it cancels it"]
-pub struct Cancelling<T> {
+pub struct CancelOnDrop<T> {
     op: Op<T>,
-    ring: Ring,
+    uring: Uring,
 }
 
-impl<T> Future for Cancelling<T> {
-    type Output = Done<T>;
+impl<T> Future for CancelOnDrop<T> {
+    type Output = OpResult<T>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Done<T>> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<OpResult<T>> {
         Pin::new(&mut self.op).poll(cx)
     }
 }
 
-impl<T> Drop for Cancelling<T> {
+impl<T> Drop for CancelOnDrop<T> {
     fn drop(&mut self) {
         // Nothing happens when it has completed.
-        self.ring.cancel(self.op.ticket);
+        self.uring.cancel(self.op.id);
     }
 }

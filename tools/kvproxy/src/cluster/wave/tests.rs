@@ -14,46 +14,49 @@ fn get(key: &str) -> Op {
 }
 
 /// How many commands each wave takes.
-fn waves(mut ops: &[Op]) -> Vec<usize> {
+fn batch_sizes(mut ops: &[Op]) -> Vec<usize> {
     let mut sizes = Vec::new();
     while !ops.is_empty() {
-        let (_, now) = next(ops);
-        sizes.push(now);
-        ops = &ops[now..];
+        let (_, count) = next(ops);
+        sizes.push(count);
+        ops = &ops[count..];
     }
     sizes
 }
 
 #[test]
-fn commands_about_different_keys_travel_together() {
+fn commands_on_different_keys_share_a_batch() {
     let ops: Vec<Op> =
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
-    assert_eq!(waves(&ops), [64]);
-    let (wave, _) = next(&ops);
-    assert_eq!((wave.reads.len(), wave.sets.len()), (32, 32));
+    assert_eq!(batch_sizes(&ops), [64]);
+    let (batch, _) = next(&ops);
+    assert_eq!((batch.reads.len(), batch.sets.len()), (32, 32));
 }
 
 #[test]
-fn what_depends_on_an_earlier_command_waits_for_it() {
+fn conflicting_command_starts_a_new_batch() {
     let remove = |key: &str| Op::Remove(vec![b(key)]);
-    assert_eq!(waves(&[set("a", "1"), get("a"), get("b"), set("a", "2")]), [1, 2, 1]);
-    assert_eq!(waves(&[get("a"), Op::Mget(vec![b("b"), b("a")]), remove("a"), remove("a"), get("a")]), [2, 1, 1, 1]);
-    assert_eq!(waves(&[set("a", "1"), Op::Exists(vec![b("b"), b("a")])]), [1, 1]);
-    assert_eq!(waves(&[remove("a"), set("a", "1"), Op::Strlen(b("a"))]), [1, 1, 1]);
+    assert_eq!(batch_sizes(&[set("a", "1"), get("a"), get("b"), set("a", "2")]), [1, 2, 1]);
+    assert_eq!(
+        batch_sizes(&[get("a"), Op::Mget(vec![b("b"), b("a")]), remove("a"), remove("a"), get("a")]),
+        [2, 1, 1, 1]
+    );
+    assert_eq!(batch_sizes(&[set("a", "1"), Op::Exists(vec![b("b"), b("a")])]), [1, 1]);
+    assert_eq!(batch_sizes(&[remove("a"), set("a", "1"), Op::Strlen(b("a"))]), [1, 1, 1]);
 }
 
 #[test]
-fn sets_of_one_key_are_one_write_of_the_last_value_and_reads_one_read() {
+fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let ops = [set("a", "1"), Op::Set(vec![(b("b"), b("1")), (b("b"), b("2"))]), set("a", "3"), get("c"), get("c")];
-    let (wave, now) = next(&ops);
-    assert_eq!(now, 5);
-    assert_eq!(wave.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
-    assert_eq!(wave.reads, [b("c")]);
+    let (batch, count) = next(&ops);
+    assert_eq!(count, 5);
+    assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
+    assert_eq!(batch.reads, [b("c")]);
 }
 
-fn answer(done: &Done, op: &Op) -> String {
+fn reply_text(done: &BatchResults, op: &Op) -> String {
     let mut out = Vec::new();
-    done.answer(op, Version::Two, &mut out);
+    done.write_reply(op, Version::Two, &mut out);
     String::from_utf8(out).unwrap()
 }
 
@@ -62,56 +65,67 @@ fn closed<T>(outcome: Outcome) -> Result<T, Error> {
 }
 
 #[test]
-fn errors_say_what_became_of_a_write() {
+fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
-    let said = |results: [Result<Written, Error>; 2]| {
-        let (wave, _) = next(&ops);
-        let done = Done { uses: wave.uses, found: vec![], written: results.into(), removed: vec![], answer_bytes: 0 };
-        ops.each_ref().map(|op| answer(&done, op).split(' ').next().unwrap().trim().to_owned())
+    let replies = |results: [Result<WriteAck, Error>; 2]| {
+        let (batch, _) = next(&ops);
+        let done = BatchResults {
+            accesses: batch.accesses,
+            reads: vec![],
+            written: results.into(),
+            removed: vec![],
+            max_reply_bytes: 0,
+        };
+        ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
-    let written = || Ok(Written { version: 1 });
-    assert_eq!(said([written(), written()]), ["+OK"; 3]);
-    assert_eq!(said([written(), closed(Outcome::NotApplied)]), ["+OK", "-NOTAPPLIED", "-UNKNOWN"]);
-    assert_eq!(said([closed(Outcome::NotApplied), closed(Outcome::NotApplied)]), ["-NOTAPPLIED"; 3]);
-    assert_eq!(said([closed(Outcome::NotApplied), closed(Outcome::Unknown)]), ["-NOTAPPLIED", "-UNKNOWN", "-UNKNOWN"]);
-    assert_eq!(said([closed(Outcome::Applied), written()]), ["+OK"; 3], "applied, though the answer is gone");
-    assert_eq!(said([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "the caller's own");
+    let written = || Ok(WriteAck { version: 1 });
+    assert_eq!(replies([written(), written()]), ["+OK"; 3]);
+    assert_eq!(replies([written(), closed(Outcome::NotApplied)]), ["+OK", "-NOTAPPLIED", "-UNKNOWN"]);
+    assert_eq!(replies([closed(Outcome::NotApplied), closed(Outcome::NotApplied)]), ["-NOTAPPLIED"; 3]);
+    assert_eq!(
+        replies([closed(Outcome::NotApplied), closed(Outcome::Unknown)]),
+        ["-NOTAPPLIED", "-UNKNOWN", "-UNKNOWN"]
+    );
+    assert_eq!(replies([closed(Outcome::Applied), written()]), ["+OK"; 3], "applied, though the answer is gone");
+    assert_eq!(replies([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "the caller's own");
 }
 
 #[test]
 fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
-    let (wave, _) = next(std::slice::from_ref(&op));
-    assert_eq!(wave.removes, [b("a"), b("b"), b("c")]);
-    let done = |removed| Done {
-        uses: next(std::slice::from_ref(&op)).0.uses,
-        found: vec![],
+    let (batch, _) = next(std::slice::from_ref(&op));
+    assert_eq!(batch.removes, [b("a"), b("b"), b("c")]);
+    let done = |removed| BatchResults {
+        accesses: next(std::slice::from_ref(&op)).0.accesses,
+        reads: vec![],
         written: vec![],
         removed,
-        answer_bytes: 0,
+        max_reply_bytes: 0,
     };
-    assert_eq!(answer(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
-    assert!(answer(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3"));
+    assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
+    assert!(
+        reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")
+    );
 }
 
 #[test]
-fn what_was_found_is_told_in_the_form_asked() {
-    let value = |text: &str| Found::Got(Ok(Some(Value { value: b(text), version: 1 })));
+fn read_replies_match_the_command_and_respect_the_limit() {
+    let value = |text: &str| ReadResult::Fetched(Ok(Some(Value { value: b(text), version: 1 })));
     let ops = [Op::Mget(vec![b("a"), b("b")]), Op::Strlen(b("a")), Op::Exists(vec![b("a"), b("b"), b("a")])];
-    let (wave, _) = next(&ops);
-    let done = Done {
-        uses: wave.uses,
-        found: vec![value("xyz"), Found::Got(Ok(None))],
+    let (batch, _) = next(&ops);
+    let done = BatchResults {
+        accesses: batch.accesses,
+        reads: vec![value("xyz"), ReadResult::Fetched(Ok(None))],
         written: vec![],
         removed: vec![],
-        answer_bytes: 6,
+        max_reply_bytes: 6,
     };
-    assert_eq!(answer(&done, &ops[0]), "*2\r\n$3\r\nxyz\r\n$-1\r\n");
-    assert_eq!(answer(&done, &ops[1]), ":3\r\n");
-    assert_eq!(answer(&done, &ops[2]), ":2\r\n");
-    let often = |times| Op::Mget(vec![b("a"); times]);
-    assert_eq!(answer(&done, &often(2)), "*2\r\n$3\r\nxyz\r\n$3\r\nxyz\r\n");
-    assert!(answer(&done, &often(3)).starts_with("-ERR "), "found once, told too often");
-    let done = Done { found: vec![value("xyz"), Found::TooMuch], ..done };
-    assert!(answer(&done, &ops[0]).starts_with("-ERR "), "no half of an answer");
+    assert_eq!(reply_text(&done, &ops[0]), "*2\r\n$3\r\nxyz\r\n$-1\r\n");
+    assert_eq!(reply_text(&done, &ops[1]), ":3\r\n");
+    assert_eq!(reply_text(&done, &ops[2]), ":2\r\n");
+    let repeated_mget = |times| Op::Mget(vec![b("a"); times]);
+    assert_eq!(reply_text(&done, &repeated_mget(2)), "*2\r\n$3\r\nxyz\r\n$3\r\nxyz\r\n");
+    assert!(reply_text(&done, &repeated_mget(3)).starts_with("-ERR "), "found once, told too often");
+    let done = BatchResults { reads: vec![value("xyz"), ReadResult::OverLimit], ..done };
+    assert!(reply_text(&done, &ops[0]).starts_with("-ERR "), "no half of an answer");
 }

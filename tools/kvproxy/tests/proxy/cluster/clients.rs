@@ -16,7 +16,7 @@ fn script(name: &str) -> String {
 
 #[test]
 #[cfg_attr(not(have_redis), ignore = "redis-cli and redis-benchmark are not installed")]
-fn redis_cli_and_redis_benchmark() {
+fn works_with_redis_cli_and_redis_benchmark() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&[]);
     let port = proxy.address.port().to_string();
@@ -28,35 +28,35 @@ fn redis_cli_and_redis_benchmark() {
     assert_eq!(cli(&["del", "a", "x", "y"]), "3");
     assert!(cli(&["info"]).contains("mode:cluster"));
     let tests = ["-t", "set,get,mset,ping", "-n", "2000", "-c", "10", "-P", "16", "-r", "1000", "-q", "-p", &port];
-    let figures = run("redis-benchmark", &tests);
+    let output = run("redis-benchmark", &tests);
     for test in ["PING_INLINE", "PING_MBULK", "SET", "GET", "MSET (10 keys)"] {
-        assert!(figures.contains(&format!("{test}: ")) && figures.contains("requests per second"), "{test}: {figures}");
+        assert!(output.contains(&format!("{test}: ")) && output.contains("requests per second"), "{test}: {output}");
     }
 }
 
 #[test]
 #[cfg_attr(not(have_python_redis), ignore = "Debian's python3-redis and python3-hiredis are not installed")]
-fn redis_py_with_and_without_hiredis() {
+fn works_with_redis_py_with_and_without_hiredis() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&[]);
     for parser in ["python", "hiredis"] {
-        let said = run("/usr/bin/python3", &[&script("basics.py"), &proxy.address.port().to_string(), parser]);
-        assert_eq!(said.trim(), "all is well");
+        let output = run("/usr/bin/python3", &[&script("basics.py"), &proxy.address.port().to_string(), parser]);
+        assert_eq!(output.trim(), "all is well");
     }
 }
 
 #[test]
 #[cfg_attr(not(have_ioredis), ignore = "ioredis is not installed (npm install --prefix target/peers ioredis)")]
-fn ioredis() {
+fn works_with_ioredis() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&[]);
     let modules = format!("{}/../../target/peers/node_modules/ioredis", env!("CARGO_MANIFEST_DIR"));
-    let said = run("node", &[&script("basics.js"), &proxy.address.port().to_string(), &modules]);
-    assert_eq!(said.trim(), "all is well");
+    let output = run("node", &[&script("basics.js"), &proxy.address.port().to_string(), &modules]);
+    assert_eq!(output.trim(), "all is well");
 }
 
 #[test]
-fn redis_rs() {
+fn works_with_redis_rs() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&[]);
     for protocol in ["", "?protocol=resp3"] {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// What is known of a key: the last value acknowledged, and those behind it whose outcome is unknown.
 #[derive(Default)]
-struct Known {
+struct KeyState {
     acknowledged: u64,
     unknown: Vec<u64>,
 }
@@ -18,17 +18,17 @@ fn connect(proxy: SocketAddr) -> Connection {
 }
 
 /// Writes rising numbers to keys of its own until told; what is known of each, and how many errors of either kind came.
-fn write(proxy: SocketAddr, writer: usize, until: Instant) -> (BTreeMap<String, Known>, [usize; 2]) {
-    let (mut connection, mut known, mut errors) = (connect(proxy), BTreeMap::<String, Known>::new(), [0; 2]);
+fn write(proxy: SocketAddr, writer: usize, deadline: Instant) -> (BTreeMap<String, KeyState>, [usize; 2]) {
+    let (mut connection, mut known, mut errors) = (connect(proxy), BTreeMap::<String, KeyState>::new(), [0; 2]);
     for number in 1.. {
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             break;
         }
         let key = format!("w{writer}:{}", number % 50);
         let known = known.entry(key.clone()).or_default();
         let set: redis::RedisResult<()> = connection.set(&key, number);
         match set.as_ref().map_err(|error| error.code()) {
-            Ok(()) => *known = Known { acknowledged: number, unknown: Vec::new() },
+            Ok(()) => *known = KeyState { acknowledged: number, unknown: Vec::new() },
             Err(Some("NOTAPPLIED")) => errors[0] += 1,
             Err(Some("UNKNOWN")) => {
                 errors[1] += 1;
@@ -45,8 +45,8 @@ fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     let mut cluster = Cluster::start();
     // Short, so that some calls do fail while there is no leader.
     let proxy = cluster.proxy(&["--timeout-ms", "400"]);
-    let (address, until) = (proxy.address, Instant::now() + Duration::from_secs(4));
-    let writers: Vec<_> = (0..8).map(|writer| std::thread::spawn(move || write(address, writer, until))).collect();
+    let (address, deadline) = (proxy.address, Instant::now() + Duration::from_secs(4));
+    let writers: Vec<_> = (0..8).map(|writer| std::thread::spawn(move || write(address, writer, deadline))).collect();
     std::thread::sleep(Duration::from_millis(1200));
     cluster.kill(0);
     std::thread::sleep(Duration::from_millis(1500));
@@ -58,9 +58,9 @@ fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     assert!(written > 100, "{written} keys");
     let mut connection = connect(address);
     for (key, known) in results.iter().flat_map(|(known, _)| known) {
-        let found: Option<u64> = std::iter::repeat_with(|| connection.get(key)).take(50).find_map(Result::ok).unwrap();
-        let found = found.unwrap_or(0);
-        let allowed = found == known.acknowledged || known.unknown.contains(&found);
-        assert!(allowed, "{key} is {found}, {} was acknowledged, then perhaps {:?}", known.acknowledged, known.unknown);
+        let value: Option<u64> = std::iter::repeat_with(|| connection.get(key)).take(50).find_map(Result::ok).unwrap();
+        let value = value.unwrap_or(0);
+        let allowed = value == known.acknowledged || known.unknown.contains(&value);
+        assert!(allowed, "{key} is {value}, {} was acknowledged, then perhaps {:?}", known.acknowledged, known.unknown);
     }
 }

@@ -1,23 +1,23 @@
 //! Bytes that are no commands, or never become one.
 
-use crate::stand::{Client, PATIENCE, Proxy, wait_until};
+use crate::stand::{Client, Proxy, TIMEOUT, wait_until};
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
 
-const CUT_FOR_MEMORY: &str = "kvproxy_cut_total{reason=\"memory\"}";
+const MEMORY_DISCONNECTS: &str = "kvproxy_cut_total{reason=\"memory\"}";
 const BYTES_IN: &str = "kvproxy_bytes_in_total";
 
 /// In front of nobody: what is asked here needs no server.
-fn proxy(more: &[&str]) -> Proxy {
-    Proxy::start(&[&["--redis", "127.0.0.1:1", "--metrics", "127.0.0.1:0"], more].concat())
+fn proxy(extra_args: &[&str]) -> Proxy {
+    Proxy::start(&[&["--redis", "127.0.0.1:1", "--metrics", "127.0.0.1:0"], extra_args].concat())
 }
 
 #[test]
-fn nonsense_gets_an_error_and_costs_its_own_connection() {
+fn protocol_error_closes_only_the_offending_connection() {
     let proxy = proxy(&[]);
     let mut neighbour = proxy.connect();
     let deep = "*1\r\n".repeat(100_000);
-    for (nonsense, answer) in [
+    for (input, reply) in [
         ("*-5\r\n", "-ERR Protocol error: invalid multibulk length"),
         ("*1048577\r\n", "-ERR Protocol error: invalid multibulk length"),
         ("*99999999999999999999\r\n", "-ERR Protocol error: invalid multibulk length"),
@@ -36,17 +36,17 @@ fn nonsense_gets_an_error_and_costs_its_own_connection() {
     ] {
         let mut client = proxy.connect();
         // The other side may hang up while much is still being sent.
-        let sent = client.0.write_all(nonsense.as_bytes());
-        assert!(sent.is_ok() || nonsense.len() > 1000, "{sent:?}");
-        let said = client.rest();
-        assert!(said.starts_with(answer), "{nonsense:.20}: {said}");
-        neighbour.ask("PING", "+PONG\r\n");
+        let sent = client.0.write_all(input.as_bytes());
+        assert!(sent.is_ok() || input.len() > 1000, "{sent:?}");
+        let received = client.read_to_end();
+        assert!(received.starts_with(reply), "{input:.20}: {received}");
+        neighbour.assert_reply("PING", "+PONG\r\n");
     }
-    assert!(proxy.counted("kvproxy_cut_total{reason=\"protocol\"}") >= 11.0);
+    assert!(proxy.metric("kvproxy_cut_total{reason=\"protocol\"}") >= 11.0);
 }
 
 #[test]
-fn binary_garbage_breaks_nothing() {
+fn proxy_survives_random_bytes() {
     let proxy = proxy(&[]);
     let mut state = 1u64;
     for _ in 0..200 {
@@ -59,19 +59,19 @@ fn binary_garbage_breaks_nothing() {
         let mut client = proxy.connect();
         client.send(&garbage);
         client.0.shutdown(std::net::Shutdown::Write).unwrap();
-        client.rest();
+        client.read_to_end();
     }
-    proxy.connect().ask("PING", "+PONG\r\n");
+    proxy.connect().assert_reply("PING", "+PONG\r\n");
     assert!(proxy.process.memory_kib() < 50 << 10, "{} KiB", proxy.process.memory_kib());
 }
 
 #[test]
-fn a_byte_now_and_then_does_not_keep_a_connection() {
+fn trickled_bytes_do_not_reset_the_idle_timeout() {
     let proxy = proxy(&["--idle-s", "2"]);
-    let (mut slow, mut fair) = (proxy.connect(), proxy.connect());
+    let (mut slow, mut active) = (proxy.connect(), proxy.connect());
     let started = Instant::now();
     for byte in b"*2\r\n$4\r\nECHO\r\n$1000\r\n".iter().chain(std::iter::repeat(&b'x')) {
-        fair.ask("PING", "+PONG\r\n");
+        active.assert_reply("PING", "+PONG\r\n");
         if slow.0.write_all(&[*byte]).is_err() {
             break;
         }
@@ -79,34 +79,34 @@ fn a_byte_now_and_then_does_not_keep_a_connection() {
         std::thread::sleep(Duration::from_millis(200));
     }
     assert!(started.elapsed() > Duration::from_secs(1));
-    assert!(proxy.counted("kvproxy_cut_total{reason=\"idle\"}") >= 1.0);
+    assert!(proxy.metric("kvproxy_cut_total{reason=\"idle\"}") >= 1.0);
 }
 
 #[test]
-fn half_a_command_takes_no_more_memory_than_its_bytes() {
+fn partial_command_allocates_only_the_bytes_received() {
     let proxy = proxy(&[]);
-    proxy.connect().ask("PING", "+PONG\r\n");
+    proxy.connect().assert_reply("PING", "+PONG\r\n");
     let before = proxy.process.memory_kib();
     let mut clients: Vec<Client> = (0..200).map(|_| proxy.connect()).collect();
-    let (read, half) = (proxy.counted(BYTES_IN), b"*65536\r\n$3\r\nSET\r\n$33554432\r\nabc");
+    let (read, half) = (proxy.metric(BYTES_IN), b"*65536\r\n$3\r\nSET\r\n$33554432\r\nabc");
     clients.iter_mut().for_each(|client| client.send(half));
-    wait_until("all is read", || proxy.counted(BYTES_IN) >= read + (200 * half.len()) as f64);
+    wait_until("all is read", || proxy.metric(BYTES_IN) >= read + (200 * half.len()) as f64);
     let grown = proxy.process.memory_kib().saturating_sub(before);
     assert!(grown < 20 << 10, "{grown} KiB for 200 clients that announced 6 GiB");
 }
 
 #[test]
-fn a_client_that_never_reads_is_cut_off_at_its_limit() {
+fn non_reading_client_is_disconnected_at_its_output_limit() {
     let proxy = proxy(&["--output-mib", "2"]);
     let mut client = proxy.connect();
-    client.0.set_write_timeout(Some(PATIENCE)).unwrap();
+    client.0.set_write_timeout(Some(TIMEOUT)).unwrap();
     let echo = echo(100_000);
     let sent = (0..5000).try_for_each(|_| client.0.write_all(&echo));
     let error = sent.expect_err("500 MB were taken").kind();
     assert!(matches!(error, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
     assert!(proxy.process.memory_kib() < 50 << 10, "{} KiB", proxy.process.memory_kib());
-    proxy.connect().ask("PING", "+PONG\r\n");
-    wait_until("its end is counted", || proxy.counted(CUT_FOR_MEMORY) >= 1.0);
+    proxy.connect().assert_reply("PING", "+PONG\r\n");
+    wait_until("its end is counted", || proxy.metric(MEMORY_DISCONNECTS) >= 1.0);
 }
 
 /// Asks for an answer of so many bytes.
@@ -115,43 +115,43 @@ fn echo(bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_clients_that_never_read_are_owed_has_a_limit_for_all() {
+fn unread_replies_count_against_the_shared_budget() {
     let proxy = proxy(&["--total-mib", "24"]);
-    let mut owed: Vec<Client> = Vec::new();
+    let mut clients: Vec<Client> = Vec::new();
     let echo = echo(8 << 20);
     for _ in 0..40 {
         let mut client = proxy.connect();
         // One that is cut off may be so while it still asks.
         let _ = client.0.write_all(&echo);
-        owed.push(client);
+        clients.push(client);
     }
-    wait_until("most are cut off", || proxy.counted(CUT_FOR_MEMORY) >= 36.0);
+    wait_until("most are cut off", || proxy.metric(MEMORY_DISCONNECTS) >= 36.0);
     assert!(proxy.process.memory_kib() < 128 << 10, "{} KiB", proxy.process.memory_kib());
-    proxy.connect().ask("PING", "+PONG\r\n");
-    drop(owed);
-    wait_until("all is given back", || proxy.connect().say_all("INFO").contains("held_bytes:0\r\n"));
+    proxy.connect().assert_reply("PING", "+PONG\r\n");
+    drop(clients);
+    wait_until("all is given back", || proxy.connect().request_and_quit("INFO").contains("held_bytes:0\r\n"));
 }
 
 #[test]
-fn a_scraper_that_says_nothing_does_not_keep_the_next_one_out() {
+fn idle_scraper_does_not_block_the_next_scrape() {
     let proxy = proxy(&[]);
     let _silent = Client::connect(proxy.metrics.unwrap());
     let started = Instant::now();
-    assert_eq!(proxy.counted("kvproxy_connections_total"), 0.0);
+    assert_eq!(proxy.metric("kvproxy_connections_total"), 0.0);
     assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
 }
 
 #[test]
-fn all_clients_together_have_a_limit() {
+fn request_buffers_count_against_the_shared_budget() {
     let proxy = proxy(&["--total-mib", "8"]);
-    let head = b"*2\r\n$4\r\nECHO\r\n$30000000\r\n";
+    let header = b"*2\r\n$4\r\nECHO\r\n$30000000\r\n";
     let mut clients: Vec<Client> = (0..10).map(|_| proxy.connect()).collect();
-    let mut gone = 0;
+    let mut disconnected = 0;
     for client in &mut clients {
-        let sent = client.0.write_all(head).and_then(|()| client.0.write_all(&vec![b'x'; 4 << 20]));
-        gone += usize::from(sent.is_err());
+        let sent = client.0.write_all(header).and_then(|()| client.0.write_all(&vec![b'x'; 4 << 20]));
+        disconnected += usize::from(sent.is_err());
     }
     assert!(proxy.process.memory_kib() < 100 << 10, "{} KiB", proxy.process.memory_kib());
-    wait_until("some are cut off", || proxy.counted(CUT_FOR_MEMORY) + gone as f64 >= 5.0);
-    proxy.connect().ask("PING", "+PONG\r\n");
+    wait_until("some are cut off", || proxy.metric(MEMORY_DISCONNECTS) + disconnected as f64 >= 5.0);
+    proxy.connect().assert_reply("PING", "+PONG\r\n");
 }

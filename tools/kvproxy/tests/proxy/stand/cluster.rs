@@ -1,6 +1,6 @@
 //! A ringkv cluster of three nodes on loopback.
 
-use crate::stand::{Process, Proxy, built, free_ports, wait_until};
+use crate::stand::{Process, Proxy, binary_path, free_ports, wait_until};
 use rustix::process::Signal;
 use std::process::{Command, Stdio};
 
@@ -24,7 +24,7 @@ impl Cluster {
 
     fn launch(&self, at: usize) -> Process {
         let listen = self.members[at].split_once('@').unwrap().1;
-        let mut command = Command::new(built("kvnode"));
+        let mut command = Command::new(binary_path("kvnode"));
         command.arg("--data-dir").arg(self.dir.path().join(at.to_string())).args(["--listen", listen]);
         command.args(["--node-id", &(at + 1).to_string(), "--stores", "1", "--cores", "1", "--cluster", &self.id]);
         command.args(["--pin", "none", "--spin-us", "0", "--host", "plain"]);
@@ -50,13 +50,13 @@ impl Cluster {
     }
 
     /// A proxy in front of it, once every shard takes writes.
-    pub fn proxy(&self, more: &[&str]) -> Proxy {
+    pub fn proxy(&self, extra_args: &[&str]) -> Proxy {
         let seeds: Vec<&str> = self.members.iter().map(|member| member.split_once('@').unwrap().1).collect();
         let seeds = seeds.join(",");
-        let proxy = Proxy::start(&[&["--seeds", &seeds], more].concat());
+        let proxy = Proxy::start(&[&["--seeds", &seeds], extra_args].concat());
         let mut client = proxy.connect();
         let pairs: String = (0..200).map(|key| format!(" warm:{key} x")).collect();
-        wait_until("leaders", || client.say(&format!("MSET{pairs}")) == "+OK");
+        wait_until("leaders", || client.request(&format!("MSET{pairs}")) == "+OK");
         proxy
     }
 }

@@ -24,20 +24,20 @@ impl Redis {
         Redis { process, address }
     }
 
-    pub fn ask(&self, line: &str) -> String {
-        Client::connect(self.address).say(line)
+    pub fn request(&self, line: &str) -> String {
+        Client::connect(self.address).request(line)
     }
 
     /// Keys it holds.
-    pub fn keys(&self) -> usize {
-        self.ask("DBSIZE")[1..].parse().unwrap()
+    pub fn key_count(&self) -> usize {
+        self.request("DBSIZE")[1..].parse().unwrap()
     }
 
     /// GETs and SETs it has carried out.
-    pub fn served(&self) -> u64 {
+    pub fn commands_served(&self) -> u64 {
         let mut client = Client::connect(self.address);
         client.send(b"INFO commandstats\r\nQUIT\r\n");
-        let text = client.rest();
+        let text = client.read_to_end();
         let calls = |name: &str| {
             let found = text.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{name}:calls=")));
             found.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
@@ -47,7 +47,7 @@ impl Redis {
 }
 
 /// Three of them, and how they are listed.
-pub fn three() -> ([Redis; 3], String) {
+pub fn start_three() -> ([Redis; 3], String) {
     let servers = [(); 3].map(|()| Redis::start());
     let list = servers.each_ref().map(|server| server.address.to_string()).join(",");
     (servers, list)

@@ -10,15 +10,15 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Each event as one JSON object on a line.
-pub struct Objects;
+pub struct JsonFormat;
 
-impl<S, N> FormatEvent<S, N> for Objects
+impl<S, N> FormatEvent<S, N> for JsonFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut w: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut fields = Fields(Map::new());
+        let mut fields = JsonFields(Map::new());
         event.record(&mut fields);
         let mut set = |name: &str, value: Value| fields.0.insert(name.to_owned(), value);
         set("at_ns", virtual_now_ns().into());
@@ -28,15 +28,15 @@ where
     }
 }
 
-struct Fields(Map<String, Value>);
+struct JsonFields(Map<String, Value>);
 
-impl Fields {
+impl JsonFields {
     fn set(&mut self, field: &Field, value: Value) {
         self.0.insert(field.name().to_owned(), value);
     }
 }
 
-impl Visit for Fields {
+impl Visit for JsonFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.set(field, format!("{value:?}").into());
     }
@@ -61,9 +61,9 @@ mod tests {
     use std::sync::{Arc, Mutex, PoisonError};
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
             Ok(bytes.len())
@@ -74,18 +74,18 @@ mod tests {
     }
 
     #[test]
-    fn events_become_objects() {
-        let page = Page::default();
-        let copy = page.clone();
-        let told = tracing_subscriber::fmt().with_writer(move || copy.clone()).event_format(Objects).finish();
-        tracing::subscriber::with_default(told, || {
+    fn events_are_formatted_as_json_objects() {
+        let buffer = SharedBuffer::default();
+        let copy = buffer.clone();
+        let subscriber = tracing_subscriber::fmt().with_writer(move || copy.clone()).event_format(JsonFormat).finish();
+        tracing::subscriber::with_default(subscriber, || {
             tracing::info!(target: "kvsim", index = 7_u64, store = %"n1/0", text = "\"", "two\nlines");
         });
-        let bytes = page.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let found: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        let wanted = serde_json::json!({
+        let bytes = buffer.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let actual: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let expected = serde_json::json!({
             "at_ns": 0, "level": "INFO", "target": "kvsim", "message": "two\nlines", "index": 7, "store": "n1/0", "text": "\""
         });
-        assert_eq!(found, wanted);
+        assert_eq!(actual, expected);
     }
 }
