@@ -1,7 +1,7 @@
 //! Making a client.
 
+use crate::call_queue::CallSender;
 use crate::client::Client;
-use crate::desk::CallSender;
 use crate::driver;
 use ringkv_session::{Call, ClientId, Command, Completion, Error, Outcome, ReadLevel, SessionConfig};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! The handle that applications hold.
 
 use crate::bytes::IntoBytes;
-use crate::desk::{CallFuture, CallSender};
+use crate::call_queue::{CallFuture, CallSender};
 use crate::options::CallOptions;
 use crate::{
     Builder, ClusterMap, Error, KeyspaceId, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value, WriteAck,

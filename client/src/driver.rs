@@ -1,7 +1,7 @@
 //! The one task that owns a session: calls and socket events in, actions out. It only moves bytes.
 
+use crate::call_queue::{self, CallReceiver, CallSender, Events};
 use crate::clock;
-use crate::desk::{self, CallReceiver, CallSender, Events};
 use crate::socket::{ConnectResult, Socket};
 use bytes::Bytes;
 use ringkv_session::{Actions, ConnKey, Now, Session, SessionConfig};
@@ -26,7 +26,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(3600);
 ///
 /// It spins for `spin` before it sleeps, see [`crate::Builder::spin`].
 pub(crate) fn start(config: SessionConfig, spin: Duration) -> (CallSender, impl Future<Output = ()> + Send + 'static) {
-    let (calls, receiver) = desk::channel();
+    let (calls, receiver) = call_queue::channel();
     let driver = Driver {
         session: Session::new(config, clock::now(), rand::random()),
         receiver,

@@ -38,9 +38,9 @@
 pub mod blocking;
 mod builder;
 mod bytes;
+mod call_queue;
 mod client;
 mod clock;
-mod desk;
 mod driver;
 mod options;
 mod socket;

@@ -1,6 +1,6 @@
 //! One TCP connection. The driver moves its bytes itself: a task and a channel for each would cost more than the work between them.
 
-use crate::desk::SocketWaker;
+use crate::call_queue::SocketWaker;
 use bytes::{Buf, Bytes, BytesMut};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -126,17 +126,17 @@ async fn open(to: SocketAddr, hello: &Hello) -> ConnectResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desk;
+    use crate::call_queue;
     use ringkv_session::ConnKey;
     use std::time::Duration;
     use tokio::net::TcpListener;
 
     /// Both ends of a connection, and where it rings.
-    async fn connected() -> (Socket, TcpStream, (desk::CallSender, desk::CallReceiver)) {
+    async fn connected() -> (Socket, TcpStream, (call_queue::CallSender, call_queue::CallReceiver)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let (other, _) = listener.accept().await.expect("accepted");
-        let (calls, receiver) = desk::channel();
+        let (calls, receiver) = call_queue::channel();
         let waker = Waker::from(receiver.socket_waker(ConnKey(7)));
         let connecting = tokio::spawn(async {});
         let socket = Socket {
@@ -150,8 +150,8 @@ mod tests {
         (socket, other, (calls, receiver))
     }
 
-    async fn woken_sockets(receiver: &desk::CallReceiver) -> Vec<ConnKey> {
-        let mut events = desk::Events::default();
+    async fn woken_sockets(receiver: &call_queue::CallReceiver) -> Vec<ConnKey> {
+        let mut events = call_queue::Events::default();
         tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut events)).await.expect("it rings");
         events.sockets
     }

@@ -5,10 +5,10 @@
 //! decides who stays, hears of hits later, some at each insertion.
 
 use crate::error::StorageError;
-use crate::memory::{Pages, copy_non_temporal};
-use crate::mix::mix;
 use crate::sst::block::Block;
-use crate::sst::view::BlockView;
+use crate::sst::block::view::BlockView;
+use crate::util::hash::mix;
+use crate::util::pages::{Pages, copy_non_temporal};
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use ringkv_wire::prefetch::prefetch;
@@ -619,5 +619,4 @@ impl<'c> SlotRef<'c> {
 }
 
 #[cfg(test)]
-#[path = "cache_tests.rs"]
 pub(crate) mod tests;

@@ -150,47 +150,47 @@
 //! [`DiskError::NoSpace`]: crate::error::DiskError::NoSpace
 
 mod asynchronous;
+mod background;
 mod batch;
-mod cache;
-mod caller;
-mod driver;
+mod blocking_disk;
+mod catalog;
 mod error;
-mod log;
-mod names;
+mod journal;
+mod options;
 mod range;
-mod settings;
+mod sharded_cache;
 mod snapshot;
 mod state;
+mod super_version;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod view;
 
 pub use crate::engine::EngineStats as Stats;
-pub use crate::sst::compress::Compression;
+pub use crate::sst::block::compression::Compression;
 pub use asynchronous::{AsyncDb, AsyncRange, AsyncSnapshot, AsyncTree};
 pub use batch::Batch;
 pub use error::Error;
+pub use options::Builder;
 pub use range::{Entry, Range};
-pub use settings::Builder;
 pub use snapshot::Snapshot;
 pub use tree::Tree;
 
 use crate::disk::files::Root;
-use crate::memtable::shared::{ConcurrentMemtable, MemtableMemory};
+use crate::memtable::concurrent::{ConcurrentMemtable, MemtableMemory};
 use arc_swap::ArcSwap;
 use asynchronous::SerialQueues;
-use cache::ShardedCache;
-use driver::{Job, StartedThread, job_result};
-use log::{Op, SyncPages};
-use names::Catalog;
-pub(crate) use settings::DbOptions;
+use background::{Job, StartedThread, job_result};
+use catalog::Catalog;
+use journal::{Op, SyncPages};
+pub(crate) use options::DbOptions;
+use sharded_cache::ShardedCache;
 use state::{Core, MemtablePool, Writer};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use view::{ReaderTables, SuperVersion};
+use super_version::{ReaderTables, SuperVersion};
 
 /// What a write survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -213,7 +213,7 @@ struct DbInner {
     /// Where what futures wait for is done.
     queues: SerialQueues,
     /// Held while it is open.
-    lock: Option<settings::DirLock>,
+    lock: Option<options::DirLock>,
 }
 
 impl Drop for DbInner {
@@ -221,7 +221,7 @@ impl Drop for DbInner {
         self.core.job_sender.send(Job::Stop);
         if let Some(thread) = self.thread.take() {
             let (core, lock) = (self.core.clone(), self.lock.take());
-            driver::join_then(thread, move || {
+            background::join_then(thread, move || {
                 core.writer().journal.close();
                 drop(lock);
             });
@@ -248,13 +248,13 @@ impl Db {
         Builder::default()
     }
 
-    fn start(options: DbOptions, root: Root, lock: settings::DirLock, sync_pages: SyncPages) -> Result<Db, Error> {
-        let started = driver::start(root.clone(), options.clone())?;
+    fn start(options: DbOptions, root: Root, lock: options::DirLock, sync_pages: SyncPages) -> Result<Db, Error> {
+        let started = background::start(root.clone(), options.clone())?;
         let mut replay = Replay::new(&options);
         let mut apply = |seq, op: Op<'_>| replay.apply(seq, &op);
         let flushed = started.opened.flushed_seq;
         let (journal_writer, journal, last) =
-            match log::open(&root, flushed, options.journal_options(), &mut apply, sync_pages) {
+            match journal::open(&root, flushed, options.journal_options(), &mut apply, sync_pages) {
                 Ok(journal) => journal,
                 Err(error) => {
                     // The directory is somebody else's when this returns.
@@ -328,7 +328,7 @@ impl Db {
     /// it is opened again.
     pub fn sync(&self) -> Result<(), Error> {
         let last = self.core().visible_seq.load(Ordering::Acquire);
-        Ok(self.core().journal.sync_to(log::Position(last))?)
+        Ok(self.core().journal.sync_to(journal::Position(last))?)
     }
 
     /// What there is now; later writes do not change it. It keeps memtables in memory and replaced tables on the disk as long as it
@@ -406,7 +406,7 @@ impl std::fmt::Debug for Db {
 /// Memtables of what the log holds.
 struct Replay<'s> {
     options: &'s DbOptions,
-    writer: crate::memtable::shared::MemtableWriter,
+    writer: crate::memtable::concurrent::MemtableWriter,
     /// Full ones, oldest first, with the last write in each.
     frozen: Vec<(Arc<ConcurrentMemtable>, u64)>,
 }

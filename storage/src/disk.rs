@@ -1,14 +1,14 @@
 //! The disk: what the log and the tables ask of it, with its guarantees per method.
 
+pub mod blocking_thread;
 #[cfg(test)]
 mod conformance;
+pub(crate) mod eager_future;
 pub mod files;
-pub mod helper;
-pub mod plain;
-pub mod section;
-pub(crate) mod started;
+mod huge_buffers;
+pub mod mapped;
+pub mod posix;
 pub mod uring;
-mod whole;
 
 use crate::error::DiskError;
 use bytes::Bytes;
@@ -144,8 +144,10 @@ impl DiskBuf {
     pub fn for_writing(bytes: usize) -> DiskBuf {
         let pages = bytes.div_ceil(ALIGN);
         // One page lies in one piece anyhow.
-        let huge =
-            (2..=HUGE_BUF_BYTES / ALIGN).contains(&pages).then(|| whole::take(bytes == HUGE_BUF_BYTES)).flatten();
+        let huge = (2..=HUGE_BUF_BYTES / ALIGN)
+            .contains(&pages)
+            .then(|| huge_buffers::take(bytes == HUGE_BUF_BYTES))
+            .flatten();
         let Some(huge) = huge else { return DiskBuf::zeroed(bytes) };
         huge[..pages].as_mut_bytes().fill(0);
         DiskBuf(Backing::Huge(huge, pages))
@@ -222,7 +224,7 @@ thread_local! {
 impl Drop for DiskBuf {
     fn drop(&mut self) {
         match std::mem::replace(&mut self.0, Backing::Heap(Vec::new())) {
-            Backing::Huge(huge, _) => whole::release(huge),
+            Backing::Huge(huge, _) => huge_buffers::release(huge),
             Backing::Heap(pages) if pages.capacity() <= READAHEAD_PAGES_MAX && !pages.is_empty() => {
                 // A thread that ends has no use for it.
                 let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
@@ -266,7 +268,7 @@ mod tests {
         };
         for _ in 0..2 {
             // More than there are pieces.
-            let held: Vec<_> = (0..2 * whole::BUFFERS_MAX).map(make).collect();
+            let held: Vec<_> = (0..2 * huge_buffers::BUFFERS_MAX).map(make).collect();
             assert!(cfg!(miri) || held.iter().any(|buf| matches!(buf.0, Backing::Huge(..))));
             for (fill, buf) in held.iter().enumerate() {
                 assert!(buf.iter().all(|byte| *byte == fill as u8 | 1), "two hold the same memory");

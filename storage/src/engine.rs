@@ -1,31 +1,32 @@
 //! All trees of one store: one manifest, one block cache, one directory of tables.
 
-mod fit;
-pub(crate) mod maker;
+mod pinning;
+pub(crate) mod table_factory;
 
 use crate::cache::BlockCache;
-use crate::compaction::choose::{CompactionOptions, LAST_LEVEL};
-use crate::compaction::pace::{
+use crate::compaction::picker::CompactionOptions;
+use crate::disk::Disk;
+use crate::error::{DiskError, StorageError};
+use crate::limits::LAST_LEVEL;
+use crate::manifest::{Manifest, join};
+use crate::sst::block::compression::Compression;
+use crate::sst::context::{MemoryBudget, ObsoleteFiles, TableContext};
+use crate::sst::reader::{Table, TableRef, table_name, table_number};
+use crate::throttle::yield_budget::JobShares;
+use crate::throttle::{
     LevelSizes, background_cpu_share, smoothed_pressure, threaded_delay_ns_per_byte, write_delay_ns_per_byte,
     yield_ratio,
 };
-use crate::disk::Disk;
-use crate::error::{DiskError, StorageError};
-use crate::gate::JobShares;
-use crate::manifest::{Manifest, join};
-use crate::memory::PagePool;
-use crate::sst::compress::Compression;
-use crate::sst::home::{MemoryBudget, ObsoleteFiles, TableContext};
-use crate::sst::reader::{Table, TableRef, table_name, table_number};
-use crate::tree::flight::InflightReads;
+use crate::tree::single_flight::InflightReads;
 use crate::tree::{Tree, TreeState};
-use fit::RepinState;
-use maker::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id};
+use crate::util::pages::PagePool;
+use pinning::RepinState;
 use ringkv_wire::ids::ShardId;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use table_factory::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id};
 
 /// The block cache gets at least this part of what reads have.
 const CACHE_MIN_DIVISOR: usize = 8;
@@ -293,7 +294,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// How much time each byte of keys and values gets that is written, ns, so that flushes and merges keep up (for a
-    /// [`Pacer`](crate::compaction::pace::Pacer)): hardly any in everyday work, more the further they are behind. To be asked now and then while one writes, once a turn: it goes by
+    /// [`Pacer`](crate::throttle::Pacer)): hardly any in everyday work, more the further they are behind. To be asked now and then while one writes, once a turn: it goes by
     /// how far behind they were over what was written since. `memtable_bytes`: what memtables may take before they are flushed.
     pub fn write_delay_ns_per_byte(&self, memtable_bytes: usize) -> f64 {
         let state = &self.0;

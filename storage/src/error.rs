@@ -171,3 +171,13 @@ pub enum StorageError {
         got: String,
     },
 }
+
+/// Bytes at `offset` of `path` are not what was written.
+pub(crate) fn corruption(
+    path: &str,
+    offset: u64,
+    expected: impl std::fmt::Display,
+    got: impl std::fmt::Display,
+) -> StorageError {
+    StorageError::Corruption { path: path.to_owned(), offset, expected: expected.to_string(), got: got.to_string() }
+}

@@ -32,14 +32,14 @@ pub mod db;
 pub mod disk;
 pub mod engine;
 pub mod error;
-pub mod gate;
-mod iter;
+pub mod key;
+pub mod limits;
 pub mod manifest;
-mod memory;
 mod memtable;
-mod mix;
 pub mod sst;
+pub mod throttle;
 pub mod tree;
+pub mod util;
 pub mod wal;
 
 /// The programs on the crate's page run, too.

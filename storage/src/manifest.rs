@@ -1,18 +1,17 @@
 //! The manifest: which tables make up each tree (FORMAT.md §3).
 
 mod current;
-mod look;
+mod inspect;
 pub mod record;
 mod recover;
 mod sector;
 
-pub use look::read_trees;
+pub use inspect::read_trees;
 pub use record::{Bounds, FlushPoint, TableEntry, TreeRecord};
 
 use crate::disk::{Disk, DiskBuf, OpenMode};
-use crate::error::{DiskError, StorageError};
-use crate::gate::{AsyncMutex, AsyncMutexGuard, LockFuture};
-use crate::sst::corruption;
+use crate::error::{DiskError, StorageError, corruption};
+use crate::util::async_mutex::{AsyncMutex, AsyncMutexGuard, LockFuture};
 use current::Current;
 use ringkv_wire::ids::ShardId;
 use sector::SECTOR_BYTES;

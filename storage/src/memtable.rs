@@ -2,16 +2,16 @@
 //! faster than through an ordered map; the order of keys is made when somebody walks it.
 
 mod arena;
-mod fronts;
+pub(crate) mod concurrent;
 mod index;
-pub(crate) mod shared;
-mod walk;
+mod iter;
+mod sort_prefix;
 
-pub(crate) use walk::MemtableIter;
+pub(crate) use iter::MemtableIter;
 
-use crate::gate::YieldBudget;
-use crate::memory::PagePool;
-use crate::sst::{NEVER_MS, Record, TreeKey};
+use crate::key::{NEVER_MS, Record, TreeKey};
+use crate::throttle::yield_budget::YieldBudget;
+use crate::util::pages::PagePool;
 use arena::{Arena, Payload, RecordKind, record_bytes};
 use bytes::Bytes;
 use index::HashIndex;

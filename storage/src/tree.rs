@@ -1,35 +1,38 @@
 //! One shard's tree: a memtable, memtables being flushed, tables.
 
-mod ahead;
-pub(crate) mod flight;
+pub(crate) mod block_fetch;
+mod cache_warmup;
+pub(crate) mod compact;
+mod drop_keyspace;
 mod flush;
-pub(crate) mod merge;
-mod near;
+pub(crate) mod iter;
+mod multi_get;
 pub(crate) mod run;
 mod scrub;
-mod shed;
+pub(crate) mod single_flight;
 pub mod snapshot;
-pub(crate) mod together;
+pub mod table_output;
 pub(crate) mod version;
 
-pub use crate::iter::{Direction, KeyRange, TreeIter};
+pub use crate::key::Value;
+pub use crate::key::{Direction, KeyRange};
 pub use crate::manifest::FlushPoint;
-pub use crate::sst::Value;
+pub use crate::tree::iter::TreeIter;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 
-use crate::compaction::pace::LevelSizes;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::gate::AsyncMutex;
-use crate::iter::MergeIter;
+use crate::key::{KeyFilter, NEVER_MS, Record, TreeKey};
 use crate::manifest::TreeRecord;
-use crate::memory::PagePool;
 use crate::memtable::{BorrowedValue, Memtable, Probe};
 use crate::sst::reader::{GetResult, Table};
-use crate::sst::{NEVER_MS, Record, TreeKey};
-use crate::tree::together::CachedFetcher;
+use crate::throttle::LevelSizes;
+use crate::tree::block_fetch::CachedFetcher;
+use crate::tree::iter::MergeIter;
+use crate::util::async_mutex::AsyncMutex;
+use crate::util::pages::PagePool;
 use bytes::Bytes;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
@@ -65,9 +68,6 @@ impl<'k> LookupKey<'k> {
         (self.keyspace, self.key)
     }
 }
-
-/// Whether a key is the tree's.
-pub(crate) type KeyFilter = Arc<dyn Fn(TreeKey<'_>) -> bool + Send + Sync>;
 
 /// What memory says of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,15 +4,15 @@
 //! of them completes. So each caller makes progress by polling its own future only; a future that is dropped takes nothing
 //! back (its records are written, with its neighbours') and leaves nobody hanging.
 
-mod carry;
-mod hub;
+pub mod durable_model;
 mod index;
 mod read;
 mod reclaim;
 mod record;
 mod recover;
+mod rewrite;
 mod segment;
-pub mod shadow;
+mod waiters;
 mod writer;
 
 #[cfg(test)]
@@ -23,7 +23,6 @@ mod tests;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use bytes::Bytes;
-use hub::{AppendHandle, AppendStatus, Waiters};
 pub use reclaim::Unflushed;
 pub use recover::inspect;
 use ringkv_wire::entry::Entry;
@@ -34,6 +33,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use waiters::{AppendHandle, AppendStatus, Waiters};
 use writer::State;
 
 /// What a replica is, as far as its own log knows.

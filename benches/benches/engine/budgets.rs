@@ -3,12 +3,12 @@
 use crate::Bench;
 use crate::data::{Key, Values, absent, absent_random, keys, present, present_random, shuffled};
 use crate::disk::get_all;
-use crate::drive::{BenchDisk, Harness, TABLES_DIR};
+use crate::harness::{BenchDisk, Harness, TABLES_DIR};
 use crate::report::Target;
 use ringkv_benches::KEYSPACE;
 use ringkv_storage::engine::EngineOptions;
+use ringkv_storage::sst::context::TableContext;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
-use ringkv_storage::sst::home::TableContext;
 use ringkv_storage::sst::reader::{Table, TableRef, table_number};
 use ringkv_wire::ring::hash::key_hash;
 use std::fs::File;

@@ -3,14 +3,14 @@
 use crate::Bench;
 use crate::counting::FileKind;
 use crate::data::{Key, USER_BYTES, Values, absent, keys, present, shuffled};
-use crate::drive::{Harness, tables};
+use crate::environment::process_cpu;
 use crate::fio::{FioResult, random_reads};
-use crate::host::process_cpu;
+use crate::harness::{Harness, tables};
 use crate::memory::median;
 use crate::report::Target;
 use hdrhistogram::Histogram;
 use ringkv_benches::KEYSPACE;
-use ringkv_storage::gate::yield_now;
+use ringkv_storage::throttle::yield_budget::yield_now;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::path::PathBuf;

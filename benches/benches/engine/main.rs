@@ -7,20 +7,20 @@ mod budgets;
 mod counting;
 mod data;
 mod disk;
-mod drive;
+mod environment;
+mod executor;
 mod fio;
-mod host;
+#[cfg(feature = "peers")]
+mod fjall;
+mod harness;
+mod hiccups;
 mod memory;
 mod memtables;
-mod meters;
 mod overwrite;
-#[cfg(feature = "peers")]
-mod peer;
 mod report;
 mod restart;
 mod sizes;
 mod soak;
-mod tasks;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
@@ -90,12 +90,12 @@ impl Bench {
 
     /// The memtable's budget at this run's scale: how often an entry is merged hangs on how many memtables there are.
     fn memtable_bytes(&self) -> usize {
-        (drive::MEMTABLE_BYTES as f64 * self.scale) as usize
+        (harness::MEMTABLE_BYTES as f64 * self.scale) as usize
     }
 
     /// The cache's budget at this run's scale.
     fn cache_bytes(&self) -> usize {
-        (drive::CACHE_BYTES as f64 * self.scale) as usize
+        (harness::CACHE_BYTES as f64 * self.scale) as usize
     }
 
     /// An empty folder, gone when dropped.
@@ -115,7 +115,7 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     anyhow::ensure!(args.scale > 0.0 && args.scale.is_finite(), "--scale {} is no scale", args.scale);
     std::fs::create_dir_all(&args.dir).with_context(|| format!("making {}", args.dir.display()))?;
-    let environment = host::describe(&args.dir, args.scale);
+    let environment = environment::describe(&args.dir, args.scale);
     let mut bench = Bench { dir: args.dir, scale: args.scale, report: Report::new(args.json.as_deref(), environment)? };
     let all = Scenario::value_variants()
         .iter()

@@ -3,7 +3,7 @@
 
 use crate::Bench;
 use crate::data::{Key, VALUE_BYTES, Values, absent, keys, present, shuffled};
-use crate::drive::{Harness, MEMTABLE_NO_LIMIT};
+use crate::harness::{Harness, MEMTABLE_NO_LIMIT};
 use crate::report::Target;
 use ringkv_benches::KEYSPACE;
 use ringkv_storage::tree::{Lookup, LookupKey};

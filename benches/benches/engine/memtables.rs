@@ -2,13 +2,13 @@
 //! it and a seek for a scan, beside the product's hash index, which makes the order when somebody asks for it.
 
 mod maps;
-mod product;
+mod ringkv;
 
 use crate::Bench;
 use crate::data::{Key, VALUE_BYTES, Values, keys, present, shuffled};
 use crate::report::Target;
 use bytes::Bytes;
-use product::RingkvMemtable;
+use ringkv::RingkvMemtable;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 use crate::Bench;
 use crate::counting::FileKind;
 use crate::data::{USER_BYTES, Values, present, shuffled};
-use crate::drive::{Harness, tables};
+use crate::harness::{Harness, tables};
 use crate::report::Target;
 use ringkv_benches::KEYSPACE;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub fn run(bench: &mut Bench) {
     let done = overwrite(bench);
     done.report(bench, "", true);
     #[cfg(feature = "peers")]
-    crate::peer::overwrite(bench);
+    crate::fjall::overwrite(bench);
 }
 
 /// What ten overwrites took.

@@ -4,7 +4,7 @@ use crate::Bench;
 use crate::counting::FileKind;
 use crate::data::{KEY_BYTES, USER_BYTES, Values, keys, present, shuffled};
 use crate::disk::get_all;
-use crate::drive::Harness;
+use crate::harness::Harness;
 use crate::memory::{BATCH, FULL_CACHE_BYTES, lookup_cached};
 use crate::report::Target;
 use ringkv_benches::KEYSPACE;

@@ -3,8 +3,8 @@
 
 use crate::Bench;
 use crate::data::{Values, present};
-use crate::drive::{Harness, PUTS_PER_POLL};
-use crate::meters::{NoiseMonitor, NoiseReport, WindowMaxima};
+use crate::harness::{Harness, PUTS_PER_POLL};
+use crate::hiccups::{NoiseMonitor, NoiseReport, WindowMaxima};
 use crate::report::Target;
 use hdrhistogram::Histogram;
 use ringkv_benches::scattered;

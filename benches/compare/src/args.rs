@@ -1,10 +1,10 @@
 //! The command line.
 
 use crate::data::USER_BYTES;
+use crate::engine::Engine;
 use crate::error::Error;
-use crate::peer::Engine;
-use crate::row::Workload;
-use crate::turn::{Compression, Trial};
+use crate::trial::{Compression, Trial};
+use crate::workload::Workload;
 use clap::{Parser, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 

@@ -1,14 +1,14 @@
 //! Engines take turns, and what they show is told.
 
 use crate::args::Args;
+use crate::cleanup::ScratchDir;
+use crate::engine::Engine;
 use crate::error::Error;
-use crate::figures::TrialMetrics;
-use crate::peer::Engine;
+use crate::metrics::TrialMetrics;
 use crate::report::json::JsonLines;
 use crate::report::{Report, bars, number::format_short, table};
-use crate::row::Workload;
-use crate::sweep::ScratchDir;
-use crate::turn::{ChildMessage, Compression, Trial};
+use crate::trial::{ChildMessage, Compression, Trial};
+use crate::workload::Workload;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};

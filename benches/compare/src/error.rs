@@ -1,7 +1,7 @@
 //! What can go wrong, and what to do about it.
 
-use crate::peer::Engine;
-use crate::row::Workload;
+use crate::engine::Engine;
+use crate::workload::Workload;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;

@@ -1,12 +1,12 @@
 //! What is measured of a process from outside its engine: CPU, memory, bytes, files, and how late threads wake.
 
+mod dir_size;
 mod proc;
-mod watch;
 
+pub use dir_size::{DirUsage, evict_page_cache, space_bytes};
 pub use proc::{Usage, peak_rss_bytes};
-pub use watch::{DirUsage, evict_page_cache, space_bytes};
 
-use crate::peer::Engine;
+use crate::engine::Engine;
 use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 use std::path::{Path, PathBuf};

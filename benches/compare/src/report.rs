@@ -5,9 +5,9 @@ pub mod json;
 pub mod number;
 pub mod table;
 
-use crate::figures::{METRICS, Metric, Spread, TrialMetrics};
-use crate::peer::Engine;
-use crate::row::Workload;
+use crate::engine::Engine;
+use crate::metrics::{METRICS, Metric, Spread, TrialMetrics};
+use crate::workload::Workload;
 
 /// What all turns have shown.
 #[derive(Default)]

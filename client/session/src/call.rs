@@ -1,8 +1,13 @@
 //! What can be asked of a session, and what comes back.
 
-use crate::answers::MultiGetResults;
+pub(crate) mod keys;
+pub(crate) mod multi_get;
+pub(crate) mod queued_key;
+pub(crate) mod table;
+
+use crate::call::keys::Keys;
+use crate::call::multi_get::MultiGetResults;
 use crate::error::Error;
-use crate::keys::Keys;
 use crate::stats::SessionStats;
 use bytes::Bytes;
 use ringkv_wire::ids::{KeyspaceId, StoreId};

@@ -1,7 +1,7 @@
 //! Connections: one per store, made when first needed, further ones while that is crowded, and a few to seeds until there is a map.
 
-use crate::gather::Coalescer;
-use crate::item::ShardBatch;
+use crate::call::queued_key::ShardBatch;
+use crate::coalesce::Coalescer;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits;

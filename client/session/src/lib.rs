@@ -14,30 +14,25 @@
 //! **Exactly once** (PROTOCOL.md §8). An operation gets a sequence and an expiry when it is first sent, and keeps both
 //! through every retry, until it is decided or given up. What is given up is never tried again, so the floor may pass it.
 
-mod answers;
 mod call;
-mod calls;
+mod coalesce;
 mod config;
 mod conns;
 mod error;
-mod gather;
-mod held;
-mod item;
-mod keys;
 mod retry;
+mod sequence;
 mod session;
 mod slab;
 mod stats;
-mod tokens;
 
-pub use answers::{Iter, MultiGetResults, ValueRef};
+pub use call::keys::Keys;
+pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
 pub use call::{Call, CallId, Command, Completion, Value, WriteAck};
 pub use config::SessionConfig;
 pub use conns::ConnKey;
 pub use error::{Advice, Cause, Error, Failure};
-pub use held::QueueDepths;
-pub use keys::Keys;
 pub use session::{Actions, Session};
+pub use stats::queue_depths::QueueDepths;
 pub use stats::{LatencyBreakdown, SessionStats};
 
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};

@@ -1,23 +1,23 @@
 //! The session itself: calls in, turns, actions out.
 
-mod map;
+mod discovery;
+mod pool;
 mod replies;
 mod requests;
-mod spread;
 
-use crate::answers::MultiGetResults;
+use crate::call::keys::Keys;
+use crate::call::multi_get::MultiGetResults;
+use crate::call::queued_key::QueuedKey;
+use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{Call, CallId, Command, Completion};
-use crate::calls::{CallTable, CallTimes, Payload};
 use crate::config::SessionConfig;
 use crate::conns::{ConnKey, ConnState, Conns};
 use crate::error::{Cause, Error};
-use crate::item::QueuedKey;
-use crate::keys::Keys;
 use crate::retry::{RetryBudget, Rng, backoff_ns};
 use crate::slab::Slab;
 use crate::stats::SessionStats;
 use bytes::Bytes;
-use map::MapState;
+use discovery::MapState;
 use requests::{Request, ShardState};
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::hello::{HandshakeStatus, Hello};

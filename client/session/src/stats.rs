@@ -1,5 +1,7 @@
 //! What a session has counted.
 
+pub(crate) mod queue_depths;
+
 /// Where the time of answered keys went: sums over keys. Each key of a request counts with the request's whole time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LatencyBreakdown {

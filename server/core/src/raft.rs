@@ -10,12 +10,12 @@ mod input;
 mod leader;
 mod log;
 mod log_time;
-mod peer;
+mod progress;
 mod quorum;
-mod rounds;
+mod read_index;
 mod status;
-mod tickets;
 mod transfer;
+mod unstable;
 
 pub use counters::RaftCounters;
 pub use input::{InitialState, Input};
@@ -56,7 +56,7 @@ pub struct Raft {
     applied: u64,
     /// Encoded bytes behind the commit index.
     uncommitted_bytes: usize,
-    unstable: tickets::Unstable,
+    unstable: unstable::Unstable,
     timer: election::ElectionTimer,
     /// Answers to this (pre-)candidacy.
     votes: BTreeMap<StoreId, bool>,
@@ -104,7 +104,7 @@ impl Raft {
             leader: None,
             stopped: !consistent,
             uncommitted_bytes: log.bytes_after(commit),
-            unstable: tickets::Unstable::new(log.last_index(), (term, vote)),
+            unstable: unstable::Unstable::new(log.last_index(), (term, vote)),
             log,
             configs,
             commit,

@@ -1,16 +1,20 @@
 //! From a configuration to a serving node, and to its end.
 
+pub mod plan;
+pub mod probe;
+pub mod store_factory;
+
+use crate::boot::plan::{CorePlan, HostPlan};
+use crate::boot::probe::Probes;
+use crate::boot::store_factory::NodeStoreFactory;
+use crate::cluster::members::Members;
 use crate::config::{Config, ConfigError};
-use crate::dir::{DataDir, DirError};
-use crate::front::Supervisor;
+use crate::data_dir::{DataDir, DirError};
 use crate::host::HostKind;
-use crate::host::core::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
+use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
 use crate::host::mailbox::Mailbox;
-use crate::members::Members;
-use crate::pin;
-use crate::plan::{self, CorePlan, HostPlan};
-use crate::probe::{self, Probes};
-use crate::tenant::NodeStoreFactory;
+use crate::supervisor::Supervisor;
+use crate::sys::affinity;
 use ringkv_wire::ids::ClusterId;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -63,7 +67,7 @@ impl NodeError {
 /// Boots the node and serves until it is asked to end. Blocks; signals are taken while it runs.
 pub fn run(config: Config) -> Result<(), NodeError> {
     let open_files = probe::raise_open_files();
-    let allowed = pin::allowed_cpus();
+    let allowed = affinity::allowed_cpus();
     let members = Members::resolve(&config)?;
     let mut dir = DataDir::open(&config.data_dir, &members.expected_identity(&config, &allowed)?)?;
     let stores = dir.identity().stores;

@@ -3,14 +3,15 @@
 //! A host is chosen at boot and then is a type: [`start`] matches on [`HostKind`] once per core, everything behind it is
 //! generic over [`Host`].
 
-pub mod core;
+pub mod core_thread;
+pub mod epoll;
 pub mod glommio;
+pub mod listener;
 pub mod mailbox;
 mod outbox;
-pub mod plain;
 mod socket;
 
-use crate::host::core::{CoreConfig, StoreExit, StoreFactory};
+use crate::host::core_thread::{CoreConfig, StoreExit, StoreFactory};
 use std::io;
 use std::thread::JoinHandle;
 
@@ -43,7 +44,7 @@ pub fn start<T: StoreFactory>(
     ended: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 ) -> io::Result<JoinHandle<()>> {
     match kind {
-        HostKind::Epoll => plain::start(core, factory, ended),
+        HostKind::Epoll => epoll::start(core, factory, ended),
         HostKind::Glommio => glommio::start(core, factory, ended),
     }
 }

@@ -1,6 +1,6 @@
 //! The ringkv server.
 
-mod heap;
+mod allocator;
 
 use clap::Parser;
 use kvnode::boot;
@@ -10,7 +10,7 @@ use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     // SAFETY: there is no other thread yet.
-    unsafe { heap::disable_purge() };
+    unsafe { allocator::disable_purge() };
     let flags = Flags::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false);

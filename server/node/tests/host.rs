@@ -1,15 +1,15 @@
 //! Every host, by itself: a small store that answers frames lives on it, and clients behave badly.
 
-mod stand;
+mod harness;
 
+use harness::{Client, Counters, TestCore, available_hosts, hello, wait_until};
 use kvnode::host::HostKind;
-use kvnode::host::core::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
+use kvnode::host::core_thread::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
 use ringkv_shard::host::{Host, NetEvent};
 use ringkv_storage::disk::{Disk, DiskBuf, OpenMode};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
-use stand::{Client, Counters, TestCore, available_hosts, hello, wait_until};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::Write;

@@ -2,10 +2,10 @@
 
 use crate::counters::CounterMap;
 use crate::digest::{DigestFn, DigestFuture};
-use crate::witness::StoreObserver;
+use crate::observer::StoreObserver;
 use ringkv_core::raft::Role;
 use ringkv_storage::error::StorageError;
-use ringkv_storage::sst::compress::Compression;
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;

@@ -8,7 +8,5 @@ pub mod config;
 pub mod counters;
 pub mod digest;
 pub mod host;
+pub mod observer;
 pub mod store;
-pub mod witness;
-
-mod replica;

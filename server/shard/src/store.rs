@@ -3,31 +3,19 @@
 //! A turn, in this order: take what the network and finished jobs brought; let the protocol cores step; apply what is
 //! committed; answer; write all that is to be persisted in one commit; send. The rooms below each hold one of these.
 
-mod alarms;
-mod apply;
-mod boot;
-mod commit;
-mod conns;
-mod intake;
-mod jobs;
-mod leisure;
-mod links;
-mod pace;
-mod reads;
-mod redo;
-pub(crate) mod repair;
-mod rest;
-mod rota;
-mod scrub;
-mod ship;
+mod background;
+mod consensus;
+mod net;
+mod open;
 mod status;
-mod writes;
+mod timers;
+mod wal;
 
 use crate::config::{StoreConfig, StoreError, StoreHandle, StoreView};
 use crate::counters::StoreCounters;
 use crate::host::{Host, NetEvent};
-use crate::replica::{Replica, ReplyTo};
-use crate::witness::StoreObserver;
+use crate::observer::StoreObserver;
+use crate::store::consensus::replica::{Replica, ReplyTo};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, Role};
 use ringkv_storage::disk::Disk;
@@ -61,14 +49,14 @@ type DiskOf<H> = <H as Host>::Disk;
 /// Something a job has finished.
 enum TaskResult {
     WalSynced { batch_seq: u64, result: Result<(), StorageError> },
-    DiskRead { reply_to: ReplyTo, header: StatusHeader, results: reads::DiskReadResults },
+    DiskRead { reply_to: ReplyTo, header: StatusHeader, results: consensus::read::DiskReadResults },
     Fetched { shard: ShardId, to: StoreId, entries: Vec<ringkv_wire::entry::Entry> },
     Flushed { shard: ShardId, index: u64, result: Result<(), StorageError> },
     Compacted { shard: ShardId, compacted: Result<bool, StorageError> },
     WalMaintained { result: Result<(), StorageError> },
     PeerPersisted { conn: crate::host::ConnId, store: StoreId, result: Result<(), StorageError> },
     Admitted { result: Result<(), StorageError> },
-    Snapshot(ship::SnapshotTaskResult),
+    Snapshot(consensus::snapshot::SnapshotTaskResult),
     Scrubbed { next: Option<ringkv_storage::tree::ScrubCursor>, bytes: u64 },
     ReplayRead { shard: ShardId, result: Result<Vec<ringkv_wire::entry::Entry>, StorageError> },
 }
@@ -104,11 +92,11 @@ struct Store<H: Host> {
     replicas: Vec<Replica<DiskOf<H>>>,
     by_shard: BTreeMap<ShardId, usize>,
     /// When replicas are to tick.
-    timers: alarms::TickTimers,
+    timers: timers::TickTimers,
     /// Replicas with effects or reads of this turn.
     dirty: Vec<usize>,
-    conns: conns::Conns,
-    links: links::PeerLinks,
+    conns: net::inbound::Conns,
+    links: net::peers::PeerLinks,
     /// Incarnations under which other stores are known here.
     peer_incarnations: BTreeMap<StoreId, Incarnation>,
     /// Those of them that are durable.
@@ -116,9 +104,9 @@ struct Store<H: Host> {
     /// Every peer knows this store: it may vote.
     admitted: bool,
     admitting: bool,
-    wal_batches: commit::WalBatches,
-    snapshots: ship::SnapshotTransfers<DiskOf<H>>,
-    scrub: scrub::Scrub,
+    wal_batches: wal::group_commit::WalBatches,
+    snapshots: consensus::snapshot::SnapshotTransfers<DiskOf<H>>,
+    scrub: background::scrub::Scrub,
     map_bytes: Bytes,
     next_token: u64,
     disk_reads: usize,
@@ -136,15 +124,15 @@ struct Store<H: Host> {
     /// The log failed: nothing is served until the store is opened again.
     failed: Option<StorageError>,
     stop_by_ns: Option<u64>,
-    ingress: intake::Ingress,
+    ingress: net::ingress::Ingress,
     counters: StoreCounters,
     /// When the last turn began.
     iteration_start: Now,
     scheduled_wake_ns: u64,
     loop_lag_ns: u64,
-    write_throttle: pace::WriteThrottle,
-    batch_delay: rest::BatchDelay,
-    cpu_throttle: leisure::CpuThrottle,
+    write_throttle: background::write_throttle::WriteThrottle,
+    batch_delay: wal::batch_delay::BatchDelay,
+    cpu_throttle: background::cpu_throttle::CpuThrottle,
 }
 
 /// Runs a store until it is asked to stop.
@@ -180,7 +168,7 @@ pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> 
 /// Opens the store; on a full disk as soon as there is room for recovery's own files. `None`: asked to stop before.
 async fn open<H: Host>(host: &H, config: StoreConfig, handle: &StoreHandle) -> Result<Option<Store<H>>, StoreError> {
     loop {
-        match boot::open(host.clone(), config.clone(), handle.clone()).await {
+        match open::open(host.clone(), config.clone(), handle.clone()).await {
             Err(StoreError::Storage { source: StorageError::Disk(DiskError::NoSpace { path }), .. }) => {
                 if handle.is_stopping() {
                     return Ok(None);
@@ -404,7 +392,7 @@ impl<H: Host> Store<H> {
 fn tick_deadline_ns<D: Disk>(replica: &Replica<D>, disk_full: bool, now_ns: u64) -> u64 {
     let leads = replica.raft.role() == Role::Leader;
     let delay_election = !leads && replica.repair.is_corrupt() && replica.raft.config().1.voters.len() > 1;
-    let election_delay_ns = if delay_election { repair::ELECTION_DELAY_NS } else { 0 };
+    let election_delay_ns = if delay_election { consensus::repair::ELECTION_DELAY_NS } else { 0 };
     let deadline_ns = replica.raft.next_deadline_ns().saturating_add(election_delay_ns);
     if replica.installing || (disk_full && !leads) {
         return deadline_ns.max(now_ns + TICK_RETRY_NS);

@@ -2,27 +2,27 @@
 //!
 //! What memory answers is done in the first poll. What waits is done by threads of a pool, so that no executor's thread ever does.
 
-mod lane;
 mod pool;
 mod range;
+mod serial_queue;
 mod snapshot;
 #[cfg(test)]
 pub(super) mod tests;
 mod tree;
 
-pub(super) use lane::SerialQueues;
 pub use range::AsyncRange;
+pub(super) use serial_queue::SerialQueues;
 pub use snapshot::AsyncSnapshot;
 pub use tree::AsyncTree;
 
-use crate::db::driver::{Job, Reply, job_result, sleep};
-use crate::db::log::Position;
+use crate::db::background::{Job, Reply, job_result, sleep};
+use crate::db::journal::Position;
 use crate::db::state::{AppliedWrite, Core, Precondition};
-use crate::db::view::{CachedLookup, SuperVersion};
+use crate::db::super_version::{CachedLookup, SuperVersion};
 use crate::db::{Batch, Builder, Db, Durability, Error, Stats};
-use crate::disk::helper::OneshotReceiver;
+use crate::disk::blocking_thread::OneshotReceiver;
 use crate::error::StorageError;
-use crate::sst::Value;
+use crate::key::Value;
 use crate::tree::LookupKey;
 use crate::tree::version::ResumePoint;
 use std::path::{Path, PathBuf};

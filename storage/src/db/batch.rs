@@ -1,10 +1,10 @@
 //! Writes that are there together or not at all.
 
 use crate::db::error::Error;
-use crate::db::log::{BATCH_BYTES_MAX, Op, batch_bytes};
+use crate::db::journal::{BATCH_BYTES_MAX, Op, batch_bytes};
 use crate::db::tree::{check_key, check_value, expiry_ms};
 use crate::db::{Db, Durability, Tree};
-use crate::sst::NEVER_MS;
+use crate::key::NEVER_MS;
 use ringkv_wire::ids::KeyspaceId;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Walking keys in their order.
 
 use crate::db::Db;
-use crate::db::caller::block_on;
+use crate::db::blocking_disk::block_on;
 use crate::db::error::Error;
-use crate::db::view::{DbIter, SuperVersion};
-use crate::iter::{Direction, KeyRange};
+use crate::db::super_version::{DbIter, SuperVersion};
+use crate::key::{Direction, KeyRange};
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 

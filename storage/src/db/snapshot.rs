@@ -1,8 +1,8 @@
 //! One moment of a database.
 
 use crate::db::error::Error;
+use crate::db::super_version::SuperVersion;
 use crate::db::tree::{bounds_key_range, prefix_key_range};
-use crate::db::view::SuperVersion;
 use crate::db::{Db, Range, Tree};
 use crate::tree::LookupKey;
 use bytes::Bytes;

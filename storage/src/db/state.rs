@@ -1,15 +1,15 @@
 //! What all handles of a database share, and the way of a write: log, memtable, visible.
 
-use crate::db::cache::ShardedCache;
-use crate::db::driver::{Job, JobSender, sleep};
+use crate::db::background::{Job, JobSender, sleep};
 use crate::db::error::Error;
-use crate::db::log::{self, Op, Position};
-use crate::db::view::{DroppedKeyspaces, SuperVersion};
+use crate::db::journal::{self, Op, Position};
+use crate::db::sharded_cache::ShardedCache;
+use crate::db::super_version::{DroppedKeyspaces, SuperVersion};
 use crate::db::{DbOptions, Durability};
 use crate::engine::EngineStats;
 use crate::error::StorageError;
-use crate::memtable::shared::{ConcurrentMemtable, MemtableMemory, MemtableWriter, record_bytes};
-use crate::sst::{NEVER_MS, Value};
+use crate::key::{NEVER_MS, Value};
+use crate::memtable::concurrent::{ConcurrentMemtable, MemtableMemory, MemtableWriter, record_bytes};
 use crate::tree::LookupKey;
 use arc_swap::ArcSwap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ pub(crate) struct Core {
     /// Bytes of records written since it was opened.
     pub written_bytes: AtomicU64,
     pub cache: Arc<ShardedCache>,
-    pub journal: Arc<log::JournalState>,
+    pub journal: Arc<journal::JournalState>,
     pub writer: Mutex<Writer>,
     pub memtable_pool: MemtablePool,
     pub job_sender: JobSender,
@@ -50,7 +50,7 @@ pub(crate) struct Core {
 
 /// What only one thread at a time may do.
 pub(crate) struct Writer {
-    pub journal: log::JournalWriter,
+    pub journal: journal::JournalWriter,
     pub memtable_writer: MemtableWriter,
     /// Of the next write.
     pub next_seq: u64,

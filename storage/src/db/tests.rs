@@ -2,13 +2,13 @@
 
 mod cache;
 mod files;
-mod log;
+mod full_compaction;
+mod journal;
 mod order;
-mod parts;
-mod settle;
+mod subcompaction;
 mod trees;
 
-use crate::db::driver::Job;
+use crate::db::background::Job;
 use crate::db::{Db, Error};
 use std::pin::Pin;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -1,14 +1,13 @@
 //! A named tree: keys and values of its own.
 
 use crate::db::error::Error;
-use crate::db::log::Op;
+use crate::db::journal::Op;
 use crate::db::state::{Core, Precondition};
-use crate::db::view::{CachedLookup, SuperVersion};
+use crate::db::super_version::{CachedLookup, SuperVersion};
 use crate::db::{Db, Durability, Range};
-use crate::iter::KeyRange;
-use crate::sst::{NEVER_MS, Value};
+use crate::key::{KeyRange, NEVER_MS, Value};
 use crate::tree::LookupKey;
-use crate::tree::together::{CachedFetcher, RecentBlocks};
+use crate::tree::block_fetch::{CachedFetcher, RecentBlocks};
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};

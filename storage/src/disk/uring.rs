@@ -6,17 +6,17 @@
 //! removed through the ring too, because each may wait for the file system's journal; listing, making directories and mapping
 //! are rare and block.
 
+pub mod driver;
 pub mod provided;
-pub mod ring;
 
 use crate::disk::files::{OpenFile, Root, ZERO_STEP_BYTES};
-use crate::disk::section::{Section, UnloadedMap};
+use crate::disk::mapped::{Section, UnloadedMap};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
 use crate::error::DiskError;
+use driver::{Op, Uring, to_result};
 use io_uring::squeue::Entry;
 use io_uring::types::Fd;
 use io_uring::{opcode, types};
-use ring::{Op, Uring, to_result};
 use std::ffi::CString;
 use std::io;
 use std::ops::Range;

@@ -1,9 +1,8 @@
 //! CURRENT: which manifest counts (FORMAT.md §3.1).
 
 use crate::disk::{ALIGN, DiskBuf};
-use crate::error::StorageError;
+use crate::error::{StorageError, corruption};
 use crate::manifest::record::MANIFEST_VERSION;
-use crate::sst::corruption;
 
 const MAGIC: [u8; 4] = *b"RKCU";
 const CRC_OFFSET: usize = ALIGN - 4;

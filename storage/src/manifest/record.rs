@@ -1,12 +1,12 @@
 //! What the manifest says of a tree, and an edit's bytes (FORMAT.md §3.2).
 
-use crate::compaction::choose::LAST_LEVEL;
 use crate::disk::{ALIGN, DiskBuf};
+use crate::key::TreeKey;
+use crate::limits::{LAST_LEVEL, TABLE_BYTES_MAX};
 use crate::manifest::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES};
+use crate::sst::TableId;
 use crate::sst::properties::Properties;
 use crate::sst::reader::TableRef;
-use crate::sst::{TableId, TreeKey};
-use crate::tree::snapshot::TABLE_BYTES_MAX;
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::{KeyspaceId, ShardId};

@@ -1,10 +1,9 @@
 //! Reading a manifest back, telling a torn tail from rot (FORMAT.md §3.4).
 
 use crate::disk::ALIGN;
-use crate::error::StorageError;
+use crate::error::{StorageError, corruption};
 use crate::manifest::record::{self, EDIT_HEADER_BYTES, EDIT_MAGIC, EditHeader, MANIFEST_VERSION, TreeRecord};
 use crate::manifest::sector::{self, SECTOR_BYTES, Sector};
-use crate::sst::corruption;
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Records one behind the other, in chunks; a place names one for as long as the memtable lives.
 
-use crate::memory::{PagePool, Pages};
-use crate::sst::{NEVER_MS, TreeKey};
+use crate::key::{NEVER_MS, TreeKey};
+use crate::util::pages::{PagePool, Pages};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
 use std::rc::Rc;

@@ -3,8 +3,8 @@
 //! A slot is one word, tag and place. A tag's upper bits are its home, so that a table twice as large has its entries in the
 //! same order, and growing is one pass over both.
 
-use crate::memory::{PagePool, Pages};
-use crate::mix::mix;
+use crate::util::hash::mix;
+use crate::util::pages::{PagePool, Pages};
 use ringkv_wire::prefetch::prefetch;
 
 /// log2 of the slots that a table begins with.

@@ -1,5 +1,5 @@
 use super::{Record as Held, *};
-use crate::iter::{Direction, KeyRange};
+use crate::key::{Direction, KeyRange};
 use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;

@@ -1,13 +1,17 @@
 //! A block: entries in order, an offset and a tag for each, a trailer (FORMAT.md §2.1).
 
-use crate::error::StorageError;
-use crate::sst::compress::{Compression, Compressor};
-use crate::sst::front::KEY_PREFIX_BYTES;
-use crate::sst::view::{
-    BlockView, ENTRY_OVERHEAD_BYTES, Entry, KEYSPACE_BYTES, KIND_BITS, KIND_EXPIRING, KIND_TOMBSTONE, KIND_VALUE,
-    decode_key, tag,
+pub mod compression;
+pub mod view;
+
+use crate::error::{StorageError, corruption};
+use crate::key::prefix::KEY_PREFIX_BYTES;
+use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key};
+use crate::sst::TableId;
+use crate::sst::block::compression::{Compression, Compressor};
+use crate::sst::block::view::{
+    BlockView, ENTRY_OVERHEAD_BYTES, Entry, KIND_BITS, KIND_EXPIRING, KIND_TOMBSTONE, KIND_VALUE, tag,
 };
-use crate::sst::{NEVER_MS, Record, TableId, TreeKey, corruption, short, varint};
+use crate::util::{short_bytes, varint};
 use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use std::ops::Range;
@@ -143,7 +147,7 @@ impl BlockBuilder {
             return a.iter().zip(&b).take(self.shared_prefix_bytes).take_while(|(a, b)| a == b).count();
         }
         let shared = &first[..self.shared_prefix_bytes.saturating_sub(KEYSPACE_BYTES)];
-        if key.1.get(..shared.len()).is_some_and(|prefix| short::equal(prefix, shared)) {
+        if key.1.get(..shared.len()).is_some_and(|prefix| short_bytes::equal(prefix, shared)) {
             return self.shared_prefix_bytes;
         }
         KEYSPACE_BYTES + shared.iter().zip(key.1).take_while(|(a, b)| a == b).count()
@@ -190,7 +194,7 @@ impl BlockBuilder {
         let (encoded, rest) = self.bytes[self.last_offset..self.used].split_at_mut(key_bytes);
         let (keyspace, encoded) = encoded.split_at_mut(KEYSPACE_BYTES);
         keyspace.copy_from_slice(&key.0.0.to_be_bytes());
-        short::copy(key.1, encoded);
+        short_bytes::copy(key.1, encoded);
         rest.copy_from_slice(value.unwrap_or_default());
         self.entries.push(PendingEntry { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
     }
@@ -369,5 +373,4 @@ impl Block {
 }
 
 #[cfg(test)]
-#[path = "block_tests.rs"]
 mod tests;

@@ -1,14 +1,14 @@
 //! Makes the bytes of a table in memory, from records in order.
 
 use crate::disk::ALIGN;
+use crate::key::{Record, TreeKey, compare_keys};
+use crate::sst::TableId;
+use crate::sst::block::compression::{Compression, Compressor};
 use crate::sst::block::{BLOCK_TARGET_MAX, BlockBuilder};
-use crate::sst::compress::{Compression, Compressor};
 use crate::sst::filter::FilterBuilder;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL};
 use crate::sst::index::{IndexBuilder, shared_prefix_len};
 use crate::sst::properties::Properties;
-use crate::sst::view::compare_keys;
-use crate::sst::{Record, TableId, TreeKey};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 use std::cmp::Ordering;
@@ -180,5 +180,4 @@ impl TableBuilder {
 }
 
 #[cfg(test)]
-#[path = "builder_tests.rs"]
 mod tests;

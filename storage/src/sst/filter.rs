@@ -191,5 +191,4 @@ impl<'m> Filter<'m> {
 }
 
 #[cfg(test)]
-#[path = "filter_tests.rs"]
 mod tests;

@@ -1,8 +1,8 @@
 //! The footer: the last 128 bytes of a table say where everything is (FORMAT.md §2.5).
 
 use crate::disk::ALIGN;
-use crate::error::StorageError;
-use crate::sst::{TableId, corruption};
+use crate::error::{StorageError, corruption};
+use crate::sst::TableId;
 use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

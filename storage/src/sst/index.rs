@@ -1,8 +1,13 @@
 //! The sparse index: one fixed-size entry per block, searched where it is mapped (FORMAT.md §2.2).
 
-use crate::sst::TreeKey;
-use crate::sst::chapter::SearchAids;
-use crate::sst::guide::InterpolationTable;
+pub(super) mod interpolation;
+pub(super) mod keyspace_prefixes;
+pub(super) mod paged;
+pub(super) mod rebuild;
+
+use crate::key::TreeKey;
+use crate::sst::index::interpolation::InterpolationTable;
+use crate::sst::index::keyspace_prefixes::SearchAids;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
 use std::ops::Range;
@@ -389,5 +394,4 @@ fn last_at_most(prefixes: &[U64], target: u64) -> usize {
 }
 
 #[cfg(test)]
-#[path = "index_tests.rs"]
 mod tests;

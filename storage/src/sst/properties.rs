@@ -1,6 +1,6 @@
 //! What a table holds, in numbers (FORMAT.md §2.4).
 
-use crate::sst::{NEVER_MS, Record, TreeKey};
+use crate::key::{NEVER_MS, Record, TreeKey};
 use ringkv_wire::ids::KeyspaceId;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

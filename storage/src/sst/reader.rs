@@ -1,19 +1,23 @@
 //! An open table: point lookups over its mapped index and filter, blocks read when needed.
 
+pub(super) mod export;
+pub(crate) mod pinned;
+
 use crate::cache::{BlockSlots, BlockSource};
 use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
-use crate::error::{DiskError, StorageError};
+use crate::error::{DiskError, StorageError, corruption};
+use crate::key::{TreeKey, Value, encode_key};
+use crate::sst::block::compression::Compression;
+use crate::sst::block::view::BlockView;
 use crate::sst::block::{Block, compression_of};
-use crate::sst::compress::Compression;
-use crate::sst::far::PageDirectory;
+use crate::sst::context::{FileRef, MemoryBudget, TableContext};
 use crate::sst::filter::Filter;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section};
-use crate::sst::home::{FileRef, MemoryBudget, TableContext};
-use crate::sst::index::{BlockHandle, Index, prefix, shared_prefix_len};
+use crate::sst::index::paged::PageDirectory;
+use crate::sst::index::{BlockHandle, Index, prefix, rebuild, shared_prefix_len};
 use crate::sst::properties::Properties;
-use crate::sst::resident::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
-use crate::sst::view::{BlockView, encode_key};
-use crate::sst::{TableId, TreeKey, Value, corruption, old, rebuild};
+use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
+use crate::sst::{TableId, format_v1};
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -588,7 +592,7 @@ impl TableState {
     /// The block whose bytes these are.
     pub(crate) fn verify_block(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, StorageError> {
         match self.footer.version {
-            1 => old::convert_block(&bytes, &self.table_ref.id, handle.offset, &self.path),
+            1 => format_v1::convert_block(&bytes, &self.table_ref.id, handle.offset, &self.path),
             _ => Block::verify(bytes, &self.table_ref.id, handle.offset, &self.path),
         }
     }

@@ -1,14 +1,15 @@
 //! Reading a whole table and believing nothing: for tables that came from elsewhere, and for scrubbing.
 
+pub mod scrub;
+
 use crate::disk::Disk;
-use crate::error::StorageError;
-use crate::gate::YieldBudget;
-use crate::sst::corruption;
+use crate::error::{StorageError, corruption};
+use crate::key::decode_key;
+use crate::sst::iter::TableIter;
 use crate::sst::properties::Properties;
 use crate::sst::reader::Table;
-use crate::sst::resident::Pinning;
-use crate::sst::scan::TableIter;
-use crate::sst::view::decode_key;
+use crate::sst::reader::pinned::Pinning;
+use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ring::hash::key_hash;
 use std::sync::Arc;
 

@@ -1,13 +1,14 @@
 //! Writes a table to the disk: slice by slice, each while the next one is made; synced before anybody names it.
 
-use crate::disk::started::EagerFuture;
+use crate::disk::eager_future::EagerFuture;
 use crate::disk::{Disk, DiskBuf, HUGE_BUF_BYTES, OpenMode};
 use crate::error::{DiskError, StorageError};
-use crate::gate::YieldBudget;
+use crate::key::{Record, TreeKey};
+use crate::sst::TableId;
 use crate::sst::builder::TableBuilder;
-use crate::sst::home::ObsoleteFiles;
+use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::TableRef;
-use crate::sst::{Record, TableId, TreeKey};
+use crate::throttle::yield_budget::YieldBudget;
 
 /// Bytes written at once.
 const WRITE_BYTES: usize = HUGE_BUF_BYTES;

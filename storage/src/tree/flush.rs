@@ -1,15 +1,17 @@
 //! From memtable to table.
 
-use crate::compaction::choose::{LAST_LEVEL, TableMeta, base_level};
-use crate::compaction::job::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
+use crate::compaction::picker::{TableMeta, base_level};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::gate::{AsyncMutexGuard, JobKind};
-use crate::iter::{Direction, KeyRange, MergeIter};
+use crate::key::{Direction, KeyRange, encode_key};
+use crate::limits::LAST_LEVEL;
 use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
-use crate::sst::view::encode_key;
+use crate::throttle::yield_budget::JobKind;
+use crate::tree::iter::MergeIter;
+use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_tables};
 use crate::tree::{FrozenMemtable, Tree};
+use crate::util::async_mutex::AsyncMutexGuard;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::rc::Rc;

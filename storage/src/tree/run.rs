@@ -3,14 +3,14 @@
 use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::iter::{CurrentEntry, Direction, KeyRange};
+use crate::key::prefix::KeyPrefix;
+use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey};
 use crate::manifest::TableEntry;
-use crate::sst::ahead::{AsyncReadahead, Readahead};
-use crate::sst::front::KeyPrefix;
 use crate::sst::index::prefix;
+use crate::sst::iter::TableIter;
+use crate::sst::iter::readahead::{AsyncReadahead, Readahead};
 use crate::sst::reader::Table;
-use crate::sst::scan::TableIter;
-use crate::sst::{TreeKey, short};
+use crate::util::short_bytes;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
@@ -100,7 +100,7 @@ impl<D: Disk> Run<D> {
         let (keyspace, shared_prefix) = &self.shared_prefix;
         shared_prefix.is_empty()
             || (key.0 == *keyspace
-                && key.1.get(..shared_prefix.len()).is_some_and(|begin| short::equal(begin, shared_prefix)))
+                && key.1.get(..shared_prefix.len()).is_some_and(|begin| short_bytes::equal(begin, shared_prefix)))
     }
 
     /// The number of a first or last key; of one without what is shared one before or behind all that have it.

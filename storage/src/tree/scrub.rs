@@ -1,7 +1,7 @@
 //! A slow walk over all tables of a tree, to find rot that nobody reads.
 
 use crate::disk::Disk;
-use crate::sst::scrub::scrub_table;
+use crate::sst::verify::scrub::scrub_table;
 use crate::tree::Tree;
 
 /// Where a walk over a tree's tables goes on: by file number, and by offset in that file; the default: where one begins.

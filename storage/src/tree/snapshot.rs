@@ -1,8 +1,8 @@
 //! Shipping a tree as its tables, and installing one (Raft §7).
 
-use crate::compaction::choose::LAST_LEVEL;
 use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
+use crate::limits::{LAST_LEVEL, TABLE_BYTES_MAX};
 use crate::manifest::{Bounds, FlushPoint, TableEntry};
 use crate::sst::TableId;
 use crate::sst::reader::{Table, TableRef};
@@ -17,9 +17,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-
-/// Largest table file taken from a peer, bytes.
-pub const TABLE_BYTES_MAX: u64 = 1 << 44;
 
 /// The durable tables of a tree at one moment; their files stay as long as this lives.
 pub struct TableSet<D: Disk> {

@@ -1,16 +1,16 @@
 //! The durable side of a tree, swapped whole.
 
 use crate::cache::{BlockSource, CacheReader, SlotRef};
-use crate::compaction::choose::{Compaction, CompactionOptions, LAST_LEVEL, TableMeta, debt_bytes, pick_compaction};
-use crate::compaction::pace::LevelSizes;
+use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, debt_bytes, pick_compaction};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
-use crate::iter::KeyRange;
+use crate::key::{KeyRange, NEVER_MS, Record};
+use crate::limits::LAST_LEVEL;
 use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
 use crate::sst::index::Seek;
 use crate::sst::reader::{GetResult, Table, find_in};
-use crate::sst::{NEVER_MS, Record};
+use crate::throttle::LevelSizes;
 use crate::tree::run::{LiveTable, Run};
 use crate::tree::{Lookup, LookupKey};
 use std::collections::BTreeMap;

@@ -1,10 +1,10 @@
 //! Opening a log: what is durable is kept, an unfinished tail is cut, damage stops (FORMAT.md §1.5).
 
-mod find;
-mod image;
+mod analyze;
 pub mod inspect;
-mod survey;
-mod walk;
+mod list_segments;
+mod scan;
+mod segment_reader;
 
 use super::index::{BatchPosition, LogMetadata};
 use super::record::{DiskRecord, RecoveryPoint};
@@ -15,13 +15,13 @@ use super::writer::State;
 use super::{Recovered, RecoveredShard, RecoveryReport, WalOptions, reclaim};
 use crate::disk::{Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
-use find::{Analysis, ScannedSegment, analyze};
-use image::SegmentDir;
+use analyze::{Analysis, ScannedSegment, analyze};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
+use scan::Scanner;
+use segment_reader::SegmentDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use walk::Scanner;
 
 /// Numbers skipped at a recovery: more than can have been in flight and left no trace.
 const BATCH_NUMBER_GAP: u64 = 16;
@@ -208,7 +208,7 @@ async fn remove_segments<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item
 /// What whoever opens the log is given.
 fn build_recovered(
     metadata: &LogMetadata,
-    mut entries: BTreeMap<ShardId, Vec<walk::EntryWithBatch>>,
+    mut entries: BTreeMap<ShardId, Vec<scan::EntryWithBatch>>,
     report: RecoveryReport,
 ) -> Recovered {
     let shards = metadata.shards.iter().map(|(shard, log)| RecoveredShard {

@@ -1,5 +1,5 @@
+mod corruption;
 mod crash;
-mod damage;
 mod inspect;
 mod model;
 mod order;

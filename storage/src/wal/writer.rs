@@ -6,12 +6,12 @@
 //! later, fails; an answer that comes in after the failure is not trusted, since one failed sync may have eaten the error of
 //! another.
 
-use super::carry::PendingRewrites;
-use super::hub::{AppendHandle, AppendStatus, Waiters};
 use super::index::{BatchPosition, LogMetadata};
 use super::record::{CONFIG_BYTES_MAX, DiskRecord};
+use super::rewrite::PendingRewrites;
 use super::segment::batch::{BatchBuilder, BatchStream, FLAG_FIRST, FLAG_HEADER, PutResult};
 use super::segment::{self, HeaderEnd, Segment, SegmentFile};
+use super::waiters::{AppendHandle, AppendStatus, Waiters};
 use super::{Record, ShardState, WalOptions, WalStats, reclaim};
 use crate::disk::{Disk, DiskBuf};
 use crate::error::{DiskError, StorageError};

@@ -4,7 +4,7 @@ use crate::harness::{CachedLookup, get_cached, versioned};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
-use ringkv_storage::sst::NEVER_MS;
+use ringkv_storage::key::NEVER_MS;
 use ringkv_storage::tree::{FlushPoint, Lookup, LookupKey, Tree, Value};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 

@@ -1,7 +1,8 @@
 //! Errors, races and extremes while the engine runs.
 
-use crate::harness::{CachedLookup, get_cached};
-use crate::harness::{DIR, Replica, SHARD, check_gets, flush_point, scan_all, session_records, table_files};
+use crate::harness::{
+    CachedLookup, DIR, Replica, SHARD, check_gets, flush_point, get_cached, scan_all, session_records, table_files,
+};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::testing::Tasks;
 use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};

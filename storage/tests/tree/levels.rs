@@ -4,7 +4,7 @@ use crate::harness::{self, DIR, Replica, SHARD, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
 use ringkv_storage::manifest::{TreeRecord, read_trees};
-use ringkv_storage::sst::compress::Compression;
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::properties::Properties;
 use std::collections::BTreeMap;

@@ -1,16 +1,16 @@
 //! The engine by its public face: what goes in comes out, whatever happened in between.
 
 mod basic;
+mod corruption;
 mod crash;
-mod cuts;
 mod expiry;
 mod faults;
+mod flush_boundaries;
+mod format_v1;
 mod harness;
-mod interval;
 mod levels;
 mod model;
-mod older;
-mod real;
+mod real_disk;
 mod repair;
-mod rot;
+mod restrict_keys;
 mod snapshot;

@@ -1,7 +1,8 @@
 //! A tree found damaged, and a peer's tables in its place while the log stays.
 
-use crate::harness::{CachedLookup, get_cached};
-use crate::harness::{Map, Replica, SHARD, flush_point, open, options, scan_all, table_files};
+use crate::harness::{
+    CachedLookup, Map, Replica, SHARD, flush_point, get_cached, open, options, scan_all, table_files,
+};
 use crate::snapshot::{ids, transfer};
 use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use ringkv_storage::error::StorageError;

@@ -10,8 +10,8 @@
 
 mod edits;
 mod embedded;
+mod fixed_checksums;
 mod resp;
-mod sealed;
 mod sections;
 mod seeds;
 mod storage;
@@ -45,8 +45,8 @@ pub const TARGETS: [Target; 19] = [
     Target { name: "sections", run: sections::sections },
     Target { name: "compressed", run: sections::compressed },
     Target { name: "records", run: storage::records },
-    Target { name: "tables", run: sealed::tables },
-    Target { name: "manifest", run: sealed::manifest },
+    Target { name: "tables", run: fixed_checksums::tables },
+    Target { name: "manifest", run: fixed_checksums::manifest },
     Target { name: "embedded", run: embedded::embedded },
     Target { name: "resp", run: resp::resp },
 ];

@@ -5,12 +5,12 @@ use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
     let Some(root) = env::args_os().nth(1).map(PathBuf::from) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: decoders FOLDER"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: ringkv-fuzz FOLDER"));
     };
-    for target in decoders::TARGETS {
+    for target in ringkv_fuzz::TARGETS {
         let dir = root.join(target.name);
         fs::create_dir_all(&dir)?;
-        for (number, seed) in decoders::seeds(target.name).into_iter().enumerate() {
+        for (number, seed) in ringkv_fuzz::seeds(target.name).into_iter().enumerate() {
             fs::write(dir.join(format!("seed-{number}")), seed)?;
         }
     }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use ringkv_storage::sst::TableId;
+use ringkv_storage::sst::block::compression::{Compression, Compressor};
 use ringkv_storage::sst::block::{Block, TRAILER_BYTES};
-use ringkv_storage::sst::compress::{Compression, Compressor};
 use ringkv_storage::sst::filter::Filter;
 use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::index::Index;

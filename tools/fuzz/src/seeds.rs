@@ -3,12 +3,13 @@
 use crate::edits::{encode_edit, sample_edits};
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
+use ringkv_storage::key::{NEVER_MS, Record};
+use ringkv_storage::sst::TableId;
 use ringkv_storage::sst::block::BlockBuilder;
-use ringkv_storage::sst::compress::{Compression, Compressor};
+use ringkv_storage::sst::block::compression::{Compression, Compressor};
 use ringkv_storage::sst::filter::FilterBuilder;
 use ringkv_storage::sst::index::IndexBuilder;
 use ringkv_storage::sst::properties::Properties;
-use ringkv_storage::sst::{NEVER_MS, Record, TableId};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
@@ -21,8 +22,7 @@ use ringkv_wire::msg::config::{Configuration, Replica};
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
-use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::hash::key_hash;
+use ringkv_wire::ring::hash::{Routing, key_hash};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
 use ringkv_wire::status::Status;
 

@@ -79,18 +79,18 @@ fn parse_dictionary(text: &str) -> Vec<Vec<u8>> {
 
 #[test]
 fn every_target_has_seeds() {
-    for target in decoders::TARGETS {
-        let seeds = decoders::seeds(target.name);
+    for target in ringkv_fuzz::TARGETS {
+        let seeds = ringkv_fuzz::seeds(target.name);
         assert!(!seeds.is_empty(), "{}", target.name);
-        seeds.iter().for_each(|seed| decoders::run(target.name, seed));
+        seeds.iter().for_each(|seed| ringkv_fuzz::run(target.name, seed));
     }
 }
 
 #[test]
 fn mutated_seeds_pass() {
-    for target in decoders::TARGETS {
+    for target in ringkv_fuzz::TARGETS {
         let mut rng = TestRng(1);
-        for seed in decoders::seeds(target.name) {
+        for seed in ringkv_fuzz::seeds(target.name) {
             for _ in 0..MUTATIONS {
                 (target.run)(&rng.mutate(&seed));
             }
@@ -104,10 +104,10 @@ fn dictionary_inputs_pass() {
     let deadline = Instant::now() + Duration::from_secs(seconds.unwrap_or_default());
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut generated = 0;
-    for target in decoders::TARGETS {
+    for target in ringkv_fuzz::TARGETS {
         let Ok(text) = fs::read_to_string(dir.join(target.name).with_extension("dict")) else { continue };
         let (words, seeds, mut rng) =
-            (parse_dictionary(&text), decoders::seeds(target.name), TestRng(seconds.unwrap_or(1)));
+            (parse_dictionary(&text), ringkv_fuzz::seeds(target.name), TestRng(seconds.unwrap_or(1)));
         assert!(words.len() > 10, "{} words in the dictionary of {}", words.len(), target.name);
         let should_continue =
             |done: u64| if seconds.is_some() { Instant::now() < deadline } else { done < DICTIONARY_INPUTS };
@@ -127,10 +127,10 @@ fn dictionary_inputs_pass() {
 fn corpus_inputs_pass() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     let mut replayed = 0;
-    for target in decoders::TARGETS {
+    for target in ringkv_fuzz::TARGETS {
         let Ok(inputs) = fs::read_dir(corpus.join(target.name)) else { continue };
         for input in inputs {
-            decoders::run(target.name, &fs::read(input.unwrap().path()).unwrap());
+            ringkv_fuzz::run(target.name, &fs::read(input.unwrap().path()).unwrap());
             replayed += 1;
         }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lincheck::{Kind, Op, Outcome};
 use serde::{Deserialize, Serialize};
 
-use crate::store::{Failure, ReadResult};
+use crate::target::{Failure, ReadResult};
 
 /// Collects operations.
 #[derive(Debug)]
@@ -190,7 +190,7 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::VersionedValue;
+    use crate::target::VersionedValue;
     use std::time::Duration;
 
     #[test]

@@ -12,40 +12,27 @@
 //! The loop is light, since it shares a machine with what it measures. Work is split over lanes, one thread each, that share
 //! nothing while a phase runs; per call a lane locks nothing and allocates nothing beyond what the client's own calls take.
 
-mod beside;
-mod choose;
-pub mod compare;
-mod conditions;
-mod conduct;
-mod crew;
-pub mod hgrm;
 mod history;
-mod keys;
-mod knee;
-mod lane;
-mod latency;
-mod report;
-mod stalls;
-mod store;
-pub mod svg;
-mod tally;
-mod values;
+mod measure;
+pub mod report;
+mod runner;
+mod target;
 mod workload;
 
-pub use beside::{NoiseMonitor, NoiseReport};
-pub use choose::{Distribution, InsertStride, KeyChooser};
-pub use conditions::Environment;
-pub use crew::{Bench, ThreadConfig};
 pub use history::{HistorySummary, Recorder};
-pub use keys::Key;
-pub use latency::{Latencies, Percentiles};
+pub use measure::counters::{Counters, Errors};
+pub use measure::hiccups::{NoiseMonitor, NoiseReport};
+pub use measure::latency::{Latencies, Percentiles};
+pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
-pub use store::{
+pub use runner::threads::{Bench, ThreadConfig};
+pub use target::{
     Connector, Failure, NullConnector, NullTarget, ReadResult, Redis, RedisConnector, Target, VersionedValue,
 };
 #[cfg(feature = "etcd")]
-pub use store::{Etcd, EtcdSource};
-pub use tally::{Counters, Errors};
+pub use target::{Etcd, EtcdSource};
+pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
+pub use workload::keys::Key;
 pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};
 
 use std::fmt;
@@ -54,7 +41,7 @@ use std::path::PathBuf;
 use indicatif::ProgressBar;
 use tokio::task::LocalSet;
 
-use lane::Worker;
+use runner::worker::Worker;
 
 /// Told of each second of a stretch: its name, its rate in an open loop, and its figures.
 pub type SecondCallback = Box<dyn Fn(&str, Option<f64>, &SecondReport)>;

@@ -52,7 +52,7 @@ fn measure(args: &Args) -> anyhow::Result<u64> {
     let old = args.compare.as_deref().map(output::read).transpose()?;
     if let (Some((old_name, old)), Some(with)) = (&old, &args.with) {
         let (new_name, new) = output::read(with)?;
-        output::print(&kvbench::compare::compare((old_name, old), (&new_name, &new)).to_string())?;
+        output::print(&kvbench::report::compare::compare((old_name, old), (&new_name, &new)).to_string())?;
         return Ok(0);
     }
     let (workload, thread_config) = (args.workload()?, args.thread_config()?);

@@ -6,7 +6,8 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use kvbench::{Recorder, Report, compare, hgrm, svg};
+use kvbench::report::{compare, hgrm, svg};
+use kvbench::{Recorder, Report};
 
 use crate::args::Args;
 

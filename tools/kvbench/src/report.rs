@@ -1,19 +1,24 @@
 //! What a run tells: JSON for machines, a table for people.
 
+pub mod compare;
+pub(crate) mod environment;
+pub mod hgrm;
+pub mod svg;
+
 use std::fmt;
 
 use comfy_table::{CellAlignment, Table, TableStyle};
 use ringkv::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
-use crate::beside::NoiseReport;
-use crate::choose::Distribution;
-use crate::conditions::Environment;
-use crate::conduct::IntervalResult;
 use crate::history::HistorySummary;
-use crate::latency::{Latencies, Percentiles};
-use crate::tally::{Counters, Errors};
+use crate::measure::counters::{Counters, Errors};
+use crate::measure::hiccups::NoiseReport;
+use crate::measure::latency::{Latencies, Percentiles};
+use crate::report::environment::Environment;
+use crate::runner::IntervalResult;
 use crate::workload::PhaseKind;
+use crate::workload::distribution::Distribution;
 
 /// A whole run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,9 +1,13 @@
 //! What a run does.
 
+pub(crate) mod distribution;
+pub(crate) mod keys;
+pub(crate) mod values;
+
 use std::time::Duration;
 
-use crate::choose::Distribution;
-use crate::keys::PREFIX_BYTES_MAX;
+use crate::workload::distribution::Distribution;
+use crate::workload::keys::PREFIX_BYTES_MAX;
 
 /// The work of one run.
 #[derive(Debug, Clone, PartialEq)]
@@ -65,7 +69,7 @@ pub enum LoadMode {
     RateRamp(RateRamp),
 }
 
-/// How far rates rise, see [`crate::knee`].
+/// How far rates rise, see [`crate::runner::knee`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RateRamp {
     /// The first rate, keys a second.

@@ -4,9 +4,9 @@ mod cluster;
 mod input;
 mod kills;
 mod prober;
-mod story;
+mod progress;
+mod steps;
 mod summary;
-mod tale;
 mod writers;
 
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use cluster::{Cluster, ClusterConfig};
 use input::Input;
-use story::Progress;
+use progress::Progress;
 
 /// What the demo shows.
 #[derive(Debug, Clone, Args)]
@@ -95,7 +95,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         return kills::run(cluster, kills, &args, progress).await;
     }
     let result = tokio::select! {
-        result = tale::run_steps(&mut cluster, &input, &args, &progress) => result,
+        result = steps::run_steps(&mut cluster, &input, &args, &progress) => result,
         // Nodes that are to be kept would live on, and nobody was told where.
         _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
     };

@@ -1,9 +1,9 @@
 //! `kvctl`: administration, demonstration and inspection of ringkv.
 
-mod calls;
 mod demo;
+mod kv;
+mod offline;
 mod status;
-mod store;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -61,13 +61,13 @@ enum Command {
     },
     /// Looks into the log of a store whose node is not running.
     #[command(subcommand)]
-    Wal(store::wal::WalCommand),
+    Wal(offline::wal::WalCommand),
     /// Looks into tables.
     #[command(subcommand)]
-    Sst(store::sst::SstCommand),
+    Sst(offline::sst::SstCommand),
     /// Tells what a damaged store of a lone replica would lose, and rewrites its trees from what is readable when told
     /// to.
-    Repair(store::repair::RepairArgs),
+    Repair(offline::repair::RepairArgs),
 }
 
 /// Which cluster.
@@ -107,13 +107,13 @@ fn main() -> ExitCode {
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Demo(args) => demo::run(args).await,
-        Command::Get { cluster, key } => calls::get(&cluster, key).await,
-        Command::Put { cluster, key, value } => calls::put(&cluster, key, value).await,
-        Command::Del { cluster, key } => calls::delete(&cluster, key).await,
+        Command::Get { cluster, key } => kv::get(&cluster, key).await,
+        Command::Put { cluster, key, value } => kv::put(&cluster, key, value).await,
+        Command::Del { cluster, key } => kv::delete(&cluster, key).await,
         Command::Status { cluster, json, what } => status::show(&cluster, json, &what).await,
-        Command::Wal(command) => store::wal::run(command).await,
-        Command::Sst(command) => store::sst::run(command).await,
-        Command::Repair(args) => store::repair::run(args).await,
+        Command::Wal(command) => offline::wal::run(command).await,
+        Command::Sst(command) => offline::sst::run(command).await,
+        Command::Repair(args) => offline::repair::run(args).await,
     }
 }
 

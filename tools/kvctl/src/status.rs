@@ -10,7 +10,7 @@ use ringkv_wire::ring::topology::NodeInfo;
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterArgs;
-use crate::calls::connect;
+use crate::kv::connect;
 
 /// A store's own word, as its status JSON has it. Fields that are not named here are kept.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

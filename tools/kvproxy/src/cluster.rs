@@ -1,7 +1,7 @@
 //! A ringkv cluster behind the proxy: what comes in one piece of a pipeline travels as one batch.
 
+mod batch;
 mod op;
-mod wave;
 
 use crate::budget::{BUDGET_EXCEEDED_REPLY, MemoryBudget, Reservation};
 use crate::metrics::Metrics;
@@ -70,7 +70,7 @@ impl Pipeline {
         let (mut slots, mut ops) = (slots.into_iter(), &ops[..]);
         let mut out = Vec::new();
         while !ops.is_empty() {
-            let (batch, count) = wave::next(ops);
+            let (batch, count) = batch::next(ops);
             let results = batch.run(&self.cluster.client, self.cluster.max_reply_bytes).await;
             let (batch_ops, rest) = ops.split_at(count);
             for (op, slot) in batch_ops.iter().zip(slots.by_ref()) {

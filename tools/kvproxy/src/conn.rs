@@ -1,8 +1,8 @@
 //! One client: commands in, answers out, and what it may cost.
 
 use crate::budget::BUDGET_EXCEEDED_REPLY;
-use crate::door::Shared;
 use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, READ_BYTES};
+use crate::listener::Shared;
 use crate::local::ConnState;
 use crate::outbox::Outbox;
 use crate::resp::requests::RequestDecoder;

@@ -7,8 +7,8 @@
 pub mod budget;
 pub mod cluster;
 pub mod conn;
-pub mod door;
 pub mod limits;
+pub mod listener;
 pub mod local;
 pub mod metrics;
 pub mod outbox;

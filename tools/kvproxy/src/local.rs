@@ -1,6 +1,6 @@
 //! Commands that the proxy answers by itself: about the connection, and about the proxy.
 
-use crate::door::Shared;
+use crate::listener::Shared;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use crate::ring::{printable, wrong_arguments};

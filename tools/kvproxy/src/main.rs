@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::{Args, Parser, Subcommand};
 use kvproxy::cluster::Cluster;
-use kvproxy::door::{self, Backend, Shared};
 use kvproxy::limits::Limits;
+use kvproxy::listener::{self, Backend, Shared};
 use kvproxy::metrics::Metrics;
 use kvproxy::ring::servers::Server;
 use kvproxy::ring::{Router, show};
@@ -171,7 +171,7 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
     }
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("listening on {}", args.listen))?;
     print_line(format_args!("listening on {}", listener.local_addr()?));
-    door::serve(listener, Shared::new(backend, limits, metrics), stop).await;
+    listener::serve(listener, Shared::new(backend, limits, metrics), stop).await;
     Ok(())
 }
 

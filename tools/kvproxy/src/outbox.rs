@@ -3,7 +3,7 @@
 use crate::budget::MemoryBudget;
 use crate::metrics::Metrics;
 use crate::resp::replies::Reply;
-use crate::ring::gather::Gather;
+use crate::ring::fan_out::Gather;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -210,7 +210,7 @@ impl Drop for Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::gather::Combine;
+    use crate::ring::fan_out::Combine;
 
     fn outbox(max_bytes: usize, total: usize) -> (Rc<Outbox>, Rc<MemoryBudget>) {
         let budget = MemoryBudget::new(total);

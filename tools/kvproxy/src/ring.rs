@@ -1,18 +1,19 @@
 //! The ring over independent Redis servers: each key to the first server clockwise that is up.
 
-pub mod gather;
+pub mod fan_out;
 pub mod health;
+pub mod key_specs;
 pub mod link;
 pub mod servers;
 pub mod show;
-pub mod table;
 
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
-use gather::{Combine, Gather};
+use fan_out::{Combine, Gather};
 use health::{Health, Probe, ProbeResult};
+use key_specs::{Routing, Split};
 use link::Link;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -21,7 +22,6 @@ use servers::{Server, ServersError};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-use table::{Routing, Split};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -124,7 +124,7 @@ impl Router {
 
     /// Takes a command: its answer, or the refusal, goes to `outbox`.
     pub fn dispatch(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) {
-        let result = match table::routing(command.name()) {
+        let result = match key_specs::routing(command.name()) {
             Some(Routing::Split(split)) => self.route_split(split, command, version, outbox),
             Some(Routing::Unsupported(reason)) => {
                 Err(format!("ERR {} is not possible through this proxy: {reason}", printable(command.name())))

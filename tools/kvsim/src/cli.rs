@@ -6,7 +6,7 @@ pub mod run;
 pub mod shrink;
 
 use clap::Args;
-use kvsim::ordinals::IdSet;
+use kvsim::faults::id_set::IdSet;
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::{self, Outcome};
 

@@ -4,17 +4,19 @@
 
 mod clock;
 mod disk;
+pub mod id_set;
+pub mod kind;
 mod net;
 mod node;
 mod silent;
 
-use crate::clients::Clients;
-use crate::cluster::{Cluster, Node};
-use crate::dice::{SimRng, Stream};
-use crate::events::Event;
-use crate::exec::TaskGroup;
-use crate::net::Machine;
 use crate::plan::FaultKind;
+use crate::report::events::Event;
+use crate::workload::processes::Clients;
+use crate::world::cluster::{Cluster, Node};
+use crate::world::executor::TaskGroup;
+use crate::world::net::Machine;
+use crate::world::rng::{SimRng, Stream};
 use std::cell::RefCell;
 use std::rc::Rc;
 

@@ -5,25 +5,11 @@
 //! shard and term, one history of applied entries per shard; at the end the cluster must become live, every history
 //! linearizable, nothing acknowledged lost, all replicas equal.
 
-pub mod audit;
-pub mod client;
-pub mod clients;
-pub mod clock;
-pub mod cluster;
-pub mod dice;
-pub mod events;
-pub mod exec;
+pub mod checker;
 pub mod faults;
-pub mod history;
-pub mod host;
-pub mod kind;
-pub mod load;
-pub mod marks;
-pub mod net;
-pub mod ordinals;
 pub mod plan;
 pub mod report;
-pub mod rover;
 pub mod shrink;
 pub mod sim;
-pub mod watch;
+pub mod workload;
+pub mod world;

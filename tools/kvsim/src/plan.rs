@@ -2,11 +2,11 @@
 //!
 //! Not every run meets every fault (Groce and others, "Swarm testing", 2012): a fault that dominates would hide the others.
 
-use crate::dice::{SimRng, Stream};
-pub use crate::kind::FaultKind;
-use crate::load::Workload;
-use crate::net::LinkQuality;
-use crate::ordinals::IdSet;
+use crate::faults::id_set::IdSet;
+pub use crate::faults::kind::FaultKind;
+use crate::workload::Workload;
+use crate::world::net::LinkQuality;
+use crate::world::rng::{SimRng, Stream};
 use clap::ValueEnum;
 use ringkv_shard::config::StoreLimits;
 

@@ -1,10 +1,13 @@
 //! What is said of a run: a line, a failure with its last events, JSON.
 
-use crate::cluster::{Cluster, KEYSPACE};
-use crate::events::{format_seconds, mentioned_nodes};
-use crate::marks::{self, Totals};
+pub mod coverage;
+pub mod events;
+
 use crate::plan::Options;
+use crate::report::coverage::Totals;
+use crate::report::events::{format_seconds, mentioned_nodes};
 use crate::sim::Outcome;
+use crate::world::cluster::{Cluster, KEYSPACE};
 use lincheck::Op;
 use ringkv_wire::ids::ShardId;
 use serde_json::{Value, json};
@@ -148,8 +151,8 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
         "wrong": outcome.violations,
         "events": outcome.events,
         "command": command_line("run", seed, options),
-        "counted": marks::is_eligible(outcome),
-        "marks": marks::probe_hits(outcome),
+        "counted": coverage::is_eligible(outcome),
+        "marks": coverage::probe_hits(outcome),
         "faults": faults,
         "operations": { "asked": outcome.operations.0, "acknowledged": outcome.operations.1 },
         "virtual_s": outcome.virtual_ns as f64 / 1e9,

@@ -4,7 +4,7 @@
 //! delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002): halves first, then
 //! smaller parts. Each variant runs once: a second run would be the same.
 
-use crate::ordinals::IdSet;
+use crate::faults::id_set::IdSet;
 use crate::plan::{FaultKind, Options};
 use crate::sim::Outcome;
 use std::collections::BTreeSet;

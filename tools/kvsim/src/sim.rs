@@ -1,16 +1,16 @@
 //! One run: a cluster under load and faults, then quiet, then judgement.
 
-use crate::audit::lost_writes;
-use crate::client::LONG_ATTEMPT_TIMEOUT_MS;
-use crate::clients::Clients;
-use crate::cluster::{Cluster, StoreRunner, production_runner};
-use crate::exec::{Executor, TaskGroup};
+use crate::checker::lost_writes::lost_writes;
 use crate::faults::{FaultInjector, InjectedFault};
-use crate::history::History;
-use crate::load::Caller;
 use crate::plan::{Options, Plan};
 use crate::report;
-use crate::rover::{StaleReadProbe, key_per_shard};
+use crate::workload::Caller;
+use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::workload::history::History;
+use crate::workload::processes::Clients;
+use crate::workload::stale_read_probe::{StaleReadProbe, key_per_shard};
+use crate::world::cluster::{Cluster, StoreRunner, production_runner};
+use crate::world::executor::{Executor, TaskGroup};
 use lincheck::Op;
 use ringkv_core::raft::Role;
 use ringkv_session::ReadLevel;

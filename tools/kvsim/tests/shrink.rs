@@ -1,10 +1,10 @@
 //! A failure that was planted is made smaller, down to the one fault that brings it out.
 
-use kvsim::cluster::{StoreRunner, production_runner};
 use kvsim::plan::{FaultKind, Options, Plan};
 use kvsim::report;
 use kvsim::shrink::{shrink, violated_property};
 use kvsim::sim::run_with;
+use kvsim::world::cluster::{StoreRunner, production_runner};
 use ringkv_shard::config::StoreError;
 use std::rc::Rc;
 

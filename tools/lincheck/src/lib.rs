@@ -35,10 +35,10 @@
 mod check;
 mod explain;
 mod history;
+mod mutate;
 mod search;
-mod spoil;
 mod versions;
 
 pub use check::{Finding, Report, check, check_with};
 pub use history::{HistoryError, Kind, Op, Outcome, read, write};
-pub use spoil::Mutation;
+pub use mutate::Mutation;

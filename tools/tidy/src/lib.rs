@@ -5,15 +5,15 @@
 //! `cargo test -p tidy` judges the tree; `cargo run -p tidy` prints the figures too. Each rule has a canary beside it: a
 //! known-bad snippet that it must catch.
 
-mod figures;
 mod functions;
 mod mask;
+mod metrics;
 mod modules;
 mod paths;
 mod rules;
 mod tree;
 
-pub use figures::Metrics;
+pub use metrics::Metrics;
 pub use tree::{File, Tree};
 
 use std::fmt;

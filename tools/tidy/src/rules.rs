@@ -3,7 +3,7 @@
 mod dead;
 mod documents;
 mod imports;
-mod places;
+mod local_paths;
 mod size;
 mod words;
 
@@ -11,4 +11,4 @@ use crate::{Finding, Tree};
 
 /// Every rule, in the order in which they are told.
 pub const ALL: [fn(&Tree) -> Vec<Finding>; 6] =
-    [size::check, words::check, imports::check, dead::check, documents::check, places::check];
+    [size::check, words::check, imports::check, dead::check, documents::check, local_paths::check];

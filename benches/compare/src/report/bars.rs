@@ -2,10 +2,10 @@
 
 use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
+use crate::engine::Engine;
 use crate::error::Error;
-use crate::figures::{METRICS, Metric, Spread};
-use crate::peer::Engine;
-use crate::row::Workload;
+use crate::metrics::{METRICS, Metric, Spread};
+use crate::workload::Workload;
 use std::path::Path;
 use svg::Document;
 use svg::node::element::{Group, Line, Rectangle, Style, Text};
@@ -133,7 +133,7 @@ fn line(from: (f64, f64), to: (f64, f64)) -> Line {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::tests::sample_metrics;
+    use crate::metrics::tests::sample_metrics;
 
     #[test]
     fn only_metrics_with_data_get_a_chart() {

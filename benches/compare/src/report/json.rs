@@ -1,8 +1,8 @@
 //! One line of JSON a turn: its figures, its run, and on what it was measured.
 
 use crate::error::Error;
-use crate::figures::TrialMetrics;
-use crate::turn::Trial;
+use crate::metrics::TrialMetrics;
+use crate::trial::Trial;
 use serde_json::{Map, Value, json};
 use std::fs::{self, File};
 use std::io::Write;

@@ -2,9 +2,9 @@
 
 use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
-use crate::figures::Spread;
-use crate::peer::Engine;
-use crate::row::Workload;
+use crate::engine::Engine;
+use crate::metrics::Spread;
+use crate::workload::Workload;
 use comfy_table::{CellAlignment, Table, TableStyle};
 
 /// All rows.
@@ -53,7 +53,7 @@ fn format_spread(spread: Spread) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::tests::sample_metrics;
+    use crate::metrics::tests::sample_metrics;
 
     fn report() -> Report {
         let mut report = Report::default();

@@ -2,10 +2,10 @@
 
 use super::Session;
 use super::requests::{Request, RequestKind};
+use crate::call::queued_key::{QueuedKey, ShardBatch};
 use crate::call::{Completion, WriteAck};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
-use crate::item::{QueuedKey, ShardBatch};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Kind, Message};

@@ -2,12 +2,12 @@
 
 use super::{Session, check_key};
 use crate::call::CallId;
-use crate::calls::PendingWrite;
+use crate::call::queued_key::{QueuedKey, ShardBatch};
+use crate::call::table::PendingWrite;
+use crate::coalesce::Coalescer;
 use crate::conns::{Conn, ConnKey, ConnState, ReadBatch};
 use crate::error::{Cause, Error};
-use crate::gather::Coalescer;
-use crate::item::{QueuedKey, ShardBatch};
-use crate::tokens::{LogClock, Sequences};
+use crate::sequence::{LogClock, Sequences};
 use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};

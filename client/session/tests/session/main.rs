@@ -1,10 +1,10 @@
 //! The session, driven from outside: step by step, and through chaos.
 
 mod chaos;
-mod gather;
+mod coalesce;
 mod memory;
 mod outcomes;
+mod pool;
 mod seeds;
-mod spread;
 mod steps;
 mod world;

@@ -7,7 +7,7 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// Least election timeout; the greatest is twice this. Also: no vote within this time of hearing a leader, nor of the start.
-/// The lease ([`super::rounds::LEASE_NS`]) is shorter by what clocks may drift.
+/// The lease ([`super::read_index::LEASE_NS`]) is shorter by what clocks may drift.
 pub(super) const ELECTION_TIMEOUT_NS: u64 = 150 * MS;
 /// Elections are never scaled beyond this base timeout.
 const ELECTION_TIMEOUT_NS_MAX: u64 = 1_000 * MS;

@@ -1,6 +1,6 @@
 //! Leading: proposing, feeding followers, counting what they hold (Raft §5.3, §5.4.2).
 
-use super::peer::{APPEND_BYTES_MAX, Progress};
+use super::progress::{APPEND_BYTES_MAX, Progress};
 use super::{MS, ProgressState, Raft, Role, quorum};
 use crate::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use crate::config::{ConfigError, Cores, parse};
 use ringkv_shard::config::StoreLimits;
-use ringkv_storage::sst::compress::Compression;
+use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};

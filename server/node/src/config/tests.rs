@@ -79,7 +79,7 @@ fn flags_override_config_file() {
     assert_eq!((config.cores, config.pin, config.host), (Some(Cores::Count(4)), Pin::None, HostChoice::Epoll));
     assert_eq!(config.members[1].stores[1].port(), 9002);
     assert_eq!(config.store_limits.cache_bytes, 8 << 20);
-    assert_eq!(config.store_limits.compression, ringkv_storage::sst::compress::Compression::Zstd);
+    assert_eq!(config.store_limits.compression, ringkv_storage::sst::block::compression::Compression::Zstd);
     assert_eq!(config.keyspaces[0].routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
     let config = load(&format!("--config {}", path.display())).unwrap();
     assert_eq!(config.cores, Some(Cores::Cpus(vec![0, 2, 3])));

@@ -4,27 +4,27 @@
 //! thread and is shared by `Rc`; no borrow of a cell is held across an await or across a call into a store. The only place
 //! that names glommio.
 
-mod alarm;
-mod bell;
 mod conn;
 mod dial;
-mod door;
+mod eventfd;
+mod listener;
+mod reactor;
+mod remote_waker;
 mod socket;
-mod turn;
 
-use crate::host::core::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
-use crate::host::glommio::bell::RemoteWaker;
+use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
 use crate::host::glommio::conn::Conn;
-use crate::host::glommio::door::Listener;
+use crate::host::glommio::listener::Listener;
+use crate::host::glommio::reactor::Reactor;
+use crate::host::glommio::remote_waker::RemoteWaker;
 use crate::host::glommio::socket::SharedFd;
-use crate::host::glommio::turn::Reactor;
 use bytes::Bytes;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
+use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
-use ringkv_storage::disk::uring::ring::{Uring, UringError, UringOptions};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
@@ -106,7 +106,7 @@ pub fn start<T: StoreFactory>(
     let name = format!("core-{}", core.number);
     let thread = std::thread::Builder::new().name(name).spawn(move || {
         if let Some(cpu) = core.cpu {
-            crate::pin::pin_current_thread(cpu);
+            crate::sys::affinity::pin_current_thread(cpu);
         }
         match build_executor(&core) {
             Ok((executor, shared)) => {
@@ -163,9 +163,9 @@ async fn run_core<T: StoreFactory>(
         hosts.push((store, host));
     }
     let all_hosts = hosts.clone();
-    let driver = glommio::spawn_local(turn::drive(reactor.clone()));
+    let driver = glommio::spawn_local(reactor::drive(reactor.clone()));
     let running = async {
-        reactor.remote_waker.run(&reactor.uring, core::run(hosts, factory, config.mailbox, exit_tx)).await;
+        reactor.remote_waker.run(&reactor.uring, core_thread::run(hosts, factory, config.mailbox, exit_tx)).await;
         reactor.stop();
         std::future::pending::<()>().await;
     };
@@ -343,7 +343,7 @@ impl Host for GlommioHost {
     }
 
     fn now(&self) -> Now {
-        crate::clock::now()
+        crate::sys::clock::now()
     }
 
     fn random(&self) -> u64 {

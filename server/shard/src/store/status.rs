@@ -5,7 +5,7 @@ use crate::config::{ShardView, StoreQueues, StoreView};
 use crate::counters::{self, CounterMap};
 use crate::digest::{self, DigestFuture, DigestMeta};
 use crate::host::Host;
-use crate::replica::{INTERNAL_KEYSPACE, ReplyTo};
+use crate::store::consensus::replica::{INTERNAL_KEYSPACE, ReplyTo};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::status::Status;

@@ -1,10 +1,10 @@
 //! Threads for what waits, shared by all databases of the process: started when there is more work than idle threads, ended when
 //! there was none for a while.
 //!
-//! Only reads are made here side by side. Of each database one write and one sync at a time are here: see [`super::lane`]. So reads find
+//! Only reads are made here side by side. Of each database one write and one sync at a time are here: see [`super::serial_queue`]. So reads find
 //! a thread however many writes wait.
 
-use crate::disk::helper::{OneshotReceiver, oneshot};
+use crate::disk::blocking_thread::{OneshotReceiver, oneshot};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};

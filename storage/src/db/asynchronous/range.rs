@@ -2,7 +2,7 @@
 
 use crate::db::asynchronous::{pool, pool_result};
 use crate::db::{Error, Range};
-use crate::disk::helper::OneshotReceiver;
+use crate::disk::blocking_thread::OneshotReceiver;
 use bytes::Bytes;
 use futures_core::Stream;
 use std::collections::VecDeque;

@@ -1,11 +1,11 @@
 //! What only somebody inside can bring about.
 
-use crate::db::log::{Segment, SyncPages};
+use crate::db::journal::{Segment, SyncPages};
 use crate::db::tests::stall;
 use crate::db::tree::NewValue;
 use crate::db::{AsyncDb, AsyncTree, Db, Error};
 use crate::error::StorageError;
-use crate::sst::{NEVER_MS, Value};
+use crate::key::{NEVER_MS, Value};
 use futures_util::future::{join_all, select_all};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -212,7 +212,7 @@ fn synced_writes_share_syncs_and_return_only_when_durable() {
             let core = db.0.core();
             let newest = core.super_version.load().get(&core.cache, lookup_key(tree, &n.to_be_bytes()), u64::MAX);
             let version = newest.expect("read").expect("written").version;
-            assert!(core.journal.is_synced(crate::db::log::Position(version)).expect("sound"), "it was not synced");
+            assert!(core.journal.is_synced(crate::db::journal::Position(version)).expect("sound"), "it was not synced");
         }
     };
     block_on(join_all((0..200).map(put)));

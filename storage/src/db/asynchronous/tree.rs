@@ -2,10 +2,10 @@
 
 use crate::db::asynchronous::{AsyncRange, find, finish_write, pool, pool_result, read_from_disk};
 use crate::db::state::Precondition;
+use crate::db::super_version::CachedLookup;
 use crate::db::tree::{NewValue, cas_update, check_key, counter_sum, expiry_ms};
-use crate::db::view::CachedLookup;
 use crate::db::{Batch, Db, Durability, Error, Tree};
-use crate::sst::{NEVER_MS, Value};
+use crate::key::{NEVER_MS, Value};
 use crate::tree::LookupKey;
 use arc_swap::Guard;
 use bytes::Bytes;

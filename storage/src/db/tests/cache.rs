@@ -2,7 +2,7 @@
 
 use crate::cache::tests::tables_do_not_share_blocks;
 use crate::db::Db;
-use crate::db::cache::ShardedCache;
+use crate::db::sharded_cache::ShardedCache;
 use std::collections::BTreeSet;
 
 #[test]

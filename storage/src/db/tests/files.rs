@@ -1,8 +1,8 @@
 //! Files of tables that nobody needs any more.
 
 use crate::db::Db;
-use crate::db::driver::sleep;
-use crate::sst::compress::Compression;
+use crate::db::background::sleep;
+use crate::sst::block::compression::Compression;
 use std::time::Duration;
 
 /// Who closes a file last that has no name any more frees its blocks, and waits for that: no reader is to, nor the driver.

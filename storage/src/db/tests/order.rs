@@ -1,13 +1,13 @@
 //! Who sees what, and which of two writes counts.
 
 use super::stall;
-use crate::db::driver::sleep;
-use crate::db::log::Op;
+use crate::db::background::sleep;
+use crate::db::journal::Op;
+use crate::db::super_version::SuperVersion;
 use crate::db::tree::NewValue;
-use crate::db::view::SuperVersion;
 use crate::db::{Db, Durability, Replay};
-use crate::memtable::shared::{ConcurrentMemtable, MemtableMemory};
-use crate::sst::{NEVER_MS, Value};
+use crate::key::{NEVER_MS, Value};
+use crate::memtable::concurrent::{ConcurrentMemtable, MemtableMemory};
 use crate::tree::LookupKey;
 use ringkv_wire::ids::KeyspaceId;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,11 +1,11 @@
 //! Trees that are removed while something else happens, or ends.
 
-use super::log::{count, kill_image, open, open_with_sync, power_loss_image, put};
+use super::journal::{count, kill_image, open, open_with_sync, power_loss_image, put};
 use super::stall;
 use crate::db::asynchronous::tests::block_on;
-use crate::db::driver::{Job, job_result};
-use crate::db::log::Segment;
-use crate::db::log::tests::power::{DurableFiles, recording_sync};
+use crate::db::background::{Job, job_result};
+use crate::db::journal::Segment;
+use crate::db::journal::tests::power::{DurableFiles, recording_sync};
 use crate::db::{Db, Error, Tree};
 use crate::error::StorageError;
 use ringkv_wire::ids::KeyspaceId;

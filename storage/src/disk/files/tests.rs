@@ -1,6 +1,6 @@
 use super::*;
 use crate::disk::DiskBuf;
-use crate::disk::section::Section;
+use crate::disk::mapped::Section;
 
 fn root() -> (tempfile::TempDir, Root) {
     let dir = tempfile::tempdir().unwrap();

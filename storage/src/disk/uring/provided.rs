@@ -1,6 +1,6 @@
 //! Buffers that the kernel picks from when data arrives, so that a waiting receive holds no memory of its own.
 
-use crate::disk::uring::ring::{Completion, Uring};
+use crate::disk::uring::driver::{Completion, Uring};
 use bytes::Bytes;
 use io_uring::cqueue;
 use io_uring::types::BufRingEntry;
@@ -100,7 +100,7 @@ impl ProvidedBuffers {
 mod tests {
     use super::*;
     use crate::disk::fault::testing::skipped;
-    use crate::disk::uring::ring::{OpOwner, UringOptions};
+    use crate::disk::uring::driver::{OpOwner, UringOptions};
     use io_uring::squeue::Flags;
     use io_uring::{opcode, types};
     use std::cell::RefCell;

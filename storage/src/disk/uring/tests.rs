@@ -1,8 +1,8 @@
 use super::*;
 use crate::disk::conformance;
 use crate::disk::fault::testing::skipped;
-use crate::disk::plain::PosixDisk;
-use ring::UringOptions;
+use crate::disk::posix::PosixDisk;
+use driver::UringOptions;
 use std::pin::pin;
 use std::task::{Context, Waker};
 

@@ -3,8 +3,8 @@
 pub use crate::wal::index::BatchPosition;
 pub use crate::wal::record::{DiskRecord, RecoveryPoint};
 
-use super::find::analyze;
-use super::image::SegmentDir;
+use super::analyze::analyze;
+use super::segment_reader::SegmentDir;
 use crate::disk::{Disk, OpenMode};
 use crate::error::StorageError;
 use crate::wal::Recovered;

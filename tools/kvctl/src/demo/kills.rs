@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::cluster::Cluster;
 use super::prober::Probers;
-use super::story::Progress;
-use super::tale::{Demo, connect_cluster};
+use super::progress::Progress;
+use super::steps::{Demo, connect_cluster};
 use super::{DemoArgs, write_json};
 
 /// How long the shards may take to be served again.

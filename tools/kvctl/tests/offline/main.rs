@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
 
-mod made;
+mod harness;
 mod repair;
 mod tables;
 mod wal;

@@ -5,7 +5,7 @@ use ringkv_wire::ids::{KeyspaceId, StoreId};
 
 use serde_json::Value;
 
-use crate::made::{Fixture, block_on, covers, flip_bit, flush_point, sessions, sessions_with_copy};
+use crate::harness::{Fixture, block_on, covers, flip_bit, flush_point, sessions, sessions_with_copy};
 
 const REPAIR: &[&str] = &["repair", "--store"];
 const ACCEPT: &[&str] = &["--accept-loss", "--json"];

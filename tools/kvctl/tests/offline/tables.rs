@@ -2,7 +2,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::made::{Fixture, covers, flip_bit, overwrite};
+use crate::harness::{Fixture, covers, flip_bit, overwrite};
 
 const STATS: &[&str] = &["sst", "stats"];
 const DUMP: &[&str] = &["sst", "dump"];

@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::made::{Fixture, INCARNATION, flip_bit, kvctl, overwrite};
+use crate::harness::{Fixture, INCARNATION, flip_bit, kvctl, overwrite};
 
 const DUMP: &[&str] = &["wal", "dump"];
 const VERIFY: &[&str] = &["wal", "verify"];

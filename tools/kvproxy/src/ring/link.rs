@@ -2,9 +2,8 @@
 
 use crate::limits::{PROBE_TIMEOUT, PROBES_STALLED_MAX, QUEUE_BYTES_MAX, READ_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
-use crate::resp::Version;
 use crate::resp::replies::{Reply, ReplyDecoder};
-use crate::resp::write;
+use crate::resp::{Version, write};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;

@@ -3,6 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
 
 mod cluster;
-mod guard;
+mod harness;
+mod limits;
 mod ring;
-mod stand;

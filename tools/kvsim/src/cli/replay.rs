@@ -1,14 +1,14 @@
 //! `kvsim replay`: one seed, followed.
 
-mod objects;
+mod json_format;
 
 use super::{SeedArgs, print_line};
 use clap::Args;
-use kvsim::events::format_seconds;
+use json_format::JsonFormat;
 use kvsim::plan::Options;
 use kvsim::report;
+use kvsim::report::events::format_seconds;
 use kvsim::sim::{run, virtual_now_ns};
-use objects::JsonFormat;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::str::FromStr;

@@ -1,8 +1,8 @@
 //! Faults of the network.
 
 use super::{Fault, MS};
-use crate::net::{LinkQuality, Machine, Net};
 use crate::plan::FaultKind;
+use crate::world::net::{LinkQuality, Machine, Net};
 
 impl Fault {
     pub(super) async fn inject_net_fault(&self) {

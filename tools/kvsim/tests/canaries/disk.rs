@@ -1,7 +1,7 @@
 //! A disk that lies about what is durable.
 
 use crate::flaw::SyncMode;
-use kvsim::host::VirtualHost;
+use kvsim::world::host::VirtualHost;
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::{FaultDisk, FaultFile};
 use ringkv_storage::disk::{Disk, DiskBuf, Mapped, OpenMode};

@@ -1,6 +1,6 @@
 //! What can be wrong with a store: edits of what it sees of the world and of what the world sees of it.
 
-use kvsim::host::VirtualHost;
+use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::StoreConfig;
 use ringkv_wire::frame::Message;
 use ringkv_wire::ids::{Now, StoreId};

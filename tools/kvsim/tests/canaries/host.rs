@@ -3,8 +3,8 @@
 use crate::disk::FlawedDisk;
 use crate::flaw::{Flaw, FlawFactory, StoreContext};
 use bytes::Bytes;
-use kvsim::cluster::StoreRunner;
-use kvsim::host::VirtualHost;
+use kvsim::world::cluster::StoreRunner;
+use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::{StoreConfig, StoreHandle};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};

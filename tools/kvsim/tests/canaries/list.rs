@@ -1,12 +1,12 @@
 //! All canaries: what is wrong with them, and where each is caught soonest.
 
 use crate::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
+use crate::data_at_rest;
 use crate::elections::{
     CommitsUnmatched, DuplicatesMessages, ForgesAcks, ReceivedMessages, ReplaysOldMessages, SwapsAdjacentEntries,
     VotesForAnyLog, VotesTwice,
 };
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
-use crate::rest;
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use std::rc::Rc;
 
@@ -89,7 +89,7 @@ macro_rules! canaries {
 
 canaries! {
     vote_not_persisted, "vote not persisted", (0, 8), &["Promises survive"],
-        || edit_on_restart(rest::erase_votes);
+        || edit_on_restart(data_at_rest::erase_votes);
     two_votes, "two votes in a term", (1, 105), &[NOT_PERSISTED], || always(VotesTwice::default);
     vote_for_a_shorter_log, "vote for a shorter log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
@@ -118,15 +118,15 @@ canaries! {
         || with_context(|life| TreatsRetryAsNew::new(&life));
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     session_table, "session table forgotten", (0, 30), &["replicas differ", "Exactly-once"],
-        || edit_on_restart(rest::scramble_session_ids);
-    log_cut, "log cut below commit", (0, 9), &["Promises survive"], || edit_on_restart(rest::truncate_tail);
-    batch_chain, "batch chain ignored", (0, 9), &["Promises survive"], || edit_on_restart(rest::drop_middle_entry);
-    floor_lost, "floor lost at reuse", (0, 26), &["a store stopped"], || edit_on_restart(rest::erase_compacted_index);
+        || edit_on_restart(data_at_rest::scramble_session_ids);
+    log_cut, "log cut below commit", (0, 9), &["Promises survive"], || edit_on_restart(data_at_rest::truncate_tail);
+    batch_chain, "batch chain ignored", (0, 9), &["Promises survive"], || edit_on_restart(data_at_rest::drop_middle_entry);
+    floor_lost, "floor lost at reuse", (0, 26), &["a store stopped"], || edit_on_restart(data_at_rest::erase_compacted_index);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     snapshot_lacks, "snapshot lacks a table", (2, 30), &["replicas differ", "State Machine Safety"],
         || always(|| OmitsSnapshotTable);
     #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
     value_altered, "value altered at rest", (0, 30), &["replicas differ", "was never written"],
-        || edit_on_restart(rest::corrupt_values);
+        || edit_on_restart(data_at_rest::corrupt_values);
     order_changed, "order of entries changed", (0, 3), &["Log Matching"], || on_node_1(SwapsAdjacentEntries);
 }

@@ -13,15 +13,15 @@
 //! canaries`. `ONLY=lease` chooses by name; `SEEDS`, `SECONDS` and `ENOUGH` say how many.
 
 mod clients;
+mod data_at_rest;
 mod disk;
 mod elections;
 mod flaw;
 mod host;
 mod list;
-mod log;
-mod rest;
 mod scan;
-mod tables;
-mod thousands;
+mod stress;
+mod table_editor;
 mod time;
 mod toy;
+mod wal_editor;

@@ -3,10 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "a toy may stop at what the shipped session must never send")]
 
 use bytes::Bytes;
-use kvsim::cluster::StoreRunner;
-use kvsim::host::VirtualHost;
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::{Outcome, run_with};
+use kvsim::world::cluster::StoreRunner;
+use kvsim::world::host::VirtualHost;
 use ringkv_core::raft::Role;
 use ringkv_shard::config::{ShardView, StoreConfig, StoreHandle, StoreView};
 use ringkv_shard::host::{ConnId, Host, NetEvent};

@@ -1,11 +1,11 @@
 //! Rot in the tables of running clusters: found, never answered with wrong data, repaired from the peers.
 
-mod behind;
+mod flush_schedule;
+mod harness;
+mod lagging_follower;
 mod outage;
-mod rota;
-mod scene;
 
-use scene::{Harness, KEYS};
+use harness::{Harness, KEYS};
 
 #[test]
 fn corrupt_leader_fails_over_and_is_repaired() {

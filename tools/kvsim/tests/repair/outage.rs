@@ -1,6 +1,6 @@
 //! A shard that is without a majority for long, and what others have of that.
 
-use crate::scene::{Harness, KEYS};
+use crate::harness::{Harness, KEYS};
 use ringkv_core::raft::Role;
 
 /// It can apply nothing of what its leader still took in, and others go on writing to the same log.

@@ -72,7 +72,12 @@ const IMPORT_BANS: [ImportBan; 7] = [
     ImportBan {
         folders: &["storage"],
         // Memory of its own, not a file's; and the log of the embedded database, which is a mapping.
-        except: &["storage/src/disk", "storage/src/memory.rs", "storage/src/db/log"],
+        except: &[
+            "storage/src/disk",
+            "storage/src/util/pages.rs",
+            "storage/src/util/atomic_words.rs",
+            "storage/src/db/journal",
+        ],
         banned: &["memmap2"],
         reason: "files are mapped by the disks and by the mapped log",
     },

@@ -1,14 +1,14 @@
 //! One connection of host/glommio: a multishot receive into the core's provided buffers, one send in flight, and the way it
 //! ends.
 
-use crate::host::core::READ_QUOTA_BYTES;
+use crate::host::core_thread::READ_QUOTA_BYTES;
 use crate::host::glommio::Inner;
 use crate::host::glommio::socket::{SharedFd, fd};
 use crate::host::outbox::Outbox;
 use bytes::Bytes;
 use io_uring::opcode;
 use ringkv_shard::host::{ConnId, NetEvent};
-use ringkv_storage::disk::uring::ring::{Completion, OpId, OpOwner};
+use ringkv_storage::disk::uring::driver::{Completion, OpId, OpOwner};
 use rustix::net::Shutdown;
 use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
 use std::collections::VecDeque;

@@ -1,12 +1,12 @@
 //! Connections that host/glommio opens, and those it refuses.
 
-use crate::door::HELLO_TIMEOUT;
 use crate::host::glommio::conn::{Conn, LINGER_TIMEOUT};
 use crate::host::glommio::socket::{self, SharedFd};
 use crate::host::glommio::{Inner, with_timeout};
+use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use ringkv_shard::host::NetEvent;
-use ringkv_storage::disk::uring::ring::Uring;
+use ringkv_storage::disk::uring::driver::Uring;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::io;
 use std::net::SocketAddr;

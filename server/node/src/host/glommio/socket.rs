@@ -4,7 +4,7 @@
 
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
-use ringkv_storage::disk::uring::ring::{CancelOnDrop, Uring};
+use ringkv_storage::disk::uring::driver::{CancelOnDrop, Uring};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use socket2::{SockAddr, Socket};
 use std::io;

@@ -1,6 +1,6 @@
 //! Real clients, unchanged.
 
-use crate::stand::cluster::Cluster;
+use crate::harness::cluster::Cluster;
 use std::process::{Command, Output};
 
 fn run(program: &str, args: &[&str]) -> String {

@@ -1,7 +1,7 @@
 //! Commands of the cluster.
 
-use crate::stand::cluster::Cluster;
-use crate::stand::{Client, wait_until};
+use crate::harness::cluster::Cluster;
+use crate::harness::{Client, wait_until};
 use rustix::process::Signal;
 use std::io::Write;
 

@@ -1,6 +1,6 @@
 //! A node is killed while clients write: every error says what became of its command, nothing acknowledged is lost.
 
-use crate::stand::cluster::Cluster;
+use crate::harness::cluster::Cluster;
 use redis::{Commands, Connection};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

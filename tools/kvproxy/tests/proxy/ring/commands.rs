@@ -1,7 +1,7 @@
 //! Commands through the ring: split and joined, passed through, refused.
 
-use crate::stand::Proxy;
-use crate::stand::redis::{Redis, start_three};
+use crate::harness::Proxy;
+use crate::harness::redis::{Redis, start_three};
 
 #[test]
 #[cfg_attr(not(have_redis), ignore = "redis-server is not installed")]

@@ -1,7 +1,7 @@
 //! What happens to commands on their way to a server, played by the test.
 
-use crate::stand::fake::FakeRedis;
-use crate::stand::{Client, Proxy, wait_until};
+use crate::harness::fake::FakeRedis;
+use crate::harness::{Client, Proxy, wait_until};
 use std::time::Duration;
 
 fn start_fake() -> (FakeRedis, Proxy) {

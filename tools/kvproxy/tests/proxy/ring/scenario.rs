@@ -1,7 +1,7 @@
 //! One server dies: its keys, and no others, are served elsewhere. It returns: so do they.
 
-use crate::stand::redis::{Redis, start_three};
-use crate::stand::{Client, Proxy, TIMEOUT, wait_until};
+use crate::harness::redis::{Redis, start_three};
+use crate::harness::{Client, Proxy, TIMEOUT, wait_until};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 

@@ -1,0 +1,53 @@
+//! No engine: what the harness itself costs a call. It takes nothing and has one entry, which it shows for every key.
+
+use super::{KvEngine, WriteCounters};
+use crate::data::{Key, present_key};
+use crate::error::EngineError;
+use crate::trial::Trial;
+use std::hint::black_box;
+
+struct Null {
+    key: Key,
+    value: Vec<u8>,
+}
+
+/// Opens nothing.
+pub fn open(trial: &Trial) -> Box<dyn KvEngine> {
+    Box::new(Null { key: present_key(0), value: trial.values().get(0, 0).to_vec() })
+}
+
+impl KvEngine for Null {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        black_box((key, value));
+        Ok(())
+    }
+
+    fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), EngineError> {
+        black_box(entries);
+        Ok(())
+    }
+
+    fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError> {
+        black_box(key);
+        on_value(&self.value);
+        Ok(())
+    }
+
+    fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError> {
+        black_box(from);
+        (0..limit).for_each(|_| on_entry(&self.key, &self.value));
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn close(self: Box<Self>) -> Result<WriteCounters, EngineError> {
+        Ok(WriteCounters::default())
+    }
+
+    fn stores_data(&self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,384 @@
+//! The calls that are not done: what is known of each key of each, and when their time is up.
+
+use crate::call::keys::Keys;
+use crate::call::multi_get::{ValueRef, value_ref_at};
+use crate::call::queued_key::QueuedKey;
+use crate::call::{CallId, Completion, WriteAck};
+use crate::error::{Cause, Error, Failure};
+use crate::slab::Slab;
+use bytes::Bytes;
+use ringkv_wire::entry::Operation;
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::status::Outcome;
+use smallvec::{SmallVec, smallvec};
+use std::collections::BTreeMap;
+
+/// No pool has so many arcs.
+const NO_SHARD: ShardId = ShardId(u32::MAX);
+
+/// How far one key got. Many are under way at a time, and each is looked at three times: it is kept small.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeyProgress {
+    /// [`NO_SHARD`]: not known yet, or none.
+    pub shard: ShardId,
+    /// Who was asked last, if anybody was.
+    last_store: (NodeId, u16),
+    pub attempts: u16,
+    pub cause: Cause,
+    /// An attempt is on its way.
+    pub in_flight: bool,
+    /// An attempt ended without a definite refusal.
+    pub maybe_applied: bool,
+}
+
+const _: () = assert!(size_of::<Option<KeyProgress>>() <= 20);
+
+impl KeyProgress {
+    fn new(cause: Cause) -> KeyProgress {
+        let last_store = Default::default();
+        KeyProgress { shard: NO_SHARD, last_store, attempts: 0, cause, in_flight: false, maybe_applied: false }
+    }
+
+    /// An attempt is made at this store; gives how many there were before.
+    pub fn begin_attempt(&mut self, store: StoreId) -> u16 {
+        let before = self.attempts;
+        (self.last_store, self.attempts) = ((store.node, store.store), before.saturating_add(1));
+        (self.cause, self.in_flight) = (Cause::NoReply, true);
+        before
+    }
+
+    fn failure(&self, writes: bool) -> Box<Failure> {
+        let unknown = writes && (self.in_flight || self.maybe_applied);
+        Box::new(Failure {
+            outcome: if unknown { Outcome::Unknown } else { Outcome::NotApplied },
+            shard: (self.shard != NO_SHARD).then_some(self.shard),
+            store: (self.attempts > 0).then_some(StoreId { node: self.last_store.0, store: self.last_store.1 }),
+            attempts: self.attempts,
+            cause: self.cause,
+        })
+    }
+}
+
+/// When a call was made and when its time is up, boot ns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallTimes {
+    pub start_ns: u64,
+    pub deadline_ns: u64,
+}
+
+/// What a call is about.
+#[derive(Debug)]
+pub(crate) enum Payload {
+    /// The keys of a read: they stay here until all are answered.
+    Read(KeyspaceId, Keys),
+    /// Writes, likewise. A single one takes no memory of its own.
+    Write(SmallVec<[Operation; 1]>),
+    /// What has no key.
+    Other,
+}
+
+#[derive(Debug)]
+struct CallState {
+    times: CallTimes,
+    payload: Payload,
+    /// What the caller gets: each key's result is put in its place as soon as it is known.
+    results: Completion,
+    /// Of each key; none: it is settled.
+    progress: SmallVec<[Option<KeyProgress>; 1]>,
+    remaining: usize,
+    /// Bytes it holds.
+    bytes: usize,
+}
+
+impl CallState {
+    fn is_write(&self) -> bool {
+        matches!(self.payload, Payload::Write(_))
+    }
+}
+
+/// A key of a read that still waits.
+pub(crate) struct PendingRead<'c> {
+    pub times: CallTimes,
+    pub progress: &'c mut KeyProgress,
+    pub keyspace: KeyspaceId,
+    pub key: &'c [u8],
+}
+
+/// A write that still waits.
+pub(crate) struct PendingWrite<'c> {
+    pub times: CallTimes,
+    pub progress: &'c mut KeyProgress,
+    pub op: &'c mut Operation,
+}
+
+/// Calls that end at the same time: those of one turn, mostly.
+#[derive(Debug, Default)]
+struct DeadlineGroup {
+    calls: Vec<u64>,
+    /// Those of them that are not done.
+    remaining: usize,
+}
+
+/// A group forgets calls that are done when they are more than this and most of it.
+const GROUP_DONE_MAX: usize = 64;
+
+/// The table.
+#[derive(Debug)]
+pub(crate) struct CallTable {
+    table: Slab<CallState>,
+    deadlines: BTreeMap<u64, DeadlineGroup>,
+    pending_bytes: usize,
+    /// Keys of which their caller was told that the outcome is unknown.
+    unknown_outcomes: u64,
+    done: Vec<(CallId, Completion)>,
+}
+
+impl CallTable {
+    pub fn new() -> CallTable {
+        CallTable {
+            table: Slab::new(),
+            deadlines: BTreeMap::new(),
+            pending_bytes: 0,
+            unknown_outcomes: 0,
+            done: Vec::new(),
+        }
+    }
+
+    /// A call whose keys all wait. One without keys is done at once. `results` has a place for each of them.
+    pub fn open(
+        &mut self,
+        payload: Payload,
+        results: Completion,
+        bytes: usize,
+        times: CallTimes,
+        cause: Cause,
+    ) -> CallId {
+        let keys = match &payload {
+            Payload::Read(_, keys) => keys.len(),
+            Payload::Write(ops) => ops.len(),
+            Payload::Other => 1,
+        };
+        let progress = smallvec![Some(KeyProgress::new(cause)); keys];
+        let id = self.table.insert(CallState { times, payload, results, progress, remaining: keys, bytes });
+        let group = self.deadlines.entry(times.deadline_ns).or_default();
+        group.calls.push(id);
+        group.remaining += 1;
+        self.pending_bytes += bytes;
+        if keys == 0 {
+            self.finish(id);
+        }
+        CallId(id)
+    }
+
+    pub fn unknown_outcomes(&self) -> u64 {
+        self.unknown_outcomes
+    }
+
+    pub fn pending_bytes(&self) -> usize {
+        self.pending_bytes
+    }
+
+    /// Calls that are not done, and their keys without a result.
+    pub fn pending_counts(&self) -> (usize, usize) {
+        self.table.iter().fold((0, 0), |(calls, keys), (_, call)| (calls + 1, keys + call.remaining))
+    }
+
+    pub fn next_deadline_ns(&self) -> u64 {
+        if self.done.is_empty() { self.deadlines.first_key_value().map_or(u64::MAX, |d| *d.0) } else { 0 }
+    }
+
+    /// Asks for the memory of calls whose keys are about to be looked at one by one: of thousands under way, none is in a near cache.
+    pub fn prefetch<'i>(&self, items: impl IntoIterator<Item = &'i QueuedKey>) {
+        // The keys of a batch share their call.
+        items.into_iter().filter(|item| item.index == 0).for_each(|item| self.table.prefetch(item.call.0));
+    }
+
+    /// What is known of a key that still waits.
+    pub fn progress(&mut self, call: CallId, at: u32) -> Option<&mut KeyProgress> {
+        self.table.get_mut(call.0)?.progress.get_mut(at as usize)?.as_mut()
+    }
+
+    /// A write, unless nobody waits for it any more.
+    #[inline]
+    pub fn pending_write(&mut self, call: CallId, at: u32) -> Option<PendingWrite<'_>> {
+        let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
+        let Payload::Write(ops) = payload else { return None };
+        let (progress, op) = (progress.get_mut(at as usize)?.as_mut()?, ops.get_mut(at as usize)?);
+        Some(PendingWrite { times: *times, progress, op })
+    }
+
+    /// What a write of a call that is not done asks for.
+    pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
+        let Payload::Write(ops) = &self.table.get(call.0)?.payload else { return None };
+        ops.get(at as usize)
+    }
+
+    /// A key of a read, unless nobody waits for it any more.
+    #[inline]
+    pub fn pending_read(&mut self, call: CallId, at: u32) -> Option<PendingRead<'_>> {
+        let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
+        let Payload::Read(keyspace, keys) = payload else { return None };
+        let (progress, key) = (progress.get_mut(at as usize)?.as_mut()?, keys.get(at as usize)?);
+        Some(PendingRead { times: *times, progress, keyspace: *keyspace, key })
+    }
+
+    /// All keys of a read that has just begun, with what is known of each.
+    pub fn pending_reads(&mut self, call: CallId) -> impl Iterator<Item = (&[u8], &mut KeyProgress)> {
+        let state = self.table.get_mut(call.0);
+        let reads = state.and_then(|CallState { payload, progress, .. }| match payload {
+            Payload::Read(_, keys) => Some(keys.iter().zip(progress.iter_mut().flatten())),
+            Payload::Write(_) | Payload::Other => None,
+        });
+        reads.into_iter().flatten()
+    }
+
+    /// Settles a key of a read: its value stands there in a store's message, or there is none.
+    #[inline]
+    pub fn complete_read(&mut self, call: CallId, at: u32, message: &Bytes, offset: Option<usize>) {
+        self.complete_key(call, at, |results| match results {
+            Completion::Get(result) => {
+                *result = Ok(offset.and_then(|at| value_ref_at(message, at)).map(ValueRef::to_value))
+            }
+            Completion::GetMany(values) => values.set_value(at, message, offset),
+            _ => {}
+        });
+    }
+
+    /// Settles a write that was applied.
+    pub fn complete_write(&mut self, call: CallId, at: u32, ack: WriteAck) {
+        self.complete_key(call, at, |results| match results {
+            Completion::Write(result) => *result = Ok(ack),
+            Completion::WriteMany(results) => results[at as usize] = Ok(ack),
+            _ => {}
+        });
+    }
+
+    /// Settles a call that has no keys.
+    pub fn complete(&mut self, call: CallId, completion: Completion) {
+        self.complete_key(call, 0, |results| *results = completion);
+    }
+
+    /// Settles a key that failed.
+    pub fn fail(&mut self, call: CallId, at: u32, error: Error) {
+        let unknown = error.outcome() == Outcome::Unknown;
+        let completed = self.complete_key(call, at, |results| match results {
+            Completion::Get(result) => *result = Err(error),
+            Completion::GetMany(values) => values.set_error(at, error),
+            Completion::Write(result) => *result = Err(error),
+            Completion::WriteMany(results) => results[at as usize] = Err(error),
+            Completion::Map(result) => *result = Err(error),
+            Completion::Stats(result) => *result = Err(error),
+            Completion::Status(result) => *result = Err(error),
+        });
+        self.unknown_outcomes += u64::from(completed && unknown);
+    }
+
+    /// Puts in a key's result, once; the call is done with its last.
+    #[inline]
+    fn complete_key(&mut self, call: CallId, at: u32, put: impl FnOnce(&mut Completion)) -> bool {
+        let Some(state) = self.table.get_mut(call.0) else { return false };
+        if state.progress.get_mut(at as usize).and_then(Option::take).is_none() {
+            return false;
+        }
+        put(&mut state.results);
+        state.remaining -= 1;
+        if state.remaining == 0 {
+            self.finish(call.0);
+        }
+        true
+    }
+
+    /// Settles one key with what its progress says.
+    pub fn fail_with(&mut self, call: CallId, at: u32, kind: fn(Box<Failure>) -> Error) {
+        if let Some(failure) = self.failure(call, at) {
+            self.fail(call, at, kind(failure));
+        }
+    }
+
+    /// What the progress of a key that still waits says, as a failure.
+    pub fn failure(&self, call: CallId, at: u32) -> Option<Box<Failure>> {
+        let state = self.table.get(call.0)?;
+        Some(state.progress.get(at as usize)?.as_ref()?.failure(state.is_write()))
+    }
+
+    /// Ends the calls whose time is up; whether there were any.
+    pub fn expire(&mut self, now_ns: u64) -> bool {
+        let mut any = false;
+        while self.deadlines.first_key_value().is_some_and(|(&at, _)| at <= now_ns) {
+            let due = self.deadlines.pop_first().map(|(_, group)| group.calls).unwrap_or_default();
+            due.into_iter().for_each(|id| self.abort(CallId(id), Error::Deadline));
+            any = true;
+        }
+        any
+    }
+
+    /// Ends a call: what is not settled fails.
+    pub fn abort(&mut self, call: CallId, kind: fn(Box<Failure>) -> Error) {
+        let keys = self.table.get(call.0).map_or(0, |c| c.progress.len());
+        (0..keys).for_each(|at| self.fail_with(call, at as u32, kind));
+    }
+
+    /// Forgets a call: nobody waits for it.
+    pub fn cancel(&mut self, call: CallId) {
+        if self.take(call.0).is_some() {
+            self.table.release(call.0);
+        }
+    }
+
+    /// Every call that is not done.
+    pub fn all(&self) -> Vec<CallId> {
+        self.table.iter().map(|(id, _)| CallId(id)).collect()
+    }
+
+    pub fn drain_completions(&mut self, out: &mut Vec<(CallId, Completion)>) {
+        self.done.iter().for_each(|(call, _)| self.table.release(call.0));
+        out.append(&mut self.done);
+    }
+
+    fn take(&mut self, id: u64) -> Option<CallState> {
+        let state = self.table.take(id)?;
+        self.pending_bytes -= state.bytes;
+        if let Some(group) = self.deadlines.get_mut(&state.times.deadline_ns) {
+            group.remaining -= 1;
+            let done = group.calls.len() - group.remaining;
+            if group.remaining == 0 {
+                self.deadlines.remove(&state.times.deadline_ns);
+            } else if done > GROUP_DONE_MAX.max(group.remaining) {
+                // Calls without an end all end together: their group would grow with every one ever made.
+                group.calls.retain(|&id| self.table.get(id).is_some());
+            }
+        }
+        Some(state)
+    }
+
+    fn finish(&mut self, id: u64) {
+        if let Some(state) = self.take(id) {
+            self.done.push((CallId(id), state.results));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadline_group_drops_completed_calls() {
+        let mut calls = CallTable::new();
+        let open = |calls: &mut CallTable| {
+            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX };
+            calls.open(Payload::Other, Completion::Get(Ok(None)), 1, times, Cause::NotSent)
+        };
+        let slow = open(&mut calls);
+        for _ in 0..10_000 {
+            let call = open(&mut calls);
+            calls.complete(call, Completion::Get(Ok(None)));
+            calls.drain_completions(&mut Vec::new());
+        }
+        assert!(calls.deadlines[&u64::MAX].calls.len() <= 2 * GROUP_DONE_MAX);
+        assert!(calls.expire(u64::MAX), "the one that is left still ends in time");
+        let mut done = Vec::new();
+        calls.drain_completions(&mut done);
+        assert_eq!((done.len(), done[0].0), (1, slow));
+    }
+}

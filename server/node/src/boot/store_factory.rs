@@ -1,0 +1,50 @@
+//! The store as a host's tenant.
+
+use crate::host::core_thread::{RunningStore, StoreFactory};
+use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
+use ringkv_shard::host::Host;
+use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
+use std::sync::Arc;
+use tokio::sync::mpsc::UnboundedSender;
+
+/// What all stores of a node have in common.
+#[derive(Clone, Debug)]
+pub struct NodeStoreFactory {
+    /// The node.
+    pub node: NodeId,
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// The cluster map.
+    pub map: Arc<ClusterMap>,
+    /// Every store's log has existed before.
+    pub initialized: bool,
+    /// Memory and file sizes of each store.
+    pub limits: StoreLimits,
+    /// Is told the number of each store that has opened.
+    pub opened_tx: UnboundedSender<u16>,
+}
+
+impl StoreFactory for NodeStoreFactory {
+    fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
+        let handle = StoreHandle::new();
+        let config = StoreConfig {
+            id: StoreId { node: self.node, store },
+            incarnation: self.incarnation,
+            map: self.map.clone(),
+            dir: format!("store-{store:04}"),
+            initialized: self.initialized,
+            limits: self.limits,
+        };
+        let opened = self.opened_tx.clone();
+        handle.on_open(move || {
+            // Nobody listens when the node is ending already.
+            let _ = opened.send(store);
+        });
+        let task = ringkv_shard::store::run(host, config, handle.clone());
+        RunningStore {
+            run: Box::pin(async move { task.await.map_err(|e| e.to_string()) }),
+            stop: Box::new(move || handle.shutdown()),
+        }
+    }
+}

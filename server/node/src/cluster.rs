@@ -1,0 +1,4 @@
+//! HEADER NEEDED.
+
+pub mod members;
+pub mod seeds;

@@ -1,0 +1,285 @@
+//! The host of ordinary system calls: one thread per core, epoll through tokio's current-thread runtime, the disk's calls
+//! on a helper thread. It serves where io_uring is forbidden.
+//!
+//! Everything here lives on one thread and is shared by `Rc`; no borrow of a cell is held across an await.
+
+mod conn;
+mod dial;
+
+use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
+use crate::host::epoll::conn::Conn;
+use crate::host::listener;
+use bytes::{Bytes, BytesMut};
+use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::Now;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::{AbortHandle, LocalSet, spawn_local};
+
+/// How long [`RealHost::finish`] lets queued bytes leave.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// One store's view of its core: a cheap handle.
+#[derive(Clone)]
+pub struct EpollHost(Rc<Inner>);
+
+struct Inner {
+    disk: PosixDisk,
+    limits: ConnLimits,
+    spin: Duration,
+    events: RefCell<Vec<NetEvent>>,
+    /// Bytes of the `Received` events among them.
+    received_bytes: Cell<usize>,
+    /// How often the store has taken its events.
+    drain_count: Cell<u64>,
+    woken: Cell<bool>,
+    /// The store, in `wait`.
+    waiter: RefCell<Option<Waker>>,
+    /// Readers that wait for the store to take its events, or for their own backlog to shrink.
+    paused: RefCell<BTreeMap<ConnId, Waker>>,
+    conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
+    clients: Cell<usize>,
+    next_conn: Cell<u64>,
+    /// What sockets are read into, shared by all of them, so that an idle connection takes no memory.
+    scratch: RefCell<BytesMut>,
+    accept_task: RefCell<Option<AbortHandle>>,
+}
+
+/// Starts the core's thread. Its stores' listeners are in `core`.
+pub fn start<T: StoreFactory>(
+    core: CoreConfig,
+    factory: T,
+    exit_tx: UnboundedSender<StoreExit>,
+) -> io::Result<JoinHandle<()>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+    let mut disks = Vec::new();
+    for _ in &core.stores {
+        disks.push(PosixDisk::open(&core.data_dir).map_err(io::Error::other)?);
+    }
+    let name = format!("core-{}", core.number);
+    std::thread::Builder::new().name(name).spawn(move || {
+        let _panic_guard = PanicGuard::new(&core, exit_tx.clone());
+        if let Some(cpu) = core.cpu {
+            crate::sys::affinity::pin_current_thread(cpu);
+        }
+        let local = LocalSet::new();
+        local.block_on(&runtime, async move {
+            let mut hosts = Vec::new();
+            for ((store, listener), disk) in core.stores.into_iter().zip(disks) {
+                let host = EpollHost::new(disk, core.limits, core.spin);
+                match tokio::net::TcpListener::from_std(listener) {
+                    Ok(listener) => host.start_listener(listener),
+                    Err(e) => tracing::error!(store, error = %e, "cannot listen"),
+                }
+                hosts.push((store, host));
+            }
+            core_thread::run(hosts, factory, core.mailbox, exit_tx).await;
+        });
+    })
+}
+
+impl EpollHost {
+    fn new(disk: PosixDisk, limits: ConnLimits, spin: Duration) -> EpollHost {
+        EpollHost(Rc::new(Inner {
+            disk,
+            limits,
+            spin,
+            events: RefCell::default(),
+            received_bytes: Cell::new(0),
+            drain_count: Cell::new(0),
+            woken: Cell::new(false),
+            waiter: RefCell::default(),
+            paused: RefCell::default(),
+            conns: RefCell::default(),
+            clients: Cell::new(0),
+            next_conn: Cell::new(1),
+            scratch: RefCell::default(),
+            accept_task: RefCell::default(),
+        }))
+    }
+
+    fn start_listener(&self, listener: tokio::net::TcpListener) {
+        let host = self.clone();
+        let handshakes_max = self.0.limits.handshakes_max;
+        let accept_task = spawn_local(listener::accept_loop(listener, handshakes_max, move |stream, hello| {
+            host.admit(stream, hello)
+        }));
+        *self.0.accept_task.borrow_mut() = Some(accept_task.abort_handle());
+    }
+
+    /// A connection that said hello: the store is told, unless there are too many.
+    fn admit(&self, stream: tokio::net::TcpStream, hello: Hello) {
+        let inner = &self.0;
+        if !inner.limits.admits(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
+            spawn_local(dial::reject(stream, hello, HandshakeStatus::Busy));
+            return;
+        }
+        let conn = inner.new_conn(hello.role != Role::Store);
+        inner.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: true });
+        spawn_local(conn::run(inner.clone(), conn, stream));
+    }
+}
+
+impl OsHost for EpollHost {
+    fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
+        match tokio::net::TcpStream::from_std(socket) {
+            Ok(stream) => self.admit(stream, hello),
+            Err(e) => tracing::warn!(error = %e, "a handed connection is lost"),
+        }
+    }
+
+    fn shutdown(&self) -> impl Future<Output = ()> + 'static {
+        let inner = self.0.clone();
+        async move {
+            if let Some(accept_task) = inner.accept_task.borrow_mut().take() {
+                accept_task.abort();
+            }
+            let all = || -> Vec<Rc<Conn>> { inner.conns.borrow().values().cloned().collect() };
+            all().iter().for_each(|conn| conn.close());
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while !inner.conns.borrow().is_empty() && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+            all().iter().for_each(|conn| conn.kill());
+        }
+    }
+}
+
+impl Inner {
+    fn new_conn(&self, client: bool) -> Rc<Conn> {
+        let id = ConnId(self.next_conn.get());
+        self.next_conn.set(id.0 + 1);
+        let conn = Rc::new(Conn::new(id, client));
+        self.clients.set(self.clients.get() + usize::from(client));
+        self.conns.borrow_mut().insert(id, conn.clone());
+        conn
+    }
+
+    fn conn(&self, id: ConnId) -> Option<Rc<Conn>> {
+        self.conns.borrow().get(&id).cloned()
+    }
+
+    fn push_event(&self, event: NetEvent) {
+        if let NetEvent::Received { bytes, .. } = &event {
+            self.received_bytes.set(self.received_bytes.get() + bytes.len());
+        }
+        self.events.borrow_mut().push(event);
+        self.wake_store();
+    }
+
+    /// The connection's last event.
+    fn on_conn_closed(&self, conn: &Conn) {
+        if self.conns.borrow_mut().remove(&conn.id).is_some() {
+            self.clients.set(self.clients.get() - usize::from(conn.is_client));
+            self.paused.borrow_mut().remove(&conn.id);
+            self.push_event(NetEvent::Closed { conn: conn.id });
+        }
+    }
+
+    fn wake_store(&self) {
+        if let Some(waiter) = self.waiter.borrow_mut().take() {
+            waiter.wake();
+        }
+    }
+
+    /// Whether the store has something to do; a wake-up is used up by the answer.
+    fn take_ready(&self) -> bool {
+        self.woken.replace(false) || !self.events.borrow().is_empty()
+    }
+}
+
+impl Host for EpollHost {
+    type Disk = PosixDisk;
+
+    fn disk(&self) -> PosixDisk {
+        self.0.disk.clone()
+    }
+
+    fn now(&self) -> Now {
+        crate::sys::clock::now()
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        spawn_local(task);
+    }
+
+    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
+        let conn = self.0.new_conn(false);
+        let id = conn.id;
+        spawn_local(dial::dial(self.0.clone(), conn, to, hello));
+        id
+    }
+
+    fn send(&self, conn: ConnId, bytes: Bytes) {
+        if let Some(conn) = self.0.conn(conn) {
+            let backlog = conn.queue(bytes);
+            if backlog > self.0.limits.backlog_bytes_max {
+                tracing::debug!(conn = conn.id.0, backlog, "closed: the other side does not read");
+                conn.kill();
+            }
+        }
+    }
+
+    fn backlog_bytes(&self, conn: ConnId) -> usize {
+        self.0.conn(conn).map_or(0, |conn| conn.backlog_bytes())
+    }
+
+    fn close(&self, conn: ConnId) {
+        if let Some(conn) = self.0.conn(conn) {
+            conn.close();
+        }
+    }
+
+    fn wake(&self) {
+        self.0.woken.set(true);
+        self.0.wake_store();
+    }
+
+    async fn wait(&self, until_boot_ns: u64) {
+        let inner = &self.0;
+        // Between any two turns of the store the sockets get theirs: `yield_now` comes back after epoll was asked.
+        let spin_until = (!inner.spin.is_zero()).then(|| Instant::now() + inner.spin);
+        let left = Duration::from_nanos(until_boot_ns.saturating_sub(self.now().boot_ns));
+        loop {
+            if inner.take_ready() || left.is_zero() {
+                tokio::task::yield_now().await;
+                return;
+            }
+            if spin_until.is_none_or(|end| Instant::now() >= end) {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        let ready = poll_fn(|cx| {
+            if inner.take_ready() {
+                return Poll::Ready(());
+            }
+            *inner.waiter.borrow_mut() = Some(cx.waker().clone());
+            Poll::Pending
+        });
+        // Running out of time is one of the three reasons to return.
+        let _ = tokio::time::timeout(left, ready).await;
+    }
+
+    fn take_events(&self, out: &mut Vec<NetEvent>) {
+        out.append(&mut self.0.events.borrow_mut());
+        self.0.received_bytes.set(0);
+        self.0.drain_count.set(self.0.drain_count.get() + 1);
+        let paused = std::mem::take(&mut *self.0.paused.borrow_mut());
+        paused.into_values().for_each(Waker::wake);
+    }
+}

@@ -1,0 +1,4 @@
+//! HEADER NEEDED.
+
+pub mod affinity;
+pub mod clock;

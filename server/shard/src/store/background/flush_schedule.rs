@@ -1,0 +1,135 @@
+//! Trees are flushed in turn while the log fills, evenly over its length, so that none keeps a segment when that is wanted again.
+//!
+//! All of it is counted in bytes of the log, not in time: whatever the rate of writes, each flush has its stretch. A store that has to
+//! flush many trees at once serves little else meanwhile, and their merges then come together too.
+
+/// When trees are to be flushed. A tree's age is how much the log has grown since its oldest entry that is in no table, bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlushSchedule {
+    /// No younger tree is flushed for the log: its memtable may not have had its share of memory.
+    pub(crate) min_age_bytes: u64,
+    /// The age at which a flush is to begin at the latest.
+    target_age_bytes: u64,
+    /// The age from which a tree may keep a segment that is wanted.
+    max_age_bytes: u64,
+    trees: u64,
+}
+
+impl FlushSchedule {
+    /// For a log that may keep so much, in segments of that length. None when that is less than one: the segment in use stays, however
+    /// often its trees are flushed.
+    pub(crate) fn new(retention_bytes: u64, segment_bytes: u64, trees: usize) -> Option<FlushSchedule> {
+        // Only whole segments are kept.
+        let max_age_bytes = retention_bytes - retention_bytes % segment_bytes.max(1);
+        let (min_age_bytes, target_age_bytes) = (max_age_bytes / 2, max_age_bytes / 8 * 7);
+        (max_age_bytes > 0).then_some(FlushSchedule {
+            min_age_bytes,
+            target_age_bytes,
+            max_age_bytes,
+            trees: trees.max(1) as u64,
+        })
+    }
+
+    /// Whether the next flush is to begin, `since_bytes` after the last one did: at any wider distance some tree would come too late.
+    /// `ages`: oldest first.
+    pub(crate) fn is_due(&self, ages: &[u64], since_bytes: u64) -> bool {
+        let spacing_bytes = since_bytes.min(self.target_age_bytes / self.trees).max(self.min_spacing_bytes());
+        max_age_at_flush(ages, spacing_bytes) >= self.target_age_bytes
+    }
+
+    /// How far flushes are behind: 0 while all can begin in time, 1 and more when some tree is going to keep a segment.
+    pub(crate) fn flush_lag(&self, ages: &[u64]) -> f64 {
+        let late_bytes = max_age_at_flush(ages, self.min_spacing_bytes()).saturating_sub(self.target_age_bytes);
+        late_bytes as f64 / (self.max_age_bytes - self.target_age_bytes).max(1) as f64
+    }
+
+    /// Between the flushes of trees that are all of one age, as in a new store.
+    fn min_spacing_bytes(&self) -> u64 {
+        self.target_age_bytes.saturating_sub(self.min_age_bytes) / self.trees
+    }
+}
+
+/// The highest age at which one of these trees is flushed, if the first is now and the others follow at such distances.
+fn max_age_at_flush(ages: &[u64], spacing_bytes: u64) -> u64 {
+    ages.iter()
+        .zip(0..)
+        .map(|(age, before)| age.saturating_add(spacing_bytes.saturating_mul(before)))
+        .max()
+        .unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_storage::throttle::background_cpu_share;
+    use std::collections::VecDeque;
+
+    const MIB: u64 = 1 << 20;
+    const SEGMENT: u64 = 32 * MIB;
+    const TREES: usize = 16;
+    const STEP: u64 = MIB / 8;
+
+    /// Where in the log flushes begin, and the largest part of the time that one got. All trees are written to all the time; with all of the
+    /// time a flush takes as long as the log needs for `work_bytes`.
+    fn simulate_flushes(retention: u64, work_bytes: u64) -> (Vec<u64>, f64) {
+        let schedule = FlushSchedule::new(retention, SEGMENT, TREES).expect("whole segments");
+        let (mut pins, mut starts, mut left, mut max_share) = (VecDeque::from([0; TREES]), vec![0], 0.0, 0.0_f64);
+        for wal_end in (0..10 * retention).step_by(STEP as usize) {
+            assert!(
+                pins[0] / SEGMENT + retention / SEGMENT >= wal_end / SEGMENT,
+                "a segment is kept at {wal_end} of {retention}"
+            );
+            let (ages, last) = (pins.iter().map(|pin| wal_end - pin).collect::<Vec<_>>(), starts[starts.len() - 1]);
+            if left > 0.0 {
+                let share = background_cpu_share(0.0, 0.0, schedule.flush_lag(&ages));
+                (left, max_share) = (left - share * STEP as f64, max_share.max(share));
+                if left <= 0.0 {
+                    pins.pop_front();
+                    pins.push_back(last);
+                }
+            } else if ages[0] >= schedule.min_age_bytes && schedule.is_due(&ages, wal_end - last) {
+                starts.push(wal_end);
+                left = work_bytes as f64;
+            }
+        }
+        (starts.split_off(1), max_share)
+    }
+
+    #[test]
+    fn no_schedule_when_retention_is_below_one_segment() {
+        assert!([0, MIB, SEGMENT - 1].iter().all(|retention| FlushSchedule::new(*retention, SEGMENT, TREES).is_none()));
+    }
+
+    #[test]
+    fn flushes_are_spread_evenly_over_the_wal() {
+        let (starts, max_share) = simulate_flushes(800 * MIB, MIB / 2);
+        let spacing: Vec<u64> = starts.windows(2).map(|two| (two[1] - two[0]) / MIB).collect();
+        assert!(starts[0] >= 400 * MIB && spacing.iter().all(|mib| *mib >= 18), "{spacing:?}");
+        assert!(spacing[4 * TREES..].iter().all(|mib| (38..=50).contains(mib)), "{spacing:?}");
+        assert!(max_share < 0.06, "nobody hurries: {max_share}");
+    }
+
+    #[test]
+    fn lagging_flushes_get_a_proportional_cpu_share() {
+        let shares = [2, 4, 12].map(|work_mib| simulate_flushes(800 * MIB, work_mib * MIB).1);
+        assert!(shares.is_sorted() && shares[0] > 0.06 && shares[0] < 0.2 && shares[2] < 1.0, "{shares:?}");
+    }
+
+    #[test]
+    fn retention_is_rounded_down_to_whole_segments() {
+        for retention in [32, 48, 63, 80, 128, 814] {
+            assert!(simulate_flushes(retention * MIB, 1).0.len() > 9 * TREES, "{retention}");
+        }
+    }
+
+    #[test]
+    fn flush_lag_returns_to_zero_when_the_wal_stops_growing() {
+        let schedule = FlushSchedule::new(800 * MIB, SEGMENT, TREES).expect("whole segments");
+        let mut ages = vec![600 * MIB; TREES];
+        assert!(schedule.flush_lag(&ages) > 1.0);
+        while schedule.is_due(&ages, 0) {
+            ages.pop();
+        }
+        assert_eq!((ages.len(), schedule.flush_lag(&ages)), (6, 0.0));
+    }
+}

@@ -1,0 +1,71 @@
+//! The walk over all tables that finds rot before a reader does: a piece every half second, tree after tree.
+
+use crate::host::Host;
+use crate::store::{Store, TaskResult};
+use ringkv_storage::tree::ScrubCursor;
+use ringkv_wire::ids::Now;
+
+/// A walk over all trees begins no sooner than this after the last one began, ns.
+const SCRUB_INTERVAL_NS: u64 = 60_000_000_000;
+
+/// Where the walk is.
+#[derive(Default)]
+pub(crate) struct Scrub {
+    slot: usize,
+    position: ScrubCursor,
+    /// A job reads.
+    running: bool,
+    /// When the next walk may begin, boot ns.
+    next_pass_ns: u64,
+    /// Bytes that may still be read now; below 0 so many were read too early.
+    credit_bytes: i64,
+}
+
+impl<H: Host> Store<H> {
+    /// Reads on, as much as half a second allows.
+    pub(crate) fn scrub_tick(&mut self, now: Now) {
+        let due = self.scrub_step_bytes() as i64;
+        self.scrub.credit_bytes = (self.scrub.credit_bytes + due).min(due);
+        let at_start = self.scrub.slot == 0 && self.scrub.position == ScrubCursor::default();
+        if at_start && now.boot_ns < self.scrub.next_pass_ns {
+            return;
+        }
+        if at_start {
+            self.scrub.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
+        }
+        self.continue_scrub();
+    }
+
+    fn scrub_step_bytes(&self) -> u64 {
+        (self.config.limits.scrub_bytes_per_s / 2).min(u64::from(u32::MAX))
+    }
+
+    fn continue_scrub(&mut self) {
+        let Some(replica) = self.replicas.get(self.scrub.slot) else { return };
+        if self.scrub.credit_bytes <= 0 || self.scrub.running {
+            return;
+        }
+        self.scrub.running = true;
+        let scrub = replica.tree.scrub(self.scrub.position, self.scrub_step_bytes());
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(self.throttled(async move {
+            let (next, bytes) = scrub.await;
+            mailbox.post(TaskResult::Scrubbed { next, bytes });
+        }));
+    }
+
+    pub(crate) fn on_scrubbed(&mut self, now: Now, next: Option<ScrubCursor>, bytes: u64) {
+        let slot = self.scrub.slot;
+        self.scrub.running = false;
+        self.scrub.credit_bytes = self.scrub.credit_bytes.saturating_sub_unsigned(bytes);
+        self.scrub.position = next.unwrap_or_default();
+        self.check_corruption(now, slot);
+        if next.is_none() {
+            self.scrub.slot = (slot + 1) % self.replicas.len();
+            if self.scrub.slot == 0 {
+                return; // All were walked: a rest.
+            }
+        }
+        self.continue_scrub();
+    }
+}

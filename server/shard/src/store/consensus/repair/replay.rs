@@ -1,0 +1,174 @@
+//! The tables of a peer take the place of damaged ones, and what they lack is redone from the own log.
+
+use super::Repair;
+use crate::host::Host;
+use crate::store::consensus::snapshot::{IncomingSnapshot, SnapshotTaskResult};
+use crate::store::{DiskOf, Store, TaskResult, open};
+use ringkv_core::raft::Role;
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::entry::Entry;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
+use std::rc::Rc;
+
+/// Entries read from the log for one turn of redo, encoded bytes.
+const REPLAY_BATCH_BYTES: usize = 1 << 20;
+
+impl<H: Host> Store<H> {
+    /// Whether tables that reflect `index` can take the place of the damaged ones: the log holds all that follows.
+    pub(crate) fn can_repair_from(&self, slot: usize, index: u64, term: u64) -> bool {
+        let replica = &self.replicas[slot];
+        let local_term = replica.raft.term_at(index);
+        if local_term.is_some_and(|local_term| local_term != term) {
+            tracing::error!(shard = %replica.shard, index, term, ?local_term, "a peer's tables contradict the log");
+            return false;
+        }
+        replica.repair.is_corrupt() && index >= replica.wal_flushed_index && local_term.is_some()
+    }
+
+    /// All is here: replaces the tree and leaves the log alone. Committed entries are held back from now on until the new
+    /// tree has caught up. `None`: done; else it must wait.
+    pub(crate) fn replace_tree(
+        &mut self,
+        slot: usize,
+        incoming: IncomingSnapshot<DiskOf<H>>,
+    ) -> Option<IncomingSnapshot<DiskOf<H>>> {
+        let replica = &mut self.replicas[slot];
+        if self.failed.is_some() {
+            return None; // What the tables reflect may never be durable in the log.
+        }
+        let replaying = replica.repair.apply_paused && !replica.repair.state_lost;
+        if replica.raft.role() == Role::Leader || replica.last_delivered < incoming.flush_point.index || replaying {
+            return Some(incoming);
+        }
+        let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
+        let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
+        let receiver = Rc::into_inner(incoming.receiver)?;
+        (replica.repair.apply_paused, replica.repair.task_running) = (true, true);
+        let (shard, tree) = (replica.shard, replica.tree.clone());
+        let budget = self.config.limits.session_bytes;
+        let mailbox = self.mailbox.clone();
+        // Not before the log holds durably what the tables reflect: they would look like an installed snapshot.
+        self.after_wal_sync(async move {
+            let installed = receiver.install(at.clone(), &ids).await;
+            let installed_new = installed.is_ok();
+            let result = match installed {
+                Ok(()) => open::load_sessions(&tree, budget).await,
+                Err(error) => Err(error),
+            };
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Replaced {
+                shard,
+                at,
+                source: (from, snapshot),
+                new: installed_new,
+                result,
+            }));
+        });
+        self.serve_confirmed_reads(slot);
+        None
+    }
+
+    /// The tree was replaced, or was not. `new`: its tables are others now.
+    pub(crate) fn on_tree_replaced(
+        &mut self,
+        slot: usize,
+        at: &FlushPoint,
+        (from, snapshot): (StoreId, u64),
+        installed_new: bool,
+        result: Result<Sessions, StorageError>,
+    ) {
+        let replica = &mut self.replicas[slot];
+        let (shard, generation) = (replica.shard, replica.generation);
+        replica.repair.task_running = false;
+        if self.failed.is_some() {
+            return; // Nothing is acknowledged any more; a restart redoes what is missing.
+        }
+        match result {
+            Ok(sessions) => {
+                replica.sessions = sessions;
+                (replica.applied, replica.applied_term) = (at.index, at.term);
+                replica.max_applied = replica.max_applied.max(at.index);
+                replica.log_time_ms = at.log_time_ms;
+                replica.repair = Repair::replaying();
+                self.counters.corruptions_repaired += 1;
+                let (id, index) = (self.config.id, at.index);
+                tracing::info!(store = %id, %shard, %from, index, "a damaged tree is replaced by a peer's tables");
+                self.update_flushed_index(slot);
+                let body = SnapshotBody::Installed { index };
+                self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+            }
+            Err(error) => {
+                tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "a damaged tree is not repaired");
+                // Memory does not fit tables that are new: only others help.
+                replica.repair.state_lost |= installed_new;
+                self.send_snapshot_aborted(shard, from, snapshot);
+            }
+        }
+        self.catch_up(slot);
+    }
+
+    /// Applies what was held back: from memory, or else from the log on disk, a piece at a time.
+    pub(crate) fn catch_up(&mut self, slot: usize) {
+        if self.replicas[slot].repair.state_lost {
+            return;
+        }
+        while let Some(entry) = self.next_replay_entry(slot) {
+            self.apply_entry(slot, &entry, 0);
+        }
+        let replica = &mut self.replicas[slot];
+        replica.repair.task_running = replica.applied < replica.last_delivered;
+        replica.repair.apply_paused = replica.repair.task_running;
+        if !replica.repair.task_running {
+            return self.mark_dirty(slot);
+        }
+        let (shard, is_corrupt) = (replica.shard, replica.repair.is_corrupt());
+        if self.is_memory_full() && !is_corrupt {
+            // Goes on when some of it was flushed.
+            self.replicas[slot].repair.task_running = false;
+            return;
+        }
+        let replica = &self.replicas[slot];
+        let entries = self.wal.read_entries(shard, replica.applied + 1, REPLAY_BATCH_BYTES);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = entries.await;
+            mailbox.post(TaskResult::ReplayRead { shard, result });
+        });
+    }
+
+    /// The next entry to redo, when memory holds it.
+    fn next_replay_entry(&self, slot: usize) -> Option<Entry> {
+        let replica = &self.replicas[slot];
+        let next = replica.applied + 1;
+        replica.raft.entry(next).filter(|_| next <= replica.last_delivered).cloned()
+    }
+
+    /// Entries for the redo came from the log.
+    pub(crate) fn on_replay_read(&mut self, slot: usize, result: Result<Vec<Entry>, StorageError>) {
+        let replica = &mut self.replicas[slot];
+        replica.repair.task_running = false;
+        let (shard, next) = (replica.shard, replica.applied + 1);
+        if self.failed.is_some() {
+            return;
+        }
+        let lost = || StorageError::Corruption {
+            path: format!("shard {shard}"),
+            offset: 0,
+            expected: format!("entry {next} in the log"),
+            got: "none".into(),
+        };
+        match result.and_then(|entries| if entries.is_empty() { Err(lost()) } else { Ok(entries) }) {
+            Ok(entries) => {
+                for entry in entries {
+                    if (self.replicas[slot].applied + 1..=self.replicas[slot].last_delivered).contains(&entry.index) {
+                        self.apply_entry(slot, &entry, 0);
+                    }
+                }
+            }
+            Err(error) => self.replicas[slot].repair.mark_state_lost(error),
+        }
+        self.catch_up(slot);
+    }
+}

@@ -1,0 +1,560 @@
+//! Snapshots: a leader pins its tables, a follower that the log no longer reaches pulls and installs them (Raft §7).
+
+use super::repair::{CORRUPT_PEER_TTL_NS, CorruptPeers, Repair};
+use crate::host::{ConnId, Host};
+use crate::store::{DiskOf, Store, TaskResult, open};
+use bytes::Bytes;
+use ringkv_core::raft::{Input, PeerStatus, ProgressState};
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::{FlushPoint, SnapshotReceiver, TableSet};
+use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState};
+use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::snapshot::{CHUNK_BYTES_MAX, OfferedTable, SnapshotBody, SnapshotMessage};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// An offer or a fetch without an answer is said again after this, ns.
+const RESEND_NS: u64 = 500_000_000;
+/// A snapshot that nobody asks about is let go after this, ns.
+const IDLE_TIMEOUT_NS: u64 = 10_000_000_000;
+/// Fetches said again in a row before a snapshot is given up.
+const FETCH_ATTEMPTS_MAX: u32 = 20;
+/// A follower that was not heard for so long is no longer waited for, ns.
+const FOLLOWER_TIMEOUT_NS: u64 = 30_000_000_000;
+/// The log keeps no more bytes than these for followers that fetch tables: a recovery reads all of it into memory.
+const EXTRA_RETENTION_BYTES_MAX: u64 = 256 << 20;
+
+struct OutgoingSnapshot<D: Disk> {
+    shard: ShardId,
+    to: StoreId,
+    tables: TableSet<D>,
+    /// Said again until the follower fetches.
+    offer: Vec<u8>,
+    fetch_started: bool,
+    offered_ns: u64,
+    last_active_ns: u64,
+}
+
+pub(crate) struct IncomingSnapshot<D: Disk> {
+    pub(crate) from: StoreId,
+    pub(crate) snapshot: u64,
+    pub(crate) flush_point: FlushPoint,
+    pub(crate) tables: Vec<OfferedTable>,
+    /// Table and offset wanted next.
+    table: usize,
+    offset: u64,
+    pub(crate) receiver: Rc<SnapshotReceiver<D>>,
+    requested_ns: u64,
+    attempts: u32,
+    /// A piece is being written.
+    writing: bool,
+}
+
+/// Snapshots on their way out and in.
+pub(crate) struct SnapshotTransfers<D: Disk> {
+    outgoing: BTreeMap<u64, OutgoingSnapshot<D>>,
+    pub(crate) incoming: BTreeMap<ShardId, IncomingSnapshot<D>>,
+    /// Followers that were offered tables and do not yet follow, and how many bytes those have.
+    lagging: BTreeMap<(ShardId, StoreId), u64>,
+    /// Peers' replicas that wait for a repair.
+    pub(crate) corrupt_peers: CorruptPeers,
+}
+
+impl<D: Disk> Default for SnapshotTransfers<D> {
+    fn default() -> SnapshotTransfers<D> {
+        SnapshotTransfers {
+            outgoing: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            lagging: BTreeMap::new(),
+            corrupt_peers: CorruptPeers::new(),
+        }
+    }
+}
+
+impl<D: Disk> SnapshotTransfers<D> {
+    pub(crate) fn len(&self) -> usize {
+        self.outgoing.len() + self.incoming.len()
+    }
+
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
+        let out = self
+            .outgoing
+            .values()
+            .map(|o| if o.fetch_started { o.last_active_ns + IDLE_TIMEOUT_NS } else { o.offered_ns + RESEND_NS });
+        let inc = self.incoming.values().map(|i| i.requested_ns + RESEND_NS);
+        out.chain(inc).min().unwrap_or(u64::MAX)
+    }
+
+    /// The link to a store is new: it may have started again, and know of no offer.
+    pub(crate) fn on_link_up(&mut self, now: Now, to: StoreId) {
+        for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to == to) {
+            (outgoing.fetch_started, outgoing.offered_ns) = (false, now.boot_ns);
+        }
+    }
+}
+
+/// A job of a snapshot has finished.
+pub(crate) enum SnapshotTaskResult {
+    ChunkRead {
+        to: StoreId,
+        message: SnapshotMessage,
+        result: Result<Bytes, StorageError>,
+    },
+    ChunkWritten {
+        shard: ShardId,
+        snapshot: u64,
+        result: Result<(), StorageError>,
+    },
+    Installed {
+        shard: ShardId,
+        at: FlushPoint,
+        from: StoreId,
+        snapshot: u64,
+        result: Result<Sessions, StorageError>,
+    },
+    Replaced {
+        shard: ShardId,
+        at: FlushPoint,
+        source: (StoreId, u64),
+        new: bool,
+        result: Result<Sessions, StorageError>,
+    },
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn send_snapshot_message(&mut self, to: StoreId, message: &SnapshotMessage) -> bool {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        self.links.send_bulk(to, Kind::Snapshot, &body)
+    }
+
+    /// Pins the tree's tables for a follower. Everything that the log lacks is in them: it was reclaimed only up to their
+    /// flushed index.
+    pub(crate) fn offer_snapshot(&mut self, now: Now, slot: usize, to: StoreId) {
+        self.check_corruption(now, slot);
+        let replica = &self.replicas[slot];
+        let (shard, generation) = (replica.shard, replica.generation);
+        let running = |o: &OutgoingSnapshot<DiskOf<H>>| (o.shard, o.to) == (shard, to) && o.fetch_started;
+        if self.snapshots.outgoing.values().any(|o| running(o) && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS) {
+            return; // Raft lost patience, the follower did not: what it has fetched stays good.
+        }
+        let tables = replica.tree.tables();
+        let at = tables.flush_point();
+        let config = Configuration::decode(at.config.clone());
+        let usable = !replica.repair.is_corrupt() && at.index >= replica.raft.compacted().0 && at.index > 0;
+        let (Ok(config), true) = (config, usable) else {
+            tracing::error!(%shard, index = at.index, "no tables to offer");
+            return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
+        };
+        // For Raft, that is, and not for a tree that is to be repaired.
+        let waits = |peer: &&PeerStatus| peer.store == to && peer.state == ProgressState::Snapshot;
+        if replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
+            // The log reaches the follower and is damaged there: what it needs must come into tables first.
+            self.boost_background();
+            if self.is_flushable(now, slot) && self.has_flush_slot() {
+                self.flush(slot);
+            }
+            return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
+        }
+        let snapshot = self.host.random();
+        let body = SnapshotBody::Offer {
+            term: replica.raft.term(),
+            index: at.index,
+            index_term: at.term,
+            log_time_ms: at.log_time_ms,
+            config_index: at.config_index,
+            config,
+            tables: tables.list(),
+        };
+        let mut offer = Vec::new();
+        SnapshotMessage { shard, generation, snapshot, body }.encode(&mut offer);
+        self.links.send_bulk(to, Kind::Snapshot, &offer);
+        self.snapshots.outgoing.retain(|_, o| (o.shard, o.to) != (shard, to));
+        self.snapshots.lagging.insert((shard, to), tables.list().iter().map(|table| table.bytes).sum());
+        let (offered_ns, last_active_ns) = (now.boot_ns, now.boot_ns);
+        self.snapshots.outgoing.insert(
+            snapshot,
+            OutgoingSnapshot { shard, to, tables, offer, fetch_started: false, offered_ns, last_active_ns },
+        );
+        self.counters.snapshots_sent += 1;
+        tracing::info!(store = %self.config.id, %shard, %to, index = at.index, "snapshot offered");
+    }
+
+    /// What is written while a follower fetches tables it needs next: as many bytes more of the log are kept as those have. Else it finds the
+    /// log gone once more, and again, for as long as writes go on.
+    pub(crate) fn retain_wal_for_followers(&mut self, now: Now) {
+        let mut lagging = std::mem::take(&mut self.snapshots.lagging);
+        lagging.retain(|&(shard, to), _| {
+            let peers = self.slot(shard).map(|slot| self.replicas[slot].raft.status().peers).unwrap_or_default();
+            let lagging = |peer: &PeerStatus| {
+                peer.store == to
+                    && peer.state != ProgressState::Replicate
+                    && now.boot_ns < peer.last_contact_ns + FOLLOWER_TIMEOUT_NS
+            };
+            peers.iter().any(lagging)
+        });
+        let extra_bytes = lagging.values().sum::<u64>().min(EXTRA_RETENTION_BYTES_MAX);
+        self.wal.set_retention(self.config.limits.wal_retention_bytes.saturating_add(extra_bytes));
+        self.snapshots.lagging = lagging;
+    }
+
+    pub(crate) fn on_snapshot_message(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
+        let Ok(message) = SnapshotMessage::decode(body) else {
+            self.counters.bad_frames += 1;
+            self.host.close(conn);
+            return;
+        };
+        let Some(slot) = self.slot(message.shard) else { return };
+        if !self.admitted || self.failed.is_some() || self.replicas[slot].generation != message.generation {
+            return;
+        }
+        match &message.body {
+            SnapshotBody::Offer { .. } => self.on_snapshot_offer(now, slot, from, message),
+            SnapshotBody::Fetch { table, offset, bytes } => {
+                let (table, offset, bytes) = (*table, *offset, *bytes);
+                self.on_chunk_request(now, from, message, table, offset, bytes);
+            }
+            SnapshotBody::Chunk { table, offset, bytes } => {
+                let (table, offset, bytes) = (*table, *offset, bytes.clone());
+                self.on_chunk(message.shard, message.snapshot, table, offset, bytes);
+            }
+            SnapshotBody::RepairRequest { index } => self.on_repair_request(now, slot, from, &message, *index),
+            SnapshotBody::Unavailable => {
+                self.on_snapshot_unavailable(now, slot, message.snapshot);
+                if self.snapshots.incoming.get(&message.shard).is_some_and(|i| i.snapshot == message.snapshot) {
+                    self.abort_snapshot(message.shard);
+                }
+            }
+            SnapshotBody::Installed { index } => {
+                let index = *index;
+                if self.snapshots.outgoing.get(&message.snapshot).is_some_and(|o| o.to == from) {
+                    self.snapshots.outgoing.remove(&message.snapshot);
+                    self.step(slot, now, Input::SnapshotDone { to: from, index });
+                }
+            }
+        }
+    }
+
+    fn on_snapshot_offer(&mut self, now: Now, slot: usize, from: StoreId, message: SnapshotMessage) {
+        let SnapshotMessage { shard, generation, snapshot, body } = message;
+        let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
+            return;
+        };
+        let replica = &self.replicas[slot];
+        if replica.installing || replica.repair.task_running {
+            return;
+        }
+        let needed = replica.raft.needs_snapshot(index, index_term) || self.can_repair_from(slot, index, index_term);
+        let replica = &self.replicas[slot];
+        if !needed {
+            // The log holds the snapshot's last entry, though it may not be applied yet: go on behind it.
+            let body = SnapshotBody::Installed { index: replica.applied.max(index) };
+            self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+            return;
+        }
+        let running = self.snapshots.incoming.get(&shard);
+        if running.is_some_and(|i| i.snapshot == snapshot || now.boot_ns < i.requested_ns + 2 * RESEND_NS) {
+            return;
+        }
+        let mut bytes = Vec::new();
+        config.encode(&mut bytes);
+        let flush_point = FlushPoint { index, term: index_term, log_time_ms, config_index, config: Bytes::from(bytes) };
+        let receiver = Rc::new(replica.tree.receive());
+        let incoming = IncomingSnapshot {
+            from,
+            snapshot,
+            flush_point,
+            tables,
+            table: 0,
+            offset: 0,
+            receiver,
+            requested_ns: now.boot_ns,
+            attempts: 0,
+            writing: false,
+        };
+        tracing::info!(store = %self.config.id, %shard, %from, index, "snapshot wanted");
+        if self.snapshots.incoming.insert(shard, incoming).is_some() {
+            self.counters.snapshots_interrupted += 1;
+        }
+        self.fetch_next_chunk(now, shard);
+    }
+
+    /// A wanted snapshot will not come to its end.
+    fn abort_snapshot(&mut self, shard: ShardId) {
+        if let Some(incoming) = self.snapshots.incoming.remove(&shard) {
+            self.counters.snapshots_interrupted += 1;
+            self.send_snapshot_aborted(shard, incoming.from, incoming.snapshot);
+        }
+    }
+
+    /// Who offered it would wait for long: now it offers what it then has.
+    pub(crate) fn send_snapshot_aborted(&mut self, shard: ShardId, from: StoreId, snapshot: u64) {
+        if let Some(slot) = self.slot(shard) {
+            let (generation, body) = (self.replicas[slot].generation, SnapshotBody::Installed { index: 0 });
+            self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+        }
+    }
+
+    /// Asks for the next piece, or installs when there is none left.
+    fn fetch_next_chunk(&mut self, now: Now, shard: ShardId) {
+        let Some(slot) = self.slot(shard) else { return };
+        let (generation, compacting) = (self.replicas[slot].generation, self.replicas[slot].compacting);
+        let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+        incoming.requested_ns = now.boot_ns;
+        let is_complete = |i: &IncomingSnapshot<_>| {
+            let received = |t: &OfferedTable| i.offset.max(i.receiver.received(t.id)) >= t.bytes;
+            i.tables.get(i.table).is_some_and(|t| received(t) || i.receiver.has(t.id))
+        };
+        while is_complete(incoming) {
+            incoming.table += 1;
+            incoming.offset = 0;
+        }
+        if incoming.table == incoming.tables.len() && !compacting {
+            // A merge that ran since the offer may have taken what was there.
+            let receiver = &incoming.receiver;
+            let is_missing = |t: &OfferedTable| !receiver.has(t.id) && receiver.received(t.id) < t.bytes;
+            if let Some(at) = incoming.tables.iter().position(is_missing) {
+                (incoming.table, incoming.offset) = (at, receiver.received(incoming.tables[at].id));
+            }
+        }
+        let Some(table) = incoming.tables.get(incoming.table) else { return self.install_snapshot(slot, shard) };
+        let bytes = (table.bytes - incoming.offset).min(CHUNK_BYTES_MAX as u64) as u32;
+        let (to, snapshot) = (incoming.from, incoming.snapshot);
+        let body = SnapshotBody::Fetch { table: table.id, offset: incoming.offset, bytes };
+        self.send_snapshot_message(to, &SnapshotMessage { shard, generation, snapshot, body });
+    }
+
+    fn on_chunk_request(
+        &mut self,
+        now: Now,
+        from: StoreId,
+        m: SnapshotMessage,
+        table: [u8; 16],
+        offset: u64,
+        bytes: u32,
+    ) {
+        let known = self.snapshots.outgoing.get_mut(&m.snapshot).filter(|o| o.to == from && o.shard == m.shard);
+        let Some(outgoing) = known else {
+            self.send_snapshot_message(from, &SnapshotMessage { body: SnapshotBody::Unavailable, ..m });
+            return;
+        };
+        outgoing.last_active_ns = now.boot_ns;
+        outgoing.fetch_started = true;
+        let tables = outgoing.tables.clone();
+        // It cannot lead while its own are on their way.
+        self.snapshots.corrupt_peers.insert((m.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
+        let bytes = (bytes as usize).min(CHUNK_BYTES_MAX);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = tables.read(table, offset, bytes).await;
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { to: from, message: m, result }));
+        });
+    }
+
+    fn on_chunk(&mut self, shard: ShardId, snapshot: u64, table: [u8; 16], offset: u64, bytes: Bytes) {
+        let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+        let expected = incoming.tables.get(incoming.table).copied();
+        let fits = expected.is_some_and(|t| t.id == table && offset + bytes.len() as u64 <= t.bytes);
+        if incoming.snapshot != snapshot || incoming.writing || !fits || offset != incoming.offset || bytes.is_empty() {
+            return;
+        }
+        let total = expected.map_or(0, |t| t.bytes);
+        incoming.writing = true;
+        incoming.offset += bytes.len() as u64;
+        incoming.attempts = 0;
+        let receiver = incoming.receiver.clone();
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = receiver.write(table, total, offset, &bytes).await;
+            drop(receiver);
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkWritten { shard, snapshot, result }));
+        });
+    }
+
+    /// All is here: replaces the tree. The group's steps wait meanwhile.
+    fn install_snapshot(&mut self, slot: usize, shard: ShardId) {
+        let replica = &mut self.replicas[slot];
+        if replica.flushing || replica.compacting || replica.installing || replica.repair.task_running {
+            return;
+        }
+        let Some(incoming) = self.snapshots.incoming.remove(&shard) else { return };
+        let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
+        let needed = replica.raft.needs_snapshot(index, term);
+        if !needed && self.can_repair_from(slot, index, term) {
+            if let Some(pending) = self.replace_tree(slot, incoming) {
+                self.snapshots.incoming.insert(shard, pending);
+            }
+            return;
+        }
+        // The log may have caught up meanwhile: what follows may be acknowledged, and installing would void it.
+        let replica = &mut self.replicas[slot];
+        if !needed {
+            let index = replica.applied.max(incoming.flush_point.index);
+            let (generation, body) = (replica.generation, SnapshotBody::Installed { index });
+            let snapshot = incoming.snapshot;
+            self.send_snapshot_message(incoming.from, &SnapshotMessage { shard, generation, snapshot, body });
+            return;
+        }
+        let tree = replica.tree.clone();
+        let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
+        let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
+        let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
+        replica.installing = true;
+        let budget = self.config.limits.session_bytes;
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = match receiver.install(at.clone(), &ids).await {
+                Ok(()) => open::load_sessions(&tree, budget).await,
+                Err(error) => Err(error),
+            };
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { shard, at, from, snapshot, result }));
+        });
+    }
+
+    pub(crate) fn on_snapshot_task_result(&mut self, now: Now, task: SnapshotTaskResult) {
+        match task {
+            SnapshotTaskResult::ChunkRead { to, message, result } => {
+                let SnapshotBody::Fetch { table, offset, .. } = message.body else { return };
+                let body = match result {
+                    Ok(bytes) => SnapshotBody::Chunk { table, offset, bytes },
+                    Err(error) => {
+                        tracing::error!(shard = %message.shard, %error, "a pinned table cannot be read");
+                        if let Some(slot) = self.slot(message.shard) {
+                            self.check_corruption(now, slot);
+                        }
+                        SnapshotBody::Unavailable
+                    }
+                };
+                self.send_snapshot_message(to, &SnapshotMessage { body, ..message });
+            }
+            SnapshotTaskResult::ChunkWritten { shard, snapshot, result } => {
+                let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+                if incoming.snapshot != snapshot {
+                    return;
+                }
+                incoming.writing = false;
+                if let Err(error) = result {
+                    tracing::warn!(%shard, %error, "a snapshot's piece cannot be written; given up for now");
+                    self.abort_snapshot(shard);
+                    return;
+                }
+                self.fetch_next_chunk(now, shard);
+            }
+            SnapshotTaskResult::Replaced { shard, at, source, new, result } => {
+                if let Some(slot) = self.slot(shard) {
+                    self.on_tree_replaced(slot, &at, source, new, result);
+                }
+            }
+            SnapshotTaskResult::Installed { shard, at, from, snapshot, result } => {
+                self.on_snapshot_installed(now, shard, at, from, snapshot, result);
+            }
+        }
+    }
+
+    fn on_snapshot_installed(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        at: FlushPoint,
+        from: StoreId,
+        snapshot: u64,
+        result: Result<Sessions, StorageError>,
+    ) {
+        let Some(slot) = self.slot(shard) else { return };
+        let replica = &mut self.replicas[slot];
+        replica.installing = false;
+        if self.failed.is_some() {
+            return; // Nothing is acknowledged any more; a restart finds the tables ahead of the log.
+        }
+        let sessions = match result {
+            Ok(sessions) => sessions,
+            Err(error) if replica.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
+            Err(error) => {
+                self.counters.snapshots_interrupted += 1;
+                tracing::warn!(%shard, %error, "snapshot not installed");
+                return self.send_snapshot_aborted(shard, from, snapshot);
+            }
+        };
+        let Ok(config) = Configuration::decode(at.config.clone()) else { return };
+        let (term, vote) = replica.raft.hard_state();
+        replica.sessions = sessions;
+        (replica.applied, replica.last_delivered, replica.wal_flushed_index) = (at.index, at.index, at.index);
+        replica.max_applied = replica.max_applied.max(at.index);
+        self.counters.corruptions_repaired += u64::from(replica.repair.is_corrupt());
+        replica.repair = Repair::default();
+        replica.applied_term = at.term;
+        replica.log_time_ms = at.log_time_ms;
+        let generation = replica.generation;
+        let state = ShardState {
+            shard,
+            generation,
+            state: ReplicaState::Voter,
+            hard: HardState { term, vote },
+            compacted_index: at.index,
+            compacted_term: at.term,
+            flushed_index: at.index,
+            acknowledged_index: 0,
+            config_index: at.config_index,
+            config: at.config.clone(),
+        };
+        // The tables are durable and the manifest names them; a crash before this record finds them ahead of the log.
+        self.queue_wal_record(Record::ShardState(state));
+        let (index, config) = (at.index, (at.config_index, config));
+        let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
+        self.step(slot, now, input);
+        self.wal.set_flushed_index(shard, index);
+        if let Some(observer) = &self.observer {
+            observer.on_flush(shard, index);
+        }
+        self.counters.snapshots_installed += 1;
+        tracing::info!(store = %self.config.id, %shard, index, "snapshot installed");
+        let body = SnapshotBody::Installed { index };
+        self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+    }
+
+    pub(crate) fn snapshot_tick(&mut self, now: Now) {
+        let due: Vec<ShardId> = self
+            .snapshots
+            .incoming
+            .iter()
+            .filter(|(_, i)| now.boot_ns >= i.requested_ns + RESEND_NS)
+            .map(|(&s, _)| s)
+            .collect();
+        for shard in due {
+            let compacting = self.slot(shard).is_some_and(|slot| self.replicas[slot].compacting);
+            let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { continue };
+            // When all is here it waits for the end of a merge, however long that takes.
+            incoming.attempts += u32::from(!compacting || incoming.table < incoming.tables.len());
+            if incoming.attempts > FETCH_ATTEMPTS_MAX {
+                self.abort_snapshot(shard);
+            } else if incoming.writing {
+                incoming.requested_ns = now.boot_ns;
+            } else {
+                self.fetch_next_chunk(now, shard);
+            }
+        }
+        let mut resend = Vec::new();
+        let mut expired = Vec::new();
+        for (&snapshot, outgoing) in &mut self.snapshots.outgoing {
+            if now.boot_ns >= outgoing.last_active_ns + IDLE_TIMEOUT_NS {
+                expired.push((snapshot, outgoing.shard, outgoing.to));
+            } else if !outgoing.fetch_started && now.boot_ns >= outgoing.offered_ns + RESEND_NS {
+                outgoing.offered_ns = now.boot_ns;
+                resend.push((outgoing.to, outgoing.offer.clone()));
+            }
+        }
+        for (to, offer) in resend {
+            self.links.send_bulk(to, Kind::Snapshot, &offer);
+        }
+        for (snapshot, shard, to) in expired {
+            self.snapshots.outgoing.remove(&snapshot);
+            if let Some(slot) = self.slot(shard) {
+                self.step(slot, now, Input::SnapshotDone { to, index: 0 });
+            }
+        }
+    }
+}

@@ -1,0 +1,423 @@
+//! Connections: hello, frames in, answers out.
+
+use crate::host::{ConnId, Host, NetEvent};
+use crate::store::consensus::replica::ReplyTo;
+use crate::store::{Store, TaskResult};
+use bytes::Bytes;
+use ringkv_core::raft;
+use ringkv_storage::wal::Record;
+use ringkv_wire::frame::{self, Decoder, Kind, Message};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::{Incarnation, Now, StoreId};
+use ringkv_wire::limits;
+use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader};
+use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
+
+/// Incomplete messages that one connection may hold, bytes.
+const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
+/// Above this many unsent bytes a connection's requests are refused.
+const BACKLOG_BUSY_BYTES: usize = 8 << 20;
+/// Above this many on all connections together each may have a few only, and gets no longer answers.
+const TOTAL_BACKLOG_BYTES_MAX: usize = 256 << 20;
+const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
+/// Incomplete messages of all clients together: beyond it whoever adds to them loses the connection.
+const TOTAL_PARTIAL_BYTES_MAX: usize = 1 << 30;
+
+/// Room for answers that a connection is given before they are known.
+const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
+/// An answer to a read takes no further part once it is so long: the last part may be as long as an answer alone.
+const COALESCED_REPLY_BYTES: usize = 64 << 10;
+
+/// One connection that said a proper hello.
+pub(crate) struct Conn {
+    role: Role,
+    /// The store at the other end (stores only).
+    peer: StoreId,
+    decoder: Decoder,
+    /// What its incomplete messages were last counted with.
+    partial_bytes: usize,
+    out: Vec<u8>,
+    /// The answer at the end of `out` that takes further parts: to which read, and where it begins.
+    open_reply: Option<(u64, usize)>,
+    /// How long it was in the last turn that sent something: the next one will be like it.
+    last_out_bytes: usize,
+    /// Requests, or parts of reads, not yet answered.
+    pub(crate) in_flight: usize,
+    /// Waits until the peer's incarnation is durable; frames before that break the protocol.
+    handshaking: bool,
+}
+
+/// All connections.
+#[derive(Default)]
+pub(crate) struct Conns {
+    open: BTreeMap<ConnId, Conn>,
+    unsent: Vec<ConnId>,
+    /// No more bytes than these are unsent on all of them.
+    total_backlog_bytes: usize,
+    /// Answers to reads that this turn has gathered.
+    iteration_reply_bytes: usize,
+    /// Incomplete messages, as long as they will be.
+    total_partial_bytes: usize,
+    /// Hellos that were refused.
+    rejected_handshakes: u64,
+}
+
+impl Conn {
+    /// What the turn sends on it; its first use in a turn puts it into the list of those with something to send.
+    fn out(&mut self, conn: ConnId, unsent: &mut Vec<ConnId>) -> &mut Vec<u8> {
+        self.finish_open_reply();
+        if self.out.is_empty() {
+            self.out.reserve(self.last_out_bytes.min(OUT_RESERVE_BYTES_MAX));
+            unsent.push(conn);
+        }
+        &mut self.out
+    }
+
+    fn finish_open_reply(&mut self) {
+        let Some((id, start)) = self.open_reply.take() else { return };
+        if self.out.len() == start + frame::FRAME_HEADER_BYTES {
+            return self.out.truncate(start);
+        }
+        frame::finish(Kind::ReadReply, id, start, &mut self.out);
+    }
+}
+
+impl Conns {
+    /// The buffer of a connection, to encode an answer into it.
+    pub(crate) fn reply_buffer(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
+        let open = self.open.get_mut(&conn)?;
+        open.in_flight = open.in_flight.saturating_sub(1);
+        Some(open.out(conn, &mut self.unsent))
+    }
+
+    /// The same for the answer to a part of a read. Parts that are answered one after the other travel in one message.
+    pub(crate) fn read_reply_buffer(&mut self, conn: ConnId, id: u64) -> Option<&mut Vec<u8>> {
+        let open = self.open.get_mut(&conn)?;
+        open.in_flight = open.in_flight.saturating_sub(1);
+        let can_coalesce =
+            |&(open_id, start): &(u64, usize)| open_id == id && open.out.len() - start < COALESCED_REPLY_BYTES;
+        if !open.open_reply.as_ref().is_some_and(can_coalesce) {
+            let start = frame::begin(open.out(conn, &mut self.unsent));
+            open.open_reply = Some((id, start));
+        }
+        Some(&mut open.out)
+    }
+
+    /// So many answers more are to come: a read turned out to have several parts, or a buffer was asked for too soon.
+    pub(crate) fn add_in_flight(&mut self, conn: ConnId, more: usize) {
+        if let Some(open) = self.open.get_mut(&conn) {
+            open.in_flight += more;
+        }
+    }
+
+    /// Sends what the turn gathered. The host closes connections whose other side does not read.
+    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
+        self.iteration_reply_bytes = 0;
+        for conn in self.unsent.drain(..) {
+            let Some(open) = self.open.get_mut(&conn) else { continue };
+            open.finish_open_reply();
+            if !open.out.is_empty() {
+                open.last_out_bytes = open.out.len();
+                self.total_backlog_bytes += open.out.len();
+                host.send(conn, Bytes::from(std::mem::take(&mut open.out)));
+            }
+        }
+        if self.is_overloaded() {
+            self.total_backlog_bytes = self.open.keys().map(|conn| host.backlog_bytes(*conn)).sum();
+        }
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.total_backlog_bytes.max(self.iteration_reply_bytes) > TOTAL_BACKLOG_BYTES_MAX
+    }
+
+    /// An answer of so many bytes was gathered.
+    pub(crate) fn count_reply_bytes(&mut self, bytes: usize) {
+        self.iteration_reply_bytes += bytes;
+    }
+
+    /// Counts anew what a connection has of incomplete messages; false when that is more than there is room for.
+    fn update_partial_bytes(&mut self, conn: ConnId) -> bool {
+        let Some(open) = self.open.get_mut(&conn) else { return true };
+        let (before, now) = (open.partial_bytes, open.decoder.reserved_bytes());
+        open.partial_bytes = now;
+        self.total_partial_bytes = self.total_partial_bytes - before + now;
+        now <= before || open.role == Role::Store || self.total_partial_bytes <= TOTAL_PARTIAL_BYTES_MAX
+    }
+
+    /// Whether a connection takes its answers too slowly to be read for.
+    pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
+        self.unsent_bytes(host, conn) > if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { BACKLOG_BUSY_BYTES }
+    }
+
+    /// Bytes of the longest answer that may be given now.
+    pub(crate) fn max_reply_bytes(&self) -> usize {
+        if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
+    }
+
+    /// Bytes of answers that a connection has not taken yet.
+    fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
+        host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, |open| open.out.len())
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Whether a store is at the other end.
+    pub(crate) fn is_peer(&self, conn: ConnId) -> bool {
+        self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
+    }
+
+    /// The most requests that a connection waits for, and the most bytes that one has not taken.
+    pub(crate) fn max_queue_depths<H: Host>(&self, host: &H) -> (usize, usize) {
+        let each = self.open.iter().map(|(conn, open)| (open.in_flight, host.backlog_bytes(*conn) + open.out.len()));
+        each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
+    }
+
+    fn remove(&mut self, conn: ConnId) {
+        self.total_partial_bytes -= self.open.remove(&conn).map_or(0, |open| open.partial_bytes);
+        self.unsent.retain(|&c| c != conn);
+    }
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn on_net_event(&mut self, now: Now, event: NetEvent) {
+        match event {
+            NetEvent::Opened { conn, hello, inbound: true } => self.on_handshake(conn, &hello),
+            NetEvent::Opened { conn, hello, inbound: false } => self.on_link_opened(now, conn, &hello),
+            NetEvent::Received { conn, bytes } => self.on_received(now, conn, bytes),
+            NetEvent::Closed { conn } => {
+                self.conns.remove(conn);
+                self.links.on_closed(now, conn, self.host.random());
+            }
+        }
+    }
+
+    fn local_hello(&self, status: HandshakeStatus) -> Hello {
+        Hello {
+            cluster: self.config.map.cluster,
+            role: Role::Store,
+            status,
+            from: self.config.id,
+            incarnation: self.config.incarnation,
+            epoch: self.config.map.epoch,
+            settings: self.config.map.settings_digest(),
+            ..Hello::client(Default::default(), Default::default())
+        }
+    }
+
+    fn on_handshake(&mut self, conn: ConnId, hello: &Hello) {
+        let status = self.validate_handshake(hello);
+        if status != HandshakeStatus::Accepted {
+            // Who comes again and again is not to fill the disk with it.
+            self.conns.rejected_handshakes += 1;
+            if self.conns.rejected_handshakes.is_power_of_two() {
+                let so_far = self.conns.rejected_handshakes;
+                tracing::warn!(?conn, ?status, from = %hello.from, role = ?hello.role, so_far, "connection refused");
+            }
+            self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
+            self.host.close(conn);
+            return;
+        }
+        let is_new_peer = hello.role == Role::Store && !self.persisted_peers.contains(&hello.from);
+        let decoder = Decoder::new(PARTIAL_BYTES_MAX);
+        let peer = hello.from;
+        let open = Conn {
+            role: hello.role,
+            peer,
+            decoder,
+            partial_bytes: 0,
+            out: Vec::new(),
+            open_reply: None,
+            last_out_bytes: 0,
+            in_flight: 0,
+            handshaking: is_new_peer,
+        };
+        self.conns.open.insert(conn, open);
+        if is_new_peer {
+            // Welcome only when a wiped copy of that store could no longer pass for it.
+            self.persist_peer(hello.from, hello.incarnation, conn);
+        } else {
+            self.accept_handshake(conn);
+        }
+    }
+
+    fn validate_handshake(&self, hello: &Hello) -> HandshakeStatus {
+        let me = self.config.id;
+        let wrong_cluster = hello.cluster != self.config.map.cluster;
+        if !hello.is_version_compatible() {
+            return HandshakeStatus::UnsupportedVersion;
+        }
+        if wrong_cluster && (hello.cluster != Default::default() || hello.role == Role::Store) {
+            return HandshakeStatus::WrongCluster;
+        }
+        let wrong_node = hello.target.node.0 != 0 && hello.target.node != me.node;
+        let wrong_store = hello.target.store != ANY_STORE && hello.target.store != me.store;
+        if wrong_node || (wrong_store && hello.target.node.0 != 0) {
+            return HandshakeStatus::WrongStore;
+        }
+        if hello.role == Role::Store {
+            if hello.settings != self.config.map.settings_digest() {
+                return HandshakeStatus::SettingsMismatch;
+            }
+            if !self.links.has_peer(hello.from) || hello.incarnation == Incarnation(0) {
+                return HandshakeStatus::UnknownIncarnation;
+            }
+            if self.peer_incarnations.get(&hello.from).is_some_and(|&known| known != hello.incarnation) {
+                return HandshakeStatus::UnknownIncarnation;
+            }
+        }
+        HandshakeStatus::Accepted
+    }
+
+    fn accept_handshake(&mut self, conn: ConnId) {
+        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(HandshakeStatus::Accepted).encode()));
+    }
+
+    /// Records under which incarnation a store is known; answers on `conn` once that is durable.
+    pub(crate) fn persist_peer(&mut self, store: StoreId, incarnation: Incarnation, conn: ConnId) {
+        self.peer_incarnations.insert(store, incarnation);
+        let append = self.wal.append(vec![Record::Peer { store, incarnation }]);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = append.await;
+            mailbox.post(TaskResult::PeerPersisted { conn, store, result });
+        });
+    }
+
+    pub(crate) fn on_peer_persisted(
+        &mut self,
+        conn: ConnId,
+        store: StoreId,
+        result: Result<(), ringkv_storage::error::StorageError>,
+    ) {
+        if let Err(error) = result {
+            let now = self.host.now();
+            self.fail(now, error);
+            self.host.close(conn);
+            return;
+        }
+        self.persisted_peers.insert(store);
+        if self.mark_link_up(conn) {
+            return;
+        }
+        if let Some(open) = self.conns.open.get_mut(&conn) {
+            open.handshaking = false;
+            self.accept_handshake(conn);
+        }
+    }
+
+    fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
+        let Some(open) = self.conns.open.get_mut(&conn) else {
+            self.counters.received_after_close += 1;
+            return;
+        };
+        if open.handshaking {
+            self.host.close(conn);
+            return;
+        }
+        open.decoder.feed_shared(bytes);
+        loop {
+            let Some(open) = self.conns.open.get_mut(&conn) else { return };
+            match open.decoder.next() {
+                Ok(None) if self.conns.update_partial_bytes(conn) => return,
+                Ok(None) => {
+                    tracing::warn!(?conn, "closed: clients together send more at once than there is room for");
+                    self.conns.remove(conn);
+                    self.host.close(conn);
+                    return;
+                }
+                Ok(Some(message)) => self.on_message(now, conn, message),
+                Err(error) => {
+                    tracing::warn!(?conn, %error, "closed: it breaks the protocol");
+                    self.counters.bad_frames += 1;
+                    self.conns.remove(conn);
+                    self.host.close(conn);
+                    return;
+                }
+            }
+        }
+    }
+
+    fn on_message(&mut self, now: Now, conn: ConnId, message: Message) {
+        let Some(open) = self.conns.open.get_mut(&conn) else { return };
+        let (role, peer) = (open.role, open.peer);
+        let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns };
+        match (message.kind, role) {
+            (Kind::Peer, Role::Store) => self.on_peer_messages(now, conn, peer, message.body),
+            (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
+            (Kind::Write | Kind::Read | Kind::Map | Kind::Status, _) => {
+                open.in_flight += 1;
+                let busy = open.in_flight > self.config.limits.in_flight_requests
+                    || self.host.backlog_bytes(conn) + open.out.len() > BACKLOG_BUSY_BYTES;
+                match message.kind {
+                    _ if busy => self.reject(reply_to, Status::Busy),
+                    Kind::Write => self.on_write_request(now, reply_to, message.body),
+                    Kind::Read => self.on_read_request(now, reply_to, message.body),
+                    Kind::Map => self.on_map_request(reply_to, message.body),
+                    _ => self.on_status_request(reply_to),
+                }
+            }
+            _ => {
+                tracing::warn!(?conn, kind = ?message.kind, "closed: not a message for this store from such a peer");
+                self.conns.remove(conn);
+                self.host.close(conn);
+            }
+        }
+    }
+
+    /// Refuses a message as a whole, without a shard.
+    pub(crate) fn reject(&mut self, reply_to: ReplyTo, status: Status) {
+        self.reject_with(reply_to, self.status_header(None, status));
+    }
+
+    pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
+        self.counters.rejected += 1;
+        match header.status {
+            Status::NotLeader => self.counters.redirects += 1,
+            Status::Busy => self.counters.busy += 1,
+            Status::DiskFull => self.counters.disk_full_rejected += 1,
+            Status::Unknown => self.counters.unknown_outcomes += 1,
+            _ => {}
+        }
+        // A read may be refused as late as at its answer.
+        let header = StatusHeader { store_us: 0, ..header };
+        if let Some(shard) = reply_to.part {
+            if let Some(out) = self.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
+                StatusHeader { shard, ..header }.encode(0, out);
+            }
+        } else if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+            frame::encode_with(Kind::Refused, reply_to.id, out, |out| header.encode(0, out));
+        }
+    }
+
+    /// A status header of this store, about one of its shards.
+    pub(crate) fn status_header(&self, slot: Option<usize>, status: Status) -> StatusHeader {
+        let mut header = StatusHeader { epoch: self.config.map.epoch, ..StatusHeader::new(status) };
+        if let Some(replica) = slot.and_then(|slot| self.replicas.get(slot)) {
+            header.shard = replica.shard;
+            header.generation = replica.generation;
+            header.leader = replica.raft.leader();
+            // A follower does not know what the leader would stamp now.
+            if replica.raft.role() == raft::Role::Leader {
+                header.log_time_ms = replica.raft.log_time_now(self.iteration_start);
+            }
+            header.index = replica.applied;
+        }
+        header
+    }
+
+    fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
+        let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.map_bytes.len());
+        self.status_header(None, Status::Ok).encode(0, &mut reply);
+        if epoch < self.config.map.epoch {
+            reply.extend_from_slice(&self.map_bytes);
+        }
+        if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+            frame::encode(Kind::MapReply, reply_to.id, &reply, out);
+        }
+    }
+}

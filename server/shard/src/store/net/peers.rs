@@ -1,0 +1,301 @@
+//! Links to the stores with which this one shares a shard: one for control, one for bulk, each opened by its sender.
+
+use crate::config::StoreConfig;
+use crate::host::{ConnId, Host};
+use crate::store::{Store, TaskResult};
+use bytes::Bytes;
+use ringkv_core::raft::Input;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::wal::Record;
+use ringkv_wire::frame::{self, Kind};
+use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
+use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::limits;
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use std::collections::BTreeMap;
+
+/// First wait after a failed connection, ns; doubled up to the longest.
+const RETRY_MIN_NS: u64 = 20_000_000;
+const RETRY_MAX_NS: u64 = 500_000_000;
+/// Above this many unsent bytes a link takes no entries: Raft sends them again. Votes and heartbeats must not wait behind
+/// more than that.
+const CONTROL_BACKLOG_BYTES: usize = 1 << 20;
+/// Above this many unsent bytes a bulk link takes nothing.
+const BULK_BACKLOG_BYTES: usize = 16 << 20;
+
+enum LinkState {
+    Down { retry_ns: u64 },
+    Opening { conn: ConnId },
+    Up { conn: ConnId },
+}
+
+struct PeerLink {
+    state: LinkState,
+    failures: u32,
+    /// It had too much unsent when last looked at.
+    congested: bool,
+    /// Frames of this turn, and where the one begins that takes further peer messages.
+    out: Vec<u8>,
+    open_frame: Option<usize>,
+    /// How long they were in the last turn that sent something: the next one gets room for twice as much.
+    last_out_bytes: usize,
+}
+
+/// Links to all peers.
+pub(crate) struct PeerLinks {
+    by_peer: BTreeMap<(StoreId, Link), PeerLink>,
+    /// When the next connection is tried, boot ns.
+    next_connect_ns: u64,
+    /// Peers that welcomed this store, so that they know its incarnation.
+    accepted_by: Vec<StoreId>,
+    peers: Vec<StoreId>,
+}
+
+impl PeerLinks {
+    pub(crate) fn new(peers: &[StoreId], now: Now) -> PeerLinks {
+        let peer_link = || PeerLink {
+            state: LinkState::Down { retry_ns: now.boot_ns },
+            failures: 0,
+            congested: false,
+            out: Vec::new(),
+            open_frame: None,
+            last_out_bytes: 0,
+        };
+        let by_peer =
+            peers.iter().flat_map(|&p| [((p, Link::Control), peer_link()), ((p, Link::Bulk), peer_link())]).collect();
+        PeerLinks { by_peer, next_connect_ns: now.boot_ns, accepted_by: Vec::new(), peers: peers.to_vec() }
+    }
+
+    pub(crate) fn has_peer(&self, peer: StoreId) -> bool {
+        self.peers.contains(&peer)
+    }
+
+    pub(crate) fn is_up(&self, peer: StoreId) -> bool {
+        self.by_peer
+            .get(&(peer, Link::Control))
+            .is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
+    }
+
+    /// When the next connection is tried, boot ns.
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
+        self.next_connect_ns
+    }
+
+    /// Opens what is down and due.
+    pub(crate) fn tick<H: Host>(&mut self, now: Now, host: &H, config: &StoreConfig) {
+        if now.boot_ns < self.next_connect_ns {
+            return;
+        }
+        self.next_connect_ns = u64::MAX;
+        for (&(peer, link), peer_link) in &mut self.by_peer {
+            let LinkState::Down { retry_ns } = peer_link.state else { continue };
+            let Some(address) = config.map.address(peer) else { continue };
+            if retry_ns > now.boot_ns {
+                self.next_connect_ns = self.next_connect_ns.min(retry_ns);
+                continue;
+            }
+            let hello = Hello {
+                cluster: config.map.cluster,
+                role: Role::Store,
+                link,
+                from: config.id,
+                incarnation: config.incarnation,
+                epoch: config.map.epoch,
+                settings: config.map.settings_digest(),
+                ..Hello::client(Default::default(), peer)
+            };
+            peer_link.state = LinkState::Opening { conn: host.connect(address, hello) };
+        }
+    }
+
+    /// Whether a connection is one of them.
+    pub(crate) fn is_link(&mut self, conn: ConnId) -> bool {
+        self.find_by_conn(conn).is_some()
+    }
+
+    fn find_by_conn(&mut self, conn: ConnId) -> Option<(StoreId, &mut PeerLink)> {
+        let uses_conn = |peer_link: &PeerLink| match peer_link.state {
+            LinkState::Opening { conn: c } | LinkState::Up { conn: c } => c == conn,
+            LinkState::Down { .. } => false,
+        };
+        self.by_peer
+            .iter_mut()
+            .find(|(_, peer_link)| uses_conn(peer_link))
+            .map(|(&(peer, _), peer_link)| (peer, peer_link))
+    }
+
+    /// A connection is gone; when it was a link it is tried again later.
+    pub(crate) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
+        let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
+        let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
+        peer_link.failures = peer_link.failures.saturating_add(1);
+        peer_link.congested = false;
+        let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
+        peer_link.state = LinkState::Down { retry_ns };
+        peer_link.open_frame = None;
+        peer_link.out.clear();
+        self.next_connect_ns = self.next_connect_ns.min(retry_ns);
+    }
+
+    /// Queues a Raft message. When the link is down or full it is dropped, as the network might.
+    pub(crate) fn send(&mut self, to: StoreId, message: &PeerMessage) {
+        let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Control)) else { return };
+        // Also within a turn: all groups of a peer that has come back want their entries at once.
+        let full = peer_link.congested || peer_link.out.len() > CONTROL_BACKLOG_BYTES;
+        if !matches!(peer_link.state, LinkState::Up { .. }) || (full && has_entries(&message.body)) {
+            return;
+        }
+        if peer_link
+            .open_frame
+            .is_some_and(|start| peer_link.out.len() - start + message.encoded_bytes() > limits::FRAME_BYTES_MAX)
+        {
+            peer_link.close_frame();
+        }
+        if peer_link.out.is_empty() {
+            peer_link.out.reserve((2 * peer_link.last_out_bytes).min(limits::FRAME_BYTES_MAX));
+        }
+        peer_link.open_frame.get_or_insert_with(|| frame::begin(&mut peer_link.out));
+        message.encode(&mut peer_link.out);
+    }
+
+    /// Queues a whole message on the bulk link; `false` when it is down.
+    pub(crate) fn send_bulk(&mut self, to: StoreId, kind: Kind, body: &[u8]) -> bool {
+        let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Bulk)) else { return false };
+        if !matches!(peer_link.state, LinkState::Up { .. })
+            || peer_link.congested
+            || peer_link.out.len() > BULK_BACKLOG_BYTES
+        {
+            return false;
+        }
+        frame::encode(kind, 0, body, &mut peer_link.out);
+        true
+    }
+
+    /// Sends what the turn gathered.
+    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
+        for (&(_, link), peer_link) in &mut self.by_peer {
+            peer_link.close_frame();
+            let LinkState::Up { conn } = peer_link.state else { continue };
+            if !peer_link.out.is_empty() {
+                peer_link.last_out_bytes = peer_link.out.len();
+                host.send(conn, Bytes::from(std::mem::take(&mut peer_link.out)));
+            } else if !peer_link.congested {
+                continue;
+            }
+            let max = if link == Link::Bulk { BULK_BACKLOG_BYTES } else { CONTROL_BACKLOG_BYTES };
+            peer_link.congested = host.backlog_bytes(conn) > max;
+        }
+    }
+}
+
+fn has_entries(body: &PeerBody) -> bool {
+    matches!(body, PeerBody::Append { entries, .. } if !entries.is_empty())
+}
+
+impl PeerLink {
+    fn close_frame(&mut self) {
+        if let Some(start) = self.open_frame.take() {
+            frame::finish(Kind::Peer, 0, start, &mut self.out);
+        }
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// The other side answered our hello.
+    pub(crate) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
+        let Some((peer, _)) = self.links.find_by_conn(conn) else {
+            self.host.close(conn);
+            return;
+        };
+        let known = self.peer_incarnations.get(&peer).copied();
+        let same = known.is_none_or(|known| known == hello.incarnation);
+        if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same {
+            let status = hello.status;
+            tracing::warn!(store = %self.config.id, %peer, ?status, same, "link refused");
+            self.host.close(conn);
+            self.links.on_closed(now, conn, self.host.random());
+            return;
+        }
+        if !self.persisted_peers.contains(&peer) {
+            self.persist_peer(peer, hello.incarnation, conn);
+        } else {
+            self.mark_link_up(conn);
+            self.snapshots.on_link_up(now, peer);
+        }
+    }
+
+    /// The link's other side is known and durable here. `false` when `conn` is no link.
+    pub(crate) fn mark_link_up(&mut self, conn: ConnId) -> bool {
+        let Some((peer, peer_link)) = self.links.find_by_conn(conn) else { return false };
+        peer_link.state = LinkState::Up { conn };
+        peer_link.failures = 0;
+        if !self.links.accepted_by.contains(&peer) {
+            self.links.accepted_by.push(peer);
+        }
+        self.maybe_admit();
+        true
+    }
+
+    /// Once every peer has recorded this store's incarnation it may vote; that is recorded first.
+    fn maybe_admit(&mut self) {
+        let all = self.links.peers.iter().all(|p| self.links.accepted_by.contains(p));
+        if self.admitted || self.admitting || !all {
+            return;
+        }
+        self.admitting = true;
+        let append = self.wal.append(vec![Record::Admitted]);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = append.await;
+            mailbox.post(TaskResult::Admitted { result });
+        });
+    }
+
+    pub(crate) fn on_admission_persisted(&mut self, now: Now, result: Result<(), StorageError>) {
+        match result {
+            Ok(()) => {
+                tracing::info!(store = %self.config.id, "every peer knows this store: it takes part");
+                self.admitted = true;
+                self.counters.admitted += 1;
+            }
+            Err(error) => self.fail(now, error),
+        }
+    }
+
+    /// Raft messages of one frame.
+    pub(crate) fn on_peer_messages(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
+        let messages = match PeerMessage::decode_all(body) {
+            Ok(messages) => messages,
+            Err(error) => {
+                tracing::warn!(%from, %error, "closed: a peer's message cannot be read");
+                self.counters.bad_frames += 1;
+                self.host.close(conn);
+                return;
+            }
+        };
+        if !self.admitted || self.failed.is_some() {
+            return;
+        }
+        let full = self.disk_full || self.is_memory_full();
+        for message in messages {
+            let Some(slot) = self.slot(message.shard) else { continue };
+            let with_entries = has_entries(&message.body);
+            let repair = &self.replicas[slot].repair;
+            let cannot_lead = self.disk_full || ((repair.is_corrupt() || repair.apply_paused) && self.has_peers(slot));
+            if cannot_lead && message.body == PeerBody::TimeoutNow {
+                continue; // It could not append a leader's first entry, or not answer reads.
+            }
+            if with_entries && (full || self.is_wal_backlogged()) {
+                continue; // The leader sends it again.
+            }
+            let replica = &self.replicas[slot];
+            if replica.generation != message.generation || replica.installing {
+                continue;
+            }
+            if let PeerBody::Append { entries, .. } = &message.body {
+                self.unsubmitted_bytes += entries.iter().map(|entry| entry.encoded_bytes()).sum::<usize>();
+            }
+            self.step(slot, now, Input::Message { from, term: message.term, body: message.body });
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! A merge in parts: while processors have nothing to do, each writes one.
+
+use crate::db::background::executor::DutyCycle;
+use crate::db::background::worker::{DetachedRun, TableInput, TableWorker};
+use crate::disk::Disk;
+use crate::disk::files::Root;
+use crate::engine::table_factory::TableFactory;
+use crate::error::StorageError;
+use crate::key::{Direction, KeyRange, encode_key};
+use crate::tree::iter::MergeIter;
+use crate::tree::run::{LiveTable, Run};
+use crate::tree::table_output::{OutputOptions, UninstalledTables, write_tables};
+use std::sync::Arc;
+
+/// Keys of a table that are looked at to know where its bytes lie.
+const SAMPLES_PER_TABLE: usize = 32;
+
+/// A part reads at least so much: less is soon done, and would come to a table of its own.
+const SUBCOMPACTION_BYTES_MIN: u64 = 8 << 20;
+
+/// Writes what a merge of these runs comes to: this thread its first part, `others` of their own, which end with it, the rest. No part is
+/// smaller than a table.
+pub(super) async fn write<D: Disk>(
+    factory: &TableFactory<D>,
+    root: &Root,
+    extra_threads: usize,
+    runs: Vec<Arc<Run<D>>>,
+    output: OutputOptions,
+) -> Result<UninstalledTables, StorageError> {
+    let bytes: u64 = runs.iter().flat_map(|run| run.live_tables()).map(|live| live.entry.file.bytes).sum();
+    // Tables are cut when they are a little longer than they are to be.
+    let tables = bytes / (output.table_bytes / 5 * 4).max(SUBCOMPACTION_BYTES_MIN);
+    let start =
+        |_| TableWorker::start("ringkv-db-merge", root.clone(), factory.context.clone(), DutyCycle::default()).ok();
+    let workers: Vec<TableWorker> = (1..tables.min(1 + extra_threads as u64)).map_while(start).collect();
+    let parts = 1 + workers.len() as u64;
+    let split_offset = |part| part * tables / parts * bytes / tables.max(1);
+    let mut ranges = split_key_ranges(sample_keys(&runs), (1..parts).map(split_offset)).into_iter();
+    let own_range = ranges.next().unwrap_or_default();
+    let mut pending = Vec::with_capacity(workers.len());
+    for (worker, key_range) in workers.iter().zip(ranges) {
+        pending
+            .push(worker.tasks().write(TableInput::Runs(detach_runs(&runs, &key_range)?, key_range), output.clone()));
+    }
+    let records = MergeIter::new(&[], &runs, own_range, Direction::Forward);
+    let written = async {
+        let mut written = write_tables(factory, records, &output).await?;
+        for response in pending {
+            written = written.concat(response.await?);
+        }
+        Ok(written)
+    };
+    // All at once: each is waited for when it is dropped.
+    written.await.inspect_err(|_| workers.iter().for_each(TableWorker::stop))
+}
+
+/// Runs as they go to another thread, without what lies outside a span.
+fn detach_runs<D: Disk>(runs: &[Arc<Run<D>>], key_range: &KeyRange) -> Result<Vec<DetachedRun>, StorageError> {
+    let overlaps = |live: &&LiveTable<D>| key_range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
+    let detach = |live: &LiveTable<D>| match &live.table {
+        Ok(table) => Ok((live.entry.clone(), table.detach())),
+        Err(error) => Err(error.as_ref().clone()),
+    };
+    runs.iter().map(|run| run.live_tables().iter().filter(overlaps).map(detach).collect()).collect()
+}
+
+/// Keys of these tables as they are laid, each with the bytes from it to the next of its table, about.
+fn sample_keys<D: Disk>(runs: &[Arc<Run<D>>]) -> Vec<(Vec<u8>, u64)> {
+    let mut samples = Vec::new();
+    for live in runs.iter().flat_map(|run| run.live_tables()) {
+        let (bytes, smallest) = (live.entry.file.bytes, live.entry.bounds.smallest());
+        let separators =
+            live.table.as_ref().ok().and_then(|table| table.separators(SAMPLES_PER_TABLE)).unwrap_or_default();
+        let bytes_per_sample = bytes / (1 + separators.len() as u64);
+        let mut first = Vec::new();
+        encode_key(smallest, &mut first);
+        samples.extend(std::iter::once(first).chain(separators).map(|key| (key, bytes_per_sample)));
+    }
+    samples
+}
+
+/// Spans that together hold all keys, cut where so many bytes lie in front. Fewer when keys are too few for that.
+fn split_key_ranges(mut samples: Vec<(Vec<u8>, u64)>, split_offsets: impl Iterator<Item = u64>) -> Vec<KeyRange> {
+    samples.sort();
+    let (mut ranges, mut last, mut bytes) = (Vec::new(), KeyRange::all(), 0);
+    let mut split_offsets = split_offsets.peekable();
+    for (key, sample_bytes) in samples {
+        if key > last.start && split_offsets.next_if(|split_offsets| *split_offsets <= bytes).is_some() {
+            ranges.push(KeyRange { end: Some(key.clone()), ..last });
+            last = KeyRange { start: key, end: None };
+        }
+        bytes += sample_bytes;
+    }
+    ranges.push(last);
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subcompactions_cover_all_keys_and_are_balanced() {
+        let key = |number: u32| [&[0; 4][..], &number.to_be_bytes()].concat();
+        // Of one table evenly, of another all in the last quarter.
+        let samples = (0..100).map(|n| (key(n), 10)).chain((75..100).map(|n| (key(n), 40))).collect::<Vec<_>>();
+        let ranges = split_key_ranges(samples.clone(), [500, 1000, 1500].into_iter());
+        assert_eq!(ranges.len(), 4);
+        assert!(ranges[0].start.is_empty() && ranges[3].end.is_none());
+        assert!(ranges.windows(2).all(|two| two[0].end.as_ref() == Some(&two[1].start)));
+        for key_range in &ranges {
+            let is_in = |key: &Vec<u8>| *key >= key_range.start && key_range.end.as_ref().is_none_or(|end| key < end);
+            let bytes: u64 = samples.iter().filter(|(key, _)| is_in(key)).map(|(_, bytes)| bytes).sum();
+            assert!((440..=560).contains(&bytes), "{bytes} in {key_range:?}");
+        }
+        assert_eq!(
+            super::split_key_ranges(vec![(key(1), 10), (key(1), 10)], [5, 10, 15].into_iter()).len(),
+            2,
+            "one key"
+        );
+    }
+}

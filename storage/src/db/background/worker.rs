@@ -1,0 +1,212 @@
+//! A thread that makes tables beside the one that knows them: those of flushes, which are not to wait for merges, or a part of a merge.
+
+use crate::db::background::executor::{DutyCycle, LocalExecutor, PARK_TIMEOUT};
+use crate::db::background::scheduler::run_to_completion;
+use crate::db::state::THREAD_EXITED;
+use crate::disk::blocking_thread::{OneshotSender, oneshot};
+use crate::disk::files::Root;
+use crate::disk::posix::PosixDisk;
+use crate::disk::uring::UringDisk;
+use crate::disk::uring::driver::{Uring, UringOptions};
+use crate::disk::{Disk, OpenMode};
+use crate::engine::table_factory::{FactoryContext, TableFactory};
+use crate::error::{DiskError, StorageError};
+use crate::key::{Direction, KeyRange};
+use crate::manifest::TableEntry;
+use crate::memtable::concurrent::{ConcurrentMemtable, ConcurrentMemtableIter};
+use crate::sst::reader::DetachedTable;
+use crate::tree::iter::{MergeIter, Source};
+use crate::tree::run::{LiveTable, Run};
+use crate::tree::table_output::{OutputOptions, UninstalledTables, write_tables};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::task::{Context, Poll};
+use std::thread::{self, JoinHandle};
+
+/// What tables are made of.
+pub(super) enum TableInput {
+    /// A memtable that takes no more writes.
+    Memtable(Arc<ConcurrentMemtable>),
+    /// What runs, newest first, have in a span.
+    Runs(Vec<DetachedRun>, KeyRange),
+}
+
+/// The tables of a run, on their way to another thread.
+pub(super) type DetachedRun = Vec<(Arc<TableEntry>, DetachedTable)>;
+
+struct Task {
+    input: TableInput,
+    output: OutputOptions,
+    reply: OneshotSender<Result<UninstalledTables, StorageError>>,
+}
+
+/// The thread, until this is dropped: it waits for its end, and what was not written by then is not.
+pub(super) struct TableWorker {
+    tasks: TaskSender,
+    stop_flag: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Where tasks are put; none: it is the last.
+#[derive(Clone)]
+pub(super) struct TaskSender(Sender<Option<Task>>);
+
+impl TableWorker {
+    /// Starts it, with this name, on the tables in `root`.
+    pub fn start(
+        name: &str,
+        root: Root,
+        common: FactoryContext,
+        duty_cycle: DutyCycle,
+    ) -> Result<TableWorker, StorageError> {
+        let (tasks, queue) = channel();
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let stop_clone = stop_flag.clone();
+        let (ready, ready_rx) = sync_channel(1);
+        let failed = |error| DiskError::io("", "start a thread that makes tables", error);
+        let work = move || run(root, common, duty_cycle, &queue, (&ready, &stop_clone));
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
+        let worker = TableWorker { tasks: TaskSender(tasks), stop_flag, thread: Some(thread) };
+        ready_rx.recv().unwrap_or(Err(THREAD_EXITED)).map(|()| worker)
+    }
+
+    /// Whether it works no more.
+    pub fn is_finished(&self) -> bool {
+        self.thread.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// Has it end soon, without waiting for that.
+    pub fn stop(&self) {
+        self.stop_flag.store(true, Ordering::Release);
+        let _ = self.tasks.0.send(None);
+        self.thread.iter().for_each(|thread| thread.thread().unpark());
+    }
+
+    /// Where tasks are put.
+    pub fn tasks(&self) -> &TaskSender {
+        &self.tasks
+    }
+}
+
+impl TaskSender {
+    /// Writes tables, from the call on.
+    pub fn write(
+        &self,
+        input: TableInput,
+        output: OutputOptions,
+    ) -> impl Future<Output = Result<UninstalledTables, StorageError>> + use<> {
+        let (reply, response) = oneshot();
+        // Whoever does not hear of it drops the promise.
+        let _ = self.0.send(Some(Task { input, output, reply }));
+        async { response.await.unwrap_or(Err(THREAD_EXITED)) }
+    }
+}
+
+impl Drop for TableWorker {
+    fn drop(&mut self) {
+        self.stop();
+        if let Some(thread) = self.thread.take() {
+            // What went wrong it has said itself.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Says whether there is a disk to work with, then works until it has `ended`.
+fn run(
+    root: Root,
+    context: FactoryContext,
+    duty_cycle: DutyCycle,
+    queue: &Receiver<Option<Task>>,
+    (ready, stop_flag): (&SyncSender<Result<(), StorageError>>, &AtomicBool),
+) {
+    let shares = Rc::default();
+    match Uring::new(UringOptions { submissions: 64, completions: 256 }) {
+        Ok(uring) => {
+            let _ = ready.send(Ok(()));
+            let disk = UringDisk::with_root(root, uring.clone());
+            let executor = LocalExecutor::new(Some(uring.clone()), duty_cycle);
+            worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
+            // What is in flight ends before its memory goes.
+            let _ = uring.shutdown();
+        }
+        Err(_) => match PosixDisk::with_root(root) {
+            Ok(disk) => {
+                let _ = ready.send(Ok(()));
+                let (last, executor) = (disk.clone(), LocalExecutor::new(None, duty_cycle));
+                worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
+                // The disk's own thread does one thing after the other: what it was asked for is done before the directory may be
+                // somebody else's.
+                let _ = run_to_completion(&executor, last.sync_dir(""));
+            }
+            Err(error) => drop(ready.send(Err(error.into()))),
+        },
+    }
+}
+
+fn worker_loop<D: Disk>(
+    factory: &TableFactory<D>,
+    executor: &LocalExecutor,
+    queue: &Receiver<Option<Task>>,
+    stop_flag: &AtomicBool,
+) {
+    while let Ok(Some(Task { input, output, reply })) = queue.recv() {
+        match run_unless_stopped(stop_flag, executor, write(factory, input, &output)) {
+            Some(result) => reply.send(result),
+            None => return,
+        }
+    }
+}
+
+async fn write<D: Disk>(
+    factory: &TableFactory<D>,
+    input: TableInput,
+    output: &OutputOptions,
+) -> Result<UninstalledTables, StorageError> {
+    let records = match input {
+        TableInput::Memtable(memtable) => {
+            let (key_range, direction) = (Arc::new(KeyRange::all()), Direction::Forward);
+            let source = |run| {
+                Source::Concurrent(ConcurrentMemtableIter::new(memtable.clone(), run, &key_range, direction, u64::MAX))
+            };
+            MergeIter::from_sources(
+                memtable.sorted_runs().into_iter().map(source).collect(),
+                key_range.clone(),
+                direction,
+            )
+        }
+        TableInput::Runs(runs, key_range) => {
+            let mut opened = Vec::with_capacity(runs.len());
+            for run in runs {
+                opened.push(Arc::new(open_run(&factory.disk, run).await?));
+            }
+            MergeIter::new(&[], &opened, key_range, Direction::Forward)
+        }
+    };
+    write_tables(factory, records, output).await
+}
+
+async fn open_run<D: Disk>(disk: &D, run: DetachedRun) -> Result<Run<D>, StorageError> {
+    let mut tables = Vec::with_capacity(run.len());
+    for (entry, table) in run {
+        let file = disk.open(table.path(), OpenMode::Read).await?;
+        tables.push(LiveTable { entry, table: Ok(table.attach(disk.clone(), file)) });
+    }
+    Ok(Run::new(tables))
+}
+
+/// Runs a future on this thread; none when the end came first.
+fn run_unless_stopped<T>(stop_flag: &AtomicBool, executor: &LocalExecutor, work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, mut cx) = (pin!(work), Context::from_waker(&executor.waker));
+    while !stop_flag.load(Ordering::Acquire) {
+        executor.take_woken();
+        if let Poll::Ready(output) = work.as_mut().poll(&mut cx) {
+            return Some(output);
+        }
+        executor.poll_io(PARK_TIMEOUT).ok()?;
+    }
+    None
+}

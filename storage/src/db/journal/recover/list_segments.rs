@@ -1,0 +1,123 @@
+//! Which files there are, and what their heads make of them. Changes nothing.
+
+use crate::db::journal::header::{Activation, HEADER_BYTES, SegmentHeader};
+use crate::db::journal::segment::{DIR, parse_file_name, path, temp_path};
+use crate::disk::OpenMode;
+use crate::disk::files::Root;
+use crate::error::StorageError;
+
+/// A segment whose records are needed, or void.
+pub(super) struct ActiveSegment {
+    pub path: String,
+    /// Length of the file.
+    pub bytes: u64,
+    pub salt: u32,
+    pub activation: Activation,
+    /// First record of the next segment: this one ends before it. None: the last one.
+    pub end_seq: Option<u64>,
+}
+
+/// What was found.
+pub(super) struct SegmentListing {
+    /// Segments with records behind the flushed ones, oldest first.
+    pub segments: Vec<ActiveSegment>,
+    /// Finished files without such records.
+    pub obsolete: Vec<String>,
+    /// Files that were never finished.
+    pub unfinished: Vec<String>,
+    /// Larger than that of any file.
+    pub next_number: u64,
+}
+
+struct SegmentFile {
+    path: String,
+    bytes: u64,
+    header: SegmentHeader,
+}
+
+/// Reads every head.
+pub(super) fn list_segments(root: &Root, flushed_seq: u64) -> Result<SegmentListing, StorageError> {
+    let mut numbers: Vec<(u64, bool)> = root.list(DIR)?.iter().filter_map(|name| parse_file_name(name)).collect();
+    numbers.sort_unstable();
+    let newest = numbers.last().map_or(0, |(number, _)| *number);
+    let Some(next_number) = newest.checked_add(1).filter(|next| *next < u64::MAX / 2) else {
+        return Err(corruption(&path(newest), 0, "a number that has a next one".to_owned(), newest.to_string()));
+    };
+    let mut files = Vec::new();
+    let mut unfinished = Vec::new();
+    for (number, finished) in numbers {
+        if finished {
+            files.push(read_header(root, number)?);
+        } else {
+            unfinished.push(temp_path(number));
+        }
+    }
+    let (segments, obsolete) = chain_segments(files, flushed_seq)?;
+    check_start(&segments, &obsolete, flushed_seq)?;
+    let obsolete = obsolete.into_iter().map(|files| files.path).collect();
+    Ok(SegmentListing { segments, obsolete, unfinished, next_number })
+}
+
+fn read_header(root: &Root, number: u64) -> Result<SegmentFile, StorageError> {
+    let path = path(number);
+    let file = root.open_file(&path, OpenMode::Read)?;
+    let mut sector = [0; HEADER_BYTES];
+    let got = file.read_at(0, &mut sector)?;
+    let header = SegmentHeader::decode(sector.get(..got).unwrap_or_default(), &path, number)?;
+    Ok(SegmentFile { bytes: file.size()?, path, header })
+}
+
+/// Puts the segments in use one behind the other, by number, and sorts out those without records that are needed.
+fn chain_segments(
+    found: Vec<SegmentFile>,
+    flushed_seq: u64,
+) -> Result<(Vec<ActiveSegment>, Vec<SegmentFile>), StorageError> {
+    let (mut segments, mut obsolete) = (Vec::new(), Vec::new());
+    let mut end_seq = None;
+    for found in found.into_iter().rev() {
+        let Some(activation) = found.header.activation else {
+            obsolete.push(found);
+            continue;
+        };
+        if end_seq.is_some_and(|end_seq| activation.first_seq > end_seq) {
+            let expected = format!("a first record up to {}, as the next segment has", end_seq.unwrap_or_default());
+            return Err(corruption(&found.path, 24, expected, activation.first_seq.to_string()));
+        }
+        // The next one begins where this one does, or behind flushed records only.
+        let needed = end_seq.is_none_or(|end_seq| activation.first_seq < end_seq && end_seq - 1 > flushed_seq);
+        if needed {
+            segments.push(ActiveSegment {
+                path: found.path,
+                bytes: found.bytes,
+                salt: found.header.salt,
+                activation,
+                end_seq,
+            });
+        } else {
+            obsolete.push(found);
+        }
+        end_seq = Some(activation.first_seq);
+    }
+    segments.reverse();
+    Ok((segments, obsolete))
+}
+
+/// The log must begin where the tables end, or before. Without a segment in use nothing may have been flushed: the newest
+/// one is never given up, and its head is durable before an older one is.
+fn check_start(segments: &[ActiveSegment], obsolete: &[SegmentFile], flushed_seq: u64) -> Result<(), StorageError> {
+    match segments.first() {
+        Some(first) if first.activation.first_seq - 1 > flushed_seq => {
+            let expected = format!("record {}, the first that no table holds, or one before", flushed_seq + 1);
+            Err(corruption(&first.path, 24, expected, first.activation.first_seq.to_string()))
+        }
+        None if flushed_seq > 0 => {
+            let expected = format!("a segment in use, since records up to {flushed_seq} were flushed");
+            Err(corruption(DIR, 0, expected, format!("{} files, none in use", obsolete.len())))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn corruption(path: &str, offset: usize, expected: String, got: String) -> StorageError {
+    StorageError::Corruption { path: path.to_owned(), offset: offset as u64, expected, got }
+}

@@ -1,0 +1,10 @@
+//! Tests of the log.
+
+mod basic;
+mod corruption;
+mod harness;
+mod hostile;
+mod interrupted;
+mod model;
+pub(in crate::db) mod power;
+mod sync;

@@ -1,0 +1,237 @@
+//! Append, open again, rotate, release, fail.
+
+use super::harness::{OwnedOp, SEGMENT_BYTES, TestJournal, copy_journal, numbered_put, recover, segment_files};
+use crate::db::journal::Position;
+use crate::error::StorageError;
+use crate::key::NEVER_MS;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+fn seqs(found: &[(u64, OwnedOp)]) -> Vec<u64> {
+    found.iter().map(|(seq, _)| *seq).collect()
+}
+
+#[test]
+fn records_are_replayed_with_their_sequence_numbers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, before) = TestJournal::open(dir.path(), 0).expect("opened");
+    assert_eq!(before, []);
+    let batch = [
+        OwnedOp::put(b"a", b"one"),
+        OwnedOp { keyspace: 7, key: b"b".to_vec(), value: Some(Vec::new()), expiry_ms: 99 },
+        OwnedOp { keyspace: 9, key: Vec::new(), value: None, expiry_ms: NEVER_MS },
+    ];
+    journal.append(&batch);
+    journal.append(&[]);
+    journal.put(10);
+    drop(journal);
+    let expected: Vec<(u64, OwnedOp)> = (1..).zip(batch).chain([(4, numbered_put(4, 10))]).collect();
+    assert_eq!(recover(dir.path(), 0).expect("opened"), (expected.clone(), 4));
+    assert_eq!(recover(dir.path(), 2).expect("opened"), (expected[2..].to_vec(), 4));
+    assert_eq!(recover(dir.path(), 9).expect("opened"), (Vec::new(), 9));
+}
+
+#[test]
+fn segments_rotate_and_are_released() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    for seq in 1..=100 {
+        let (before, fits) = (journal.state.bytes(), journal.writer.has_capacity(&[numbered_put(seq, 1000).op()]));
+        journal.put(1000);
+        assert_eq!(journal.state.bytes() == before, fits, "only without room another segment is taken");
+        if seq % 30 == 0 {
+            journal.state.prepare().expect("prepared");
+        }
+    }
+    assert!(journal.state.bytes() >= 6 * SEGMENT_BYTES);
+    drop(journal);
+    let (mut journal, records) = TestJournal::open(dir.path(), 0).expect("opened");
+    assert_eq!(seqs(&records), (1..=100).collect::<Vec<_>>());
+    journal.put(1000);
+    journal.state.release(100).expect("released");
+    assert_eq!(journal.state.bytes(), SEGMENT_BYTES);
+    drop(journal);
+    assert_eq!(seqs(&recover(dir.path(), 100).expect("opened").0), [101]);
+    let missing = recover(dir.path(), 0);
+    assert!(matches!(missing, Err(StorageError::Corruption { .. })), "{missing:?}");
+}
+
+#[test]
+fn reopening_without_writes_adds_no_segments() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for seq in 1..20 {
+        let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+        journal.put(10);
+        drop(journal);
+        assert_eq!(recover(dir.path(), 0).expect("opened").1, seq);
+        assert_eq!(recover(dir.path(), 0).expect("opened").1, seq);
+    }
+    let bytes: u64 = segment_files(dir.path()).iter().map(|file| file.metadata().expect("looked").len()).sum();
+    assert_eq!(bytes, 19 * 4096 + 2 * SEGMENT_BYTES);
+}
+
+#[test]
+fn oversized_batch_gets_its_own_segment() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    journal.state.prepare().expect("prepared");
+    journal.put(10);
+    let large: Vec<OwnedOp> = (2..12).map(|seq| numbered_put(seq, 10_000)).collect();
+    let position = journal.append(&large);
+    journal.put(10);
+    journal.state.sync_to(position).expect("synced");
+    drop(copy_journal(dir.path()));
+    journal.state.release(11).expect("released");
+    drop(journal);
+    let (records, last) = recover(dir.path(), 11).expect("opened");
+    assert_eq!((seqs(&records), last), (vec![12], 12));
+}
+
+#[test]
+fn failed_sync_poisons_the_journal() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    let fails = Box::new(move |segment: &crate::db::journal::segment::Segment, range| {
+        match counted.fetch_add(1, Ordering::Relaxed) {
+            2 => Err(io::Error::from_raw_os_error(5)),
+            _ => segment.sync_pages(range),
+        }
+    });
+    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
+    let first = journal.put(10);
+    journal.state.sync_to(first).expect("synced");
+    journal.state.sync_to(first).expect("synced before");
+    assert_eq!(calls.load(Ordering::Relaxed), 2);
+    let second = journal.put(10);
+    assert!(!journal.state.is_poisoned());
+    for position in [second, second, first, Position(0)] {
+        assert!(matches!(journal.state.sync_to(position), Err(StorageError::Poisoned { .. })));
+    }
+    assert!(journal.state.is_poisoned());
+    // Whoever looked before that sync failed, and has the next turn, does not ask the system again.
+    assert!(matches!(journal.state.sync_appended(), Err(StorageError::Poisoned { .. })));
+    assert!(matches!(journal.writer.append(3, &[]), Err(StorageError::Poisoned { .. })));
+    assert!(matches!(journal.state.release(0), Ok(())));
+    assert_eq!(calls.load(Ordering::Relaxed), 3);
+    drop(journal);
+    assert_eq!(recover(dir.path(), 0).expect("opened").1, 2);
+}
+
+/// What is given up is not written to the disk before, nor what was written since.
+#[test]
+fn releasing_segments_syncs_only_one_header() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let synced = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&synced);
+    let counts = Box::new(move |segment: &crate::db::journal::segment::Segment, range: std::ops::Range<usize>| {
+        counted.fetch_add(range.len(), Ordering::Relaxed);
+        segment.sync_pages(range)
+    });
+    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, counts).expect("opened");
+    let opened = synced.load(Ordering::Relaxed);
+    for _ in 0..60 {
+        journal.put(1000);
+    }
+    journal.state.release(40).expect("released");
+    assert!(journal.state.bytes() < 3 * SEGMENT_BYTES, "some are given up");
+    assert_eq!(synced.load(Ordering::Relaxed) - opened, 512);
+    journal.state.sync_to(Position(60)).expect("synced");
+    let later = synced.load(Ordering::Relaxed) - opened - 512;
+    assert!((20_000..40_000).contains(&later), "{later} bytes of what is left");
+}
+
+#[test]
+fn poisoned_journal_releases_no_segments() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let fails = Box::new(|segment: &crate::db::journal::segment::Segment, range: std::ops::Range<usize>| {
+        // The head of the opening, and what comes after the failure, as a system does that told of it once.
+        if range.end > 8000 { Err(io::Error::from_raw_os_error(5)) } else { segment.sync_pages(range) }
+    });
+    let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
+    let last = (0..60).map(|_| journal.put(1000)).last().expect("some");
+    assert!(journal.state.sync_to(last).is_err());
+    let before = segment_files(dir.path());
+    assert!(matches!(journal.state.release(40), Err(StorageError::Poisoned { .. })));
+    assert_eq!(segment_files(dir.path()), before);
+}
+
+#[test]
+fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    for _ in 0..40 {
+        journal.put(1000);
+    }
+    journal.state.prepare().expect("prepared");
+    journal.state.release(40).expect("released");
+    // What is ready is taken, so that a spare's turn comes; in place of its next name stands what no file replaces.
+    while journal.state.bytes() < 2 * SEGMENT_BYTES {
+        journal.put(1000);
+    }
+    let newest = segment_files(dir.path()).pop().expect("a file");
+    let number =
+        u64::from_str_radix(&newest.file_name().expect("a name").to_string_lossy()[..16], 16).expect("a number");
+    let obstacle = dir.path().join(format!("log/{:016x}.wal", number + 1));
+    std::fs::create_dir(&obstacle).expect("made");
+    let before = segment_files(dir.path()).len();
+    assert!(journal.state.prepare().is_err());
+    assert_eq!(segment_files(dir.path()).len(), before - 1, "nobody would have removed it");
+    journal.state.prepare().expect("made anew");
+    std::fs::remove_dir(&obstacle).expect("removed");
+    for _ in 0..40 {
+        journal.put(1000);
+    }
+    let last = journal.next_seq - 1;
+    drop(journal);
+    assert_eq!(recover(dir.path(), 40).expect("opened").1, last);
+}
+
+#[test]
+fn recycled_segments_are_zeroed_and_unused_ones_removed_on_close() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    for _ in 0..40 {
+        journal.put(1000);
+    }
+    let before = segment_files(dir.path()).len();
+    journal.state.release(40).expect("released");
+    assert!(segment_files(dir.path()).len() + 1 >= before, "files are kept");
+    journal.state.prepare().expect("prepared");
+    let ready = segment_files(dir.path()).split_off(1);
+    assert_eq!(ready.len(), journal.state.prepared_counts().0);
+    for file in ready {
+        assert!(std::fs::read(file).expect("read")[512..].iter().all(|byte| *byte == 0));
+    }
+    journal.writer.close();
+    assert_eq!(segment_files(dir.path()).len(), 1, "the one with records");
+    assert_eq!(recover(dir.path(), 40).expect("opened").1, 40);
+}
+
+/// After a failed sync the page cache shows what the disk may not hold: only writing it again makes it durable.
+#[test]
+fn recovery_rewrites_only_frames_not_known_to_be_durable() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
+    for _ in 0..10 {
+        journal.put(1000);
+    }
+    drop(journal);
+    let unsynced = copy_journal(dir.path());
+    let file = segment_files(unsynced.path())[0].clone();
+    // As a recovery leaves it: what is cut shows in the time of the file too.
+    let open = std::fs::OpenOptions::new().write(true).open(&file).expect("opened");
+    open.set_len(12 << 10).expect("cut");
+    let long_ago = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
+    let written = || {
+        let before = file.metadata().and_then(|data| data.modified()).expect("a time") != long_ago;
+        open.set_modified(long_ago).expect("set");
+        before
+    };
+    written();
+    assert_eq!(recover(unsynced.path(), 0).expect("opened").1, 10);
+    assert!(written(), "the same bytes to the same place");
+    assert_eq!(recover(unsynced.path(), 0).expect("opened").1, 10);
+    assert!(!written(), "the next segment's head is the proof");
+}

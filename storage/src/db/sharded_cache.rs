@@ -1,0 +1,150 @@
+//! The block cache of a database: several caches, each behind a lock of its own, so that readers seldom meet.
+
+use crate::cache::{BlockCache, BlockSlots, BlockSource, IterCache, prefaulted_chunk};
+use crate::sst::block::Block;
+use crate::sst::block::view::BlockView;
+use crate::util::hash::mix;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread::Thread;
+
+/// Most parts.
+const STRIPES_MAX: usize = 16;
+/// A part has at least so many bytes, if there is more than one.
+const STRIPE_BYTES_MIN: usize = 4 << 20;
+
+/// Blocks of all tables.
+pub(crate) struct ShardedCache {
+    stripes: Box<[Mutex<BlockCache>]>,
+    /// Who makes memory ready.
+    preallocator: OnceLock<Thread>,
+}
+
+impl ShardedCache {
+    /// At most `budget` bytes.
+    pub fn new(budget: usize, seed: u64) -> ShardedCache {
+        let stripes = (budget / STRIPE_BYTES_MIN).clamp(1, STRIPES_MAX);
+        let stripe = |n: usize| Mutex::new(BlockCache::new(budget / stripes, mix(seed ^ n as u64)));
+        ShardedCache { stripes: (0..stripes).map(stripe).collect(), preallocator: OnceLock::new() }
+    }
+
+    /// This thread will call [`SharedCache::make_ready`], and is woken when there may be something to do.
+    pub fn set_preallocator(&self, preallocator: Thread) {
+        let _ = self.preallocator.set(preallocator);
+    }
+
+    /// Makes memory ready for one part that has begun its last piece of it, unless the parts have enough for `most_bytes` of blocks.
+    /// False when none is wanted. Readers do not wait for it: who needs memory before takes it from the system.
+    pub fn preallocate(&self, max_bytes: u64) -> bool {
+        let max_bytes = max_bytes / self.stripes.len() as u64;
+        let Some(stripe) = self.stripes.iter().find(|stripe| locked(stripe).needs_spare_chunk(max_bytes)) else {
+            return false;
+        };
+        let chunk = prefaulted_chunk();
+        locked(stripe).set_spare_chunk(chunk);
+        true
+    }
+
+    /// At most `budget` bytes from now on.
+    pub fn set_budget(&self, budget: usize) {
+        self.stripes.iter().for_each(|stripe| locked(stripe).set_budget(budget / self.stripes.len()));
+    }
+
+    /// Bytes held.
+    pub fn bytes(&self) -> u64 {
+        self.stripes.iter().map(|stripe| locked(stripe).bytes()).sum()
+    }
+
+    /// Lookups that found their block, and that did not.
+    pub fn hits_and_misses(&self) -> (u64, u64) {
+        let counts = self.stripes.iter().map(|stripe| locked(stripe).hits_and_misses());
+        counts.fold((0, 0), |(hits, misses), (more_hits, more_misses)| (hits + more_hits, misses + more_misses))
+    }
+
+    #[inline]
+    fn stripe(&self, table: u64, number: usize) -> MutexGuard<'_, BlockCache> {
+        let hash = mix(table << 32 ^ number as u64);
+        locked(&self.stripes[((hash >> 32) as usize * self.stripes.len()) >> 32])
+    }
+}
+
+fn locked(stripe: &Mutex<BlockCache>) -> MutexGuard<'_, BlockCache> {
+    stripe.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl IterCache for ShardedCache {
+    fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block> {
+        self.with_block(table, number, Block::from_view)
+    }
+
+    fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
+        self.insert(table, number, block);
+    }
+}
+
+impl BlockSource for ShardedCache {
+    #[inline]
+    fn with_block<T>(
+        &self,
+        table: (u64, &BlockSlots),
+        number: usize,
+        into: impl FnOnce(BlockView<'_>) -> T,
+    ) -> Option<T> {
+        self.stripe(table.0, number).with_block(table, number, into)
+    }
+
+    fn with_raw(&self, table: (u64, &BlockSlots), number: usize, into: &mut dyn FnMut(&[u8])) -> Option<()> {
+        self.stripe(table.0, number).with_raw(table, number, into)
+    }
+
+    fn insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
+        let stripe = self.stripe(table.0, number);
+        let before = stripe.chunk_count();
+        stripe.insert(table, number, block);
+        let grew = stripe.chunk_count() > before;
+        drop(stripe);
+        if grew {
+            self.preallocator.get().into_iter().for_each(Thread::unpark);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key::Record;
+    use crate::sst::TableId;
+    use crate::sst::block::BlockBuilder;
+    use crate::sst::block::compression::Compressor;
+    use bytes::Bytes;
+    use ringkv_wire::ids::KeyspaceId;
+    use std::sync::mpsc::channel;
+    use std::thread;
+    use std::time::Duration;
+
+    fn block() -> Block {
+        let (mut builder, mut out, id) = (BlockBuilder::default(), Vec::new(), TableId([1; 16]));
+        builder.add((KeyspaceId(1), b"key"), 1, &Record::new(1, Some(&[1; 3000])));
+        builder.finish(&id, 0, &mut Compressor::default(), &mut out);
+        Block::verify(Bytes::from(out), &id, 0, "t").expect("just made")
+    }
+
+    #[test]
+    fn preallocates_only_for_used_stripes_up_to_the_stored_size() {
+        let (cache, slots) = (ShardedCache::new(16 << 20, 1), Arc::new(BlockSlots::new(100)));
+        assert!(!cache.preallocate(u64::MAX), "nobody has used it");
+        let (woken_tx, woken_rx) = channel();
+        let sleeper = thread::Builder::new().spawn(move || {
+            thread::park();
+            woken_tx.send(()).expect("the test waits");
+        });
+        cache.set_preallocator(sleeper.expect("a thread").thread().clone());
+        cache.insert((1, &slots), 0, &block());
+        woken_rx.recv_timeout(Duration::from_secs(20)).expect("who makes memory ready is woken");
+        assert!(!cache.preallocate(4 << 20), "there is memory for all blocks of the tables");
+        assert!(cache.preallocate(u64::MAX), "the part in use gets more");
+        assert!(!cache.preallocate(u64::MAX), "and no more than that");
+        cache.set_budget(1 << 20);
+        cache.set_budget(16 << 20);
+        assert!(cache.preallocate(u64::MAX), "a change of the budget takes it");
+    }
+}

@@ -1,0 +1,227 @@
+//! The disk of ordinary system calls: `pread`, `pwrite`, `fdatasync`, made by one helper thread per disk.
+//!
+//! It serves where io_uring is forbidden. Commits of one file that wait in the queue together share one `fdatasync`.
+
+use crate::disk::blocking_thread::{BlockingThread, OneshotSender, oneshot};
+use crate::disk::files::{OpenFile, Root};
+use crate::disk::mapped::Section;
+use crate::disk::{ALIGN, Disk, DiskBuf, Mapped, OpenMode};
+use crate::error::DiskError;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+
+/// Commits that may share one sync.
+const WRITES_PER_SYNC_MAX: usize = 16;
+
+/// A disk below one directory. Cheap to clone; clones share the thread.
+#[derive(Clone)]
+pub struct PosixDisk {
+    root: Arc<Root>,
+    thread: BlockingThread<Job>,
+}
+
+/// An open file of a [`PlainDisk`].
+pub type PosixFile = Arc<OpenFile>;
+
+type WriteResult = (Result<(), DiskError>, DiskBuf);
+
+enum Job {
+    Run(Box<dyn FnOnce() + Send>),
+    WriteDurable(DurableWrite),
+}
+
+struct DurableWrite {
+    file: PosixFile,
+    offset: u64,
+    buf: DiskBuf,
+    reply_to: OneshotSender<WriteResult>,
+}
+
+impl PosixDisk {
+    /// The disk rooted at `dir`, made when it is not there. Starts its thread.
+    pub fn open(dir: &Path) -> Result<PosixDisk, DiskError> {
+        PosixDisk::with_root(Root::open(dir)?)
+    }
+
+    /// The disk over a root that was opened before.
+    pub fn with_root(root: Root) -> Result<PosixDisk, DiskError> {
+        let display_path = root.path().display().to_string();
+        let thread = BlockingThread::start("disk", run_jobs)
+            .map_err(|e| DiskError::io(&display_path, "start the disk's thread", e))?;
+        Ok(PosixDisk { root: Arc::new(root), thread })
+    }
+
+    /// Whether files go past the page cache.
+    pub fn direct(&self) -> bool {
+        self.root.direct()
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        path: &str,
+        job: impl FnOnce(&Root) -> Result<T, DiskError> + Send + 'static,
+    ) -> Result<T, DiskError> {
+        let (done, reply) = oneshot();
+        let root = self.root.clone();
+        self.thread.push(Job::Run(Box::new(move || done.send(job(&root)))));
+        reply.await.unwrap_or_else(|| Err(thread_died(path)))
+    }
+}
+
+fn thread_died(path: &str) -> DiskError {
+    DiskError::io(path, "ask the disk's thread", std::io::Error::other("it is gone"))
+}
+
+/// The thread's loop: jobs in order, runs of commits to one file together.
+fn run_jobs(queue: Receiver<Job>) {
+    let mut next = queue.recv().ok();
+    while let Some(job) = next.take() {
+        match job {
+            Job::Run(run) => run(),
+            Job::WriteDurable(first) => {
+                let mut group = vec![first];
+                while group.len() < WRITES_PER_SYNC_MAX {
+                    match queue.try_recv() {
+                        Ok(Job::WriteDurable(write)) if Arc::ptr_eq(&write.file, &group[0].file) => group.push(write),
+                        other => {
+                            next = other.ok();
+                            break;
+                        }
+                    }
+                }
+                write_and_sync(group);
+            }
+        }
+        next = next.or_else(|| queue.recv().ok());
+    }
+}
+
+/// Writes each, then syncs once: every commit that was written is durable exactly when that sync is.
+fn write_and_sync(group: Vec<DurableWrite>) {
+    let file = group[0].file.clone();
+    let written: Vec<_> = group.iter().map(|c| file.write_at(c.offset, &c.buf)).collect();
+    // After a failed write nothing of the file is to be trusted, but its neighbours asked for their own sync.
+    let synced = if written.iter().any(Result::is_ok) { file.sync_data() } else { Ok(()) };
+    for (write, written) in group.into_iter().zip(written) {
+        write.reply_to.send((written.and(synced.clone()), write.buf));
+    }
+}
+
+impl Disk for PosixDisk {
+    type File = PosixFile;
+
+    async fn open(&self, path: &str, mode: OpenMode) -> Result<PosixFile, DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.open_file(&name, mode).map(Arc::new)).await
+    }
+
+    async fn size(&self, file: &PosixFile) -> Result<u64, DiskError> {
+        file.size()
+    }
+
+    async fn read_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
+        check_aligned(file, offset);
+        let (done, reply) = oneshot();
+        let (from, mut buf) = (file.clone(), buf);
+        self.thread.push(Job::Run(Box::new(move || {
+            let got = from.read_at(offset, &mut buf);
+            done.send((got, buf));
+        })));
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+    }
+
+    async fn write_at(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
+        check_aligned(file, offset);
+        let (done, reply) = oneshot();
+        let to = file.clone();
+        self.thread.push(Job::Run(Box::new(move || {
+            let written = to.write_at(offset, &buf);
+            done.send((written, buf));
+        })));
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+    }
+
+    async fn write_durable(&self, file: &PosixFile, offset: u64, buf: DiskBuf) -> WriteResult {
+        check_aligned(file, offset);
+        let (reply_to, reply) = oneshot();
+        self.thread.push(Job::WriteDurable(DurableWrite { file: file.clone(), offset, buf, reply_to }));
+        reply.await.unwrap_or_else(|| (Err(thread_died(&file.path)), DiskBuf::zeroed(0)))
+    }
+
+    async fn sync(&self, file: &PosixFile) -> Result<(), DiskError> {
+        let (path, file) = (file.path.clone(), file.clone());
+        self.run(&path, move |_| file.sync()).await
+    }
+
+    /// One job per step, so that commits pass between the zeros.
+    async fn allocate(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
+        let size = file.size()?;
+        let zeroed = self.zero_fill(file, bytes).await;
+        if zeroed.is_err() {
+            let file = file.clone();
+            let path = file.path.clone();
+            self.run(&path, move |_| {
+                file.undo_allocation(size);
+                Ok(())
+            })
+            .await?;
+        }
+        zeroed
+    }
+
+    async fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.sync_dir(&name)).await
+    }
+
+    async fn create_dir(&self, path: &str) -> Result<(), DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.create_dir(&name)).await
+    }
+
+    async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        let (old, new) = (from.to_owned(), to.to_owned());
+        self.run(from, move |root| root.rename(&old, &new)).await
+    }
+
+    async fn remove(&self, path: &str) -> Result<(), DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.remove(&name)).await
+    }
+
+    async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.list(&name)).await
+    }
+
+    async fn map(
+        &self,
+        file: &PosixFile,
+        range: Range<u64>,
+        verify: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Mapped, DiskError> {
+        let (path, file) = (file.path.clone(), file.clone());
+        self.run(&path, move |_| Section::load(&file, range)).await?.verify(verify)
+    }
+}
+
+impl PosixDisk {
+    async fn zero_fill(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
+        let step = file.clone();
+        let mut at = self.run(&file.path, move |_| step.reserve(bytes)).await?;
+        while at < bytes {
+            let step = file.clone();
+            at = self.run(&file.path, move |_| step.zero_step(at, bytes)).await?;
+        }
+        self.sync(file).await
+    }
+}
+
+fn check_aligned(file: &OpenFile, offset: u64) {
+    assert!(offset.is_multiple_of(ALIGN as u64), "{}: offset {offset} is not aligned", file.path);
+}
+
+#[cfg(test)]
+mod tests;

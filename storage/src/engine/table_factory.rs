@@ -1,0 +1,89 @@
+//! What new tables are made with, on whatever thread: names of files and ids that no other table has.
+
+use crate::disk::Disk;
+use crate::engine::EngineOptions;
+use crate::error::StorageError;
+use crate::manifest::join;
+use crate::sst::TableId;
+use crate::sst::builder::TableBuilder;
+use crate::sst::context::ObsoleteFiles;
+use crate::sst::reader::table_name;
+use crate::sst::writer::TableWriter;
+use crate::throttle::yield_budget::{JobKind, JobShares, YieldBudget};
+use rand_chacha::ChaCha12Rng;
+use rand_chacha::rand_core::{Rng, SeedableRng};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Numbers of table files and ids of tables, each given once. Clones give of the same ones.
+#[derive(Clone, Debug)]
+pub(crate) struct IdAllocator(Arc<IdState>);
+
+#[derive(Debug)]
+struct IdState {
+    next_file: AtomicU64,
+    rng: Mutex<ChaCha12Rng>,
+}
+
+impl IdAllocator {
+    /// Numbers from `first` on.
+    pub fn new(first: u64, rng: ChaCha12Rng) -> IdAllocator {
+        IdAllocator(Arc::new(IdState { next_file: AtomicU64::new(first), rng: Mutex::new(rng) }))
+    }
+
+    /// The number of a table file never used before.
+    pub fn next_file_number(&self) -> u64 {
+        self.0.next_file.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn next_table_id(&self) -> TableId {
+        TableId(random_id(&mut self.0.rng.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+}
+
+/// What all threads that make tables of one store have in common.
+#[derive(Clone, Debug)]
+pub(crate) struct FactoryContext {
+    /// The tables' folder.
+    pub dir: String,
+    pub ids: IdAllocator,
+    pub options: EngineOptions,
+    pub obsolete: ObsoleteFiles,
+}
+
+/// Makes tables on one thread.
+pub(crate) struct TableFactory<D> {
+    pub disk: D,
+    /// How flushes and merges of this thread share its time.
+    pub shares: Rc<JobShares>,
+    pub context: FactoryContext,
+}
+
+impl<D: Disk> TableFactory<D> {
+    /// Begins a new table of a level.
+    pub async fn create_table(&self, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
+        let FactoryContext { dir, ids, options, obsolete } = &self.context;
+        let (number, id) = (ids.next_file_number(), ids.next_table_id());
+        let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(level));
+        let (path, extras) =
+            (join(dir, &table_name(number)), (obsolete.clone(), YieldBudget::for_job(&self.shares, kind)));
+        TableWriter::create(self.disk.clone(), path, number, id, builder, extras).await
+    }
+}
+
+/// The random stream of one opening; `stream` tells manifests from tables.
+pub(crate) fn id_rng(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
+    let mut bytes = [0; 32];
+    for (to, word) in bytes.chunks_exact_mut(8).zip([seed, number, stream, 0]) {
+        to.copy_from_slice(&word.to_le_bytes());
+    }
+    ChaCha12Rng::from_seed(bytes)
+}
+
+/// The next id of a stream.
+pub(crate) fn random_id(rng: &mut ChaCha12Rng) -> [u8; 16] {
+    let mut bytes = [0; 16];
+    rng.fill_bytes(&mut bytes);
+    bytes
+}

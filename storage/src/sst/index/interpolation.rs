@@ -1,0 +1,187 @@
+//! Where to begin a search in an index: a guess from the key's first bytes, as good as keys are spread evenly over those bytes that
+//! there are. So it makes no difference whether keys are random bytes, decimal digits or words of a few letters.
+
+use ringkv_wire::prefetch::prefetch;
+use zerocopy::little_endian::U64;
+
+/// Indexes with fewer blocks have none: their search is short, and lies in few cache lines.
+const BLOCKS_MIN: usize = 256;
+/// Blocks that share a step, about.
+const BLOCKS_PER_BUCKET: usize = 2;
+/// Most steps.
+const BUCKETS_MAX: usize = 1 << 16;
+/// So many numbers that keys can have fall into a step, where their bytes allow it.
+const VALUES_PER_BUCKET: u64 = 64;
+/// Marks a byte that no key has at this place.
+const ABSENT: u16 = 1 << 15;
+
+/// Equal steps over the prefixes of an index, and how many prefixes lie before each. Made when a table is opened.
+#[derive(Debug, Default)]
+pub(crate) struct InterpolationTable {
+    /// Of each of the first places: how many of the bytes that prefixes have there are less than this one.
+    ranks: Box<[[u16; 256]]>,
+    /// How many numbers the places behind each have, and all.
+    weights: Vec<u64>,
+    /// Of a number, the share that makes its step; 64 bits behind the point.
+    scale: u64,
+    bucket_starts: Box<[u32]>,
+}
+
+impl InterpolationTable {
+    /// For prefixes in order.
+    pub(crate) fn new(prefixes: &[U64]) -> InterpolationTable {
+        if prefixes.len() < BLOCKS_MIN {
+            return InterpolationTable::default();
+        }
+        let buckets = (prefixes.len() / BLOCKS_PER_BUCKET).min(BUCKETS_MAX);
+        let mut interpolation = InterpolationTable::default();
+        let (mut ranks, mut counts, mut all) = (Vec::new(), Vec::new(), 1);
+        for position in 0..size_of::<u64>() {
+            if all >= buckets as u64 * VALUES_PER_BUCKET {
+                break;
+            }
+            let (table, count) = byte_ranks(prefixes, position);
+            ranks.push(table);
+            counts.push(count);
+            all *= count;
+        }
+        interpolation.ranks = ranks.into_boxed_slice();
+        interpolation.weights =
+            counts.iter().rev().scan(1, |product, count| Some(std::mem::replace(product, *product * count))).collect();
+        interpolation.weights.reverse();
+        let buckets = buckets.min(all as usize);
+        interpolation.scale = u64::MAX / all * buckets as u64;
+        let mut before = vec![prefixes.len() as u32; buckets + 1].into_boxed_slice();
+        let mut next = 0;
+        for (at, prefix) in prefixes.iter().enumerate() {
+            let bucket = interpolation.bucket(prefix.get()).min(buckets - 1);
+            while next <= bucket {
+                before[next] = at as u32;
+                next += 1;
+            }
+        }
+        interpolation.bucket_starts = before;
+        interpolation
+    }
+
+    /// The step of a prefix, or of bytes that no prefix has; it may be behind the last.
+    #[inline]
+    fn bucket(&self, prefix: u64) -> usize {
+        let mut number = 0;
+        for ((byte, ranks), weight) in prefix.to_be_bytes().iter().zip(&self.ranks).zip(&self.weights) {
+            let rank = ranks[usize::from(*byte)];
+            number += u64::from(rank & !ABSENT) * weight;
+            if rank & ABSENT != 0 {
+                // Behind all prefixes with a lesser byte here, before all with a greater one, whatever follows.
+                break;
+            }
+        }
+        ((u128::from(number) * u128::from(self.scale)) >> u64::BITS) as usize
+    }
+
+    /// The step of a prefix, its memory asked for.
+    #[inline]
+    pub(crate) fn prefetch_bucket(&self, target: u64) -> usize {
+        let bucket = self.bucket(target).min(self.bucket_starts.len().saturating_sub(2));
+        prefetch(self.bucket_starts.get(bucket));
+        bucket
+    }
+
+    /// Among `count` prefixes: from where to where the last one can be that is not above those of a step; the first when all are above.
+    #[inline]
+    pub(crate) fn search_range(&self, bucket: usize, count: usize) -> (usize, usize) {
+        match self.bucket_starts.get(bucket..bucket + 2) {
+            Some([from, to]) => ((*from as usize).saturating_sub(1), *to as usize),
+            _ => (0, count),
+        }
+    }
+
+    /// Memory it takes.
+    #[cfg(test)]
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(&*self.bucket_starts) + size_of_val(&*self.ranks)
+    }
+
+    /// Memory that one for so many prefixes takes, at most.
+    pub(crate) fn bytes_max(prefixes: usize) -> usize {
+        if prefixes < BLOCKS_MIN {
+            return 0;
+        }
+        let buckets = (prefixes / BLOCKS_PER_BUCKET).min(BUCKETS_MAX);
+        (buckets + 1) * size_of::<u32>() + size_of::<[[u16; 256]; 8]>()
+    }
+}
+
+/// The rank of each byte among those that prefixes have at a place, and how many these are.
+fn byte_ranks(prefixes: &[U64], position: usize) -> ([u16; 256], u64) {
+    let mut present = [false; 256];
+    prefixes.iter().for_each(|prefix| present[usize::from(prefix.get().to_be_bytes()[position])] = true);
+    let (mut ranks, mut count) = ([0; 256], 0);
+    for (rank, present) in ranks.iter_mut().zip(present) {
+        *rank = if present { count } else { count | ABSENT };
+        count += u16::from(present);
+    }
+    (ranks, u64::from(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn words() -> impl Strategy<Value = u64> {
+        let letters =
+            prop::collection::vec(prop_oneof![Just(b'0'), Just(b'4'), Just(b'9'), Just(0), Just(255), any::<u8>()], 8);
+        prop_oneof![any::<u64>(), letters.prop_map(|bytes| u64::from_be_bytes(bytes.try_into().expect("eight")))]
+    }
+
+    proptest! {
+        #[test]
+        fn search_range_contains_the_target(
+            mut prefixes in prop::collection::vec(words(), BLOCKS_MIN..BLOCKS_MIN + 200),
+            few in any::<bool>(),
+            probes in prop::collection::vec(words(), 1..50),
+        ) {
+            if few {
+                let rounded = |prefix: &mut u64| *prefix &= 0x0f0f_0000_0000_00ff;
+                prefixes.iter_mut().for_each(rounded);
+            }
+            prefixes.sort_unstable();
+            let prefixes: Vec<U64> = prefixes.into_iter().map(U64::new).collect();
+            let interpolation = InterpolationTable::new(&prefixes);
+            prop_assert!((1..=InterpolationTable::bytes_max(prefixes.len())).contains(&interpolation.bytes()));
+            for target in probes.into_iter().chain(prefixes.iter().map(|prefix| prefix.get())) {
+                let (from, to) = interpolation.search_range(interpolation.prefetch_bucket(target), prefixes.len());
+                let expected = prefixes.partition_point(|prefix| prefix.get() <= target).saturating_sub(1);
+                let inside = to <= prefixes.len() && (from..to.max(1)).contains(&expected);
+                prop_assert!(inside, "{target:x}: {expected} not in {from}..{to}");
+            }
+        }
+    }
+
+    /// The longest search among these.
+    fn longest_search(prefixes: impl Iterator<Item = u64>) -> usize {
+        let prefixes: Vec<U64> = prefixes.map(U64::new).collect();
+        let interpolation = InterpolationTable::new(&prefixes);
+        assert!(
+            interpolation.bytes() <= prefixes.len() * 4,
+            "{} bytes for {} prefixes",
+            interpolation.bytes(),
+            prefixes.len()
+        );
+        let around =
+            |prefix: &U64| interpolation.search_range(interpolation.prefetch_bucket(prefix.get()), prefixes.len());
+        prefixes.iter().map(around).map(|(from, to)| to - from).max().unwrap_or(0)
+    }
+
+    #[test]
+    fn uniform_bytes_and_digits_give_short_search_ranges() {
+        assert!(longest_search((0..10_000).map(|n| n * (u64::MAX / 10_000))) <= 4);
+        let digits = |n: u64| u64::from_be_bytes(format!("{n:08}").as_bytes().try_into().expect("eight digits"));
+        assert!(longest_search((0..10_000).map(|n| digits(n * 37))) <= 6);
+        assert_eq!(
+            InterpolationTable::default().search_range(InterpolationTable::default().prefetch_bucket(5), 7),
+            (0, 7)
+        );
+    }
+}

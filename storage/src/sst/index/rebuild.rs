@@ -1,0 +1,117 @@
+//! An index made again from the blocks that a rotten one told of. Each block ends with its own checksum, so that its end is found by looking
+//! for it. What comes of it is the index that was written if it has that one's checksum, and nothing if not.
+
+use crate::disk::{ALIGN, Disk};
+use crate::error::StorageError;
+use crate::sst::block::{STORED_BYTES_MAX, find_block_len};
+use crate::sst::index::{BlockHandle, IndexBuilder};
+use crate::sst::reader::Table;
+use crate::throttle::yield_budget::YieldBudget;
+use bytes::Bytes;
+use ringkv_wire::ids::KeyspaceId;
+
+/// Bytes read at once, unless a block is longer.
+const CHUNK_BYTES: usize = 1 << 20;
+/// A block mostly ends within so many.
+const SEARCH_WINDOW_BYTES: usize = 64 << 10;
+
+/// The index section of a table as it was written, in today's version; none when blocks are damaged too.
+pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, StorageError> {
+    let footer = table.footer();
+    let (mut index, mut yielder) = (IndexBuilder::default(), YieldBudget::default());
+    let (mut blocks, mut before): (_, Option<(KeyspaceId, Bytes)>) =
+        (BlockFinder { table, offset: 0, buffered: Bytes::new() }, None);
+    while blocks.offset < footer.blocks_bytes {
+        let Some((offset, bytes)) = blocks.next(&mut yielder).await? else { return Ok(None) };
+        let handle = BlockHandle { number: index.blocks(), offset, bytes: bytes.len() as u32 };
+        let Ok(block) = table.verify_block(bytes, handle) else { return Ok(None) };
+        let key = |at| block.view()?.key(&block.entry(at)?);
+        let (Some(first), Some(last)) = (key(0), key(block.count() - 1)) else { return Ok(None) };
+        let before = before.replace(last);
+        let before = before.as_ref().map(|(keyspace, key)| (*keyspace, &key[..]));
+        index.add(before, (first.0, &first.1), offset, handle.bytes as usize);
+    }
+    let mut section = Vec::new();
+    index.finish(footer.shared_prefix_bytes, &mut section);
+    let is_as_written = footer.id.checksum(footer.index.range.start, &section) == footer.index.crc;
+    Ok(is_as_written.then_some(section))
+}
+
+/// The blocks of a table, found without its index.
+struct BlockFinder<'t, D: Disk> {
+    table: &'t Table<D>,
+    /// Where the last one ends, and bytes from there on.
+    offset: u64,
+    buffered: Bytes,
+}
+
+impl<D: Disk> BlockFinder<'_, D> {
+    /// Where the next one starts, and its bytes; none when there is none that is sound.
+    async fn next(&mut self, yielder: &mut YieldBudget) -> Result<Option<(u64, Bytes)>, StorageError> {
+        let left = usize::try_from(self.table.footer().blocks_bytes - self.offset).unwrap_or(usize::MAX);
+        let padding = (self.offset.next_multiple_of(ALIGN as u64) - self.offset) as usize;
+        let max_bytes = left.min(padding + STORED_BYTES_MAX);
+        let mut window_bytes = SEARCH_WINDOW_BYTES.min(max_bytes);
+        loop {
+            if self.buffered.len() < window_bytes {
+                self.buffered = self.table.read_raw(self.offset, window_bytes.max(CHUNK_BYTES).min(left)).await?;
+            }
+            yielder.consume(window_bytes).await;
+            let window = &self.buffered[..window_bytes];
+            // It mostly stands behind zeros, if there are any.
+            let is_padded =
+                padding > 0 && window.get(..padding).is_some_and(|between| between.iter().all(|byte| *byte == 0));
+            for start in is_padded.then_some(padding).into_iter().chain([0]) {
+                let offset = self.offset + start as u64;
+                if let Some(bytes) = find_block_len(&window[start..], &self.table.table_ref().id, offset) {
+                    let block = self.buffered.slice(start..start + bytes);
+                    (self.offset, self.buffered) = (offset + bytes as u64, self.buffered.slice(start + bytes..));
+                    return Ok(Some((offset, block)));
+                }
+            }
+            if window_bytes == max_bytes {
+                return Ok(None);
+            }
+            window_bytes = (window_bytes * 16).min(max_bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::fault::{FaultDisk, block_on};
+    use crate::sst::block::compression::Compression;
+    use crate::sst::iter::tests::{Entries, entries, table, table_on};
+    use proptest::prelude::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(96))]
+        #[test]
+        fn rebuilt_index_equals_the_original(
+            entries in entries(), codec in prop::sample::select(vec![Compression::None, Compression::Lz4, Compression::Zstd]),
+        ) {
+            let table = table(&entries, codec);
+            let written = block_on(table.section_bytes(&table.footer().index)).unwrap();
+            let rebuilt = block_on(index(&table)).unwrap();
+            prop_assert_eq!(rebuilt.as_deref(), Some(&written[..]));
+        }
+    }
+
+    /// Values longer than what is read at once, of zeros, which end like blocks everywhere; many small ones behind.
+    #[test]
+    fn rebuild_handles_large_blocks_and_fails_on_corrupt_ones() {
+        let value = |n: u32| vec![0; if n < 3 { 3 << 20 } else { 300 }];
+        let entries: Entries =
+            (0..5_000u32).map(|n| ((KeyspaceId(1), n.to_be_bytes().to_vec()), (1, Some(value(n))))).collect();
+        let disk = FaultDisk::new(1);
+        let table = table_on(&disk, &entries, Compression::None);
+        let written = block_on(table.section_bytes(&table.footer().index)).unwrap();
+        assert_eq!(block_on(index(&table)).unwrap().as_deref(), Some(&written[..]));
+        for offset in [5, (3 << 20) + 100, table.footer().blocks_bytes - 30] {
+            assert!(disk.flip_bit("t", offset, 3));
+            assert_eq!(block_on(index(&table)).unwrap(), None, "byte {offset}");
+            assert!(disk.flip_bit("t", offset, 3));
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Bytes of a table for somebody else: proved before they leave, so that rot does not travel.
+
+use crate::disk::Disk;
+use crate::error::{StorageError, corruption};
+use crate::sst::footer::FOOTER_BYTES;
+use crate::sst::index::BlockHandle;
+use crate::sst::reader::Table;
+use bytes::Bytes;
+
+/// A larger block would be read again for each of its many pieces: who receives it proves it.
+const BLOCK_BYTES_MAX: u32 = 1 << 20;
+
+impl<D: Disk> Table<D> {
+    /// Bytes of the file from `offset`, as they were written: blocks are read and verified, index and filter come from memory, where
+    /// they were verified, or are read and verified, as properties are; the footer is made again. What fails twice is remembered as
+    /// damage. A range behind the file's end is an error.
+    pub async fn read_verified(&self, offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
+        let end = offset.saturating_add(bytes as u64);
+        if end > self.table_ref().bytes {
+            return Err(corruption(
+                self.path(),
+                offset,
+                format!("{bytes} bytes"),
+                format!("{} in all", self.table_ref().bytes),
+            ));
+        }
+        let mut out = vec![0; bytes];
+        let footer = self.footer();
+        for section in [&footer.index, &footer.filter, &footer.properties] {
+            if section.range.start < end && section.range.end > offset {
+                copy_overlap(&mut out, offset, section.range.start, &self.section_bytes(section).await?);
+            }
+        }
+        copy_overlap(&mut out, offset, self.table_ref().bytes - FOOTER_BYTES as u64, &self.footer().encode());
+        let handles = if offset < footer.blocks_bytes { self.blocks_in(offset, end).await? } else { Vec::new() };
+        if self.read_blocks(&handles, offset, &mut out).await.is_err() {
+            let retry = self.read_blocks(&handles, offset, &mut out).await;
+            retry.inspect_err(|error| self.record_corruption(error))?;
+        }
+        Ok(Bytes::from(out))
+    }
+
+    /// The blocks that have bytes in `offset..end`.
+    async fn blocks_in(&self, offset: u64, end: u64) -> Result<Vec<BlockHandle>, StorageError> {
+        let table = self.with_index().await?;
+        let Some(index) = table.index() else { return Ok(Vec::new()) };
+        let handles = (index.first_block_after(offset)..).map_while(|number| index.handle(number));
+        Ok(handles.take_while(|handle| handle.offset < end).collect())
+    }
+
+    async fn read_blocks(&self, handles: &[BlockHandle], offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
+        for handle in handles {
+            if handle.bytes > BLOCK_BYTES_MAX {
+                let start = handle.offset.max(offset);
+                let wanted = handle.end().min(offset + out.len() as u64) - start;
+                copy_overlap(out, offset, start, &self.read_raw(start, wanted as usize).await?);
+                continue;
+            }
+            let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
+            copy_overlap(out, offset, handle.offset, &bytes);
+            self.verify_block(bytes, *handle)?;
+        }
+        Ok(())
+    }
+}
+
+/// Copies into `out`, which begins at `out_at` of the file, what it has room for of `bytes`, which begin at `bytes_at`.
+fn copy_overlap(out: &mut [u8], out_at: u64, bytes_at: u64, bytes: &[u8]) {
+    let start = out_at.max(bytes_at);
+    let end = (out_at + out.len() as u64).min(bytes_at + bytes.len() as u64);
+    if start < end {
+        let (to, from) = ((start - out_at) as usize, (start - bytes_at) as usize);
+        let count = (end - start) as usize;
+        out[to..to + count].copy_from_slice(&bytes[from..from + count]);
+    }
+}

@@ -1,0 +1,137 @@
+//! A table's index and filter in memory: mapped, verified, counted.
+
+use crate::cache::BlockSlots;
+use crate::disk::{Disk, Mapped};
+use crate::error::{DiskError, StorageError, corruption};
+use crate::sst::context::{MemoryBudget, Reservation};
+use crate::sst::filter::Filter;
+use crate::sst::footer::{Footer, Section};
+use crate::sst::format_v1;
+use crate::sst::index::Index;
+use crate::sst::index::keyspace_prefixes::SearchAids;
+use std::cell::RefCell;
+use std::sync::Arc;
+
+/// What of a table is in memory, besides what is known of every table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pinning {
+    /// Neither index nor filter: lookups read pages of the index.
+    #[default]
+    Nothing,
+    /// The index alone: lookups of keys that are not there read a block.
+    Index,
+    /// Index and filter.
+    All,
+}
+
+/// An index in memory.
+#[derive(Clone)]
+pub(crate) struct PinnedIndex {
+    /// As it stands in the file; of a version 1 table as it would be laid today.
+    pub bytes: Mapped,
+    pub aids: Arc<SearchAids>,
+    _reservation: Arc<Reservation>,
+}
+
+/// A filter in memory.
+#[derive(Clone)]
+pub(crate) struct PinnedFilter {
+    pub bytes: Mapped,
+    _reservation: Arc<Reservation>,
+}
+
+/// What the index of a table takes in memory, with what makes searches in it shorter and what tells where blocks are cached, bytes.
+pub(crate) fn index_bytes(footer: &Footer, is_mixed: bool) -> usize {
+    let blocks = footer.blocks as usize;
+    bytes_of(&footer.index) + SearchAids::bytes_max(blocks, is_mixed) + BlockSlots::bytes(blocks)
+}
+
+/// What its filter takes, bytes.
+pub(crate) fn filter_bytes(footer: &Footer) -> usize {
+    bytes_of(&footer.filter)
+}
+
+fn bytes_of(section: &Section) -> usize {
+    (section.range.end - section.range.start) as usize
+}
+
+/// A table's file, to bring parts of it into memory.
+pub(crate) struct SectionLoader<'t, D: Disk> {
+    pub disk: &'t D,
+    pub file: &'t D::File,
+    pub path: &'t str,
+    pub footer: &'t Footer,
+    /// It has keys of several keyspaces.
+    pub is_multi_keyspace: bool,
+}
+
+impl<D: Disk> SectionLoader<'_, D> {
+    /// The index, verified, in a room.
+    pub async fn index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
+        let footer = self.footer;
+        let in_order = |bytes: &[u8]| parse_index(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
+        let converted = |bytes: &[u8]| format_v1::convert_index(bytes, footer.blocks as usize);
+        let is_valid = |bytes: &[u8]| match footer.version {
+            1 => converted(bytes).is_some_and(|converted| in_order(&converted)),
+            _ => in_order(bytes),
+        };
+        let bytes = self.section(&footer.index, "an index in order", &is_valid).await?;
+        let bytes = match footer.version {
+            1 => Mapped::new(converted(&bytes).unwrap_or_default()),
+            _ => bytes,
+        };
+        Ok(self.pin_index(bytes, budget))
+    }
+
+    /// The index whose bytes these are, verified before, in a room.
+    pub fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
+        let reservation = budget.reserve(index_bytes(self.footer, self.is_multi_keyspace));
+        let aids = parse_index(&bytes, self.footer).map(|index| SearchAids::new(&index)).unwrap_or_default();
+        PinnedIndex { bytes, aids: Arc::new(aids), _reservation: reservation }
+    }
+
+    /// The filter, verified, in a room; none when it has none.
+    pub async fn filter(&self, budget: &MemoryBudget) -> Result<Option<PinnedFilter>, StorageError> {
+        let footer = self.footer;
+        if footer.filter_partitions == 0 {
+            return Ok(None);
+        }
+        let reservation = budget.reserve(filter_bytes(footer));
+        let is_valid =
+            |bytes: &[u8]| Filter::new(bytes, footer.filter_partitions).is_some_and(|filter| filter.verify());
+        let bytes = self.section(&footer.filter, "filter descriptors in range", &is_valid).await?;
+        Ok(Some(PinnedFilter { bytes, _reservation: reservation }))
+    }
+
+    /// A section, verified by its checksum and by what it must be.
+    pub async fn section(
+        &self,
+        section: &Section,
+        description: &str,
+        is_valid: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Mapped, StorageError> {
+        let problem = RefCell::new(None);
+        let verify = |bytes: &[u8]| {
+            let crc = self.footer.id.checksum(section.range.start, bytes);
+            let found = match () {
+                () if crc != section.crc => Some((format!("crc {:#010x}", section.crc), format!("{crc:#010x}"))),
+                () if !is_valid(bytes) => Some((description.to_owned(), "others".to_owned())),
+                () => None,
+            };
+            let is_fine = found.is_none();
+            *problem.borrow_mut() = found;
+            is_fine
+        };
+        let mapped = self.disk.map(self.file, section.range.clone(), &verify).await;
+        match (mapped, problem.into_inner()) {
+            (Err(DiskError::Section { .. }), Some((expected, got))) => {
+                Err(corruption(self.path, section.range.start, expected, got))
+            }
+            (mapped, _) => Ok(mapped?),
+        }
+    }
+}
+
+fn parse_index<'m>(bytes: &'m [u8], footer: &Footer) -> Option<Index<'m>> {
+    Index::new(bytes, footer.blocks as usize, footer.shared_prefix_bytes)
+}

@@ -1,0 +1,124 @@
+//! Many keys at once: a block is read once for all of them that lie in it.
+
+use crate::cache::{BlockSlots, BlockSource};
+use crate::error::StorageError;
+use crate::sst::block::Block;
+use crate::sst::block::view::BlockView;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Blocks that are remembered: keys that come in their order need the last one of each run.
+const RECENT_BLOCKS_MAX: usize = 16;
+
+/// Brings blocks that are not in the cache.
+pub(crate) trait FetchBlock {
+    /// As [`Blocks::bring`].
+    fn fetch(
+        &self,
+        block_key: (u64, usize),
+        read: impl Future<Output = Result<Block, StorageError>>,
+    ) -> impl Future<Output = Result<Block, StorageError>>;
+}
+
+/// A cache, and who brings what is not there.
+pub(crate) struct CachedFetcher<'c, C, B> {
+    pub cache: &'c C,
+    pub fetcher: B,
+}
+
+impl<C: BlockSource, B: FetchBlock> BlockSource for CachedFetcher<'_, C, B> {
+    fn with_block<T>(
+        &self,
+        table: (u64, &BlockSlots),
+        number: usize,
+        visit: impl FnOnce(BlockView<'_>) -> T,
+    ) -> Option<T> {
+        self.cache.with_block(table, number, visit)
+    }
+
+    fn with_raw(&self, table: (u64, &BlockSlots), number: usize, visit: &mut dyn FnMut(&[u8])) -> Option<()> {
+        self.cache.with_raw(table, number, visit)
+    }
+
+    fn insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
+        self.cache.insert(table, number, block);
+    }
+
+    fn fetch(
+        &self,
+        block_key: (u64, usize),
+        read: impl Future<Output = Result<Block, StorageError>>,
+    ) -> impl Future<Output = Result<Block, StorageError>> {
+        self.fetcher.fetch(block_key, read)
+    }
+}
+
+/// For keys that are read one after the other: the last blocks, the one that was needed last in front. A full cache keeps none that is
+/// read for the first time.
+#[derive(Default)]
+pub(crate) struct RecentBlocks(RefCell<VecDeque<((u64, usize), Block)>>);
+
+impl FetchBlock for RecentBlocks {
+    async fn fetch(
+        &self,
+        block_key: (u64, usize),
+        read: impl Future<Output = Result<Block, StorageError>>,
+    ) -> Result<Block, StorageError> {
+        let at = self.0.borrow().iter().position(|(cached, _)| *cached == block_key);
+        let cached = at.and_then(|at| self.0.borrow_mut().remove(at));
+        let block = match cached {
+            Some((_, block)) => block,
+            None => read.await?,
+        };
+        let mut recent = self.0.borrow_mut();
+        recent.truncate(RECENT_BLOCKS_MAX - 1);
+        recent.push_front((block_key, block.clone()));
+        Ok(block)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
+    use crate::engine::{Engine, EngineOptions};
+    use crate::tree::version::LookupStep;
+    use crate::tree::{FlushPoint, LookupKey};
+    use bytes::Bytes;
+    use ringkv_wire::ids::{KeyspaceId, ShardId};
+
+    #[test]
+    fn batch_reads_each_block_once() {
+        let (disk, keyspace) = (FaultDisk::new(9), KeyspaceId(1));
+        // No block stays in the cache; eight entries or so are in one.
+        let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
+        let tree = engine.tree(ShardId(1));
+        for run in 0..2u64 {
+            let keys = (0..400u64).filter(|key| run == 0 || key % 50 == 0);
+            keys.for_each(|key| tree.put(run + 1, keyspace, &key.to_be_bytes(), Bytes::from(vec![run as u8; 50])));
+            block_on(tree.flush(FlushPoint { index: run + 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
+        }
+        let (version, cache) = (tree.current_version(), &engine.0.cache);
+        disk.inject(Injection { path: ".sst".into(), skip: 100, fault: Fault::Eio });
+        let keys: Vec<[u8; 8]> = (0..400u64).map(|n| (n * 7 % 400).to_be_bytes()).collect();
+        let mut unread: Vec<_> = keys
+            .iter()
+            .map(|key| match version.get_cached(0, cache, LookupKey::new(keyspace, key)).expect("sound") {
+                LookupStep::NeedsIo(at) => (at, key),
+                LookupStep::Done(found) => panic!("{found:?} without a read"),
+            })
+            .collect();
+        unread.sort_by_key(|(_, key)| *key);
+        let fetcher = CachedFetcher { cache, fetcher: RecentBlocks::default() };
+        for (at, key) in unread {
+            let found = block_on(version.resume_get(at, &fetcher, LookupKey::new(keyspace, key)))
+                .expect("a sound disk")
+                .value();
+            let newest = u64::from_be_bytes(*key).is_multiple_of(50);
+            assert_eq!(found.map(|value| value.value[0]), Some(u8::from(newest)), "{key:?}");
+        }
+        assert_eq!(disk.pending_injections(), 1, "as many reads as there are blocks");
+    }
+}

@@ -1,0 +1,105 @@
+//! Ridding tables of whole keyspaces.
+
+use crate::compaction::picker::Compaction;
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::key::{Direction, KeyRange};
+use crate::throttle::yield_budget::JobKind;
+use crate::tree::Tree;
+use crate::tree::run::{LiveTable, Run, RunIter};
+use ringkv_wire::ids::KeyspaceId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl<D: Disk> Tree<D> {
+    /// Drops the tables of these keyspaces alone, damaged ones too, and writes those again that hold some of them beside others. They must
+    /// be the tree's no more ([`Tree::narrow`]), durably: what is dropped does not come back. A damaged table that may hold others stays.
+    pub(crate) async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+        let _guard = self.state.compaction_lock.lock().await;
+        let running = self.engine.shares.begin(JobKind::Compaction);
+        let result = self.drop_keyspaces_locked(dropped).await;
+        drop(running);
+        self.engine.purge_and_repin().await;
+        result
+    }
+
+    async fn drop_keyspaces_locked(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+        self.drop_covered_tables(dropped).await?;
+        let mixed: Vec<LiveTable<D>> = {
+            let version = self.state.version();
+            version
+                .live_tables()
+                .filter(|live| live.is_readable() && may_hold_dropped(live, dropped))
+                .cloned()
+                .collect()
+        };
+        for live in mixed {
+            if holds_dropped(&live, dropped).await? {
+                self.rewrite_table(&live).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn drop_covered_tables(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+        let edit = self.engine.manifest.edit().await;
+        let current = self.state.version();
+        let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
+        let covered: Vec<u64> = covered.map(|live| live.entry.file.number).collect();
+        if covered.is_empty() {
+            return Ok(());
+        }
+        let version = current.with_edit(current.flush_point.clone(), &covered, Vec::new());
+        edit.apply(self.state.shard, version.to_record()).await?;
+        self.install_version(version);
+        current.mark_obsolete(&self.engine, |number| covered.contains(&number));
+        Ok(())
+    }
+
+    /// The same table in the same place, without what is the tree's no more.
+    async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
+        let entry = &live.entry;
+        let compaction = Compaction {
+            inputs: BTreeSet::from([entry.file.number]),
+            level: entry.level,
+            run: entry.run,
+            bottommost: false,
+            trivial_move: false,
+            table_bytes: u64::MAX,
+            input_bytes: entry.file.bytes,
+        };
+        let version = self.state.version();
+        self.run_compaction(&version, compaction, &self.local_writer()).await
+    }
+}
+
+/// Whether a table has no other keys.
+fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
+    let (least, greatest) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    (least.0..=greatest.0).all(|keyspace| dropped.contains(&KeyspaceId(keyspace)))
+}
+
+/// Whether a table may have such keys.
+fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
+    dropped.range(live.entry.bounds.smallest().0..=live.entry.bounds.largest().0).next().is_some()
+}
+
+/// Whether it does. The table itself tells which keyspace comes next: most of those that are gone it never had.
+async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+    let run = Arc::new(Run::new(vec![live.clone()]));
+    let (mut from, last) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    while let Some(&next) = dropped.range(from..=last).next() {
+        let span = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
+        let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(span), Direction::Forward);
+        let found = if iter.next().await? { iter.current().map(|head| head.key.0) } else { None };
+        match found {
+            Some(found) if found == next => return Ok(true),
+            Some(found) => from = found,
+            None => return Ok(false),
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests;

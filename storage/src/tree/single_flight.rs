@@ -1,0 +1,163 @@
+//! Keys that are read at once: who needs a block that is on its way from the disk waits for it, and reads it no second time.
+
+use crate::error::StorageError;
+use crate::sst::block::Block;
+use crate::tree::block_fetch::FetchBlock;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+
+/// Blocks that are being read, by table and number.
+#[derive(Default)]
+pub(crate) struct InflightReads(RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>);
+
+#[derive(Default)]
+struct InflightRead {
+    /// Somebody reads it.
+    has_owner: Cell<bool>,
+    /// What came of it. An error too is told to all who waited: each would wait for the disk as long to hear the same.
+    result: RefCell<Option<Result<Block, StorageError>>>,
+    wakers: RefCell<Vec<Waker>>,
+}
+
+/// Reads for all, until this is dropped: perhaps before the end, then another one does.
+struct ReadOwner<'f>(&'f InflightRead);
+
+impl Drop for ReadOwner<'_> {
+    fn drop(&mut self) {
+        self.0.has_owner.set(false);
+        self.0.wakers.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// One of those who need a block.
+struct ReadWaiter<'f> {
+    reads: &'f InflightReads,
+    block_key: (u64, usize),
+    in_flight: Rc<InflightRead>,
+}
+
+impl InflightReads {
+    fn join(&self, block_key: (u64, usize)) -> ReadWaiter<'_> {
+        let in_flight = self.0.borrow_mut().entry(block_key).or_default().clone();
+        ReadWaiter { reads: self, block_key, in_flight }
+    }
+}
+
+impl Drop for ReadWaiter<'_> {
+    fn drop(&mut self) {
+        // Itself and the map: nobody else needs it.
+        if Rc::strong_count(&self.in_flight) == 2 {
+            self.reads.0.borrow_mut().remove(&self.block_key);
+        }
+    }
+}
+
+impl FetchBlock for &InflightReads {
+    async fn fetch(
+        &self,
+        block_key: (u64, usize),
+        read: impl Future<Output = Result<Block, StorageError>>,
+    ) -> Result<Block, StorageError> {
+        let waiter = self.join(block_key);
+        let in_flight = waiter.in_flight.as_ref();
+        let result = poll_fn(|cx| {
+            let result = in_flight.result.borrow().clone();
+            if result.is_some() || !in_flight.has_owner.replace(true) {
+                return Poll::Ready(result);
+            }
+            in_flight.wakers.borrow_mut().push(cx.waker().clone());
+            Poll::Pending
+        });
+        if let Some(result) = result.await {
+            return result;
+        }
+        let _owner = ReadOwner(in_flight);
+        let read = read.await;
+        in_flight.result.replace(Some(read.clone()));
+        read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
+    use crate::engine::{Engine, EngineOptions};
+    use crate::tree::{FlushPoint, Tree};
+    use bytes::Bytes;
+    use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
+    use futures_util::poll;
+    use ringkv_wire::ids::{KeyspaceId, ShardId};
+
+    const KEYSPACE: KeyspaceId = KeyspaceId(1);
+    const KEYS: u64 = 400;
+
+    /// No block stays in its cache; eight entries or so are in one.
+    fn engine(disk: &FaultDisk) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
+        let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
+        let tree = engine.tree(ShardId(1));
+        (0..KEYS).for_each(|key| tree.put(1, KEYSPACE, &key.to_be_bytes(), Bytes::from(vec![key as u8; 50])));
+        block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
+        disk.set_yields(9);
+        (engine, tree)
+    }
+
+    /// A read of each key, begun.
+    fn gets<'k>(tree: &'k Tree<FaultDisk>, keys: &'k [[u8; 8]]) -> Vec<LocalBoxFuture<'k, Option<u8>>> {
+        let get = |key: &'k [u8; 8]| {
+            let get = tree.get(KEYSPACE, key);
+            async move { get.await.ok().flatten().map(|found| found.value[0]) }.boxed_local()
+        };
+        keys.iter().map(get).collect()
+    }
+
+    #[test]
+    fn concurrent_gets_share_block_reads() {
+        let disk = FaultDisk::new(9);
+        let (engine, tree) = engine(&disk);
+        disk.inject(Injection { path: ".sst".into(), skip: KEYS / 5, fault: Fault::Eio });
+        let keys: Vec<_> = (0..KEYS).map(u64::to_be_bytes).collect();
+        let found = block_on(join_all(gets(&tree, &keys)));
+        assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
+        assert_eq!(disk.pending_injections(), 1, "as many reads as there are blocks");
+        assert!(engine.0.reads_in_flight.0.borrow().is_empty(), "nothing of them stays");
+    }
+
+    #[test]
+    fn concurrent_gets_share_unpinned_index_reads() {
+        let disk = FaultDisk::new(9);
+        drop(engine(&disk));
+        let options = EngineOptions { cache_bytes: 0, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
+        let (tree, keys) = (engine.tree(ShardId(1)), (0..KEYS).map(u64::to_be_bytes).collect::<Vec<_>>());
+        // The index, two pages of it, and the blocks.
+        disk.inject(Injection { path: ".sst".into(), skip: KEYS / 5 + 3, fault: Fault::Eio });
+        let found = block_on(join_all(gets(&tree, &keys)));
+        assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
+        assert_eq!(disk.pending_injections(), 1, "each is read once");
+    }
+
+    #[test]
+    fn waiter_sees_owner_error_and_takes_over_on_cancel() {
+        let disk = FaultDisk::new(9);
+        let (engine, tree) = engine(&disk);
+        // The read and its second try.
+        (0..2).for_each(|_| disk.inject(Injection { path: ".sst".into(), skip: 0, fault: Fault::Eio }));
+        let keys = [0, 1, 2].map(u64::to_be_bytes);
+        let found = block_on(join_all(gets(&tree, &keys)));
+        assert_eq!((found, disk.pending_injections()), (vec![None; 3], 0));
+        assert_eq!(block_on(join_all(gets(&tree, &keys))), [Some(0), Some(1), Some(2)], "it is not remembered");
+
+        let mut gets = gets(&tree, &keys).into_iter();
+        let (mut first, mut second) = (gets.next().expect("a key"), gets.next().expect("a key"));
+        block_on(async {
+            assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+            drop(first);
+            assert_eq!(second.await, Some(1));
+        });
+        assert!(engine.0.reads_in_flight.0.borrow().is_empty());
+    }
+}

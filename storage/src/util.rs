@@ -1,0 +1,8 @@
+//! HEADER NEEDED.
+
+pub mod async_mutex;
+pub(crate) mod atomic_words;
+pub(crate) mod hash;
+pub(crate) mod pages;
+pub(crate) mod short_bytes;
+pub(crate) mod varint;

@@ -1,0 +1,137 @@
+//! What the files of a log say, found without changing any of them: the reading half of a recovery (FORMAT.md §1.5).
+
+use super::inspect::LocatedRecord;
+use super::list_segments::{self, SegmentHeader};
+use super::scan::{self, Scanner, WalEnd};
+use super::segment_reader::{SegmentDir, SegmentReader};
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::wal::RecoveryReport;
+use crate::wal::record::RecoveryPoint;
+use crate::wal::segment::{self, SegmentFile};
+use std::collections::BTreeMap;
+
+/// A segment of the log as it was walked.
+pub(super) struct ScannedSegment<F> {
+    pub(super) handle: SegmentFile<F>,
+    /// Where its batches end.
+    pub(super) end: u64,
+    /// The batch taken before its first.
+    pub(super) previous_batch: RecoveryPoint,
+}
+
+/// A log as it was found.
+pub(super) struct Analysis<F> {
+    pub(super) scanner: Scanner,
+    /// Its segments, oldest first.
+    pub(super) scanned: Vec<ScannedSegment<F>>,
+    /// The highest batch number in any whole sector.
+    pub(super) max_batch: u64,
+    /// Nothing was written or removed yet.
+    pub(super) report: RecoveryReport,
+}
+
+/// Walks the log that `files` hold and judges what stands behind it. `heard` hears of every record taken, in order.
+pub(super) async fn analyze<D: Disk>(
+    source: &SegmentDir<'_, D>,
+    files: &[u64],
+    on_record: &mut dyn FnMut(LocatedRecord<'_>),
+) -> Result<Analysis<D::File>, StorageError> {
+    let headers = list_segments::read_headers(source, files).await?;
+    let chain = list_segments::live_segments(&headers);
+    let (mut scanner, mut scanned) = (Scanner::new(), Vec::new());
+    for (at, (sequence, header)) in chain.iter().enumerate() {
+        let mut reader = source.open(*sequence).await?;
+        let previous_batch = last_recovery_point(&scanner);
+        let until = chain.get(at + 1).and_then(|(_, next)| next.recovery_point);
+        let Some(end) = scanner.scan_segment(&mut reader, *header, until, on_record).await? else { break };
+        let SegmentReader { file, path, size, .. } = reader;
+        scanned.push(ScannedSegment {
+            handle: SegmentFile { file, sequence: *sequence, path, bytes: size },
+            end,
+            previous_batch,
+        });
+    }
+    let mut report = RecoveryReport {
+        segments: scanned.len() as u64,
+        batches: scanner.accepted.len() as u64,
+        entries: scanner.entries.values().map(|entries| entries.len() as u64).sum(),
+        ..RecoveryReport::default()
+    };
+    let max_batch = check_tails(source, files, &scanner, scanned.last(), &mut report).await?;
+    check_no_missing_segments(source.dir, &headers, &scanner, scanned.first())?;
+    check_first_indexes(source.dir, &scanner)?;
+    Ok(Analysis { scanner, scanned, max_batch, report })
+}
+
+fn last_recovery_point(scanner: &Scanner) -> RecoveryPoint {
+    scanner.accepted.last().map_or(RecoveryPoint::default(), |batch| RecoveryPoint {
+        batch: batch.number,
+        segment: batch.segment,
+        chain: batch.chain,
+    })
+}
+
+/// Judges what stands behind the last batch: in its segment and in newer files. The highest batch number anywhere.
+async fn check_tails<D: Disk>(
+    source: &SegmentDir<'_, D>,
+    files: &[u64],
+    scanner: &Scanner,
+    last: Option<&ScannedSegment<D::File>>,
+    report: &mut RecoveryReport,
+) -> Result<u64, StorageError> {
+    let (sequence, end) = last.map_or((0, 0), |scanned| (scanned.handle.sequence, scanned.end));
+    let mut max_batch = scanner.last_batch();
+    for &file in files.iter().filter(|file| **file >= sequence) {
+        let reader = source.open(file).await?;
+        let in_this_segment = file == sequence;
+        let end =
+            WalEnd { offset: if in_this_segment { end } else { 0 }, last_batch: scanner.last_batch(), in_this_segment };
+        let tail = scan::check_tail(&reader, end).await?;
+        max_batch = max_batch.max(tail.max_batch);
+        report.truncated_at = report.truncated_at.or(tail.torn_sector.map(|sector| (file, sector)));
+    }
+    Ok(max_batch)
+}
+
+/// Every segment that the log says it needs must have been walked.
+///
+/// When none was, the log is new: a first boot ended early, maybe more than once. Had anything ever been acknowledged,
+/// its sectors would be there, whole or rotten, and would have been called damage before.
+fn check_no_missing_segments<F>(
+    dir: &str,
+    headers: &BTreeMap<u64, Option<SegmentHeader>>,
+    scanner: &Scanner,
+    first: Option<&ScannedSegment<F>>,
+) -> Result<(), StorageError> {
+    let first = first.map(|scanned| scanned.handle.sequence);
+    let Some(missing) = first.filter(|first| scanner.oldest < *first).map(|first| first - 1) else { return Ok(()) };
+    let got = match headers.get(&missing) {
+        None => "no file",
+        Some(None) => "no complete head",
+        Some(Some(_)) => "a head that does not continue the log",
+    };
+    Err(StorageError::Corruption {
+        path: format!("{dir}/{}", segment::file_name(missing)),
+        offset: 0,
+        expected: format!("all segments from {} on", scanner.oldest),
+        got: got.to_owned(),
+    })
+}
+
+/// Every shard's entries must begin right behind its floor.
+fn check_first_indexes(dir: &str, scanner: &Scanner) -> Result<(), StorageError> {
+    for (shard, log) in &scanner.metadata.shards {
+        let next = log.state.compacted_index.saturating_add(1);
+        if let Some(first) = log.first_index().filter(|first| *first != next) {
+            let expected = format!("entries of {shard} from {next}");
+            return Err(StorageError::Corruption {
+                path: dir.to_owned(),
+                offset: 0,
+                expected,
+                got: format!("{first}"),
+            });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Which segments are born, and which of them make the log.
+
+use super::segment_reader::{SegmentDir, SegmentReader};
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::wal::record::{DiskRecord, RecordPart, RecoveryPoint, decode_parts};
+use crate::wal::segment::batch::{FLAG_FIRST, FLAG_HEADER};
+use std::collections::BTreeMap;
+
+/// A segment's complete head, in short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SegmentHeader {
+    /// Where the log before this segment ends, when a recovery made it.
+    pub(super) recovery_point: Option<RecoveryPoint>,
+}
+
+/// Reads a segment's head; `None`: unborn.
+pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Result<Option<SegmentHeader>, StorageError> {
+    let (mut offset, mut previous, mut states, mut recovery_point, mut first_batch) = (0, None, 0, None, 0);
+    while let Some(batch) = reader.read_batch(offset).await? {
+        let expected_flags = if offset == 0 { FLAG_FIRST | FLAG_HEADER } else { FLAG_HEADER };
+        let continues = previous.is_none_or(|chained| chained == (batch.number - 1, batch.prev_chain));
+        if batch.flags != expected_flags || !continues {
+            return Ok(None);
+        }
+        if offset == 0 {
+            first_batch = batch.number;
+        }
+        let (records, count) = (batch.records.clone(), batch.count);
+        let all = decode_parts(records, count).map_err(|e| reader.corruption(offset, "records", e.to_string()))?;
+        for part in all {
+            match part {
+                RecordPart::Complete(DiskRecord::Shard { .. }) => states += 1,
+                RecordPart::Complete(DiskRecord::RecoveryPoint(here)) => recovery_point = Some(here),
+                RecordPart::Complete(DiskRecord::HeaderEnd { states: all, first, .. })
+                    if (all, first) == (states, first_batch) =>
+                {
+                    return Ok(Some(SegmentHeader { recovery_point }));
+                }
+                RecordPart::Complete(DiskRecord::HeaderEnd { states: all, first, .. }) => {
+                    let expected = format!("a head of {all} states from batch {first}");
+                    return Err(reader.corruption(
+                        offset,
+                        expected,
+                        format!("{states} states from batch {first_batch}"),
+                    ));
+                }
+                RecordPart::Complete(_) | RecordPart::Fragment { .. } => {}
+            }
+        }
+        previous = Some((batch.number, batch.chain));
+        offset += batch.bytes;
+    }
+    Ok(None)
+}
+
+/// Surveys all segments. The value is `None` for an unborn one.
+pub(super) async fn read_headers<D: Disk>(
+    source: &SegmentDir<'_, D>,
+    sequences: &[u64],
+) -> Result<BTreeMap<u64, Option<SegmentHeader>>, StorageError> {
+    let mut out = BTreeMap::new();
+    for &sequence in sequences {
+        let mut reader = source.open(sequence).await?;
+        out.insert(sequence, read_header(&mut reader).await?);
+    }
+    Ok(out)
+}
+
+/// The segments that make the log, oldest first: from the newest born one back, each to the one before it, or to the one its
+/// cut names.
+pub(super) fn live_segments(headers: &BTreeMap<u64, Option<SegmentHeader>>) -> Vec<(u64, SegmentHeader)> {
+    let initialized = |sequence: &u64| headers.get(sequence).copied().flatten().map(|header| (*sequence, header));
+    let mut out: Vec<(u64, SegmentHeader)> = headers.keys().rev().find_map(initialized).into_iter().collect();
+    while let Some((sequence, header)) = out.last() {
+        let previous = header.recovery_point.map_or(sequence - 1, |cut| cut.segment);
+        match initialized(&previous).filter(|(previous, _)| previous < sequence) {
+            Some(older) => out.push(older),
+            None => break,
+        }
+    }
+    out.reverse();
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn live_segments_follow_recovery_points_and_stop_at_a_gap() {
+        let regular = Some(SegmentHeader { recovery_point: None });
+        let cut = |segment| Some(SegmentHeader { recovery_point: Some(RecoveryPoint { batch: 1, segment, chain: 0 }) });
+        let run = |headers: &[(u64, Option<SegmentHeader>)]| -> Vec<u64> {
+            live_segments(&headers.iter().copied().collect()).into_iter().map(|(sequence, _)| sequence).collect()
+        };
+        assert_eq!(run(&[(3, regular), (4, regular), (5, regular), (6, None)]), [3, 4, 5]);
+        assert_eq!(run(&[(2, regular), (4, regular), (5, regular)]), [4, 5]);
+        assert_eq!(run(&[(3, regular), (4, regular), (5, cut(3))]), [3, 5], "4 is void");
+        assert_eq!(run(&[(3, regular), (4, cut(0))]), [4]);
+        assert_eq!(run(&[(3, None)]), [0_u64; 0]);
+    }
+}

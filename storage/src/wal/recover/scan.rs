@@ -1,0 +1,322 @@
+//! Reading the log from its oldest segment to where it ends, and judging what stands behind (FORMAT.md §1.5).
+
+use super::inspect::LocatedRecord;
+use super::list_segments::SegmentHeader;
+use super::segment_reader::SegmentReader;
+use crate::disk::{Disk, DiskBuf};
+use crate::error::StorageError;
+use crate::wal::HardState;
+use crate::wal::index::{BatchPosition, LogMetadata, ShardLog};
+use crate::wal::record::{Assembler, DiskRecord, RecordPart, RecoveryPoint, decode_parts};
+use crate::wal::segment::batch::{self, BATCH_BYTES_MAX, Batch, HeaderClaim, PAGE_BYTES};
+use crate::wal::segment::sector::{self, SECTOR_BYTES, SectorState};
+use crate::wal::writer::IN_FLIGHT_MAX;
+use ringkv_wire::entry::Entry;
+use ringkv_wire::ids::ShardId;
+use std::collections::BTreeMap;
+
+/// All that can be in flight behind the last batch of a segment.
+const IN_FLIGHT_BYTES: u64 = (IN_FLIGHT_MAX * BATCH_BYTES_MAX) as u64;
+/// Bytes judged at a time.
+const TAIL_CHUNK_BYTES: u64 = 256 << 10;
+
+/// A batch that was taken.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AcceptedBatch {
+    pub(super) number: u64,
+    pub(super) segment: u64,
+    pub(super) chain: u32,
+}
+
+/// An entry and the batch in which it ends.
+pub(super) type EntryWithBatch = (Entry, u64);
+
+/// What the batches taken so far amount to.
+pub(super) struct Scanner {
+    pub(super) metadata: LogMetadata,
+    pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
+    pub(super) accepted: Vec<AcceptedBatch>,
+    /// Highest batch number that a taken header calls durable.
+    pub(super) synced: u64,
+    /// The oldest segment needed, as the log says.
+    pub(super) oldest: u64,
+    /// Shards that went, and in which batch.
+    pub(super) removed_shards: Vec<(ShardId, u64)>,
+    assembler: Assembler<BatchPosition>,
+}
+
+impl Scanner {
+    pub(super) fn new() -> Scanner {
+        Scanner {
+            metadata: LogMetadata::default(),
+            entries: BTreeMap::new(),
+            accepted: Vec::new(),
+            synced: 0,
+            oldest: 0,
+            removed_shards: Vec::new(),
+            assembler: Assembler::new(),
+        }
+    }
+
+    /// Number of the last batch taken; 0 when none was.
+    pub(super) fn last_batch(&self) -> u64 {
+        self.accepted.last().map_or(0, |accepted| accepted.number)
+    }
+
+    /// Walks one segment up to the batch `until`, or to its end; where the first byte not taken stands. `None`: the segment
+    /// does not continue the log.
+    pub(super) async fn scan_segment<D: Disk>(
+        &mut self,
+        reader: &mut SegmentReader<D>,
+        header: SegmentHeader,
+        until: Option<RecoveryPoint>,
+        on_record: &mut dyn FnMut(LocatedRecord<'_>),
+    ) -> Result<Option<u64>, StorageError> {
+        let mut offset = 0;
+        while until.is_none_or(|point| self.last_batch() != point.batch) {
+            let Some(batch) = reader.read_batch(offset).await? else { break };
+            if !self.continues(&batch, offset, header, reader)? {
+                break;
+            }
+            self.apply_batch(&batch, offset, reader, on_record)?;
+            offset += batch.bytes;
+        }
+        let reached = self.accepted.last().map(|accepted| RecoveryPoint {
+            batch: accepted.number,
+            segment: accepted.segment,
+            chain: accepted.chain,
+        });
+        if let Some(point) = until.filter(|point| Some(*point) != reached) {
+            let (expected, got) =
+                (format!("batch {}, known synced", point.batch), format!("the log's end: {reached:?}"));
+            return Err(reader.corruption(offset, expected, got));
+        }
+        Ok((offset > 0).then_some(offset))
+    }
+
+    fn continues<D: Disk>(
+        &self,
+        batch: &Batch,
+        offset: u64,
+        header: SegmentHeader,
+        reader: &SegmentReader<D>,
+    ) -> Result<bool, StorageError> {
+        let Some(last) = self.accepted.last() else { return Ok(true) };
+        // Behind a cut, which was reached, numbers jump.
+        let next = if offset == 0 && header.recovery_point.is_some() { batch.number } else { last.number + 1 };
+        if batch.number != next || batch.number <= last.number {
+            return Ok(false);
+        }
+        if batch.prev_chain == last.chain {
+            return Ok(true);
+        }
+        let (expected, got) = (format!("chain {:#010x} before it", last.chain), format!("{:#010x}", batch.prev_chain));
+        Err(reader.corruption(offset, expected, got))
+    }
+
+    fn apply_batch<D: Disk>(
+        &mut self,
+        batch: &Batch,
+        offset: u64,
+        reader: &SegmentReader<D>,
+        on_record: &mut dyn FnMut(LocatedRecord<'_>),
+    ) -> Result<(), StorageError> {
+        let at = BatchPosition { segment: reader.sequence, offset, number: batch.number };
+        self.synced = self.synced.max(batch.synced);
+        let corruption = |got: String| reader.corruption(offset, format!("records of batch {}", batch.number), got);
+        for part in decode_parts(batch.records.clone(), batch.count).map_err(|e| corruption(e.to_string()))? {
+            match part {
+                RecordPart::Complete(record) => {
+                    on_record(LocatedRecord { start: at, end_batch: at.number, record: &record });
+                    self.apply_record(&record, batch.number).map_err(corruption)?;
+                }
+                RecordPart::Fragment { first, last, bytes } => {
+                    let entry = self.assembler.feed(first, last, bytes, at).map_err(|e| corruption(e.to_string()))?;
+                    if let Some((entry, start)) = entry {
+                        let record = DiskRecord::Entry(entry.clone());
+                        on_record(LocatedRecord { start, end_batch: at.number, record: &record });
+                        self.apply_entry(entry, start, batch.number).map_err(corruption)?;
+                    }
+                }
+            }
+        }
+        self.accepted.push(AcceptedBatch { number: batch.number, segment: reader.sequence, chain: batch.chain });
+        Ok(())
+    }
+
+    fn apply_record(&mut self, record: &DiskRecord, number: u64) -> Result<(), String> {
+        match record {
+            DiskRecord::HeaderEnd { oldest, .. } | DiskRecord::OldestSegment(oldest) => self.oldest = *oldest,
+            DiskRecord::ShardRemoved(shard) => {
+                self.entries.remove(shard);
+                self.removed_shards.push((*shard, number));
+            }
+            _ => {}
+        }
+        if let Some((shard, hard)) = hard_state_of(record) {
+            let known = self.metadata.shards.get(&shard).map(|log| log.state.hard);
+            if let Some(known) = known.filter(|known| !hard.can_follow(known)) {
+                return Err(format!("{shard}: {hard:?} after {known:?}"));
+            }
+        }
+        if !self.metadata.apply(record) {
+            return Err(format!("{record:?} of a shard without state"));
+        }
+        let shard = match record {
+            DiskRecord::Shard { state, .. } => state.shard,
+            DiskRecord::Compacted { shard, .. } => *shard,
+            _ => return Ok(()),
+        };
+        if let (Some(log), Some(entries)) = (self.metadata.shards.get(&shard), self.entries.get_mut(&shard)) {
+            trim(log, entries);
+        }
+        Ok(())
+    }
+
+    fn apply_entry(&mut self, entry: Entry, start: BatchPosition, end_batch: u64) -> Result<(), String> {
+        let Some(log) = self.metadata.shards.get_mut(&entry.shard) else {
+            return Err(format!("an entry of {}, which has no state", entry.shard));
+        };
+        // The first one seen may follow entries in segments that are gone: the floors that say so come later.
+        let next = log.first_index().map(|_| log.last_index().saturating_add(1));
+        if entry.index <= log.state.compacted_index || next.is_some_and(|next| entry.index > next) {
+            return Err(format!("{} index {}, where {next:?} comes next", entry.shard, entry.index));
+        }
+        log.append(entry.index, entry.term, start, end_batch);
+        let entries = self.entries.entry(entry.shard).or_default();
+        let keep = entries.partition_point(|(earlier, _)| earlier.index < entry.index);
+        entries.truncate(keep);
+        entries.push((entry, end_batch));
+        Ok(())
+    }
+}
+
+fn hard_state_of(record: &DiskRecord) -> Option<(ShardId, HardState)> {
+    match record {
+        DiskRecord::HardState { shard, hard, .. } => Some((*shard, *hard)),
+        DiskRecord::Shard { state, .. } => Some((state.shard, state.hard)),
+        _ => None,
+    }
+}
+
+/// Drops what the shard's log no longer holds.
+fn trim(log: &ShardLog, entries: &mut Vec<EntryWithBatch>) {
+    let (first, last) = (log.first_index().unwrap_or(u64::MAX), log.last_index());
+    entries.retain(|(entry, _)| (first..=last).contains(&entry.index));
+}
+
+/// What the bytes behind the last batch taken turned out to be.
+#[derive(Default)]
+pub(super) struct Tail {
+    /// Highest batch number seen in any whole sector.
+    pub(super) max_batch: u64,
+    /// First sector of a later batch, if any: there was an unfinished tail.
+    pub(super) torn_sector: Option<u64>,
+    /// A rotten sector that nobody needs, unless a later batch stands in the same segment.
+    distant_corruption: Option<StorageError>,
+}
+
+/// Where the log ends.
+#[derive(Clone, Copy)]
+pub(super) struct WalEnd {
+    /// The segment's bytes from here on are to be judged.
+    pub(super) offset: u64,
+    /// The last batch taken.
+    pub(super) last_batch: u64,
+    /// It stands in this segment.
+    pub(super) in_this_segment: bool,
+}
+
+/// Judges a segment's bytes behind the end: a tail, or damage.
+pub(super) async fn check_tail<D: Disk>(reader: &SegmentReader<D>, end: WalEnd) -> Result<Tail, StorageError> {
+    let mut tail = Tail::default();
+    let left = reader.size.saturating_sub(end.offset);
+    let (mut at, mut buf) = (end.offset, DiskBuf::zeroed(left.min(TAIL_CHUNK_BYTES) as usize));
+    loop {
+        let (got, returned) = reader.read(at, buf).await?;
+        buf = returned;
+        let (sectors, _) = buf[..got].as_chunks();
+        for sector in sectors {
+            tail.check_sector(reader, at, sector, end)?;
+            at += SECTOR_BYTES as u64;
+        }
+        if sectors.is_empty() {
+            // Batches follow each other: in a segment without a later batch nothing that far was ever one.
+            return match tail
+                .distant_corruption
+                .take()
+                .filter(|_| !end.in_this_segment && tail.max_batch > end.last_batch)
+            {
+                Some(corruption) => Err(corruption),
+                None => Ok(tail),
+            };
+        }
+    }
+}
+
+impl Tail {
+    fn check_sector<D: Disk>(
+        &mut self,
+        reader: &SegmentReader<D>,
+        at: u64,
+        sector: &[u8; SECTOR_BYTES],
+        end: WalEnd,
+    ) -> Result<(), StorageError> {
+        let index = at / SECTOR_BYTES as u64;
+        match sector::classify(sector, index as u32, reader.seed) {
+            SectorState::Zero => {}
+            SectorState::Corrupt { expected, got } => {
+                let got = format!("crc {got:#010x}: rot, or the sector of another store");
+                let corruption = reader.corruption(at, format!("a sector of this log with crc {expected:#010x}"), got);
+                if at < end.offset + IN_FLIGHT_BYTES {
+                    return Err(corruption);
+                }
+                // Behind what may be in flight: old bytes that rot there harm nobody.
+                self.distant_corruption.get_or_insert(corruption);
+            }
+            SectorState::Misdirected { index: found_index } => {
+                return Err(reader.corruption(
+                    at,
+                    format!("sector {index}"),
+                    format!("sector {found_index}: misdirected"),
+                ));
+            }
+            SectorState::Valid { number, starts_batch } => {
+                self.max_batch = self.max_batch.max(number);
+                if number <= end.last_batch {
+                    return Ok(());
+                }
+                self.torn_sector = self.torn_sector.or(Some(index));
+                if end.in_this_segment && number > end.last_batch + IN_FLIGHT_MAX as u64 {
+                    let expected = format!("batch {}, synced before {number} was begun", end.last_batch + 1);
+                    return Err(reader.corruption(at, expected, format!("a sector of batch {number}")));
+                }
+                if starts_batch && at.is_multiple_of(PAGE_BYTES as u64) {
+                    check_tail_header(reader, at, sector, number, end.last_batch)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A batch behind the end must not know of synced batches that were not found, nor belong elsewhere.
+fn check_tail_header<D: Disk>(
+    reader: &SegmentReader<D>,
+    at: u64,
+    sector: &[u8; SECTOR_BYTES],
+    number: u64,
+    last: u64,
+) -> Result<(), StorageError> {
+    match batch::header_claim(sector, reader.sequence) {
+        HeaderClaim::Synced(synced) if synced > last => {
+            let expected = format!("batch {} before it: batch {number} says {synced} was synced", last + 1);
+            Err(reader.corruption(at, expected, format!("batch {last} as the last one")))
+        }
+        HeaderClaim::OtherSegment(segment) => {
+            let expected = format!("a batch of segment {}", reader.sequence);
+            Err(reader.corruption(at, expected, format!("batch {number} of segment {segment}: misdirected")))
+        }
+        HeaderClaim::Synced(_) | HeaderClaim::None => Ok(()),
+    }
+}

@@ -1,0 +1,300 @@
+//! One flipped bit anywhere: an error that says where, or no harm. Never a panic, never wrong data.
+
+mod fields;
+mod regions;
+
+use crate::harness::{DIR, Replica, SHARD, open, open_with, options, scan_all, table_files};
+use ringkv_storage::disk::fault::{Fault, FaultDisk, Injection, block_on};
+use ringkv_storage::engine::{Engine, EngineOptions};
+use ringkv_storage::error::StorageError;
+use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
+use ringkv_storage::tree::Tree;
+use std::collections::BTreeSet;
+
+/// Two tables of several blocks each, one with a filter of its own, and tombstones.
+fn store() -> Replica {
+    store_with(options(0))
+}
+
+fn store_with(options: EngineOptions) -> Replica {
+    let mut replica = Replica::with_options(FaultDisk::new(5), options);
+    for round in 0..2u8 {
+        for key in 0..30u8 {
+            let value = [round; 60];
+            replica.write(1, &[key, key], (key % 9 != round).then_some(value.as_slice()));
+        }
+        replica.flush().expect("flushes");
+    }
+    replica
+}
+
+/// Opens and reads all, also keys that nobody wrote; answers the first thing found wrong. Wrong data is a panic.
+fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
+    let expected = intact.expected(intact.index());
+    let assert_corruption = |error: &StorageError| assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+    let tree = match open_with(disk, EngineOptions { seed: 9, ..intact.options.clone() }) {
+        Ok(engine) => engine.tree(SHARD),
+        Err(error) => {
+            assert_corruption(&error);
+            return Some(error);
+        }
+    };
+    let mut first_error = None;
+    match scan_all(&tree) {
+        Ok(map) => assert!(map == expected, "wrong data"),
+        Err(error) => {
+            assert_corruption(&error);
+            first_error = Some(error);
+        }
+    }
+    let written: BTreeSet<_> = intact.log.iter().map(|write| (write.keyspace, write.key.to_vec())).collect();
+    for (keyspace, key) in written {
+        for key in [key.clone(), [key, vec![1]].concat()] {
+            let want = expected.get(&(keyspace, key.clone().into()));
+            match block_on(tree.get(keyspace, &key)) {
+                Ok(got) => assert!(got.as_ref() == want, "key {key:?}: {got:?} instead of {want:?}"),
+                Err(error) => assert_corruption(&error),
+            }
+        }
+    }
+    first_error
+}
+
+/// Flips a bit of every `step`-th byte of a file from `from` on; answers how many of them were noticed.
+fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (usize, usize) {
+    let (mut detected, mut flips) = (0, 0);
+    for offset in (from..to).step_by(step) {
+        let disk = intact.disk.fork(offset);
+        assert!(disk.flip_bit(path, offset, (offset % 8) as u8));
+        flips += 1;
+        detected += usize::from(read_all(&disk, intact).is_some());
+    }
+    (detected, flips)
+}
+
+#[test]
+fn bit_flips_in_a_table_are_detected_or_harmless() {
+    let intact = store();
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    for (path, step) in table_files(&intact.disk).into_iter().zip([2, 11]) {
+        let bytes = intact.disk.peek(&path).expect("there");
+        // Zeros between the sections mean nothing, nobody misses a filter, and an index is made again; all else is noticed when
+        // everything is read.
+        let (detected, flips) = flip_all(&intact, &path, 0, bytes.len() as u64, step);
+        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+        let padding = padding_bytes(&bytes) + (footer.filter.range.end - footer.index.range.start) as usize;
+        assert_eq!(flips, bytes.len().div_ceil(step));
+        assert!(detected + padding / step + 4 >= flips, "{detected} of {flips} noticed, {padding} bytes are padding");
+    }
+}
+
+/// Where there is no room for indexes, walks read them wholly and lookups their pages; filters are never asked.
+#[test]
+fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
+    let intact = store_with(EngineOptions { cache_bytes: 0, ..options(0) });
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    let path = table_files(&intact.disk).swap_remove(0);
+    let bytes = intact.disk.peek(&path).expect("there");
+    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+    let (index, filter) = (footer.index.range, footer.filter.range);
+    let (detected, _) = flip_all(&intact, &path, index.start, index.end, 1);
+    assert_eq!(detected, 0, "of the index");
+    let (detected, _) = flip_all(&intact, &path, filter.start, filter.end, 3);
+    assert_eq!(detected, 0, "of the filter");
+    flip_all(&intact, &path, 0, index.start, 13);
+    let (detected, flips) = flip_all(&intact, &path, footer.properties.range.start, footer.properties.range.end, 1);
+    assert_eq!(detected, flips, "of the properties");
+}
+
+/// A filter only spares reads, and a merge makes a new one.
+#[test]
+fn corrupt_filter_is_bypassed_until_compaction() {
+    let intact = store();
+    let path = table_files(&intact.disk).swap_remove(0);
+    let bytes = intact.disk.peek(&path).expect("there");
+    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+    assert!(footer.filter_partitions > 0);
+    let without_filter = |engine: &Engine<FaultDisk>| engine.stats().tables_without_filter;
+    let before = without_filter(&open(&intact.disk, 1).expect("opened"));
+    assert!(intact.disk.flip_bit(&path, footer.filter.range.start + 5, 0));
+    let engine = open(&intact.disk, 2).expect("opened");
+    let tree = engine.tree(SHARD);
+    assert!(tree.corruption().is_none());
+    assert_eq!(without_filter(&engine), before + 1);
+    for _ in 0..2 {
+        assert_eq!(scan_all(&tree).expect("readable"), intact.expected(intact.index()));
+        for write in &intact.log {
+            block_on(tree.get(write.keyspace, &write.key)).expect("readable");
+        }
+        assert_eq!(tree.needs_compaction(), without_filter(&engine) > before);
+        block_on(tree.compact()).expect("merged");
+    }
+    assert_eq!(without_filter(&engine), before);
+}
+
+/// What an index says its blocks say too; whoever had it in memory, or pages of it, goes on.
+#[test]
+fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
+    for cache_bytes in [0, 64 << 10] {
+        let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
+        let path = table_files(&intact.disk).swap_remove(0);
+        let bytes = intact.disk.peek(&path).expect("there");
+        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+        let reads = |tree: &Tree<FaultDisk>| {
+            assert_eq!(scan_all(tree).expect("readable"), intact.expected(intact.index()));
+            for write in &intact.log {
+                block_on(tree.get(write.keyspace, &write.key)).expect("readable");
+            }
+            assert!(tree.corruption().is_none());
+        };
+        // While it is open, then where it is opened.
+        let before = open_with(&intact.disk, intact.options.clone()).expect("opened");
+        reads(&before.tree(SHARD));
+        assert!(intact.disk.flip_bit(&path, footer.index.range.start + 5, 0));
+        reads(&before.tree(SHARD));
+        let engine = open_with(&intact.disk, intact.options.clone()).expect("opened");
+        let tree = engine.tree(SHARD);
+        reads(&tree);
+        assert!(tree.needs_compaction(), "it is to be written again");
+        while tree.needs_compaction() {
+            block_on(tree.compact()).expect("merged");
+        }
+        reads(&tree);
+        assert!(!table_files(&intact.disk).contains(&path));
+    }
+}
+
+/// What a merge made is read back before what it was made of goes, also where nothing of it stays in memory.
+#[test]
+fn compaction_with_corrupt_output_changes_nothing() {
+    for cache_bytes in [0, 64 << 10] {
+        let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
+        let compacted = intact.fork(9);
+        block_on(compacted.tree.compact_fully()).expect("merges");
+        let output = table_files(&compacted.disk).into_iter().next().expect("a table");
+        assert!(!table_files(&intact.disk).contains(&output));
+        // Footer, properties, index, filter.
+        for skip in 0..4 {
+            let replica = intact.fork(skip);
+            replica.disk.inject(Injection { path: output.clone(), skip, fault: Fault::BitFlip });
+            // The first two are whole pages, which have bytes that mean nothing.
+            assert!(block_on(replica.tree.compact_fully()).is_err() || skip < 2, "read {skip} of what it made");
+            replica.check();
+        }
+    }
+}
+
+/// Bytes in runs of more than 40 zeros, which no section of this store has.
+fn padding_bytes(bytes: &[u8]) -> usize {
+    bytes.chunk_by(|a, b| *a == 0 && *b == 0).map(|run| run.len()).filter(|run| *run > 16).sum()
+}
+
+#[test]
+fn bit_flips_in_the_manifest_and_current_are_detected() {
+    let intact = store();
+    let current = format!("{DIR}/CURRENT");
+    let (detected, flips) = flip_all(&intact, &current, 0, 4096, 5);
+    assert_eq!(detected, flips, "CURRENT");
+    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("MANIFEST")).expect("there");
+    // The first edit and two more, one page each: every byte. Never written zeros behind: some.
+    let bytes = intact.disk.peek(&manifest).expect("there").len() as u64;
+    let (detected, flips) = flip_all(&intact, &manifest, 0, 3 * 4096, 3);
+    assert_eq!(detected, flips, "edits");
+    let (detected, flips) = flip_all(&intact, &manifest, 3 * 4096, bytes, 501);
+    assert_eq!(detected, flips, "no crash leaves such a sector");
+}
+
+#[test]
+fn misplaced_block_or_table_is_detected() {
+    let intact = store();
+    let files = table_files(&intact.disk);
+    let disk = intact.disk.fork(1);
+    let block = disk.peek(&files[0]).expect("there")[512..1024].to_vec();
+    disk.poke(&files[0], 0, &block);
+    assert!(read_all(&disk, &intact).is_some(), "a neighbour's bytes");
+    let disk = intact.disk.fork(2);
+    let whole = disk.peek(&files[0]).expect("there");
+    disk.poke(&files[1], 0, &whole);
+    assert!(read_all(&disk, &intact).is_some(), "another table's bytes");
+}
+
+#[test]
+fn missing_file_is_corruption() {
+    let intact = store();
+    for path in intact.disk.paths() {
+        let disk = intact.disk.fork(3);
+        block_on(ringkv_storage::disk::Disk::remove(&disk, &path)).expect("removed");
+        let corruption = match open(&disk, 9) {
+            Ok(engine) => engine.tree(SHARD).corruption(),
+            Err(error) => Some(error),
+        };
+        assert!(matches!(corruption, Some(StorageError::Corruption { .. })), "{path}: {corruption:?}");
+    }
+}
+
+#[test]
+fn newer_format_fails_with_unsupported_version() {
+    let intact = store();
+    let path = format!("{DIR}/CURRENT");
+    let mut bytes = intact.disk.peek(&path).expect("there");
+    bytes[4] = 3;
+    let crc = crc32c::crc32c(&bytes[..4092]);
+    bytes[4092..].copy_from_slice(&crc.to_le_bytes());
+    intact.disk.poke(&path, 0, &bytes);
+    assert!(matches!(open(&intact.disk, 9), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
+}
+
+/// Faults that the disk does not report. What is found is damage, or the log up to some flush. (A manifest whose last edit the disk
+/// answered and dropped is the one thing that one copy cannot notice: FORMAT.md §3.4.)
+#[test]
+fn silent_disk_faults_are_detected_or_harmless() {
+    let faults = [Fault::LostWrite, Fault::LostSync, Fault::MisdirectedWrite, Fault::BitFlip, Fault::MisdirectedRead];
+    let (mut corrupt, mut rolled_back) = (0, 0);
+    for fault in faults {
+        for path in ["MANIFEST", "CURRENT", ".sst"] {
+            for skip in 0..12 {
+                let mut replica = Replica::new(FaultDisk::new(skip));
+                replica.disk.inject(Injection { path: path.into(), skip, fault });
+                let mut history = || -> Result<(), StorageError> {
+                    for round in 0..4u8 {
+                        for key in 0..20u8 {
+                            replica.write(1, &[key % 11, round / 2], (key % 9 != round).then_some(&[key; 60]));
+                        }
+                        replica.flush()?;
+                        if round == 2 {
+                            block_on(replica.tree.compact_fully())?;
+                        }
+                    }
+                    Ok(())
+                };
+                let detected = history().is_err();
+                let disk = replica.disk.crash_power();
+                disk.heal();
+                let engine = match open(&disk, 9) {
+                    Ok(engine) => engine,
+                    Err(error) => {
+                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        corrupt += 1;
+                        continue;
+                    }
+                };
+                let tree = engine.tree(SHARD);
+                let index = tree.flushed().map_or(0, |at| at.index);
+                assert!(index.is_multiple_of(20), "flushed at {index}");
+                replica.log.truncate(index as usize);
+                match scan_all(&tree) {
+                    Ok(map) => assert!(map == replica.expected(index), "{fault:?} {path} {skip}: wrong data"),
+                    Err(error) => {
+                        assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
+                        corrupt += 1;
+                    }
+                }
+                let lost = index < replica.acknowledged;
+                assert!(!lost || detected || path == "MANIFEST" || path == "CURRENT", "{fault:?} {path} {skip}");
+                rolled_back += usize::from(lost);
+            }
+        }
+    }
+    assert!(corrupt > 8, "{corrupt} damaged");
+    assert!(rolled_back < 12, "{rolled_back} older states taken");
+}

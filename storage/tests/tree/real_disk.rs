@@ -1,0 +1,87 @@
+//! The same on real files.
+
+mod same_bytes;
+
+use crate::harness::{DIR, SHARD, flush_point, options};
+use bytes::Bytes;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::fault::testing::skipped;
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::disk::uring::UringDisk;
+use ringkv_storage::disk::uring::driver::{Uring, UringOptions};
+use ringkv_storage::engine::Engine;
+use ringkv_wire::ids::KeyspaceId;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Drives a future on this thread; the disk's thread wakes it.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(value) => return value,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}
+
+const K: KeyspaceId = KeyspaceId(1);
+
+async fn write_and_reopen<D: Disk>(disk: D) {
+    let big = vec![5; 300_000];
+    for boot in 1..=3u64 {
+        let engine = Engine::open(disk.clone(), DIR, options(boot)).await.expect("opens");
+        let tree = engine.tree(SHARD);
+        for key in 0..500 * (boot - 1) {
+            let got = tree.get(K, &key.to_be_bytes()).await.expect("readable").expect("there");
+            assert_eq!((got.value.len() as u64, got.version), (key % 300, key + 1));
+        }
+        for key in 500 * (boot - 1)..500 * boot {
+            tree.put(key + 1, K, &key.to_be_bytes(), Bytes::copy_from_slice(&big[..(key % 300) as usize]));
+        }
+        tree.put(500 * boot, KeyspaceId(2), b"big", Bytes::copy_from_slice(&big));
+        tree.flush(flush_point(500 * boot), vec![]).await.expect("flushes");
+        if boot == 2 {
+            tree.compact_fully().await.expect("merges");
+        }
+        assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
+        let (mut iter, mut keys) = (tree.iter(), 0);
+        while iter.next().await.expect("readable").is_some() {
+            keys += 1;
+        }
+        assert_eq!(keys, 500 * boot + 1);
+        let got = tree.get(KeyspaceId(2), b"big").await.expect("readable").expect("there");
+        assert_eq!(got.value, big);
+    }
+    assert_eq!(disk.list(&format!("{DIR}/tables")).await.expect("listed").len(), 2);
+    let names = disk.list(DIR).await.expect("listed");
+    assert_eq!(names, ["CURRENT", "MANIFEST-0000000000000003", "tables"]);
+}
+
+#[test]
+fn engine_works_on_the_posix_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    block_on(write_and_reopen(PosixDisk::open(dir.path()).unwrap()));
+}
+
+#[test]
+fn engine_works_on_the_uring_disk() {
+    let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
+        Ok(uring) => uring,
+        Err(error) => return skipped("trees on the uring disk", error),
+    };
+    let dir = tempfile::tempdir().unwrap();
+    uring.block_on(write_and_reopen(UringDisk::open(dir.path(), uring.clone()).unwrap())).unwrap();
+    uring.shutdown().unwrap();
+}

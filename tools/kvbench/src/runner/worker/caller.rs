@@ -1,0 +1,218 @@
+//! One caller: takes a call, makes it, judges what comes back.
+//!
+//! What calls of many keys need is boxed: thousands of callers of single keys are as fast as they are small.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::phase_state::PhaseState;
+use super::schedule::ScheduledCall;
+use crate::history::CallSpan;
+use crate::target::{Failure, ReadResult, Target, VersionedValue};
+use crate::workload::WorkloadOp;
+use crate::workload::keys::Key;
+
+/// Who calls.
+#[derive(Debug, Clone, Copy)]
+pub struct CallerId {
+    /// Number of the caller.
+    pub number: u64,
+    /// Number of the client through which it calls.
+    pub client: u64,
+}
+
+struct Caller<T> {
+    state: Rc<PhaseState>,
+    target: T,
+    id: CallerId,
+    /// The keys of the present call.
+    key_numbers: SmallVec<[u64; 1]>,
+    /// Values written under a history.
+    writes: u64,
+}
+
+/// Makes calls until there are none left.
+pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
+    let think_time = state.workload.think_time;
+    let mut caller = Caller { state: state.clone(), target, id, key_numbers: SmallVec::new(), writes: 0 };
+    let mut now = Instant::now();
+    while let Some(slot) = state.schedule.next(now).await {
+        let op = state.next_op();
+        caller.choose_keys(op, slot);
+        // In a closed loop it is the time of the last answer: one look at the clock a call.
+        let scheduled = slot.scheduled.unwrap_or(now);
+        if slot.scheduled.is_some() {
+            now = state.on_started(scheduled);
+        }
+        let completed = match op {
+            WorkloadOp::Get => caller.get(now).await,
+            WorkloadOp::Put | WorkloadOp::Insert => caller.put(now).await,
+            WorkloadOp::Delete => caller.delete(now).await,
+            WorkloadOp::ReadModifyWrite => {
+                let read = caller.get(now).await;
+                caller.put(read).await
+            }
+        };
+        if op == WorkloadOp::Insert {
+            let mut keys = state.chooser.borrow_mut();
+            caller.key_numbers.iter().for_each(|number| keys.mark_inserted(*number));
+        }
+        state.on_completed(caller.key_numbers.len() as u64, scheduled, completed);
+        now = completed;
+        if !think_time.is_zero() {
+            Box::pin(tokio::time::sleep(think_time)).await;
+            now = Instant::now();
+        }
+    }
+}
+
+impl<T: Target> Caller<T> {
+    /// Chooses the keys of a call. Of a key written twice in one call either value may last, which no history can tell:
+    /// there each stands once.
+    fn choose_keys(&mut self, op: WorkloadOp, slot: ScheduledCall) {
+        let key_count = self.state.workload.keys;
+        let mut keys = self.state.chooser.borrow_mut();
+        self.key_numbers.clear();
+        match op {
+            _ if self.state.kind.is_sequential() => {
+                self.key_numbers.extend((slot.first..slot.first + slot.count).map(|position| position % key_count));
+            }
+            WorkloadOp::Insert => self.key_numbers.extend((0..slot.count).map(|_| keys.next_insert())),
+            WorkloadOp::Delete => self.key_numbers.push(keys.choose()),
+            WorkloadOp::Get | WorkloadOp::Put | WorkloadOp::ReadModifyWrite => {
+                self.key_numbers.extend((0..slot.count).map(|_| keys.choose()))
+            }
+        }
+        if op != WorkloadOp::Get && self.state.history.borrow().is_some() {
+            self.key_numbers.sort_unstable();
+            self.key_numbers.dedup();
+        }
+    }
+
+    fn key(&self, number: u64) -> Key {
+        self.state.formatter.key(number)
+    }
+
+    fn pairs(&self) -> Vec<(Key, Bytes)> {
+        self.key_numbers.iter().map(|number| (self.key(*number), self.state.values.for_key(*number))).collect()
+    }
+
+    /// Reads; gives when the answer was there.
+    async fn get(&mut self, invoked: Instant) -> Instant {
+        if let [number] = self.key_numbers[..] {
+            let reply = self.target.get(self.key(number)).await;
+            let completed = Instant::now();
+            let result =
+                reply.as_ref().map(|value| value.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure);
+            self.check_read(number, self.span(invoked, completed), &result);
+            return completed;
+        }
+        let (mut unanswered, keys) = (self.key_numbers.iter(), self.key_numbers.iter().map(|number| self.key(*number)));
+        let on_result = |completed: Instant, reply: ReadResult<'_>| {
+            let number = unanswered.next();
+            number.into_iter().for_each(|number| self.check_read(*number, self.span(invoked, completed), &reply));
+        };
+        let completed = Box::pin(self.target.get_many(keys, on_result)).await;
+        self.count_unanswered(self.key_numbers.len() - unanswered.len());
+        completed
+    }
+
+    /// Writes; gives when the answer was there.
+    async fn put(&mut self, invoked: Instant) -> Instant {
+        if self.state.history.borrow().is_some() {
+            return Box::pin(self.put_recorded(invoked)).await;
+        }
+        if let [number] = self.key_numbers[..] {
+            let reply = self.target.put(self.key(number), self.state.values.for_key(number)).await;
+            let completed = Instant::now();
+            self.count_failed(&reply);
+            return completed;
+        }
+        let pairs = self.pairs();
+        let replies = Box::pin(self.target.put_many(pairs)).await;
+        let completed = Instant::now();
+        let mut answered = 0;
+        for reply in replies.take(self.key_numbers.len()) {
+            self.count_failed(&reply);
+            answered += 1;
+        }
+        self.count_unanswered(answered);
+        completed
+    }
+
+    /// The same under a history, where each write has a value of its own.
+    async fn put_recorded(&mut self, invoked: Instant) -> Instant {
+        let mut pairs = Vec::new();
+        for number in &self.key_numbers {
+            self.writes += 1;
+            let phase = self.state.kind.name().chars().next().unwrap_or('?');
+            let name = self.key(*number);
+            let tag = format!("{}{phase}{}.{}", self.id.number, self.state.interval_id, self.writes);
+            let value = self.state.values.tagged(&tag, &name);
+            pairs.push((name, value));
+        }
+        let replies: Vec<_> = match pairs.as_slice() {
+            [(key, value)] => vec![self.target.put(*key, value.clone()).await],
+            _ => self.target.put_many(pairs.clone()).await.collect(),
+        };
+        let completed = Instant::now();
+        self.count_unanswered(replies.len());
+        let span = self.span(invoked, completed);
+        for ((key, value), reply) in pairs.iter().zip(&replies) {
+            self.count_failed(reply);
+            if let Some(history) = self.state.history.borrow_mut().as_mut() {
+                history.record_put(key, value, span, reply);
+            }
+        }
+        completed
+    }
+
+    /// Removes the one key of the call; gives when the answer was there.
+    async fn delete(&mut self, invoked: Instant) -> Instant {
+        let Some(number) = self.key_numbers.first().copied() else { return invoked };
+        let key = self.key(number);
+        let reply = self.target.delete(key).await;
+        let completed = Instant::now();
+        self.count_failed(&reply);
+        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+            history.record_delete(&key, self.span(invoked, completed), &reply);
+        }
+        completed
+    }
+
+    fn span(&self, invoked: Instant, completed: Instant) -> CallSpan {
+        CallSpan { client: self.id.client, invoked, completed }
+    }
+
+    fn count_failed(&self, reply: &Result<u64, Failure>) {
+        if let Err(failure) = reply {
+            self.state.counters.borrow_mut().errors.count(*failure);
+        }
+    }
+
+    fn count_unanswered(&self, answered: usize) {
+        let unanswered = self.key_numbers.len().saturating_sub(answered) as u64;
+        self.state.counters.borrow_mut().errors.unanswered += unanswered;
+    }
+
+    /// Judges what was read: a value tells whose it is.
+    fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
+        match reply {
+            Ok(Some(value)) => {
+                let belongs = self.state.values.matches_key(value.bytes, number, || self.key(number));
+                if !belongs {
+                    self.state.counters.borrow_mut().errors.wrong += 1;
+                }
+            }
+            Ok(None) if self.state.allow_absent => {}
+            Ok(None) => self.state.counters.borrow_mut().errors.absent += 1,
+            Err(failure) => self.state.counters.borrow_mut().errors.count(*failure),
+        }
+        if let Some(history) = self.state.history.borrow_mut().as_mut() {
+            history.record_get(&self.key(number), span, reply);
+        }
+    }
+}

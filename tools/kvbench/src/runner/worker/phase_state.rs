@@ -1,0 +1,143 @@
+//! What the callers of one lane share during one stretch of work. They live on one thread, so nothing is locked.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use super::schedule::{Quota, RateSchedule, Schedule};
+use super::{OpenLoopStats, WorkerCommand};
+use crate::history::WorkerHistory;
+use crate::measure::counters::Counters;
+use crate::measure::latency::Latencies;
+use crate::measure::stalls::Stalls;
+use crate::workload::distribution::{InsertStride, KeyChooser};
+use crate::workload::keys::KeyFormatter;
+use crate::workload::values::Values;
+use crate::workload::{PhaseKind, Workload, WorkloadOp};
+
+/// The stretch.
+pub struct PhaseState {
+    pub workload: Arc<Workload>,
+    pub kind: PhaseKind,
+    pub schedule: Schedule,
+    pub chooser: RefCell<KeyChooser>,
+    pub formatter: KeyFormatter,
+    pub values: Values,
+    pub counters: RefCell<Counters>,
+    pub history: RefCell<Option<WorkerHistory>>,
+    stalls: Arc<Stalls>,
+    /// Whether a key that is not there is no error.
+    pub allow_absent: bool,
+    /// Differs from stretch to stretch.
+    pub interval_id: u64,
+    start_delay: RefCell<Latencies>,
+    /// When somebody here last looked at the clock.
+    cached_now: Cell<Instant>,
+    keys_completed: Cell<u64>,
+    shared_progress: Arc<AtomicU64>,
+}
+
+impl PhaseState {
+    /// Of lane `number` of `lanes`; keys that were answered are shown in `shown`.
+    pub fn new(
+        command: WorkerCommand,
+        (number, workers): (usize, usize),
+        shared_progress: Arc<AtomicU64>,
+    ) -> PhaseState {
+        let (workload, kind) = (command.workload, command.phase.kind);
+        let (number, workers) = (number as u64, workers as u64);
+        // Keys are removed one a call.
+        let batch = if kind == PhaseKind::Delete { 1 } else { workload.batch as u64 };
+        let quota = Quota::new(command.first_key, command.keys, batch, command.deadline);
+        let schedule = match command.rate {
+            None => Schedule::Closed(quota),
+            Some(rate) => {
+                let interval_ns = 1e9 * batch as f64 * workers as f64 / rate;
+                let offset = Duration::from_nanos((interval_ns * number as f64 / workers as f64) as u64);
+                Schedule::Open(RateSchedule::new(quota, command.started + offset, interval_ns))
+            }
+        };
+        let stride = InsertStride { offset: number, step: workers };
+        let stream = number * 16 + stream(kind);
+        let keys = KeyChooser::new(workload.distribution_of(kind), workload.keys, workload.seed, stream, stride);
+        PhaseState {
+            kind,
+            schedule,
+            chooser: RefCell::new(keys),
+            formatter: KeyFormatter::new(&workload.prefix),
+            values: Values::new(workload.value_bytes),
+            counters: RefCell::default(),
+            history: RefCell::new(command.history),
+            stalls: command.stalls,
+            allow_absent: workload.has_deletes(),
+            interval_id: command.interval_id,
+            start_delay: RefCell::default(),
+            cached_now: Cell::new(command.started),
+            keys_completed: Cell::new(0),
+            shared_progress,
+            workload,
+        }
+    }
+
+    /// What the next call does.
+    pub fn next_op(&self) -> WorkloadOp {
+        self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
+    }
+
+    /// Looks at the clock.
+    pub fn refresh_now(&self) -> Instant {
+        self.cached_now.set(Instant::now());
+        self.cached_now.get()
+    }
+
+    /// A call that was meant at one time is made now. Gives the time as it was last seen: in an open loop the pacer has just looked, or
+    /// another caller has, and one look a call is saved.
+    pub fn on_started(&self, scheduled: Instant) -> Instant {
+        let now = self.cached_now.get().max(scheduled);
+        self.start_delay.borrow_mut().record(now.saturating_duration_since(scheduled));
+        now
+    }
+
+    /// A call of so many keys, meant at one time, was answered at another.
+    pub fn on_completed(&self, keys: u64, scheduled: Instant, completed: Instant) {
+        self.cached_now.set(completed);
+        let mut counters = self.counters.borrow_mut();
+        counters
+            .record_latency(completed.saturating_duration_since(scheduled), self.stalls.overlap(scheduled, completed));
+        counters.calls += 1;
+        counters.keys += keys;
+        self.keys_completed.set(self.keys_completed.get() + keys);
+        self.shared_progress.store(self.keys_completed.get(), Ordering::Relaxed);
+    }
+
+    /// Counts the calls that were never made; gives what only an open loop has to tell.
+    pub fn finish(&self) -> OpenLoopStats {
+        let mut unsent = 0;
+        if let Schedule::Open(schedule) = &self.schedule
+            && let Some(deadline) = schedule.deadline()
+        {
+            let mut counters = self.counters.borrow_mut();
+            for scheduled in schedule.unsent() {
+                counters.record_latency(
+                    deadline.saturating_duration_since(scheduled),
+                    self.stalls.overlap(scheduled, deadline),
+                );
+                unsent += 1;
+            }
+        }
+        OpenLoopStats { start_delay: self.start_delay.take(), unsent }
+    }
+}
+
+/// Phases choose independently of each other.
+fn stream(kind: PhaseKind) -> u64 {
+    match kind {
+        PhaseKind::Load | PhaseKind::Verify => 0,
+        PhaseKind::Get => 1,
+        PhaseKind::Put => 2,
+        PhaseKind::Mixed { .. } => 3,
+        PhaseKind::Delete => 4,
+        PhaseKind::Ycsb(_) => 5,
+    }
+}

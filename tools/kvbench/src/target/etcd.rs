@@ -1,0 +1,140 @@
+//! The etcd target, through its gRPC API.
+//!
+//! A batch is sent as transactions of up to 128 operations. Reads are linearizable, which is etcd's default.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use bytes::Bytes;
+use etcd_client::{Client, ConnectOptions, Error, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse};
+
+use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use crate::workload::keys::Key;
+
+/// etcd's default limit on the operations in one transaction (`--max-txn-ops`).
+const TXN_OPS_MAX: usize = 128;
+
+/// An etcd client that multiplexes concurrent calls over one connection.
+#[derive(Clone)]
+pub struct Etcd {
+    client: KvClient,
+}
+
+fn read_failed(error: &Error) -> Failure {
+    tracing::info!(%error, "a read failed");
+    Failure::NotApplied
+}
+
+/// Classifies a failed write. Its outcome is always treated as unknown.
+fn write_failed(error: &Error) -> Failure {
+    tracing::info!(%error, "a write failed");
+    Failure::Unknown
+}
+
+fn to_value(pair: &KeyValue) -> VersionedValue<Bytes> {
+    VersionedValue {
+        bytes: Bytes::copy_from_slice(pair.value()),
+        version: u64::try_from(pair.mod_revision()).unwrap_or_default(),
+    }
+}
+
+fn revision(header: Option<&etcd_client::ResponseHeader>) -> u64 {
+    header.and_then(|header| u64::try_from(header.revision()).ok()).unwrap_or_default()
+}
+
+impl Target for Etcd {
+    async fn get(&self, key: Key) -> Result<Option<VersionedValue<Bytes>>, Failure> {
+        let got = self.client.clone().get(key, None).await.map_err(|error| read_failed(&error))?;
+        Ok(got.kvs().first().map(to_value))
+    }
+
+    async fn put(&self, key: Key, value: Bytes) -> Result<u64, Failure> {
+        let put = self.client.clone().put(key, value, None).await.map_err(|error| write_failed(&error))?;
+        Ok(revision(put.header()))
+    }
+
+    async fn delete(&self, key: Key) -> Result<u64, Failure> {
+        let deleted = self.client.clone().delete(key, None).await.map_err(|error| write_failed(&error))?;
+        Ok(revision(deleted.header()))
+    }
+
+    async fn get_many(
+        &self,
+        keys: impl ExactSizeIterator<Item = Key>,
+        mut on_result: impl FnMut(Instant, ReadResult<'_>),
+    ) -> Instant {
+        let mut replies = Vec::with_capacity(keys.len());
+        for chunk in keys.collect::<Vec<_>>().chunks(TXN_OPS_MAX) {
+            let gets: Vec<TxnOp> = chunk.iter().map(|key| TxnOp::get(*key, None)).collect();
+            match self.client.clone().txn(Txn::new().and_then(gets)).await {
+                Ok(done) => replies.extend(done.op_responses().into_iter().map(|reply| match reply {
+                    TxnOpResponse::Get(got) => Ok(got.kvs().first().map(to_value)),
+                    _ => Err(Failure::NotApplied),
+                })),
+                Err(error) => replies.extend(chunk.iter().map(|_| Err(read_failed(&error)))),
+            }
+        }
+        let completed = Instant::now();
+        for reply in &replies {
+            on_result(
+                completed,
+                reply.as_ref().map(|found| found.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure),
+            );
+        }
+        completed
+    }
+
+    async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
+        let mut replies = VecDeque::with_capacity(pairs.len());
+        for chunk in pairs.chunks(TXN_OPS_MAX) {
+            // etcd rejects a transaction that writes the same key twice.
+            let distinct: BTreeMap<&Key, &Bytes> = chunk.iter().map(|(key, value)| (key, value)).collect();
+            let puts = distinct.into_iter().map(|(key, value)| TxnOp::put(*key, value.clone(), None));
+            let done = self.client.clone().txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await;
+            let reply = done.map(|done| revision(done.header())).map_err(|error| write_failed(&error));
+            replies.extend(chunk.iter().map(|_| reply));
+        }
+        replies.into_iter()
+    }
+}
+
+/// Connects to etcd.
+#[derive(Clone)]
+pub struct EtcdConnector {
+    endpoints: Vec<String>,
+    timeout: Duration,
+}
+
+impl EtcdConnector {
+    /// Creates a connector for a comma-separated list of `HOST:PORT` endpoints.
+    pub fn new(endpoints: &str, timeout: Duration) -> EtcdConnector {
+        let endpoints = endpoints.split(',').map(|endpoint| endpoint.trim_end_matches('/').to_owned());
+        EtcdConnector { endpoints: endpoints.collect(), timeout }
+    }
+
+    /// Returns etcd's version and member count.
+    ///
+    /// # Errors
+    /// Returns an error if etcd cannot be reached.
+    pub async fn server_info(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        let mut client = self.client().await?;
+        let status = client.status().await.context("fetching etcd's status")?;
+        let members = client.member_list().await.context("fetching etcd's member list")?.members().len();
+        let info = [("etcd", status.version().to_owned()), ("etcd members", members.to_string())];
+        Ok(info.map(|(name, text)| (name.to_owned(), text)).into())
+    }
+
+    async fn client(&self) -> anyhow::Result<Client> {
+        let options = ConnectOptions::new().with_connect_timeout(self.timeout).with_timeout(self.timeout);
+        Client::connect(&self.endpoints, Some(options)).await.context("connecting to etcd")
+    }
+}
+
+impl Connector for EtcdConnector {
+    type Target = Etcd;
+
+    async fn connect(&self) -> anyhow::Result<Etcd> {
+        Ok(Etcd { client: self.client().await?.kv_client() })
+    }
+}

@@ -1,0 +1,80 @@
+//! The null target, which does no work and so measures the overhead of kvbench itself.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::task::yield_now;
+
+use super::{Connector, Failure, ReadResult, Target, VersionedValue};
+use crate::workload::keys::{Key, KeyFormatter};
+use crate::workload::values::Values;
+
+/// A target that discards writes and returns the expected value for every key.
+///
+/// Each call yields to the runtime once, as a real call would.
+#[derive(Clone)]
+pub struct NullTarget {
+    formatter: Rc<KeyFormatter>,
+    values: Rc<Values>,
+}
+
+impl NullTarget {
+    /// Creates a target for keys with `prefix` and values of `value_bytes` bytes.
+    pub fn new(prefix: &str, value_bytes: usize) -> NullTarget {
+        NullTarget { formatter: Rc::new(KeyFormatter::new(prefix)), values: Rc::new(Values::new(value_bytes)) }
+    }
+
+    fn lookup(&self, key: &Key) -> Result<Option<VersionedValue<Bytes>>, Failure> {
+        let bytes = self.values.for_key(self.formatter.number(key));
+        Ok(Some(VersionedValue { bytes, version: 0 }))
+    }
+}
+
+impl Target for NullTarget {
+    async fn get(&self, key: Key) -> Result<Option<VersionedValue<Bytes>>, Failure> {
+        yield_now().await;
+        self.lookup(&key)
+    }
+
+    async fn put(&self, _key: Key, _value: Bytes) -> Result<u64, Failure> {
+        yield_now().await;
+        Ok(0)
+    }
+
+    async fn delete(&self, _key: Key) -> Result<u64, Failure> {
+        yield_now().await;
+        Ok(0)
+    }
+
+    async fn get_many(
+        &self,
+        keys: impl ExactSizeIterator<Item = Key>,
+        mut on_result: impl FnMut(Instant, ReadResult<'_>),
+    ) -> Instant {
+        yield_now().await;
+        let completed = Instant::now();
+        for key in keys {
+            let bytes = self.values.for_key(self.formatter.number(&key));
+            on_result(completed, Ok(Some(VersionedValue { bytes: &bytes, version: 0 })));
+        }
+        completed
+    }
+
+    async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
+        yield_now().await;
+        pairs.into_iter().map(|_| Ok(0))
+    }
+}
+
+/// Creates [`NullTarget`]s. The fields are the key prefix and the value size in bytes.
+#[derive(Clone)]
+pub struct NullConnector(pub String, pub usize);
+
+impl Connector for NullConnector {
+    type Target = NullTarget;
+
+    async fn connect(&self) -> anyhow::Result<NullTarget> {
+        Ok(NullTarget::new(&self.0, self.1))
+    }
+}

@@ -1,0 +1,248 @@
+//! What is wrong with a tree, what would be lost, and whether it may be.
+
+use bytes::Bytes;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::manifest::Bounds;
+use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use serde_json::json;
+
+use crate::offline::Corruption;
+use crate::offline::sst::{corrupt_blocks, table_corruption};
+use crate::offline::tables::{OpenTable, Record, TableFile};
+
+/// The store's own keyspace: it holds the session table.
+const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
+/// The key of the same table once more, in a shard without peers.
+const SESSION_COPY_KEY: &[u8] = b"again";
+
+/// A tree and its tables, newest run first, those of one run by key.
+pub struct TreeAssessment {
+    pub shard: ShardId,
+    /// What the tables reflect.
+    pub flush_point: FlushPoint,
+    pub tables: Vec<(TableFile, TableHealth)>,
+    /// Why it is not to be rewritten.
+    pub refusal: Option<String>,
+}
+
+/// What became of a table.
+pub enum TableHealth {
+    /// It is as it was written.
+    Intact(OpenTable),
+    /// Some of its blocks cannot be read, or its filter or index, which the others do without.
+    Partial { table: OpenTable, lost: Vec<(usize, Corruption)>, metadata_error: Option<Corruption>, records_lost: u64 },
+    /// Its file is gone.
+    Missing(Corruption),
+    /// It is there, and its blocks cannot be told apart or do not fit together.
+    Unreadable(Corruption),
+}
+
+impl TableHealth {
+    /// Reads all of a table.
+    pub async fn assess(file: &TableFile) -> anyhow::Result<TableHealth> {
+        let table = match file.open().await {
+            Ok(table) => table,
+            Err(error) => {
+                let missing = matches!(&error, StorageError::Corruption { got, .. } if got == "no file");
+                let corruption = table_corruption(file, error)?;
+                return Ok(if missing {
+                    TableHealth::Missing(corruption)
+                } else {
+                    TableHealth::Unreadable(corruption)
+                });
+            }
+        };
+        let Err(first) = table.verify().await else { return Ok(TableHealth::Intact(table)) };
+        let lost = corrupt_blocks(file, &table).await?;
+        let metadata_error =
+            table.metadata_error().map(|error| Corruption::from_error(&file.root, error)).transpose()?;
+        if lost.is_empty() && metadata_error.is_none() {
+            return Ok(TableHealth::Unreadable(Corruption::from_error(&file.root, first)?));
+        }
+        let mut left = table.entries_and_versions().0;
+        let mut blocks = table.blocks();
+        while let Some((_, records)) = blocks.next().await {
+            left = left.saturating_sub(records.map_or(0, |records| records.len() as u64));
+        }
+        Ok(TableHealth::Partial { table, lost, metadata_error, records_lost: left })
+    }
+
+    /// Whether a block with keys of the store's own keyspace is lost, or may be.
+    fn lost_system_keys(&self) -> bool {
+        match self {
+            TableHealth::Intact(_) => false,
+            TableHealth::Partial { table, lost, .. } => {
+                lost.iter().any(|(block, _)| table.first_keyspace(*block) == SYSTEM_KEYSPACE)
+            }
+            TableHealth::Missing(_) | TableHealth::Unreadable(_) => true,
+        }
+    }
+
+    /// Its highest version, where that is known.
+    fn version_max(&self) -> Option<u64> {
+        match self {
+            TableHealth::Intact(table) | TableHealth::Partial { table, .. } => Some(table.entries_and_versions().2),
+            TableHealth::Missing(_) | TableHealth::Unreadable(_) => None,
+        }
+    }
+}
+
+impl TreeAssessment {
+    /// Whether nothing is wrong.
+    pub fn is_intact(&self) -> bool {
+        self.tables.iter().all(|(_, health)| matches!(health, TableHealth::Intact(_)))
+    }
+
+    /// How many records are lost; none when a whole table is, and nobody knows.
+    pub fn records_lost(&self) -> Option<u64> {
+        let of = |health: &TableHealth| match health {
+            TableHealth::Intact(_) => Some(0),
+            TableHealth::Partial { records_lost, .. } => Some(*records_lost),
+            TableHealth::Missing(_) | TableHealth::Unreadable(_) => None,
+        };
+        self.tables.iter().map(|(_, health)| of(health)).sum()
+    }
+
+    /// Why it is not to be rewritten, if so.
+    pub async fn refusal_reason(&self, store: StoreId) -> Option<String> {
+        if self.is_intact() {
+            return None;
+        }
+        match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
+            Err(error) => return Some(format!("who its peers are cannot be read: {error}")),
+            Ok(Configuration { voters, learners, outgoing }) => {
+                let sole_voter = voters.iter().map(|voter| voter.store).eq([store]);
+                if !sole_voter || !learners.is_empty() || !outgoing.is_empty() {
+                    return Some("it has other replicas: start the node, they repair it".to_owned());
+                }
+            }
+        }
+        if self.tables.iter().any(|(_, health)| matches!(health, TableHealth::Unreadable(_))) {
+            return Some("a table is there that does not open or does not add up: its blocks may be sound".to_owned());
+        }
+        let lost = (0..self.tables.len()).any(|at| self.may_have_lost_sessions(at));
+        let is_lost = lost && !self.has_session_copy().await;
+        is_lost.then(|| "its session table may be lost: a retried write might take effect twice".to_owned())
+    }
+
+    /// Whether the last flush's second session table can be read: a node goes by it where the first one is lost.
+    async fn has_session_copy(&self) -> bool {
+        let (mut count, mut chunks) = (None, 0);
+        for (_, health) in &self.tables {
+            let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { continue };
+            let mut blocks = table.blocks();
+            while let Some((_, records)) =
+                blocks.next().await.filter(|(block, _)| table.first_keyspace(*block) == SYSTEM_KEYSPACE)
+            {
+                let is_last =
+                    |record: &Record| record.keyspace == SYSTEM_KEYSPACE && record.version == self.flush_point.index;
+                for record in records.into_iter().flatten().filter(is_last) {
+                    match record.key.strip_prefix(SESSION_COPY_KEY) {
+                        Some([]) => count = record.value.and_then(|value| <[u8; 4]>::try_from(&value[..]).ok()),
+                        Some([b'/', ..]) => chunks += 1,
+                        _ => {}
+                    }
+                }
+            }
+        }
+        count.is_some_and(|count| chunks >= u32::from_le_bytes(count))
+    }
+
+    /// Whether what a table lost may be of the session table that the last flush wrote. Each flush writes it wholly, at its
+    /// own log index: what an older run has where a newer one lies above it is of an earlier flush.
+    fn may_have_lost_sessions(&self, at: usize) -> bool {
+        let (file, health) = &self.tables[at];
+        let Some(listed) = file.listed().filter(|_| health.lost_system_keys()) else { return false };
+        if health.version_max().is_some_and(|version| version < self.flush_point.index) {
+            return false;
+        }
+        let bounds = &listed.entry.bounds;
+        let shadows = |(newer, health): &(TableFile, TableHealth)| {
+            let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { return false };
+            let (from, to) = table.key_bounds();
+            let is_newer = newer.listed().is_some_and(|newer| newer.newer_runs < listed.newer_runs);
+            let covers_end = to.0 > SYSTEM_KEYSPACE || (bounds.largest() <= to && !bounds.is_largest_truncated());
+            is_newer && !health.lost_system_keys() && from <= bounds.smallest() && covers_end
+        };
+        bounds.smallest().0 == SYSTEM_KEYSPACE && !self.tables.iter().any(shadows)
+    }
+
+    /// Whether an older run may have keys that a damaged table lost.
+    fn may_expose_older(&self) -> bool {
+        let overlap = |a: &Bounds, b: &Bounds| a.contains(b.smallest()) || b.contains(a.smallest());
+        let loses = |health: &TableHealth| match health {
+            TableHealth::Intact(_) => false,
+            TableHealth::Partial { lost, .. } => !lost.is_empty(),
+            TableHealth::Missing(_) | TableHealth::Unreadable(_) => true,
+        };
+        let corrupt = self.tables.iter().filter(|(_, health)| loses(health));
+        corrupt.filter_map(|(file, _)| file.listed()).any(|lost| {
+            let older =
+                self.tables.iter().filter_map(|(file, _)| file.listed()).filter(|t| t.newer_runs > lost.newer_runs);
+            older.map(|older| &older.entry.bounds).any(|bounds| overlap(bounds, &lost.entry.bounds))
+        })
+    }
+
+    /// Tells what is damaged and what would be lost.
+    pub fn print(&self, as_json: bool) {
+        let name = self.shard.to_string();
+        let mut corruptions = Vec::new();
+        for (_, health) in &self.tables {
+            match health {
+                TableHealth::Intact(_) => {}
+                TableHealth::Missing(corruption) | TableHealth::Unreadable(corruption) => {
+                    corruptions.push((corruption, None))
+                }
+                TableHealth::Partial { table, lost, metadata_error, .. } => {
+                    let lost = lost.iter().map(|(_, corruption)| corruption);
+                    corruptions.extend(
+                        metadata_error
+                            .iter()
+                            .chain(lost)
+                            .map(|corruption| (corruption, Some(table.entries_and_versions()))),
+                    );
+                }
+            }
+        }
+        for (corruption, counts) in corruptions {
+            let versions = counts.map(|(_, min, max)| (min, max));
+            if as_json {
+                let mut object = corruption.to_json();
+                object["tree"] = json!(name);
+                (object["version_min"], object["version_max"]) =
+                    (json!(versions.map(|v| v.0)), json!(versions.map(|v| v.1)));
+                crate::print_best_effort(object);
+            } else {
+                let any = if corruption.key_range.is_some() { "any version" } else { "any key" };
+                let of = versions.map_or_else(|| any.to_owned(), |(min, max)| format!("versions {min} to {max}"));
+                crate::print_best_effort(format_args!("{corruption}; {of}"));
+            }
+        }
+        let (lost, older) = (self.records_lost(), self.may_expose_older());
+        if as_json {
+            let mut object = json!({ "kind": "tree", "tree": name, "records_lost": lost, "may_show_older": older });
+            object["refused"] = json!(self.refusal);
+            crate::print_best_effort(object);
+            return;
+        }
+        crate::print_best_effort(format_args!("tree {name}: {}", describe_loss(lost)));
+        match &self.refusal {
+            Some(reason) => crate::print_best_effort(format_args!("  not repaired: {reason}")),
+            None if older => {
+                crate::print_best_effort(
+                    "  repaired, their keys may be absent, show an older value, or be back after a delete",
+                );
+            }
+            None => crate::print_best_effort(
+                "  repaired, their keys may be absent; there is no older value of them to show",
+            ),
+        }
+    }
+}
+
+/// How many records are lost, in words.
+pub fn describe_loss(lost: Option<u64>) -> String {
+    lost.map_or_else(|| "a whole table lost".to_owned(), |lost| format!("{lost} records lost"))
+}

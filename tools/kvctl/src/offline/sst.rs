@@ -1,0 +1,278 @@
+//! `kvctl sst`: what tables hold, and whether they are sound.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use clap::{Args, Subcommand};
+use comfy_table::{Table, TableStyle};
+use ringkv_storage::error::StorageError;
+use serde_json::json;
+
+use super::Corruption;
+use super::data_dir::{self, LockMode};
+use super::tables::{OpenTable, Record, StoreTables, TableFile, display_key, list_store_tables, standalone_table};
+
+/// What to do with tables. None of it changes a file. Exit code 4: one of them, or a manifest, is damaged.
+#[derive(Debug, Subcommand)]
+pub enum SstCommand {
+    /// Tells of each table where in its tree it is, what it holds, and what its parts take. Reads every block, to tell how
+    /// many are stored in which way.
+    Stats(SstArgs),
+    /// Prints the records of each table in order; a block that cannot be read is told and passed over.
+    Dump {
+        #[command(flatten)]
+        which: SstArgs,
+        /// Prints values too.
+        #[arg(long)]
+        values: bool,
+        /// Prints at most so many records.
+        #[arg(long, default_value_t = u64::MAX, hide_default_value = true, value_name = "N")]
+        limit: u64,
+    },
+    /// Reads each table whole and tells every block that is not what was written, with the keys that it may have held.
+    Verify(SstArgs),
+}
+
+/// Which tables.
+#[derive(Debug, Clone, Args)]
+pub struct SstArgs {
+    /// Table files, directories of stores, or data directories. The node of a directory must not be running.
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// Prints one JSON object a line.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The tables asked for. While this lives, no node opens their data directories.
+struct Tables {
+    files: Vec<TableFile>,
+    /// What is wrong with the manifests.
+    corruptions: Vec<Corruption>,
+    _locks: Vec<File>,
+}
+
+/// `kvctl sst`.
+pub async fn run(command: SstCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        SstCommand::Stats(which) => stats(&which).await,
+        SstCommand::Dump { which, values, limit } => dump(&which, values, limit).await,
+        SstCommand::Verify(which) => verify(&which).await,
+    }
+}
+
+impl Tables {
+    async fn find(args: &SstArgs) -> anyhow::Result<Tables> {
+        let mut tables = Tables { files: Vec::new(), corruptions: Vec::new(), _locks: Vec::new() };
+        for path in &args.paths {
+            let canonical = path.canonicalize().with_context(|| path.display().to_string())?;
+            if canonical.is_file() {
+                tables.files.push(standalone_table(path)?);
+                continue;
+            }
+            let (data, stores) = match canonical.join("identity").exists() {
+                true => (canonical.as_path(), stores_in(path)?),
+                false => (canonical.parent().context("the root of the file system is no store")?, vec![path.clone()]),
+            };
+            tables._locks.extend(data_dir::lock_data_dir(data, LockMode::Shared)?);
+            for store in stores {
+                if !store.join("tables").is_dir() {
+                    bail!("{}: no table, no store with tables, no data directory", store.display());
+                }
+                let StoreTables { files, error, .. } = list_store_tables(&store).await?;
+                tables.files.extend(files);
+                tables.corruptions.extend(error.map(|error| Corruption::from_error(&store, error)).transpose()?);
+            }
+        }
+        Ok(tables)
+    }
+
+    /// Opens one; what is wrong with it is kept.
+    async fn open(&mut self, at: usize) -> anyhow::Result<Option<OpenTable>> {
+        let table = self.files[at].open().await;
+        Ok(match table {
+            Ok(table) => {
+                let root = &self.files[at].root;
+                self.corruptions
+                    .extend(table.metadata_error().map(|error| Corruption::from_error(root, error)).transpose()?);
+                Some(table)
+            }
+            Err(error) => {
+                self.corruptions.push(table_corruption(&self.files[at], error)?);
+                None
+            }
+        })
+    }
+
+    /// Tells what was found wrong, and the exit code.
+    fn finish(&self, json: bool) -> ExitCode {
+        for corruption in &self.corruptions {
+            if json { crate::print_or_exit(corruption.to_json()) } else { crate::print_or_exit(corruption) }
+        }
+        if self.corruptions.is_empty() { ExitCode::SUCCESS } else { Corruption::exit_code() }
+    }
+}
+
+fn stores_in(data: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut stores = Vec::new();
+    for entry in std::fs::read_dir(data).with_context(|| data.display().to_string())? {
+        let path = entry?.path();
+        let named = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store-"));
+        stores.extend(named.then_some(path));
+    }
+    stores.sort();
+    Ok(stores)
+}
+
+async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
+    let columns = [
+        ("tree", "tree"),
+        ("level", "level"),
+        ("run", "run"),
+        ("newer", "newer"),
+        ("format", "format"),
+        ("entries", "entries"),
+        ("tombstones", "tombst."),
+        ("expire", "expire"),
+        ("bytes", "bytes"),
+        ("blocks", "blocks"),
+        ("stored", "stored"),
+        ("index_bytes_per_key", "index B/key"),
+        ("filter_bits_per_key", "filter bit/key"),
+        ("bytes_per_data_byte", "B/data B"),
+        ("least", "least key"),
+        ("greatest", "greatest key"),
+    ];
+    let mut tables = Tables::find(args).await?;
+    let mut output = Table::new();
+    let header = ["file"].into_iter().chain(columns.map(|(_, title)| title));
+    output.load_style(TableStyle::new()).set_header(header);
+    for at in 0..tables.files.len() {
+        let Some(table) = tables.open(at).await? else { continue };
+        let file = &tables.files[at];
+        let mut stats = table.stats();
+        stats["kind"] = json!("table");
+        stats["file"] = json!(file.display_path());
+        stats["tree"] = json!(file.listed().map(|named| named.shard.to_string()));
+        stats["level"] = json!(file.listed().map(|named| named.entry.level));
+        stats["run"] = json!(file.listed().map(|named| named.entry.run));
+        stats["newer"] = json!(file.listed().map(|named| named.newer_runs));
+        let (stored, unreadable) = table.compression_counts().await;
+        stats["stored"] = json!(stored);
+        for (number, error) in unreadable {
+            tables.corruptions.push(block_corruption(file, &table, number, error)?);
+        }
+        if args.json {
+            crate::print_or_exit(stats);
+            continue;
+        }
+        let short = Path::new(&file.display_path()).file_name().map(|name| name.to_string_lossy().into_owned());
+        let cells = columns.map(|(name, _)| match name {
+            "stored" => stored.to_string(),
+            name => super::unquoted(&stats[name]),
+        });
+        output.add_row(short.into_iter().chain(cells));
+    }
+    if !args.json {
+        crate::print_or_exit(output);
+    }
+    Ok(tables.finish(args.json))
+}
+
+async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCode> {
+    let (mut tables, mut remaining) = (Tables::find(args).await?, limit);
+    for at in 0..tables.files.len() {
+        if remaining == 0 {
+            break;
+        }
+        let Some(table) = tables.open(at).await? else { continue };
+        let (file, mut blocks) = (tables.files[at].display_path(), table.blocks());
+        if !args.json {
+            crate::print_or_exit(format_args!("{file}"));
+        }
+        while let Some((number, records)) = blocks.next().await.filter(|_| remaining > 0) {
+            match records {
+                Ok(records) => {
+                    let wanted = records.iter().take(usize::try_from(remaining).unwrap_or(usize::MAX));
+                    remaining -= wanted.len() as u64;
+                    wanted.for_each(|record| crate::print_or_exit(format_record(record, &file, values, args.json)));
+                }
+                Err(error) => tables.corruptions.push(block_corruption(&tables.files[at], &table, number, error)?),
+            }
+        }
+    }
+    Ok(tables.finish(args.json))
+}
+
+fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> String {
+    let (key, Record { version, value, .. }) = (display_key(record.tree_key()), record);
+    let (kind, bytes) = (if value.is_some() { "value" } else { "tombstone" }, value.as_ref().map_or(0, |v| v.len()));
+    let content = value.as_ref().filter(|_| values).map(|value| value.escape_ascii().to_string());
+    if as_json {
+        let mut object = json!({ "kind": kind, "file": file, "key": key, "version": version, "value_bytes": bytes });
+        if record.as_sst_record().expires() {
+            object["expiry_ms"] = json!(record.expiry_ms);
+        }
+        if let Some(content) = content {
+            object["value"] = json!(content);
+        }
+        return object.to_string();
+    }
+    let content = content.map_or_else(String::new, |content| format!("  {content}"));
+    let until =
+        if record.as_sst_record().expires() { format!("  until {} ms", record.expiry_ms) } else { String::new() };
+    format!("{version:>12} {kind:<9} {bytes:>8}  {key}{until}{content}")
+}
+
+async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
+    let mut tables = Tables::find(args).await?;
+    let mut entries = 0;
+    for at in 0..tables.files.len() {
+        let Some(table) = tables.open(at).await? else { continue };
+        entries += table.entries_and_versions().0;
+        let Err(first) = table.verify().await else { continue };
+        let corrupt = corrupt_blocks(&tables.files[at], &table).await?;
+        // Sound blocks that do not fit together.
+        let table_level = (corrupt.is_empty() && table.metadata_error().is_none())
+            .then(|| Corruption::from_error(&tables.files[at].root, first))
+            .transpose()?;
+        tables.corruptions.extend(corrupt.into_iter().map(|(_, corruption)| corruption).chain(table_level));
+    }
+    let (count, corrupt) = (tables.files.len(), tables.corruptions.len());
+    if args.json {
+        crate::print_or_exit(json!({ "kind": "verified", "tables": count, "entries": entries, "damages": corrupt }));
+    } else {
+        crate::print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} damages"));
+    }
+    Ok(tables.finish(args.json))
+}
+
+/// Damage to a table that does not open, with the keys that the manifest says it has.
+pub(super) fn table_corruption(file: &TableFile, error: StorageError) -> anyhow::Result<Corruption> {
+    let corruption = Corruption::from_error(&file.root, error)?;
+    Ok(Corruption { key_range: file.key_range(), ..corruption })
+}
+
+/// The blocks of a table that cannot be read, by number.
+pub(super) async fn corrupt_blocks(file: &TableFile, table: &OpenTable) -> anyhow::Result<Vec<(usize, Corruption)>> {
+    let (mut corrupt, mut blocks) = (Vec::new(), table.blocks());
+    while let Some((number, records)) = blocks.next().await {
+        if let Err(error) = records {
+            corrupt.push((number, block_corruption(file, table, number, error)?));
+        }
+    }
+    Ok(corrupt)
+}
+
+/// Damage to one block, with the keys that stood in it.
+fn block_corruption(
+    file: &TableFile,
+    table: &OpenTable,
+    number: usize,
+    error: StorageError,
+) -> anyhow::Result<Corruption> {
+    let corruption = Corruption::from_error(&file.root, error)?;
+    Ok(Corruption { key_range: Some(table.block_key_range(number)), ..corruption })
+}

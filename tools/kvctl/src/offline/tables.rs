@@ -1,0 +1,324 @@
+//! A store's tables, through the few faces of the storage that the tools need.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ringkv_storage::disk::files::Root;
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::disk::{ALIGN, Disk, DiskBuf, OpenMode};
+use ringkv_storage::error::StorageError;
+use ringkv_storage::key::TreeKey;
+use ringkv_storage::manifest::{Bounds, FlushPoint, TableEntry, read_trees};
+use ringkv_storage::sst::TableId;
+use ringkv_storage::sst::block::compression::Compression;
+use ringkv_storage::sst::context::TableContext;
+use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
+use ringkv_storage::sst::iter::TableIter;
+use ringkv_storage::sst::reader::{Table, TableRef, table_name, table_number};
+use ringkv_storage::sst::verify::verify_table;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use serde::Serialize;
+
+/// A table file, and what a manifest says of it.
+pub struct TableFile {
+    /// The directory below which its path lies.
+    pub root: PathBuf,
+    disk: PosixDisk,
+    path: String,
+    listed: Option<ListedTable>,
+}
+
+/// A table as the manifest names it.
+#[derive(Clone)]
+pub struct ListedTable {
+    /// The tree.
+    pub shard: ShardId,
+    /// How many of the tree's runs are newer.
+    pub newer_runs: usize,
+    /// What is said of the table itself.
+    pub entry: TableEntry,
+}
+
+/// An open table.
+pub struct OpenTable {
+    table: Arc<Table<PosixDisk>>,
+    footer: Footer,
+}
+
+/// How many blocks are stored in which way.
+#[derive(Clone, Copy, Default, Serialize)]
+pub struct CompressionCounts {
+    /// As they are.
+    pub plain: u64,
+    pub lz4: u64,
+    pub zstd: u64,
+}
+
+impl fmt::Display for CompressionCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let CompressionCounts { plain, lz4, zstd } = self;
+        let kinds = [(plain, "plain"), (lz4, "lz4"), (zstd, "zstd")];
+        let present = kinds.into_iter().filter(|(count, _)| **count > 0).map(|(count, name)| format!("{count} {name}"));
+        f.write_str(&present.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// One version of one key.
+pub struct Record {
+    pub keyspace: KeyspaceId,
+    pub key: Bytes,
+    pub version: u64,
+    pub value: Option<Bytes>,
+    /// When it expires, log time, ms; `u64::MAX`: never.
+    pub expiry_ms: u64,
+}
+
+impl Record {
+    /// Its place in the tree.
+    pub fn tree_key(&self) -> TreeKey<'_> {
+        (self.keyspace, &self.key)
+    }
+
+    /// As the engine knows it.
+    pub fn as_sst_record(&self) -> ringkv_storage::key::Record<'_> {
+        ringkv_storage::key::Record { version: self.version, value: self.value.as_deref(), expiry_ms: self.expiry_ms }
+    }
+}
+
+/// The table files of a store.
+pub struct StoreTables {
+    /// Those that its manifest names, tree by tree, newest run first and those of one run by key; then those that it
+    /// does not.
+    pub files: Vec<TableFile>,
+    /// What the tables of each tree reflect.
+    pub trees: BTreeMap<ShardId, FlushPoint>,
+    /// Why the manifest cannot be read: then no file is named.
+    pub error: Option<StorageError>,
+}
+
+/// A key with its keyspace, as it is printed.
+pub fn display_key((keyspace, key): TreeKey<'_>) -> String {
+    format!("{}:{}", keyspace.0, key.escape_ascii())
+}
+
+/// One table file by itself.
+pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
+    let root = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let disk = PosixDisk::with_root(Root::read_only(root)?)?;
+    Ok(TableFile { root: root.to_owned(), disk, path: name.to_owned(), listed: None })
+}
+
+/// The tables of a store.
+pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
+    let disk = PosixDisk::with_root(Root::read_only(store)?)?;
+    let files = disk.list("tables").await?;
+    let mut unlisted: BTreeMap<u64, Option<ListedTable>> =
+        files.iter().filter_map(|name| table_number(name)).map(|number| (number, None)).collect();
+    let (trees, error) = match read_trees(&disk, "", !unlisted.is_empty()).await {
+        Ok(trees) => (trees, None),
+        Err(error) => (BTreeMap::new(), Some(error)),
+    };
+    let mut all = Vec::new();
+    for (shard, tree) in &trees {
+        for (newer_runs, mut run) in runs_of(&tree.tables).into_iter().enumerate() {
+            run.sort_by(|a, b| a.bounds.smallest().cmp(&b.bounds.smallest()));
+            for entry in run {
+                unlisted.remove(&entry.file.number);
+                all.push((entry.file.number, Some(ListedTable { shard: *shard, newer_runs, entry: entry.clone() })));
+            }
+        }
+    }
+    all.extend(unlisted);
+    let file = |(number, listed)| {
+        let (root, disk) = (store.to_owned(), disk.clone());
+        TableFile { root, disk, path: format!("tables/{}", table_name(number)), listed }
+    };
+    let trees = trees.into_iter().map(|(shard, tree)| (shard, tree.flush_point)).collect();
+    Ok(StoreTables { files: all.into_iter().map(file).collect(), trees, error })
+}
+
+/// The runs of a tree, in the manifest's order.
+fn runs_of(tables: &[TableEntry]) -> Vec<Vec<&TableEntry>> {
+    let same = |a: &TableEntry, b: &TableEntry| (a.level, a.run) == (b.level, b.run);
+    tables.chunk_by(same).map(|run| run.iter().collect()).collect()
+}
+
+impl TableFile {
+    /// Its name, as it can be given to a command.
+    pub fn display_path(&self) -> String {
+        self.root.join(&self.path).display().to_string()
+    }
+
+    /// What the manifest says of it, if it names it.
+    pub fn listed(&self) -> Option<&ListedTable> {
+        self.listed.as_ref()
+    }
+
+    /// Between which keys all of its own lie, as far as the manifest knows; the second may be cut.
+    pub fn key_range(&self) -> Option<(String, String)> {
+        let bounds =
+            self.listed.as_ref().map(|listed| &listed.entry.bounds).filter(|bounds| **bounds != Bounds::all())?;
+        let suffix = if bounds.is_largest_truncated() { "…" } else { "" };
+        Some((display_key(bounds.smallest()), display_key(bounds.largest()) + suffix))
+    }
+
+    /// Opens it, as what the manifest names or else as what its own footer says. Filter or index may be damaged: see [`Opened::wear`].
+    pub async fn open(&self) -> Result<OpenTable, StorageError> {
+        let footer = self.footer().await?;
+        let number = self.path.rsplit('/').next().and_then(table_number).unwrap_or_default();
+        let own = TableRef { id: footer.id, number, bytes: footer.file_bytes };
+        let handle = self.listed.as_ref().map_or(own, |listed| listed.entry.file);
+        let table =
+            Table::open_lenient(self.disk.clone(), self.path.clone(), handle, 0, &TableContext::default()).await?;
+        Ok(OpenTable { table, footer })
+    }
+
+    async fn footer(&self) -> Result<Footer, StorageError> {
+        let corrupt = |offset, expected: &str, got: String| StorageError::Corruption {
+            path: self.path.clone(),
+            offset,
+            expected: expected.to_owned(),
+            got,
+        };
+        let file = match self.disk.open(&self.path, OpenMode::Read).await {
+            Err(ringkv_storage::error::DiskError::NotFound { .. }) if self.listed.is_some() => {
+                return Err(corrupt(0, "the table that the manifest names", "no file".to_owned()));
+            }
+            file => file?,
+        };
+        let bytes = self.disk.size(&file).await?;
+        let last = bytes.checked_sub(ALIGN as u64).filter(|last| last.is_multiple_of(ALIGN as u64));
+        let Some(last) = last else {
+            return Err(corrupt(bytes, "whole pages, at least one", format!("{bytes} bytes")));
+        };
+        let (read, page) = self.disk.read_at(&file, last, DiskBuf::zeroed(ALIGN)).await;
+        read?;
+        Footer::decode(&page[ALIGN - FOOTER_BYTES..], bytes, &self.path)
+    }
+}
+
+impl OpenTable {
+    /// What it holds, in numbers and by its ends.
+    pub fn stats(&self) -> serde_json::Value {
+        let (properties, footer) = (self.table.properties(), &self.footer);
+        let bytes_of = |range: &std::ops::Range<u64>| range.end - range.start;
+        let per_key = |bytes: f64| (bytes / properties.entries as f64 * 100.0).round() / 100.0;
+        let (index, filter) = (bytes_of(&footer.index.range), bytes_of(&footer.filter.range));
+        let data = properties.key_bytes + properties.value_bytes;
+        serde_json::json!({
+            "id": footer.id.to_string(), "format": footer.version, "bytes": footer.file_bytes, "blocks": footer.blocks,
+            "entries": properties.entries, "tombstones": properties.tombstones, "version_min": properties.version_min,
+            "version_max": properties.version_max, "key_bytes": properties.key_bytes, "value_bytes": properties.value_bytes,
+            "block_bytes": footer.blocks_bytes, "index_bytes": index, "filter_bytes": filter,
+            "index_bytes_per_key": per_key(index as f64), "filter_bits_per_key": per_key(filter as f64 * 8.0),
+            "bytes_per_data_byte": (footer.blocks_bytes as f64 / data.max(1) as f64 * 100.0).round() / 100.0,
+            "expire": properties.expiring.map_or(0, |all| all.entries),
+            "first_expiry_ms": properties.expiring.map(|all| all.first_ms),
+            "last_expiry_ms": properties.expiring.map(|all| all.last_ms),
+            "least": display_key(properties.smallest()), "greatest": display_key(properties.largest()),
+        })
+    }
+
+    /// What is wrong with its filter or index, if anything is: all its records are there without them.
+    pub fn metadata_error(&self) -> Option<StorageError> {
+        self.table.degradation()
+    }
+
+    /// Checks everything.
+    pub async fn verify(&self) -> Result<(), StorageError> {
+        verify_table(&self.table).await
+    }
+
+    /// How many of its blocks are stored in each way, and those that cannot be read, by number.
+    pub async fn compression_counts(&self) -> (CompressionCounts, Vec<(usize, StorageError)>) {
+        let (mut stored, mut unreadable) = (CompressionCounts::default(), Vec::new());
+        let handles = self.table.index().map(|index| (0..).map_while(move |number| index.handle(number)));
+        for handle in handles.into_iter().flatten() {
+            match self.table.compression_of(handle).await {
+                Ok(Compression::None) => stored.plain += 1,
+                Ok(Compression::Lz4) => stored.lz4 += 1,
+                Ok(Compression::Zstd) => stored.zstd += 1,
+                Err(error) => unreadable.push((handle.number, error)),
+            }
+        }
+        (stored, unreadable)
+    }
+
+    /// What the tree knows it by.
+    pub fn id(&self) -> TableId {
+        self.footer.id
+    }
+
+    /// Its least and greatest key.
+    pub fn key_bounds(&self) -> (TreeKey<'_>, TreeKey<'_>) {
+        (self.table.properties().smallest(), self.table.properties().largest())
+    }
+
+    /// The keyspace of the first key that a block may hold.
+    pub fn first_keyspace(&self, block: usize) -> KeyspaceId {
+        let separator = self.table.index().and_then(|index| index.separator(block));
+        separator.map_or(self.key_bounds().0.0, |key| key.0)
+    }
+
+    /// Entries, and their lowest and highest version.
+    pub fn entries_and_versions(&self) -> (u64, u64, u64) {
+        let properties = self.table.properties();
+        (properties.entries, properties.version_min, properties.version_max)
+    }
+
+    /// A walk over its blocks.
+    pub fn blocks(&self) -> BlockIter {
+        BlockIter { table: self.table.clone(), scan: TableIter::new(self.table.clone()), next: 0 }
+    }
+
+    /// Between which keys those of a block lie, the second not among them but in the last block.
+    pub fn block_key_range(&self, block: usize) -> (String, String) {
+        let properties = self.table.properties();
+        let separator = |block| {
+            let (keyspace, suffix) = self.table.index()?.separator(block)?;
+            // The index leaves out what all keys of the table share.
+            let shared = properties.smallest().1.get(..usize::from(self.footer.shared_prefix_bytes))?;
+            Some(display_key((keyspace, &[shared, suffix].concat())))
+        };
+        let from = separator(block).filter(|_| block > 0);
+        (
+            from.unwrap_or_else(|| display_key(properties.smallest())),
+            separator(block + 1).unwrap_or_else(|| display_key(properties.largest())),
+        )
+    }
+}
+
+/// The blocks of a table in order; one that cannot be read is told and passed over.
+pub struct BlockIter {
+    table: Arc<Table<PosixDisk>>,
+    scan: TableIter<PosixDisk>,
+    next: usize,
+}
+
+impl BlockIter {
+    /// The next block's number, and its records or why they cannot be read; none at the end.
+    pub async fn next(&mut self) -> Option<(usize, Result<Vec<Record>, StorageError>)> {
+        let number = self.next;
+        self.next += 1;
+        match self.scan.next_block().await {
+            Ok(None) => None,
+            Ok(Some((_, block))) => {
+                let record = |at| {
+                    let entry = block.entry(at)?;
+                    let (keyspace, key) = block.view()?.key(&entry)?;
+                    let ringkv_storage::key::Record { version, expiry_ms, .. } = entry.record;
+                    Some(Record { keyspace, key, version, value: block.value(&entry), expiry_ms })
+                };
+                Some((number, Ok((0..block.count()).filter_map(record).collect())))
+            }
+            Err(error) => {
+                self.scan = TableIter::starting_at(self.table.clone(), self.next);
+                Some((number, Err(error)))
+            }
+        }
+    }
+}

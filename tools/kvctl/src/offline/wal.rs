@@ -1,0 +1,230 @@
+//! `kvctl wal`: what a store's log holds, and whether it is sound.
+
+mod row;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use comfy_table::{Table, TableStyle};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::wal::RecoveredShard;
+use ringkv_storage::wal::inspect::{Inspection, LocatedRecord, inspect, segment_name};
+use ringkv_wire::ids::ShardId;
+use serde_json::{Value, json};
+
+use super::data_dir::{LockMode, StoreArgs, StoreDir};
+use super::{Corruption, unquoted};
+use row::Row;
+
+/// The log's directory in a store's.
+const WAL_DIR: &str = "log";
+
+/// What to do with a log. None of it changes the directory. Exit code 4: the log is damaged.
+#[derive(Debug, Subcommand)]
+pub enum WalCommand {
+    /// Prints the records of the log in order, up to its end or to damage.
+    Dump {
+        #[command(flatten)]
+        store: StoreArgs,
+        /// Only records of this shard: `s1.7`, or its number.
+        #[arg(long, value_parser = parse_shard)]
+        parse_shard: Option<ShardId>,
+        /// Leaves out entries below this index.
+        #[arg(long, default_value_t = 0, value_name = "INDEX")]
+        from: u64,
+        /// Prints at most so many records.
+        #[arg(long, default_value_t = u64::MAX, hide_default_value = true, value_name = "N")]
+        limit: u64,
+        /// Prints one JSON object a line.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Reads the log as a recovery does and says what it holds, where an unfinished tail begins, or what is damaged.
+    Verify {
+        #[command(flatten)]
+        store: StoreArgs,
+        /// Prints one JSON object a line.
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// `kvctl wal`.
+pub async fn run(command: WalCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        WalCommand::Dump { store, parse_shard, from, limit, json } => {
+            dump(&store, parse_shard, from, limit, json).await
+        }
+        WalCommand::Verify { store, json } => verify(&store, json).await,
+    }
+}
+
+async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, json: bool) -> anyhow::Result<ExitCode> {
+    let dir = StoreDir::find(args, LockMode::Shared)?;
+    let mut remaining = limit;
+    if !json {
+        crate::print_or_exit(Row::header());
+    }
+    let print = |located: LocatedRecord<'_>| {
+        if remaining == 0 || !row::matches_filter(located.record, shard, from) {
+            return;
+        }
+        remaining -= 1;
+        let row = Row::from_record(located);
+        if json { crate::print_or_exit(row.to_json()) } else { crate::print_or_exit(row) }
+    };
+    match read(&dir, print).await? {
+        Ok(inspected) => {
+            if let Some(tail) = tail_json(&inspected) {
+                if json { crate::print_or_exit(tail) } else { eprintln!("kvctl: {}", describe_tail(&inspected)) }
+            }
+            Ok(ExitCode::SUCCESS)
+        }
+        Err(corruption) => {
+            if json {
+                crate::print_or_exit(corruption.to_json())
+            } else {
+                eprintln!("kvctl: {corruption}")
+            }
+            Ok(Corruption::exit_code())
+        }
+    }
+}
+
+async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
+    let dir = StoreDir::find(args, LockMode::Shared)?;
+    let (mut batch, mut records) = (None, 0_u64);
+    let count = |located: LocatedRecord<'_>| {
+        batch = Some(located.start);
+        records += 1;
+    };
+    let inspected = match read(&dir, count).await? {
+        Ok(inspected) => inspected,
+        Err(corruption) => {
+            let last_valid = batch.map(|at| (at.number, segment_name(at.segment), at.offset));
+            match (json, last_valid) {
+                (true, _) => crate::print_or_exit(corruption.to_json()),
+                (false, None) => crate::print_or_exit(&corruption),
+                (false, Some((number, segment, offset))) => crate::print_or_exit(format_args!(
+                    "{corruption}\nsound before it: {records} records, the last in batch {number}, which begins at offset \
+                     {offset} of {segment}"
+                )),
+            }
+            return Ok(Corruption::exit_code());
+        }
+    };
+    if json {
+        crate::print_or_exit(summary_json(&dir, &inspected));
+        inspected.recovered.shards.iter().for_each(|shard| crate::print_or_exit(shard_json(shard)));
+        tail_json(&inspected).into_iter().for_each(crate::print_or_exit);
+    } else {
+        crate::print_or_exit(describe_wal(&dir, &inspected));
+        crate::print_or_exit(shards_table(&inspected.recovered.shards));
+        crate::print_or_exit("sound");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Walks the log: what it holds, or the damage that a recovery would stop at.
+async fn read(
+    dir: &StoreDir,
+    on_record: impl FnMut(LocatedRecord<'_>),
+) -> anyhow::Result<Result<Inspection, Corruption>> {
+    let disk = dir.disk()?;
+    // A store whose node has made all logs and that has none lost it.
+    let lost = |got: &str| StorageError::Corruption {
+        path: WAL_DIR.to_owned(),
+        offset: 0,
+        expected: "the log that this store had".to_owned(),
+        got: got.to_owned(),
+    };
+    if dir.initialized && !disk.list("").await?.iter().any(|name| name == WAL_DIR) {
+        return Ok(Err(Corruption::from_error(&dir.path, lost("no directory"))?));
+    }
+    match inspect(&disk, WAL_DIR, dir.wal_identity, on_record).await {
+        Ok(inspected) if dir.initialized && inspected.segments.is_empty() => {
+            Ok(Err(Corruption::from_error(&dir.path, lost("no segment with a complete head"))?))
+        }
+        Ok(inspected) => Ok(Ok(inspected)),
+        Err(error) => Ok(Err(Corruption::from_error(&dir.path, error)?)),
+    }
+}
+
+/// Where an unfinished tail begins.
+fn tail_json(inspected: &Inspection) -> Option<Value> {
+    let (segment, sector) = inspected.recovered.report.truncated_at?;
+    let file = format!("{WAL_DIR}/{}", segment_name(segment));
+    Some(json!({ "kind": "tail", "file": file, "segment": segment, "sector": sector, "offset": sector * 512 }))
+}
+
+fn describe_tail(inspected: &Inspection) -> String {
+    match inspected.recovered.report.truncated_at {
+        None => "no unfinished tail".to_owned(),
+        Some((segment, sector)) => {
+            let (file, offset) = (segment_name(segment), sector * 512);
+            format!("unfinished tail at offset {offset} of {file}, never acknowledged: a recovery cuts it")
+        }
+    }
+}
+
+fn summary_json(dir: &StoreDir, inspected: &Inspection) -> Value {
+    let report = &inspected.recovered.report;
+    json!({
+        "kind": "log", "store": dir.id.to_string(), "segments": report.segments, "other_files": inspected.unused_segments.len(),
+        "batches": report.batches, "entries": report.entries, "last_batch": inspected.last_batch, "synced": inspected.synced_batch,
+        "admitted": inspected.recovered.admitted, "peers": inspected.recovered.peers.len(),
+    })
+}
+
+fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
+    let report = &inspected.recovered.report;
+    let range = match (inspected.segments.first(), inspected.segments.last()) {
+        (Some(first), Some(last)) => format!("{} to {}", first.sequence, last.sequence),
+        _ => "none".to_owned(),
+    };
+    let (others, batches, entries) = (inspected.unused_segments.len(), report.batches, report.entries);
+    [
+        format!("log of {}", dir.id),
+        format!("segments  {} ({range}), {others} files that are no part of it", report.segments),
+        format!(
+            "batches   {batches}, the last is {}, durable by the log's own word up to {}",
+            inspected.last_batch, inspected.synced_batch
+        ),
+        format!("entries   {entries}"),
+        format!("tail      {}", describe_tail(inspected)),
+    ]
+    .join("\n")
+}
+
+fn shard_json(shard: &RecoveredShard) -> Value {
+    let RecoveredShard { state, entries } = shard;
+    json!({
+        "kind": "shard", "shard": state.shard.to_string(), "generation": state.generation.0,
+        "state": row::state_name(state.state), "term": state.hard.term,
+        "vote": state.hard.vote.map(|vote| vote.to_string()), "floor": state.compacted_index,
+        "floor_term": state.compacted_term, "flushed": state.flushed_index, "entries": entries.len(),
+        "first": entries.first().map(|entry| entry.index), "last": entries.last().map(|entry| entry.index),
+    })
+}
+
+fn shards_table(shards: &[RecoveredShard]) -> Table {
+    let names = ["shard", "state", "term", "vote", "floor", "first", "last", "entries", "flushed"];
+    let mut table = Table::new();
+    table.load_style(TableStyle::new()).set_header(names);
+    for shard in shards.iter().map(shard_json) {
+        table.add_row(names.map(|name| unquoted(&shard[name])));
+    }
+    table
+}
+
+fn parse_shard(text: &str) -> Result<ShardId, String> {
+    let named = text.strip_prefix('s').and_then(|rest| rest.split_once('.'));
+    let found = match named {
+        Some((pool, range_index)) => {
+            pool.parse().ok().zip(range_index.parse().ok().filter(|range_index| *range_index < 1 << 24))
+        }
+        None => return text.parse().map(ShardId).map_err(|_| format!("{text:?} is no shard")),
+    };
+    found.map(|(pool, range_index)| ShardId::new(pool, range_index)).ok_or_else(|| format!("{text:?} is no shard"))
+}

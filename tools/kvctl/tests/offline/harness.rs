@@ -1,0 +1,328 @@
+//! Stores to look into, and what `kvctl` says of them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::engine::{Engine, EngineOptions};
+use ringkv_storage::tree::{FlushPoint, Tree};
+use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState, Wal, WalOptions, store_identity};
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
+use ringkv_wire::ids::{ClientId, Generation, Incarnation, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use serde_json::Value;
+
+pub const INCARNATION: u64 = 0x1234_5678_9abc_def0;
+pub const SHARDS: [ShardId; 2] = [ShardId::new(1, 0), ShardId::new(1, 7)];
+
+/// A data directory of one store.
+pub struct Fixture {
+    dir: tempfile::TempDir,
+}
+
+/// Runs something that waits for a disk.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+}
+
+impl Fixture {
+    /// With an identity and no store yet.
+    pub fn empty() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let identity = format!(
+            "version = 1\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
+             made = true\n",
+            1
+        );
+        fs::write(dir.path().join("identity"), identity).unwrap();
+        fs::write(dir.path().join("LOCK"), "pid 1\n").unwrap();
+        fs::create_dir(dir.path().join("store-0000")).unwrap();
+        Fixture { dir }
+    }
+
+    /// With a log of `entries` entries in each of two shards, each commit in a batch of its own, closed.
+    pub fn with_wal(entries: u64) -> Fixture {
+        let fixture = Fixture::empty();
+        block_on(async {
+            let disk = PosixDisk::open(fixture.dir.path()).unwrap();
+            let identity = store_identity(StoreId::new(3, 0), Incarnation(INCARNATION));
+            let options = WalOptions { segment_bytes: 128 << 10, ..WalOptions::new(identity) };
+            let (wal, _) = Wal::open(disk, "store-0000/log", options).await.unwrap();
+            wal.append(SHARDS.map(state).to_vec()).await.unwrap();
+            for index in 1..=entries {
+                wal.maintain().await.unwrap();
+                wal.append(SHARDS.map(|shard| entry(shard, index)).to_vec()).await.unwrap();
+            }
+            let hard = HardState { term: 9, vote: Some(StoreId::new(2, 1)) };
+            let voted = Record::HardState { shard: SHARDS[1], generation: Generation(1), hard };
+            wal.append(vec![voted, entry(SHARDS[1], entries + 1)]).await.unwrap();
+        });
+        fixture
+    }
+
+    /// With two tables of one tree: keys 000 to 999, then every tenth again, and key 005 deleted.
+    pub fn with_tables() -> Fixture {
+        Fixture::with_tables_of(&[], Vec::new())
+    }
+
+    /// The same of a shard with these voters, and a session table in both tables.
+    pub fn with_voters(voters: &[StoreId]) -> Fixture {
+        Fixture::with_tables_of(voters, sessions())
+    }
+
+    fn with_tables_of(voters: &[StoreId], session_records: Vec<(KeyspaceId, Bytes, Bytes)>) -> Fixture {
+        let fixture = Fixture::empty();
+        block_on(async {
+            let tree = fixture.tree().await;
+            for key in 0..1000 {
+                tree.put(
+                    1 + key,
+                    KeyspaceId(1),
+                    format!("key {key:03}\n").as_bytes(),
+                    incompressible_value(key).into(),
+                );
+            }
+            tree.flush(flush_point(1000, voters), session_records.clone()).await.unwrap();
+            for key in (0..1000).step_by(10) {
+                tree.put(1001 + key, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), vec![b'w'; 50].into());
+            }
+            tree.delete(2000, KeyspaceId(1), b"key 005\n");
+            tree.flush(flush_point(2000, voters), session_records).await.unwrap();
+        });
+        fixture
+    }
+
+    /// With one tree in the last level, in several tables that follow each other: the session table, if it has voters,
+    /// and keys 000 to 999, those from 500 on with values that get smaller. The last flush was at 1100.
+    pub fn fully_compacted(voters: &[StoreId]) -> Fixture {
+        let fixture = Fixture::empty();
+        let session_records = if voters.is_empty() { Vec::new() } else { sessions() };
+        block_on(async {
+            let options = EngineOptions { table_bytes: 8 << 10, ..EngineOptions::default() };
+            let tree = fixture.tree_with(options).await;
+            for (first, last, step) in [(0, 999, 1), (1000, 1099, 10)] {
+                for index in (first..=last).step_by(step) {
+                    let key = index % 1000;
+                    let value = if key < 500 { incompressible_value(index) } else { vec![b'w'; 100] };
+                    tree.put(1 + index, KeyspaceId(1), format!("key {key:03}\n").as_bytes(), value.into());
+                }
+                tree.flush(flush_point(1 + last, voters), session_records.clone()).await.unwrap();
+            }
+            tree.compact_fully().await.unwrap();
+        });
+        fixture
+    }
+
+    /// With one tree in several levels: 6,000 keys in the last one, written over here and there while merges kept up.
+    pub fn leveled(voters: &[StoreId]) -> Fixture {
+        let fixture = Fixture::empty();
+        block_on(async {
+            let options = EngineOptions { table_bytes: 4096, runs_max: 1, ..EngineOptions::default() };
+            let tree = fixture.tree_with(options).await;
+            let mut index = 0;
+            for round in 0..60 {
+                let keys = if round < 2 { 6000 } else { 10 };
+                for at in 0..keys {
+                    index += 1;
+                    let key = if round < 2 { at } else { (round * 997 + at * 61) % 6000 };
+                    tree.put(
+                        index,
+                        KeyspaceId(1),
+                        format!("key {key:04}\n").as_bytes(),
+                        incompressible_value(index).into(),
+                    );
+                }
+                tree.flush(flush_point(index, voters), sessions()).await.unwrap();
+                if round == 1 {
+                    tree.compact_fully().await.unwrap();
+                }
+                while tree.needs_compaction() {
+                    tree.compact().await.unwrap();
+                }
+            }
+        });
+        fixture
+    }
+
+    /// The tree, opened by the engine.
+    pub async fn tree(&self) -> Tree<PosixDisk> {
+        self.tree_with(EngineOptions::default()).await
+    }
+
+    async fn tree_with(&self, options: EngineOptions) -> Tree<PosixDisk> {
+        let disk = PosixDisk::open(self.dir.path()).unwrap();
+        let options = EngineOptions { seed: rand::random(), ..options };
+        Engine::open(disk, "store-0000", options).await.unwrap().tree(SHARDS[1])
+    }
+
+    /// Its table files, oldest first.
+    pub fn tables(&self) -> Vec<PathBuf> {
+        let files = fs::read_dir(self.store_dir().join("tables")).unwrap();
+        let mut files: Vec<PathBuf> = files.map(|entry| entry.unwrap().path()).collect();
+        files.sort();
+        files
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub fn store_dir(&self) -> PathBuf {
+        self.dir.path().join("store-0000")
+    }
+
+    /// Every file below the data directory: its bytes, and when it was last written.
+    pub fn files(&self) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
+        let (mut files, mut folders) = (BTreeMap::new(), vec![self.dir.path().to_owned()]);
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(folder).unwrap() {
+                let path = entry.unwrap().path();
+                match path.is_dir() {
+                    true => folders.push(path),
+                    false => {
+                        let written = fs::metadata(&path).unwrap().modified().unwrap();
+                        files.insert(path.clone(), (fs::read(&path).unwrap(), written));
+                    }
+                }
+            }
+        }
+        files
+    }
+
+    /// Runs `kvctl repair` on the store.
+    pub fn repair(&self, flags: &[&str]) -> CliOutput {
+        kvctl(&["repair", "--store"], &self.store_dir(), flags)
+    }
+
+    /// Runs `kvctl` on the store; the directory must be the same afterwards, to the byte and the moment.
+    pub fn inspect(&self, subcommand: &[&str], flags: &[&str]) -> CliOutput {
+        self.inspect_path(subcommand, &self.store_dir(), flags)
+    }
+
+    /// The same with another path below the data directory.
+    pub fn inspect_path(&self, subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
+        let before = self.files();
+        let output = kvctl(subcommand, path, flags);
+        assert!(self.files() == before, "{subcommand:?} {flags:?} changed the directory");
+        output
+    }
+}
+
+/// What `kvctl` said.
+#[derive(Debug)]
+pub struct CliOutput {
+    pub code: i32,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+impl CliOutput {
+    /// The objects of `--json`, one a line.
+    pub fn objects(&self) -> Vec<Value> {
+        self.stdout.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"))).collect()
+    }
+
+    /// The objects of one kind.
+    pub fn of_kind(&self, kind: &str) -> Vec<Value> {
+        self.objects().into_iter().filter(|object| object["kind"] == kind).collect()
+    }
+}
+
+/// Runs `kvctl words path flags`.
+pub fn kvctl(subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
+    let output: Output = Command::new(env!("CARGO_BIN_EXE_kvctl"))
+        .args(subcommand)
+        .arg(path)
+        .args(flags)
+        .output()
+        .expect("kvctl starts");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    CliOutput { code: output.status.code().unwrap_or(-1), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+}
+
+/// Whether a key may have stood in a damaged block.
+pub fn covers(corruption: &Value, key: &str) -> bool {
+    corruption["keys_from"].as_str() <= Some(key) && Some(key) < corruption["keys_to"].as_str()
+}
+
+/// Turns one bit of a file.
+pub fn flip_bit(path: &Path, offset: u64) {
+    let mut byte = [0];
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    overwrite(path, offset, &[byte[0] ^ 4]);
+}
+
+/// Writes over a part of a file.
+pub fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
+    fs::File::options().write(true).open(path).unwrap().write_all_at(bytes, offset).unwrap();
+}
+
+/// What a tree reflects that was flushed at `index`, of a shard with these voters.
+pub fn flush_point(index: u64, voters: &[StoreId]) -> FlushPoint {
+    let mut config = Vec::new();
+    Configuration::from_voters(voters).encode(&mut config);
+    FlushPoint { index, term: 1, config: config.into(), ..FlushPoint::default() }
+}
+
+/// A session table, as a flush seals it.
+pub fn sessions() -> Vec<(KeyspaceId, Bytes, Bytes)> {
+    vec![(KeyspaceId(0), "sessions".into(), vec![0; 4].into())]
+}
+
+/// The same of a shard without peers.
+pub fn sessions_with_copy() -> Vec<(KeyspaceId, Bytes, Bytes)> {
+    let own = |key: &'static str, bytes| (KeyspaceId(0), Bytes::from(key), Bytes::from(vec![0; bytes]));
+    vec![own("again", 4), own("between", 8 << 10), own("sessions", 4)]
+}
+
+/// A value of 100 bytes that nothing makes smaller.
+fn incompressible_value(key: u64) -> Vec<u8> {
+    let mixed = |at: u64| {
+        let product = (key * 100 + at + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (product ^ product >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+    };
+    (0..100).map(|at| (mixed(at) >> 56) as u8).collect()
+}
+
+fn state(shard: ShardId) -> Record {
+    Record::ShardState(ShardState {
+        shard,
+        generation: Generation(1),
+        state: ReplicaState::Voter,
+        hard: HardState { term: 1, vote: None },
+        compacted_index: 0,
+        compacted_term: 0,
+        flushed_index: 0,
+        acknowledged_index: 0,
+        config_index: 0,
+        config: Bytes::new(),
+    })
+}
+
+/// An entry of one put and one delete, with values of 3,000 bytes.
+fn entry(shard: ShardId, index: u64) -> Record {
+    let op = |seq, kind, key: String, value: Vec<u8>| Operation {
+        seq,
+        expiry_ms: 1,
+        keyspace: KeyspaceId(1),
+        kind,
+        key: key.into(),
+        value: value.into(),
+    };
+    let ops = vec![
+        op(1, OpKind::Put, format!("key {index:03}\n"), vec![index as u8; 3000]),
+        op(2, OpKind::Delete, "a".to_owned(), Vec::new()),
+    ];
+    let mut body = Vec::new();
+    Operations { client: ClientId([7; 16]), first_open_seq: 1, ops }.encode(&mut body);
+    let body = Bytes::from(body);
+    let body_crc = ringkv_wire::checksum(&body);
+    let (generation, kind) = (Generation(1), EntryKind::Operations);
+    Record::Entry(Entry { shard, generation, term: 1, index, log_time_ms: 1, kind, body_crc, body })
+}

@@ -1,5 +1,0 @@
-//! What hostile and clumsy clients may cost: their own connections.
-
-mod bytes;
-mod crowd;
-mod drain;

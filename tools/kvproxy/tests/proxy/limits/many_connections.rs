@@ -1,0 +1,33 @@
+//! Ten thousand connections.
+
+use crate::harness::{Client, Proxy};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+const CONNECTIONS: u64 = 10_000;
+
+#[test]
+fn ten_thousand_connections_are_served_and_the_next_is_rejected() {
+    let limit = getrlimit(Resource::Nofile);
+    let max = limit.maximum.unwrap_or(u64::MAX);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(max.min(CONNECTIONS + 500)), maximum: limit.maximum }).unwrap();
+    let count = CONNECTIONS.min(max.saturating_sub(500));
+    println!(
+        "{count} connections{}",
+        if count < CONNECTIONS { ": skipped for 10,000, there are too few file descriptors" } else { "" }
+    );
+    let proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--connections-max", &count.to_string()]);
+    let before = proxy.process.memory_kib();
+    let mut clients: Vec<Client> = Vec::new();
+    for _ in 0..count {
+        // One after the other: a burst would wait in the listener's queue, and be sent again a second later.
+        let mut client = proxy.connect();
+        client.assert_reply("PING", "+PONG\r\n");
+        clients.push(client);
+    }
+    clients.iter_mut().for_each(|client| client.assert_reply("PING", "+PONG\r\n"));
+    let bytes_per_client = (proxy.process.memory_kib() - before) * 1024 / count;
+    assert!(bytes_per_client < 8192, "{bytes_per_client} bytes for each idle client");
+    assert!(proxy.connect().read_to_end().starts_with("-ERR max number of clients reached"));
+    clients.truncate(10);
+    clients[0].assert_reply("PING", "+PONG\r\n");
+}

@@ -1,0 +1,332 @@
+//! Each check can say no: a history that is right passes, and one wrong step in it is named.
+
+use super::durability::DiskState;
+use super::replica_view::{ReplicaSummary, ReplicaView};
+use super::{RaftGroup, State, StoreRun, persist_before_send};
+use ringkv_core::raft::Role;
+use ringkv_storage::wal::HardState;
+use ringkv_storage::wal::durable_model::DurableLog;
+use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
+use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::status::Status;
+
+const SHARD: ShardId = ShardId::new(1, 0);
+
+fn store(n: u32) -> StoreId {
+    StoreId::new(n, 0)
+}
+
+/// A replica as it might be.
+#[derive(Clone)]
+struct FakeReplica {
+    role: Role,
+    hard_state: (u64, Option<StoreId>),
+    commit: u64,
+    compacted: (u64, u64),
+    /// Term and checksum of each entry behind the floor.
+    log: Vec<(u64, u32)>,
+    config: Configuration,
+}
+
+impl FakeReplica {
+    fn new(role: Role, term: u64, vote: u32, commit: u64, log: &[(u64, u32)]) -> FakeReplica {
+        let config = Configuration::from_voters(&[store(1), store(2), store(3)]);
+        let vote = (vote != 0).then(|| store(vote));
+        FakeReplica { role, hard_state: (term, vote), commit, compacted: (0, 0), log: log.to_vec(), config }
+    }
+}
+
+impl ReplicaView for FakeReplica {
+    fn summary(&self) -> ReplicaSummary {
+        let last = self.compacted.0 + self.log.len() as u64;
+        let last = (last, self.term_at(last).unwrap_or_default());
+        ReplicaSummary {
+            role: self.role,
+            hard_state: self.hard_state,
+            commit: self.commit,
+            compacted: self.compacted,
+            last,
+        }
+    }
+    fn term_at(&self, index: u64) -> Option<u64> {
+        match index.checked_sub(self.compacted.0)? {
+            0 => Some(self.compacted.1),
+            at => self.log.get(at as usize - 1).map(|entry| entry.0),
+        }
+    }
+    fn crc_at(&self, index: u64) -> Option<u32> {
+        self.log.get((index - self.compacted.0) as usize - 1).map(|entry| entry.1)
+    }
+    fn config(&self) -> &Configuration {
+        &self.config
+    }
+}
+
+/// Three stores whose disks hold what they say.
+struct Harness(State);
+
+impl Harness {
+    /// Store 1 leads term 1 with three entries, of which two are committed; 2 has them all, 3 only the first.
+    fn new() -> Harness {
+        let mut harness = Harness(State::default());
+        for n in 1..=3 {
+            harness.0.disk_states.insert(store(n), DiskState::new([0; 16]));
+            assert_eq!(harness.open(n, &FakeReplica::new(Role::Follower, 0, 0, 0, &[])), Vec::<String>::new());
+        }
+        let log = [(1, 11), (1, 12), (1, 13)];
+        harness.set_durable(1, (1, 1), &[1, 1, 1]);
+        harness.set_durable(2, (1, 1), &[1, 1, 1]);
+        harness.set_durable(3, (1, 0), &[1]);
+        let valid = [
+            (1, FakeReplica::new(Role::Candidate, 1, 1, 0, &[])),
+            (1, FakeReplica::new(Role::Leader, 1, 1, 0, &log[..1])),
+            (1, FakeReplica::new(Role::Leader, 1, 1, 0, &log)),
+            (2, FakeReplica::new(Role::Follower, 1, 1, 0, &log)),
+            (3, FakeReplica::new(Role::Follower, 1, 0, 0, &log[..1])),
+            (1, FakeReplica::new(Role::Leader, 1, 1, 2, &log)),
+            (2, FakeReplica::new(Role::Follower, 1, 1, 2, &log)),
+        ];
+        for (n, fake) in &valid {
+            assert_eq!(harness.step(*n, fake), Vec::<String>::new());
+        }
+        harness
+    }
+
+    fn store_run(n: u32) -> StoreRun {
+        (store(n), 0)
+    }
+
+    fn open(&mut self, n: u32, fake: &FakeReplica) -> Vec<String> {
+        self.0.on_open(Harness::store_run(n), SHARD, fake)
+    }
+
+    fn step(&mut self, n: u32, fake: &FakeReplica) -> Vec<String> {
+        let (group, disk_states) = self.0.group(SHARD);
+        group.on_step(Harness::store_run(n), fake, disk_states)
+    }
+
+    fn set_durable(&mut self, n: u32, (term, vote): (u64, u32), terms: &[u64]) {
+        let hard = HardState { term, vote: (vote != 0).then(|| store(vote)) };
+        let durable_log = DurableLog::new(hard, (0, 0), terms.iter().copied());
+        self.0.disk_states.get_mut(&store(n)).unwrap().set_recovered(SHARD, durable_log);
+    }
+
+    fn check_send(&self, n: u32, to: u32, term: u64, body: PeerBody) -> Option<String> {
+        let message = PeerMessage { shard: SHARD, generation: Generation(1), term, body };
+        let (disk_state, group) = (&self.0.disk_states[&store(n)], &self.0.groups[&SHARD]);
+        persist_before_send::check_persisted(store(n), store(to), &message, disk_state, group)
+    }
+}
+
+#[test]
+fn each_invalid_step_is_reported() {
+    use Role::{Candidate, Follower, Leader};
+    let all = [(1, 11), (1, 12), (1, 13)];
+    let cases: [(&str, u32, FakeReplica); 17] = [
+        ("Election Safety", 2, FakeReplica::new(Leader, 1, 1, 2, &all)),
+        (
+            "without a majority's durable votes",
+            2,
+            FakeReplica::new(Leader, 2, 2, 2, &[all[0], all[1], all[2], (2, 21)]),
+        ),
+        ("Leader Append-Only", 1, FakeReplica::new(Leader, 1, 1, 2, &all[..2])),
+        ("Log Matching", 3, FakeReplica::new(Follower, 1, 0, 0, &[all[0], (1, 99)])),
+        ("no leader made it", 3, FakeReplica::new(Follower, 1, 0, 0, &[all[0], all[1], all[2], (1, 14)])),
+        ("Leader Completeness", 3, FakeReplica::new(Leader, 2, 3, 0, &[all[0], (2, 21)])),
+        ("was committed, and is dropped", 2, FakeReplica::new(Follower, 2, 0, 2, &all[..1])),
+        ("durable on less than a majority", 1, FakeReplica::new(Leader, 1, 1, 4, &[all[0], all[1], all[2], (1, 14)])),
+        ("no leader has committed", 2, FakeReplica::new(Follower, 1, 1, 3, &all)),
+        ("term went back", 2, FakeReplica::new(Follower, 0, 0, 2, &all)),
+        ("its vote changed", 2, FakeReplica::new(Follower, 1, 3, 2, &all)),
+        ("its vote changed", 2, FakeReplica::new(Follower, 1, 0, 2, &all)),
+        ("commit went back", 2, FakeReplica::new(Follower, 1, 1, 1, &all)),
+        ("does not hold", 3, FakeReplica::new(Follower, 1, 0, 2, &all[..1])),
+        ("it commits entry 2", 3, FakeReplica::new(Follower, 2, 0, 2, &[all[0], (2, 22)])),
+        ("follows one of term", 3, FakeReplica::new(Candidate, 1, 3, 0, &[all[0], (2, 22)])),
+        ("a log begins behind", 2, FakeReplica { compacted: (2, 9), ..FakeReplica::new(Follower, 1, 1, 2, &all[2..]) }),
+    ];
+    for (expected, n, fake) in cases {
+        let violations = Harness::new().step(n, &fake);
+        assert!(violations.iter().any(|w| w.contains(expected)), "{expected}: {violations:?}");
+    }
+}
+
+#[test]
+fn valid_steps_pass() {
+    use Role::{Follower, Leader};
+    let all = [(1, 11), (1, 12), (1, 13)];
+    let mut harness = Harness::new();
+    // An uncommitted tail is replaced by the leader of a later term; a log is reclaimed below the commit index.
+    harness.set_durable(3, (2, 3), &[1, 1, 2]);
+    harness.set_durable(2, (2, 3), &[1, 1, 2]);
+    let valid = [
+        (3, FakeReplica::new(Follower, 1, 0, 2, &all[..2])),
+        (3, FakeReplica::new(Leader, 2, 3, 2, &[all[0], all[1], (2, 21)])),
+        (2, FakeReplica::new(Follower, 2, 3, 2, &[all[0], all[1], (2, 21)])),
+        (3, FakeReplica::new(Leader, 2, 3, 3, &[all[0], all[1], (2, 21)])),
+        (2, FakeReplica { compacted: (2, 1), ..FakeReplica::new(Follower, 2, 3, 3, &[(2, 21)]) }),
+    ];
+    for (n, fake) in &valid {
+        assert_eq!(harness.step(*n, fake), Vec::<String>::new());
+    }
+    // What counted as committed then must not be missed by a leader of a later term; that of the lower one may lack it.
+    assert_eq!(harness.step(1, &FakeReplica::new(Follower, 2, 3, 2, &all)), Vec::<String>::new());
+    harness.set_durable(1, (3, 1), &[1, 1, 1]);
+    harness.set_durable(2, (3, 1), &[1, 1, 2]);
+    let violations = harness.step(1, &FakeReplica::new(Leader, 3, 1, 2, &all));
+    assert!(violations.iter().any(|w| w.contains("Leader Completeness")), "{violations:?}");
+}
+
+#[test]
+fn durable_state_must_survive_a_restart() {
+    let all = [(1, 11), (1, 12), (1, 13)];
+    let cases = [
+        ("durable, and now", FakeReplica::new(Role::Follower, 1, 0, 2, &all)),
+        ("entry 2 of term 1 was durable", FakeReplica::new(Role::Follower, 1, 1, 1, &all[..1])),
+        ("Log Matching", FakeReplica::new(Role::Follower, 1, 1, 2, &[all[0], (1, 99), all[2]])),
+        ("no leader has committed", FakeReplica::new(Role::Follower, 1, 1, 3, &all)),
+        ("its tables held 2", FakeReplica::new(Role::Follower, 1, 1, 1, &all)),
+    ];
+    let reopened = |fake: &FakeReplica, corrupt: bool| {
+        let mut harness = Harness::new();
+        let disk_state = harness.0.disk_states.get_mut(&store(2)).unwrap();
+        disk_state.on_flush(SHARD, 2);
+        disk_state.corrupt = corrupt;
+        disk_state.on_store_start();
+        harness.open(2, fake)
+    };
+    for (expected, fake) in &cases {
+        let violations = reopened(fake, false);
+        assert!(violations.iter().any(|w| w.contains(expected)), "{expected}: {violations:?}");
+    }
+    assert_eq!(reopened(&FakeReplica::new(Role::Follower, 1, 1, 2, &all), false), Vec::<String>::new());
+    // A damaged disk may lose what it promised; it may not make things up.
+    assert_eq!(reopened(&cases[1].1, true), Vec::<String>::new());
+    assert!(!reopened(&cases[2].1, true).is_empty());
+}
+
+#[test]
+fn votes_and_acks_must_be_durable_before_sending() {
+    let harness = Harness::new();
+    let ack = |index| PeerBody::AppendReply { round: 1, accepted: true, index, term: 0, wall_ms: 0 };
+    let vote = |last_index| PeerBody::Vote { last_index, last_term: 1, transfer: false };
+    let violations = [
+        harness.check_send(3, 1, 1, ack(2)),
+        harness.check_send(2, 1, 2, ack(3)),
+        harness.check_send(2, 3, 1, PeerBody::VoteReply { granted: true }),
+        harness.check_send(3, 1, 2, PeerBody::VoteReply { granted: true }),
+        harness.check_send(3, 1, 1, vote(1)),
+        harness.check_send(1, 2, 1, vote(4)),
+    ];
+    for (at, violations) in violations.iter().enumerate() {
+        assert!(
+            violations.as_ref().is_some_and(|w| w.starts_with("Durable before answered")),
+            "case {at}: {violations:?}"
+        );
+    }
+    let valid = [
+        harness.check_send(2, 1, 1, ack(3)),
+        harness.check_send(3, 1, 1, ack(1)),
+        harness.check_send(2, 1, 1, PeerBody::VoteReply { granted: true }),
+        harness.check_send(3, 1, 9, PeerBody::VoteReply { granted: false }),
+        harness.check_send(1, 2, 1, vote(3)),
+        harness.check_send(1, 2, 1, vote(2)),
+        harness.check_send(2, 1, 0, ack(9)),
+    ];
+    assert_eq!(valid.map(|violations| violations.is_some()), [false; 7], "somebody is accused wrongly");
+}
+
+/// Found by seed 10056: the question was made with a log that the winner of the election has replaced since.
+#[test]
+fn vote_request_sent_after_a_lost_election_is_allowed() {
+    let mut harness = Harness::new();
+    let vote = PeerBody::Vote { last_index: 4, last_term: 1, transfer: false };
+    harness.set_durable(2, (1, 2), &[1, 1, 1]);
+    assert_eq!(harness.check_send(2, 3, 1, vote.clone()), None);
+    // Nobody has won: then it is one.
+    harness.set_durable(2, (2, 2), &[1, 1, 1]);
+    assert!(harness.check_send(2, 3, 2, vote).is_some());
+}
+
+/// An acknowledged entry is the leader's own, not just any entry in its place.
+#[test]
+fn ack_of_a_conflicting_entry_is_reported() {
+    let mut harness = Harness::new();
+    harness.set_durable(3, (1, 0), &[1, 0]);
+    let ack = PeerBody::AppendReply { round: 1, accepted: true, index: 2, term: 0, wall_ms: 0 };
+    assert!(harness.check_send(3, 1, 1, ack).is_some());
+}
+
+#[test]
+fn votes_and_acks_are_extracted_from_frames() {
+    use ringkv_wire::frame::{Kind, encode};
+    let message = |body| PeerMessage { shard: SHARD, generation: Generation(1), term: 4, body };
+    let vote = message(PeerBody::VoteReply { granted: true });
+    let mut body = Vec::new();
+    message(PeerBody::Heartbeat { round: 3, commit: 9 }).encode(&mut body);
+    vote.encode(&mut body);
+    let (mut frames, mut second_frame) = (Vec::new(), Vec::new());
+    encode(Kind::Snapshot, 0, &[3; 100], &mut frames);
+    encode(Kind::Peer, 0, &body, &mut frames);
+    encode(Kind::Peer, 0, &body, &mut second_frame);
+    frames.extend_from_slice(&second_frame);
+    assert_eq!(persist_before_send::votes_and_acks(&frames.clone().into()), [vote.clone(), vote]);
+    // Bytes that are no frames are no promise, and no panic.
+    (0..frames.len()).for_each(|cut| drop(persist_before_send::votes_and_acks(&frames[cut..].to_vec().into())));
+}
+
+fn entry(index: u64, term: u64, seq: u64) -> Entry {
+    let op = Operation {
+        kind: OpKind::Put,
+        seq,
+        expiry_ms: 9_000,
+        keyspace: KeyspaceId(1),
+        key: "k".into(),
+        value: "v".into(),
+    };
+    let mut body = Vec::new();
+    Operations { client: ClientId([5; 16]), first_open_seq: 0, ops: vec![op] }.encode(&mut body);
+    let body_crc = ringkv_wire::checksum(&body);
+    let (generation, kind) = (Generation(1), EntryKind::Operations);
+    Entry { shard: SHARD, generation, term, index, log_time_ms: 100 + term, kind, body: body.into(), body_crc }
+}
+
+fn ok_result(index: u64) -> [WriteResult; 1] {
+    [WriteResult { status: Status::Ok, version: index }]
+}
+
+#[test]
+fn entries_apply_identically_and_exactly_once() {
+    type Case<'a> = (&'a str, &'a [(u32, Entry, [WriteResult; 1])]);
+    let cases: [Case; 7] = [
+        ("State Machine Safety", &[(1, entry(1, 1, 1), ok_result(1)), (2, entry(1, 2, 1), ok_result(1))]),
+        ("State Machine Safety", &[(1, entry(1, 1, 1), ok_result(1)), (2, entry(1, 1, 2), ok_result(1))]),
+        // One replica ran what the other had run before: it forgot.
+        ("State Machine Safety", &[(1, entry(9, 1, 1), ok_result(9)), (2, entry(9, 1, 1), ok_result(4))]),
+        ("Exactly-once", &[(1, entry(1, 1, 1), ok_result(1)), (1, entry(2, 1, 1), ok_result(2))]),
+        ("go back", &[(1, entry(1, 2, 1), ok_result(1)), (1, entry(2, 1, 2), ok_result(2))]),
+        ("again", &[(1, entry(1, 1, 1), ok_result(1)), (1, entry(1, 1, 1), ok_result(1))]),
+        (
+            "",
+            &[(1, entry(1, 1, 1), ok_result(1)), (1, entry(2, 1, 1), ok_result(1)), (2, entry(1, 1, 1), ok_result(1))],
+        ),
+    ];
+    for (expected, applied) in cases {
+        let mut state = State::default();
+        let violations: Vec<String> =
+            applied.iter().flat_map(|(n, entry, results)| state.on_apply(store(*n), entry, results)).collect();
+        let valid =
+            if expected.is_empty() { violations.is_empty() } else { violations.iter().any(|w| w.contains(expected)) };
+        assert!(valid, "{expected}: {violations:?}");
+    }
+}
+
+#[test]
+fn committed_terms_are_indexed_from_one() {
+    let mut group = RaftGroup::new(SHARD);
+    group.committed = vec![(1, 1), (3, 3)];
+    assert_eq!([0, 1, 2, 3].map(|index| group.committed_term(index)), [None, Some(1), Some(3), None]);
+}

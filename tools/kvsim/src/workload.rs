@@ -1,0 +1,192 @@
+//! What clients ask: calls at a rate, whatever becomes of those before.
+
+pub mod client;
+pub mod history;
+pub mod processes;
+pub mod stale_read_probe;
+
+use crate::plan::Options;
+use crate::workload::client::{Client, value};
+use crate::workload::history::History;
+use crate::world::cluster::KEYSPACE;
+use crate::world::net::EventSink;
+use crate::world::rng::SimRng;
+use bytes::Bytes;
+use lincheck::Kind;
+use ringkv_session::{Command, Completion, ReadLevel};
+use std::cell::Cell;
+use std::rc::Rc;
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// Operations of all clients that may be under way: beyond it calls wait, so that a cluster that answers nothing gathers no
+/// heap of them.
+const IN_FLIGHT_MAX: u64 = 256;
+
+/// The load of a whole run.
+#[derive(Clone, Debug)]
+pub struct Workload {
+    /// Operations per second of all clients together, when nothing holds them up.
+    pub ops_per_s: u64,
+    /// Clients, each with its own session.
+    pub clients: usize,
+    /// Keys.
+    pub keys: u64,
+    /// Half of all calls go to one key.
+    pub hot_key: bool,
+    /// No read may rest on a lease: clocks run beyond their bound.
+    pub no_lease: bool,
+    /// What a call may take, ms; by client, and again from the start when there are more.
+    pub timeouts_ms: Vec<[u64; 4]>,
+}
+
+impl Workload {
+    /// A load by chance, as far as nothing fixes it.
+    pub fn new(rng: &SimRng, options: &Options) -> Workload {
+        let normal = [500, 2_000, 2_000, 10_000];
+        let kinds = [normal, normal, [3_000, 5_000, 10_000, 30_000], [50, 100, 200, 400]];
+        let rate = *rng.pick(&[65, 70, 80, 80, 100, 100, 150, 250]);
+        Workload {
+            ops_per_s: options.ops_per_s.unwrap_or(rate),
+            clients: (rng.between(1, 4) as usize).min(options.clients.unwrap_or(usize::MAX)),
+            keys: *rng.pick(&[2, 8, 8, 40, 40, 1_000]),
+            hot_key: rng.ratio(1, 4),
+            no_lease: false,
+            timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
+        }
+    }
+
+    fn random_key(&self, rng: &SimRng) -> u64 {
+        if self.hot_key && rng.ratio(1, 2) { 0 } else { rng.below(self.keys) }
+    }
+
+    fn random_keys(&self, rng: &SimRng) -> Vec<String> {
+        let first = rng.below(self.keys);
+        (0..rng.between(1, 5).min(self.keys)).map(|n| format!("k{}", (first + n) % self.keys)).collect()
+    }
+}
+
+/// Calls through one client, recorded.
+#[derive(Clone)]
+pub struct Caller {
+    /// The client.
+    pub client: Client,
+    /// Its number in the history.
+    pub number: u64,
+    /// Where it is recorded.
+    pub history: Rc<History>,
+}
+
+impl Caller {
+    /// Puts a fresh value of so many bytes beside its name. Whether it was acknowledged.
+    pub async fn put(&self, key: &str, bytes: usize, timeout_ms: u64) -> bool {
+        let name = self.history.unique_name(self.number);
+        let value = value(&name, bytes);
+        let op_index = self.history.begin(self.number, key, Kind::Put, Some(name));
+        let command = Command::Put { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()), value };
+        let Completion::Write(result) = self.client.call(command, timeout_ms, None).await else {
+            unreachable!("a put is answered as a put")
+        };
+        self.history.end_write(op_index, result)
+    }
+
+    /// Removes a key. Whether it was acknowledged.
+    pub async fn delete(&self, key: &str, timeout_ms: u64) -> bool {
+        let op_index = self.history.begin(self.number, key, Kind::Delete, None);
+        let command = Command::Delete { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()) };
+        let Completion::Write(result) = self.client.call(command, timeout_ms, None).await else {
+            unreachable!("a delete is answered as a write")
+        };
+        self.history.end_write(op_index, result)
+    }
+
+    /// Reads a key. Whether it was answered.
+    pub async fn get(&self, key: &str, timeout_ms: u64, level: ReadLevel) -> bool {
+        let op_index = self.history.begin(self.number, key, Kind::Get, None);
+        let command = Command::Get { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()) };
+        let Completion::Get(result) = self.client.call(command, timeout_ms, Some(level)).await else {
+            unreachable!("a get is answered as a get")
+        };
+        self.history.end_read(op_index, result)
+    }
+
+    /// Puts fresh values under distinct keys.
+    pub async fn put_many(&self, keys: &[String], timeout_ms: u64) {
+        let (mut pairs, mut op_index) = (Vec::new(), Vec::new());
+        for key in keys {
+            let name = self.history.unique_name(self.number);
+            pairs.push((Bytes::copy_from_slice(key.as_bytes()), value(&name, 10)));
+            op_index.push(self.history.begin(self.number, key, Kind::Put, Some(name)));
+        }
+        let command = Command::PutMany { keyspace: KEYSPACE, pairs };
+        let Completion::WriteMany(results) = self.client.call(command, timeout_ms, None).await else {
+            unreachable!("a put of many is answered as such")
+        };
+        for (op_index, result) in op_index.into_iter().zip(results) {
+            self.history.end_write(op_index, result);
+        }
+    }
+
+    /// Reads distinct keys. Whether each was answered.
+    pub async fn get_many(&self, keys: &[String], timeout_ms: u64, level: ReadLevel) -> Vec<bool> {
+        let op_index: Vec<usize> =
+            keys.iter().map(|key| self.history.begin(self.number, key, Kind::Get, None)).collect();
+        let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
+        let command = Command::GetMany { keyspace: KEYSPACE, keys };
+        let Completion::GetMany(results) = self.client.call(command, timeout_ms, Some(level)).await else {
+            unreachable!("a get of many is answered as such")
+        };
+        op_index.into_iter().zip(results).map(|(op_index, result)| self.history.end_read(op_index, result)).collect()
+    }
+
+    /// Calls at random until `until_ns`, at this client's share of the rate; the calls run beside each other.
+    pub async fn run_workload(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
+        let host = self.client.host().clone();
+        let (exec, clients) = (host.exec().clone(), workload.clients as u64);
+        // A call asks for 1.2 operations on average: two in twenty ask for up to five keys.
+        let gap_ns = SECOND_NS * clients * 6 / (workload.ops_per_s * 5).max(1);
+        let timeouts_ms = workload.timeouts_ms[(self.number % workload.timeouts_ms.len() as u64) as usize];
+        let in_flight = Rc::new(Cell::new(0));
+        let mut due_ns = exec.now_ns() + rng.between(0, gap_ns);
+        loop {
+            exec.sleep_until(due_ns).await;
+            if exec.now_ns() >= until_ns {
+                return;
+            }
+            // Now and then several at once; then a longer pause, so that the rate stays.
+            let calls = if rng.ratio(1, 16) { rng.between(2, 8) } else { 1 };
+            due_ns += (0..calls).map(|_| rng.between(0, 2 * gap_ns)).sum::<u64>();
+            for _ in 0..calls {
+                if in_flight.get() * clients < IN_FLIGHT_MAX {
+                    in_flight.set(in_flight.get() + 1);
+                    let (caller, workload, in_flight) = (self.clone(), workload.clone(), in_flight.clone());
+                    let call_rng = rng.fork();
+                    let timeout_ms = *rng.pick(&timeouts_ms);
+                    exec.spawn(host.group(), async move {
+                        caller.random_call(&call_rng, &workload, timeout_ms).await;
+                        in_flight.set(in_flight.get() - 1);
+                    });
+                }
+            }
+        }
+    }
+
+    async fn random_call(&self, rng: &SimRng, workload: &Workload, timeout_ms: u64) {
+        let lease = if workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
+        let key = format!("k{}", workload.random_key(rng));
+        match rng.below(20) {
+            0..=7 => drop(self.put(&key, random_value_bytes(rng), timeout_ms).await),
+            8..=9 => drop(self.delete(&key, timeout_ms).await),
+            10..=15 => drop(self.get(&key, timeout_ms, lease).await),
+            16..=17 => drop(self.get(&key, timeout_ms, ReadLevel::ReadIndex).await),
+            18 => self.put_many(&workload.random_keys(rng), timeout_ms).await,
+            _ => drop(self.get_many(&workload.random_keys(rng), timeout_ms, lease).await),
+        }
+    }
+}
+
+fn random_value_bytes(rng: &SimRng) -> usize {
+    let max = *rng.pick(&[16, 16, 16, 16, 100, 100, 100, 1_000, 4_000]);
+    let max = if rng.ratio(1, 100) { 30_000 } else { max };
+    let max = if rng.ratio(1, 2_000) { 600_000 } else { max };
+    rng.between(0, max) as usize
+}

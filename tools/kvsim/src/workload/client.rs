@@ -1,0 +1,213 @@
+//! A client: the shipped session, driven over the virtual network.
+
+use crate::world::host::VirtualHost;
+use bytes::Bytes;
+use ringkv_session::{
+    Actions, Call, CallId, ClientId, Command, Completion, ConnKey, QueueDepths, ReadLevel, Session, SessionConfig,
+    SessionStats,
+};
+use ringkv_shard::host::{ConnId, Host, NetEvent};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+
+/// How long a session waits before it asks elsewhere, ms. One that moves on while a leader that was cut off may still believe
+/// in its lease sees what that leader's readers must not miss.
+const ATTEMPT_TIMEOUTS_MS: [u64; 4] = [LONG_ATTEMPT_TIMEOUT_MS, LONG_ATTEMPT_TIMEOUT_MS, 300, 150];
+/// How long one waits that gives a right but slow store the time to answer, ms.
+pub const LONG_ATTEMPT_TIMEOUT_MS: u64 = 1_000;
+
+#[derive(Default)]
+struct ConnMap {
+    by_key: BTreeMap<ConnKey, ConnId>,
+    by_conn: BTreeMap<ConnId, ConnKey>,
+}
+
+enum CallState {
+    Waiting(Option<Waker>),
+    Done(Completion),
+}
+
+struct Inner {
+    host: VirtualHost,
+    session: RefCell<Session>,
+    calls: RefCell<BTreeMap<CallId, CallState>>,
+}
+
+/// The window of one client in four, bytes: the little that it asks crowds a connection, and it makes further ones.
+const SMALL_WINDOW_BYTES: usize = 4 << 10;
+
+/// A handle to a client. Clones are cheap.
+#[derive(Clone)]
+pub struct Client(Rc<Inner>);
+
+impl Client {
+    /// A client with a fresh session, as patient as said, or by chance; runs on `host` until its group dies.
+    pub fn new(host: VirtualHost, seeds: Vec<SocketAddr>, attempt_timeout_ms: Option<u64>) -> Client {
+        let mut id = [0; 16];
+        id[..8].copy_from_slice(&host.random().to_le_bytes());
+        id[8..].copy_from_slice(&host.random().to_le_bytes());
+        let mut config = SessionConfig::new(seeds, ClientId(id));
+        let random_timeout_ms = ATTEMPT_TIMEOUTS_MS[(host.random() % ATTEMPT_TIMEOUTS_MS.len() as u64) as usize];
+        config.attempt_timeout_ms = attempt_timeout_ms.unwrap_or(random_timeout_ms);
+        if attempt_timeout_ms.is_none() && id[0].is_multiple_of(4) {
+            config.window_bytes = SMALL_WINDOW_BYTES;
+        }
+        let session = Session::new(config, host.now(), host.random());
+        let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default() };
+        let client = Client(Rc::new(inner));
+        let driver = client.clone();
+        client.0.host.spawn(async move { driver.drive().await });
+        client
+    }
+
+    /// What its session has counted.
+    pub fn stats(&self) -> SessionStats {
+        self.0.session.borrow().stats()
+    }
+
+    /// What waits in its session, and how many calls its callers wait for.
+    pub fn queue_depths(&self) -> (QueueDepths, usize) {
+        (self.0.session.borrow().queue_depths(), self.0.calls.borrow().len())
+    }
+
+    /// Its host.
+    pub fn host(&self) -> &VirtualHost {
+        &self.0.host
+    }
+
+    /// Asks, and waits for the answer.
+    pub async fn call(&self, command: Command, timeout_ms: u64, level: Option<ReadLevel>) -> Completion {
+        let inner = &self.0;
+        let call = Call { command, timeout_ms: Some(timeout_ms), level };
+        let id = inner.session.borrow_mut().submit(inner.host.now(), call);
+        inner.calls.borrow_mut().insert(id, CallState::Waiting(None));
+        inner.host.wake();
+        std::future::poll_fn(|context| {
+            let mut calls = inner.calls.borrow_mut();
+            match calls.get_mut(&id) {
+                Some(CallState::Waiting(waker)) => {
+                    *waker = Some(context.waker().clone());
+                    Poll::Pending
+                }
+                _ => match calls.remove(&id) {
+                    Some(CallState::Done(completion)) => Poll::Ready(completion),
+                    _ => Poll::Pending,
+                },
+            }
+        })
+        .await
+    }
+
+    async fn drive(&self) {
+        let (host, session) = (&self.0.host, &self.0.session);
+        let (mut conns, mut events, mut actions) = (ConnMap::default(), Vec::new(), Actions::default());
+        loop {
+            let until = session.borrow().next_deadline_ns();
+            host.wait(until).await;
+            host.take_events(&mut events);
+            let mut session = session.borrow_mut();
+            for event in events.drain(..) {
+                on_net_event(&mut session, &mut conns, host, event);
+            }
+            session.poll(host.now(), host.random(), &mut actions);
+            drop(session);
+            self.apply_actions(&mut conns, &mut actions);
+        }
+    }
+
+    fn apply_actions(&self, conns: &mut ConnMap, actions: &mut Actions) {
+        let host = &self.0.host;
+        for (key, to, hello) in actions.connect.drain(..) {
+            let conn = host.connect(to, hello);
+            conns.by_key.insert(key, conn);
+            conns.by_conn.insert(conn, key);
+        }
+        for (key, bytes) in actions.send.drain(..) {
+            if let Some(&conn) = conns.by_key.get(&key) {
+                host.send(conn, bytes);
+            }
+        }
+        for key in actions.close.drain(..) {
+            if let Some(conn) = conns.by_key.remove(&key) {
+                conns.by_conn.remove(&conn);
+                host.close(conn);
+            }
+        }
+        let mut calls = self.0.calls.borrow_mut();
+        for (id, completion) in actions.done.drain(..) {
+            if let Some(CallState::Waiting(Some(waker))) = calls.insert(id, CallState::Done(completion)) {
+                waker.wake();
+            }
+        }
+    }
+}
+
+fn on_net_event(session: &mut Session, conns: &mut ConnMap, host: &VirtualHost, event: NetEvent) {
+    let now = host.now();
+    match event {
+        NetEvent::Opened { conn, hello, .. } => {
+            if let Some(&key) = conns.by_conn.get(&conn) {
+                session.opened(now, key, &hello);
+            }
+        }
+        NetEvent::Received { conn, bytes } => {
+            if let Some(&key) = conns.by_conn.get(&conn) {
+                session.received(now, key, bytes);
+            }
+        }
+        NetEvent::Closed { conn } => {
+            if let Some(key) = conns.by_conn.remove(&conn) {
+                conns.by_key.remove(&key);
+                session.closed(now, key);
+            }
+        }
+    }
+}
+
+/// A value that tells who wrote it and proves that it is whole: `name:length:` and filling that follows from both.
+pub fn value(name: &str, bytes: usize) -> Bytes {
+    let (mut value, fill) = value_header(name, bytes);
+    value.extend_from_slice(&fill.repeat(bytes.div_ceil(fill.len()))[..bytes]);
+    Bytes::from(value)
+}
+
+fn value_header(name: &str, bytes: usize) -> (Vec<u8>, [u8; 4]) {
+    let header = format!("{name}:{bytes}:").into_bytes();
+    let fill = crc32c::crc32c(&header).to_le_bytes();
+    (header, fill)
+}
+
+/// The name in a value; `None` when it is not whole.
+pub fn verified_name(found: &[u8]) -> Option<String> {
+    let mut parts = found.splitn(3, |b| *b == b':');
+    let name = std::str::from_utf8(parts.next()?).ok()?;
+    let bytes: usize = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    let (header, fill) = value_header(name, bytes);
+    let rest = found.strip_prefix(&header[..])?;
+    // Every four bytes are those before, the first four the filling.
+    let period = fill.len().min(rest.len());
+    let intact = rest.len() == bytes && rest[..period] == fill[..period] && rest[period..] == rest[..bytes - period];
+    intact.then(|| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrupt_value_fails_verification() {
+        for bytes in [0, 1, 100] {
+            let intact = value("c1.7", bytes);
+            assert_eq!(verified_name(&intact).as_deref(), Some("c1.7"));
+            for at in 0..intact.len() {
+                let mut corrupt = intact.to_vec();
+                corrupt[at] ^= 1;
+                assert_ne!(verified_name(&corrupt).as_deref(), Some("c1.7"), "byte {at} of {bytes}");
+            }
+            assert_eq!(verified_name(&intact[..intact.len() - 1]), None);
+        }
+    }
+}

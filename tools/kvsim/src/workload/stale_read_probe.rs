@@ -1,0 +1,218 @@
+//! A client that asks whom it should not: it writes to every new leader, and then asks all others for what it wrote.
+//!
+//! Who was deposed and does not know it yet is so asked at the one moment at which a stale answer shows: right after its
+//! successor's first acknowledgement. The shipped session seldom does: it stays with whom it knows, or follows hints. No fault
+//! touches this client's machine, so it reaches leaders that nobody else reaches.
+
+mod connections;
+
+use crate::workload::client::value;
+use crate::workload::history::History;
+use crate::workload::processes::Clients;
+use crate::world::clock::MachineClock;
+use crate::world::cluster::{Cluster, KEYSPACE};
+use crate::world::host::{HostParts, VirtualHost};
+use crate::world::rng::{SimRng, Stream};
+use bytes::Bytes;
+use connections::Connections;
+use lincheck::{Kind, Outcome};
+use ringkv_session::Value;
+use ringkv_shard::host::Host;
+use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_wire::entry::{OpKind, Operation, Operations};
+use ringkv_wire::frame::{self, Message};
+use ringkv_wire::ids::{ClientId, ShardId, StoreId};
+use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
+use ringkv_wire::msg::client::{
+    ReadLevel, ReadRequest, ReadResult, RequestHeader, WriteRequest, decode_read_reply, decode_write_reply,
+};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::status::{self, Status};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// How long a store may take to answer, ms.
+const DEADLINE_MS: u32 = 2_000;
+
+/// What was asked and not yet answered, with its place in the history.
+enum PendingRequest {
+    /// A put, and whom.
+    Put(usize, StoreId, ShardId),
+    Get(usize),
+}
+
+/// The client.
+pub struct StaleReadProbe {
+    host: VirtualHost,
+    map: Arc<ClusterMap>,
+    /// What it writes in each shard.
+    keys: BTreeMap<ShardId, Bytes>,
+    history: Rc<History>,
+    number: u64,
+    id: ClientId,
+    level: ReadLevel,
+    /// Who was elected, and was not yet asked.
+    new_leaders: RefCell<Vec<(StoreId, ShardId)>>,
+    conns: RefCell<Connections>,
+    /// By number of the request, from 1.
+    pending: RefCell<Vec<Option<PendingRequest>>>,
+}
+
+impl StaleReadProbe {
+    /// Goes to work on a machine of its own.
+    pub fn start(cluster: &Cluster, clients: &Clients, history: Rc<History>) {
+        let (map, number) = (cluster.map.clone(), clients.allocate_number());
+        let id = ClientId([number as u8 + 1; 16]);
+        let host = host(cluster, number);
+        let probe = Rc::new(StaleReadProbe {
+            conns: RefCell::new(Connections::new(host.clone(), &map, id)),
+            host: host.clone(),
+            keys: key_per_shard(&map, "rover").into_iter().map(|(shard, key)| (shard, key.into())).collect(),
+            map,
+            history,
+            number,
+            id,
+            level: if cluster.plan.workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable },
+            new_leaders: RefCell::default(),
+            pending: RefCell::default(),
+        });
+        let weak = Rc::downgrade(&probe);
+        cluster.checker.set_election_callback(Rc::new(move |store, shard| {
+            if let Some(probe) = weak.upgrade() {
+                probe.new_leaders.borrow_mut().push((store, shard));
+                probe.host.wake();
+            }
+        }));
+        host.spawn(async move { probe.drive().await });
+    }
+
+    async fn drive(&self) {
+        let mut events = Vec::new();
+        loop {
+            let until_ns = self.conns.borrow_mut().connect();
+            self.host.wait(until_ns).await;
+            self.host.take_events(&mut events);
+            for event in events.drain(..) {
+                let messages = self.conns.borrow_mut().on_event(event);
+                messages.into_iter().for_each(|message| self.on_reply(message));
+            }
+            for (leader, shard) in self.new_leaders.take() {
+                self.put(leader, shard);
+            }
+        }
+    }
+
+    fn shard(&self, id: ShardId) -> &ShardInfo {
+        self.map.shards.iter().find(|shard| shard.id == id).expect("the map does not change")
+    }
+
+    fn header(&self, shard: &ShardInfo) -> RequestHeader {
+        let (generation, epoch) = (shard.generation, self.map.epoch);
+        RequestHeader { shard: shard.id, generation, epoch, deadline_ms: DEADLINE_MS, attempt: 0 }
+    }
+
+    fn put(&self, leader: StoreId, shard: ShardId) {
+        if !self.conns.borrow().is_connected(leader) {
+            return;
+        }
+        let (name, key) = (self.history.unique_name(self.number), self.keys[&shard].clone());
+        let value = value(&name, 1);
+        let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
+        let mut pending = self.pending.borrow_mut();
+        pending.push(Some(PendingRequest::Put(op_index, leader, shard)));
+        // Each is sent once, so all before it are given up.
+        let seq = pending.len() as u64;
+        let expiry_ms = self.host.now().wall_ms + EXPIRY_DEFAULT_MS;
+        let op = Operation { seq, expiry_ms, keyspace: KEYSPACE, kind: OpKind::Put, key, value };
+        let mut body = Vec::new();
+        let ops = Operations { client: self.id, first_open_seq: seq, ops: vec![op] };
+        WriteRequest::encode(&self.header(self.shard(shard)), &ops, &mut body);
+        self.conns.borrow().send(leader, frame::Kind::Write, seq, &body);
+    }
+
+    fn get(&self, store: StoreId, shard: &ShardInfo) {
+        if !self.conns.borrow().is_connected(store) {
+            return;
+        }
+        let key = self.keys[&shard.id].clone();
+        let op_index = self.history.begin(self.number, &key_string(&key), Kind::Get, None);
+        let mut pending = self.pending.borrow_mut();
+        pending.push(Some(PendingRequest::Get(op_index)));
+        let mut body = Vec::new();
+        let keys = std::iter::once((KEYSPACE, &key[..]));
+        ReadRequest::encode_from_iter(&self.header(shard), self.level, keys, &mut body);
+        self.conns.borrow().send(store, frame::Kind::Read, pending.len() as u64, &body);
+    }
+
+    fn on_reply(&self, message: Message) {
+        let pending = self.pending.borrow_mut().get_mut((message.id as usize).wrapping_sub(1)).and_then(Option::take);
+        match pending {
+            Some(PendingRequest::Put(op_index, leader, shard)) => {
+                self.on_write_reply(op_index, leader, shard, message.body)
+            }
+            Some(PendingRequest::Get(op_index)) => self.on_read_reply(op_index, message.body),
+            None => {}
+        }
+    }
+
+    fn on_write_reply(&self, op_index: usize, leader: StoreId, shard: ShardId, reply: Bytes) {
+        let (header, results) = decode_write_reply(reply).expect("a put is answered as a put");
+        let status = results.first().map_or(header.status, |result| result.status);
+        let version = results.first().map(|result| result.version);
+        match status.outcome() {
+            status::Outcome::Applied => self.history.end(op_index, Outcome::Ok, version),
+            status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
+            status::Outcome::Unknown => {}
+        }
+        let shard = self.shard(shard);
+        for &store in shard.replicas.iter().filter(|&&store| store != leader && status == Status::Ok) {
+            self.get(store, shard);
+        }
+    }
+
+    fn on_read_reply(&self, op_index: usize, reply: Bytes) {
+        let (_, results) = decode_read_reply(reply).expect("a get is answered as a get").swap_remove(0);
+        match results.iter().next() {
+            Some(ReadResult::Found { value, version }) => {
+                self.history.end_read(op_index, Ok(Some(Value { value, version })));
+            }
+            Some(ReadResult::Absent) => drop(self.history.end_read(op_index, Ok(None))),
+            Some(ReadResult::Retry | ReadResult::Unreadable) | None => {
+                self.history.end(op_index, Outcome::Failed, None)
+            }
+        }
+    }
+}
+
+fn key_string(key: &Bytes) -> String {
+    String::from_utf8_lossy(key).into_owned()
+}
+
+/// Its clocks are right, so that what it writes is not refused for its time.
+fn host(cluster: &Cluster, number: u64) -> VirtualHost {
+    VirtualHost::new(HostParts {
+        exec: cluster.exec.clone(),
+        net: cluster.net.clone(),
+        machine: cluster.net.add_machine(),
+        group: cluster.exec.new_group(),
+        clock: Rc::new(MachineClock::new(0, 0, 0)),
+        disk: FaultDisk::new(0),
+        rng: SimRng::new(cluster.plan.seed, Stream::Client, number << 8),
+    })
+}
+
+/// A key for each shard.
+pub fn key_per_shard(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
+    let mut keys = BTreeMap::new();
+    for key in (0..).map(|n| format!("{name}{n}")) {
+        if let Some(shard) = map.shard_of(KEYSPACE, key.as_bytes()) {
+            keys.entry(shard.id).or_insert(key);
+        }
+        if keys.len() == map.shards.len() {
+            break;
+        }
+    }
+    keys
+}

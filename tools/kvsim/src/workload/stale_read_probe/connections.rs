@@ -1,0 +1,95 @@
+//! A connection to each store, opened again when it has ended.
+
+use crate::world::host::VirtualHost;
+use bytes::Bytes;
+use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_wire::frame::{self, Decoder, Message};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// How long after a connection has ended it is opened again, ns.
+const RECONNECT_DELAY_NS: u64 = 100_000_000;
+
+struct Connection {
+    address: SocketAddr,
+    conn: Option<ConnId>,
+    open: bool,
+    /// When to connect, boot time, ns.
+    reconnect_at_ns: u64,
+    decoder: Decoder,
+}
+
+/// All connections of a client.
+pub struct Connections {
+    host: VirtualHost,
+    client_id: ClientId,
+    conns: BTreeMap<StoreId, Connection>,
+}
+
+impl Connections {
+    /// None is open yet.
+    pub fn new(host: VirtualHost, map: &ClusterMap, client_id: ClientId) -> Connections {
+        let mut conns = BTreeMap::new();
+        for node in &map.nodes {
+            for (store, &address) in (0..).zip(&node.stores) {
+                let decoder = Decoder::new(MESSAGE_BYTES_MAX);
+                let link = Connection { address, conn: None, open: false, reconnect_at_ns: 0, decoder };
+                conns.insert(StoreId { node: node.id, store }, link);
+            }
+        }
+        Connections { host, client_id, conns }
+    }
+
+    /// Connects to those to whom it is time to connect. When it is time for others, boot time, ns.
+    pub fn connect(&mut self) -> u64 {
+        let (now_ns, mut next_ns) = (self.host.now().boot_ns, u64::MAX);
+        for (&store, link) in self.conns.iter_mut().filter(|(_, link)| link.conn.is_none()) {
+            if link.reconnect_at_ns <= now_ns {
+                link.conn = Some(self.host.connect(link.address, Hello::client(self.client_id, store)));
+            } else {
+                next_ns = next_ns.min(link.reconnect_at_ns);
+            }
+        }
+        next_ns
+    }
+
+    /// Takes an event; gives the messages that it completes.
+    pub fn on_event(&mut self, event: NetEvent) -> Vec<Message> {
+        let (NetEvent::Opened { conn, .. } | NetEvent::Received { conn, .. } | NetEvent::Closed { conn }) = event;
+        let mut messages = Vec::new();
+        let Some(link) = self.conns.values_mut().find(|link| link.conn == Some(conn)) else { return messages };
+        match event {
+            NetEvent::Opened { hello, .. } => link.open = hello.status == HandshakeStatus::Accepted,
+            NetEvent::Received { bytes, .. } => {
+                link.decoder.feed(&bytes);
+                while let Some(message) = link.decoder.next().expect("nothing on these links is altered") {
+                    messages.push(message);
+                }
+            }
+            NetEvent::Closed { .. } => {
+                (link.conn, link.open) = (None, false);
+                link.reconnect_at_ns = self.host.now().boot_ns + RECONNECT_DELAY_NS;
+                link.decoder = Decoder::new(MESSAGE_BYTES_MAX);
+            }
+        }
+        messages
+    }
+
+    /// Whether there is a connection to this store.
+    pub fn is_connected(&self, store: StoreId) -> bool {
+        self.conns.get(&store).is_some_and(|link| link.open)
+    }
+
+    /// Sends a message to a store that is reached.
+    pub fn send(&self, store: StoreId, kind: frame::Kind, id: u64, body: &[u8]) {
+        let mut out = Vec::new();
+        frame::encode(kind, id, body, &mut out);
+        if let Some(conn) = self.conns.get(&store).and_then(|link| link.conn) {
+            self.host.send(conn, Bytes::from(out));
+        }
+    }
+}

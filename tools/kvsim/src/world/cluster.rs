@@ -1,0 +1,463 @@
+//! Nodes on the virtual network: started, watched, killed, started again from the same disks.
+
+mod disks;
+
+use crate::checker::{Checker, StoreRun};
+use crate::plan::Plan;
+use crate::report::events::{Event, Events};
+use crate::world::clock::MachineClock;
+use crate::world::executor::{Executor, TaskGroup};
+use crate::world::host::{HostParts, VirtualHost};
+use crate::world::net::{Machine, Net};
+use crate::world::rng::{SimRng, Stream};
+pub use disks::DiskLatency;
+use ringkv_shard::config::{StoreConfig, StoreError, StoreHandle, StoreView};
+use ringkv_shard::digest::DigestFuture;
+use ringkv_shard::host::Host;
+use ringkv_storage::disk::fault::{Fault, FaultDisk};
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::{ClusterId, Incarnation, KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// The keyspace that clients use.
+pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// How long a node may take to end when it is asked to, ns.
+const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
+
+/// What runs a store: [`ringkv_shard::store::run`], or a wrong one that the checks must catch.
+pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> Pin<Box<dyn Future<Output = StoreResult>>>>;
+type StoreResult = Result<(), StoreError>;
+
+/// The shipped store.
+pub fn production_runner() -> StoreRunner {
+    Rc::new(|host, config, handle| Box::pin(ringkv_shard::store::run(host, config, handle)))
+}
+
+/// One store of a node, over all its lives.
+struct Store {
+    id: StoreId,
+    incarnation: Incarnation,
+    /// It has opened once: a log must be found from then on.
+    initialized: Rc<Cell<bool>>,
+    run_count: Cell<u32>,
+    /// Its present life.
+    running: RefCell<Option<RunningStore>>,
+}
+
+#[derive(Clone)]
+struct RunningStore {
+    run: StoreRun,
+    handle: StoreHandle,
+    result: Rc<RefCell<Option<StoreResult>>>,
+}
+
+/// One node: a machine, its disk, and a process that may or may not run.
+pub struct Node {
+    /// Its machine.
+    pub machine: Machine,
+    /// Its machine's clocks.
+    pub clock: Rc<MachineClock>,
+    /// How fast its disk is.
+    pub latency: Rc<DiskLatency>,
+    disk: RefCell<FaultDisk>,
+    stores: Vec<Store>,
+    process: Cell<Option<TaskGroup>>,
+    corruption: Rc<Cell<Corruption>>,
+}
+
+/// What silent faults did to a node's disk, for good as far as the simulator knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Corruption {
+    /// A store may stop with what it found, and stay down.
+    pub any: bool,
+    /// Reads may fail.
+    pub tables: bool,
+}
+
+impl Node {
+    /// Its disk, as it is now.
+    pub fn disk(&self) -> FaultDisk {
+        self.disk.borrow().clone()
+    }
+
+    /// What silent faults did to its disk.
+    pub fn corruption(&self) -> Corruption {
+        self.corruption.get()
+    }
+
+    /// Whether its process runs.
+    pub fn is_up(&self) -> bool {
+        self.process.get().is_some()
+    }
+}
+
+/// A cluster.
+pub struct Cluster {
+    /// Runs it.
+    pub exec: Executor,
+    /// Carries its bytes.
+    pub net: Net,
+    /// What is being run.
+    pub plan: Plan,
+    /// Its map.
+    pub map: Arc<ClusterMap>,
+    /// Its nodes, by number - 1.
+    pub nodes: Vec<Node>,
+    /// Checks every step.
+    pub checker: Rc<Checker>,
+    /// The last that happened to each node.
+    pub events: Rc<Events>,
+    /// What the stores of past lives have counted.
+    counters: RefCell<BTreeMap<&'static str, u64>>,
+    /// Disks were made to fail: a store that stops because of its disk is no surprise.
+    pub disk_errors_expected: Rc<Cell<bool>>,
+    runner: StoreRunner,
+}
+
+fn address(node: usize, port: u16) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, node as u8 + 1], port))
+}
+
+fn cluster_map(plan: &Plan) -> ClusterMap {
+    let member = |node: usize| NodeInfo {
+        id: NodeId(node as u32 + 1),
+        address: address(node, 7000),
+        weight: 100,
+        rack: String::new(),
+        stores: (0..plan.stores).map(|store| address(node, 7001 + store as u16)).collect(),
+    };
+    let members: Vec<NodeInfo> = (0..plan.nodes).map(member).collect();
+    let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
+    let pool = PoolInfo { id: 1, replicas: plan.replicas, shard_bits: plan.shard_bits };
+    ClusterMap::from_members(ClusterId([7; 16]), &members, &[keyspace], &[pool])
+}
+
+impl Cluster {
+    /// Machines and empty disks; nothing runs yet.
+    pub fn new(exec: Executor, plan: Plan, runner: StoreRunner) -> Cluster {
+        let net = Net::new(exec.clone(), plan.seed, plan.lan);
+        let rng = SimRng::new(plan.seed, Stream::Plan, 1);
+        let nodes: Vec<Node> = (0..plan.nodes).map(|n| new_node(&exec, &net, &plan, &rng, n)).collect();
+        let (map, events) = (Arc::new(cluster_map(&plan)), Rc::new(Events::new(exec.clone())));
+        let checker = Rc::new(Checker::new(exec.clone(), events.clone()));
+        nodes.iter().for_each(|node| observe_syncs(node, &checker));
+        let counters = RefCell::default();
+        Cluster { exec, net, map, plan, nodes, checker, events, counters, disk_errors_expected: Rc::default(), runner }
+    }
+
+    /// Addresses that clients are given.
+    pub fn seeds(&self) -> Vec<SocketAddr> {
+        self.map.nodes.iter().map(|node| node.address).collect()
+    }
+
+    /// Starts a node's process, and its machine when that is down.
+    pub fn start(&self, n: usize) {
+        let node = &self.nodes[n];
+        if node.is_up() {
+            return;
+        }
+        self.exec.add_to_trace(0x5741_0000 + n as u64);
+        self.events.record(Some(n), Event::Started);
+        self.net.set_up(node.machine, true);
+        let group = self.exec.new_group();
+        node.process.set(Some(group));
+        let mut ports = Vec::new();
+        for store in &node.stores {
+            let run_number = store.run_count.get();
+            store.run_count.set(run_number + 1);
+            let number = u64::from(store.id.node.0) << 8 | u64::from(store.id.store);
+            let host = VirtualHost::new(HostParts {
+                exec: self.exec.clone(),
+                net: self.net.clone(),
+                machine: node.machine,
+                group,
+                clock: node.clock.clone(),
+                disk: node.disk(),
+                rng: SimRng::new(self.plan.seed, Stream::Store, number << 20 | u64::from(run_number)),
+            });
+            ports.push((store.id.store, host.port()));
+            let running = self.run_store(host, store, (store.id, run_number));
+            *store.running.borrow_mut() = Some(running);
+        }
+        for (number, port) in &ports {
+            self.net.listen(address(n, 7001 + number), group, [(*number, port.clone())]);
+        }
+        self.net.listen(address(n, 7000), group, ports);
+    }
+
+    fn run_store(&self, host: VirtualHost, store: &Store, store_run: StoreRun) -> RunningStore {
+        let config = StoreConfig {
+            id: store.id,
+            incarnation: store.incarnation,
+            map: self.map.clone(),
+            dir: store_dir(store.id),
+            initialized: store.initialized.get(),
+            limits: self.plan.limits,
+        };
+        let handle = StoreHandle::new();
+        handle.set_observer(self.checker.on_store_start(store_run, &config));
+        let initialized = store.initialized.clone();
+        let events = self.events.clone();
+        handle.on_open(move || {
+            initialized.set(true);
+            events.store_opened(store_run.0);
+        });
+        let checker = self.checker.clone();
+        host.set_send_hook(Rc::new(move |to, bytes| checker.on_send(store_run.0, to, bytes)));
+        let running = RunningStore { run: store_run, handle: handle.clone(), result: Rc::default() };
+        let ended = running.result.clone();
+        let future = (self.runner)(host.clone(), config, handle);
+        let corruption = self.nodes[store_run.0.node.0 as usize - 1].corruption.clone();
+        let (checker, disk_errors_expected, events) =
+            (self.checker.clone(), self.disk_errors_expected.clone(), self.events.clone());
+        host.spawn(async move {
+            let result = future.await;
+            events.store_exited(store_run.0, result.is_ok());
+            if let Err(error) = &result {
+                check_exit_error(error, disk_errors_expected.get(), corruption.get(), &checker);
+            }
+            *ended.borrow_mut() = Some(result);
+        });
+        running
+    }
+
+    /// Looks at all stores that are open.
+    pub fn check_stores(&self) {
+        for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
+            let running = store.running.borrow();
+            let Some(running) = running.as_ref() else { continue };
+            if let Some(view) = running.handle.observe() {
+                if view.failed && !self.disk_errors_expected.get() && !self.corruption_of(store.id).any {
+                    self.checker.report_violation(format!("{} failed though its disk did not", view.id));
+                }
+                self.checker.check_store(running.run, &view, &self.plan.limits);
+                self.events.check_failed(&view);
+            }
+        }
+    }
+
+    /// A log that, at rest, takes more of its disk than it may.
+    pub fn oversized_wal(&self) -> Option<String> {
+        // One that awaits tables keeps what they will lack.
+        let up = self.nodes.iter().filter(|node| node.is_up() && !node.corruption.get().any);
+        let mut stores = up.flat_map(|node| node.stores.iter().map(move |store| (node, store.id)));
+        stores.find_map(|(node, store)| {
+            let bytes = node.disk().used_by_prefix(&format!("{}/log/", store_dir(store)));
+            self.checker.check_idle_wal(store, bytes, &self.plan.limits)
+        })
+    }
+
+    /// Whether silent damage may be done to node `n`: in a run they stay fewer than a majority of a shard's replicas.
+    pub fn may_corrupt(&self, n: usize) -> bool {
+        let max = (usize::from(self.plan.replicas) - 1) / 2;
+        let corrupt = self.nodes.iter().filter(|node| node.corruption.get().any).count();
+        self.nodes[n].corruption.get().any || corrupt < max
+    }
+
+    /// Silent damage is done to node `n`: to its tables, or to what its stores know of themselves besides.
+    pub fn mark_corrupt(&self, n: usize, tables: bool, wal: bool) {
+        let tables = tables || self.nodes[n].corruption.get().tables;
+        self.nodes[n].corruption.set(Corruption { any: true, tables });
+        self.nodes[n].stores.iter().filter(|_| wal).for_each(|store| self.checker.mark_wal_corrupt(store.id));
+    }
+
+    /// What was silently done to the disk under a store.
+    pub fn corruption_of(&self, store: StoreId) -> Corruption {
+        self.nodes[store.node.0 as usize - 1].corruption.get()
+    }
+
+    /// A node's disk is replaced by an empty one; its process must not run.
+    pub fn wipe(&self, n: usize) {
+        let node = &self.nodes[n];
+        assert!(!node.is_up());
+        let disk = FaultDisk::new(n as u64);
+        disk.set_latency_model(node.latency.latency_model());
+        *node.disk.borrow_mut() = disk;
+        observe_syncs(node, &self.checker);
+        self.mark_corrupt(n, true, true);
+    }
+
+    /// Begins a digest of every replica that is whole.
+    pub fn digests(&self) -> Vec<(StoreId, ShardId, DigestFuture)> {
+        let mut all = Vec::new();
+        for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
+            let running = store.running.borrow();
+            let Some(running) = running.as_ref() else { continue };
+            let shards = self.map.shards.iter().map(|shard| shard.id);
+            all.extend(shards.filter_map(|shard| Some((store.id, shard, running.handle.digest(shard)?))));
+        }
+        all
+    }
+
+    /// Begins a digest of one replica; `None`: its store is down, or the replica is not whole.
+    pub fn digest(&self, store: StoreId, shard: ShardId) -> Option<DigestFuture> {
+        let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
+        let running = stores.filter(|s| s.id == store).find_map(|s| s.running.borrow().clone());
+        running?.handle.digest(shard)
+    }
+
+    /// Views of all stores that are open.
+    pub fn views(&self) -> Vec<StoreView> {
+        let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
+        stores
+            .filter_map(|store| store.running.borrow().as_ref().and_then(|running| running.handle.observe()))
+            .collect()
+    }
+
+    /// Kill -9 of a node's process; `power`: its machine goes dark.
+    pub fn kill(&self, n: usize, power_loss: bool) {
+        let node = &self.nodes[n];
+        let Some(group) = node.process.take() else { return };
+        self.exec.add_to_trace(0xdead_0000 + n as u64);
+        self.events.record(Some(n), Event::Killed(power_loss));
+        self.exec.kill(group);
+        self.net.process_died(group, power_loss);
+        for store in &node.stores {
+            if let Some(running) = store.running.borrow_mut().take() {
+                self.collect_counters(&running);
+                running.handle.detach();
+            }
+        }
+        let disk = node.disk();
+        let disk = if power_loss { disk.crash_power() } else { disk.crash_process() };
+        *node.disk.borrow_mut() = disk;
+        node.latency.clear_trigger();
+        node.latency.hang_until(0);
+        if power_loss {
+            self.net.set_up(node.machine, false);
+            node.clock.reboot(self.exec.now_ns());
+        }
+    }
+
+    /// Asks a node to end, and kills it when it does not.
+    pub async fn shutdown(&self, n: usize) {
+        let node = &self.nodes[n];
+        let Some(group) = node.process.get() else { return };
+        let running: Vec<RunningStore> =
+            node.stores.iter().filter_map(|store| store.running.borrow().clone()).collect();
+        running.iter().for_each(|running| running.handle.shutdown());
+        let deadline_ns = self.exec.now_ns() + SHUTDOWN_TIMEOUT_NS;
+        let ended = |r: &RunningStore| r.result.borrow().is_some();
+        while self.exec.now_ns() < deadline_ns && !running.iter().all(ended) && node.process.get() == Some(group) {
+            self.exec.sleep(10_000_000).await;
+        }
+        if node.process.get() == Some(group) {
+            self.kill(n, false);
+        }
+    }
+
+    /// Stops a node's process, or lets it go on.
+    pub fn pause(&self, n: usize, paused: bool) {
+        if let Some(group) = self.nodes[n].process.get() {
+            self.exec.pause(group, paused);
+            self.events.record(Some(n), Event::Paused(paused));
+        }
+    }
+
+    /// Adds up what a store has counted in the life that ends.
+    fn collect_counters(&self, running: &RunningStore) {
+        let refused = matches!(
+            &*running.result.borrow(),
+            Some(Err(StoreError::Storage { source: StorageError::Corruption { .. }, .. }))
+        );
+        let mut counts = self.counters.borrow_mut();
+        *counts.entry("damage_refused").or_default() += u64::from(refused);
+        for (name, n) in running.handle.counters() {
+            *counts.entry(name).or_default() += n;
+        }
+    }
+
+    /// What all stores have counted in all their lives that are over, and all disks.
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        let mut all = self.counters.borrow().clone();
+        for (fault, n) in self.nodes.iter().flat_map(|node| node.disk().fault_counts()) {
+            if fault == Fault::FailedSync {
+                *all.entry("disk_failed_sync").or_default() += n;
+            }
+        }
+        all
+    }
+
+    /// Whether a store of this node has ended, is about to, or has a poisoned log.
+    pub fn needs_restart(&self, n: usize) -> bool {
+        self.nodes[n].stores.iter().any(|store| {
+            let running = store.running.borrow();
+            running.as_ref().is_some_and(|running| {
+                running.result.borrow().is_some()
+                    || running.handle.is_stopping()
+                    || running.handle.observe().is_some_and(|view| view.failed)
+            })
+        })
+    }
+
+    /// Ends everything: breaks the circles of handles.
+    pub fn clear(&self) {
+        self.events.set_tracing(false);
+        (0..self.nodes.len()).for_each(|n| self.kill(n, false));
+        self.exec.clear();
+        self.net.clear();
+    }
+}
+
+/// A store has ended by itself: a disk that fails is a reason, and so is damage that it finds where something was damaged.
+fn check_exit_error(error: &StoreError, disk_errors_expected: bool, corruption: Corruption, checker: &Checker) {
+    let expected = match error {
+        StoreError::Storage { source: StorageError::Disk(_) | StorageError::Poisoned { .. }, .. } => {
+            disk_errors_expected
+        }
+        StoreError::Storage { .. } => false,
+        StoreError::Config { .. } => return checker.report_violation(format!("a store stopped: {error}")),
+    };
+    if !expected && !corruption.any {
+        checker.report_violation(format!("a store stopped: {error}"));
+    }
+}
+
+/// Tells the checks of what a node's disk makes durable in its stores' logs.
+fn observe_syncs(node: &Node, checker: &Rc<Checker>) {
+    let wal_dirs: Vec<(String, StoreId)> =
+        node.stores.iter().map(|store| (format!("{}/log/", store_dir(store.id)), store.id)).collect();
+    let checker = checker.clone();
+    node.disk().set_sync_observer(Rc::new(move |path, offset, bytes| {
+        let file = wal_dirs.iter().find_map(|(dir, store)| Some((*store, path.strip_prefix(dir.as_str())?)));
+        if let Some((store, file)) = file {
+            checker.on_wal_synced(store, file, offset, bytes);
+        }
+    }));
+}
+
+/// A store's folder on its node's disk.
+fn store_dir(store: StoreId) -> String {
+    format!("store-{:04}", store.store)
+}
+
+fn new_node(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
+    let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
+    let clock = MachineClock::new(rng.between(0, 1 << 50), drift, rng.between(0, 400) as i64 - 200);
+    let latency = Rc::new(DiskLatency::new(exec.clone(), SimRng::new(plan.seed, Stream::Disk, 2 * n as u64)));
+    let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
+    disk.set_latency_model(latency.latency_model());
+    let store = |store: usize| Store {
+        id: StoreId::new(n as u32 + 1, store as u16),
+        incarnation: Incarnation(rng.next_u64() | 1),
+        initialized: Rc::default(),
+        run_count: Cell::new(0),
+        running: RefCell::new(None),
+    };
+    Node {
+        machine: net.add_machine(),
+        clock: Rc::new(clock),
+        latency,
+        disk: RefCell::new(disk),
+        stores: (0..plan.stores).map(store).collect(),
+        process: Cell::new(None),
+        corruption: Rc::default(),
+    }
+}

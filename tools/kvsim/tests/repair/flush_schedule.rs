@@ -1,0 +1,22 @@
+//! A whole store flushes as its rota says.
+
+use crate::harness::{Harness, KEYS};
+use ringkv_shard::config::StoreLimits;
+
+#[test]
+fn flushes_are_staggered_before_the_wal_fills() {
+    const TREES: usize = 8;
+    // Each takes two pages: these fill 8 MiB.
+    const PUTS: u64 = 1024;
+    let limits = StoreLimits { segment_bytes: 2 << 20, wal_retention_bytes: 8 << 20, ..StoreLimits::default() };
+    let harness = Harness::with_limits((1, 1, TREES), limits);
+    let mut flushed_at = Vec::new();
+    for put in 0..PUTS {
+        assert!(harness.put(&format!("k{}", put % KEYS), 6000));
+        harness.run_until(10, || false);
+        flushed_at.resize(harness.tables(0).len(), put);
+    }
+    assert!((TREES..TREES + 3).contains(&flushed_at.len()), "{flushed_at:?}");
+    assert!(flushed_at[0] > PUTS * 2 / 5, "none of a young log: {flushed_at:?}");
+    assert!(flushed_at.windows(2).all(|two| two[1] - two[0] > PUTS / 32), "{flushed_at:?}");
+}
