@@ -232,13 +232,13 @@ impl WalStats {
     /// Those that only grow, each with its name.
     pub fn named(&self) -> [(&'static str, u64); 7] {
         [
-            ("log_batches", self.batches),
-            ("log_syncs", self.syncs),
-            ("segments_made", self.created),
+            ("wal_batches", self.batches),
+            ("wal_syncs", self.syncs),
+            ("segments_created", self.created),
             ("segments_recycled", self.recycled),
             ("segments_removed", self.removed),
-            ("entries_carried", self.rewritten),
-            ("log_poisoned", u64::from(self.poisoned)),
+            ("entries_rewritten", self.rewritten),
+            ("wal_poisoned", u64::from(self.poisoned)),
         ]
     }
 }

@@ -57,10 +57,10 @@ impl SessionStats {
             ("client_redirects", redirects),
             ("client_retries", retries),
             ("client_lost", lost),
-            ("client_late_answers", late_replies),
+            ("client_late_replies", late_replies),
             ("client_unknown", unknown),
             ("client_map_refetches", map_refetches),
-            ("client_further_connects", extra_connects),
+            ("client_extra_connects", extra_connects),
         ]
     }
 }

@@ -78,7 +78,7 @@ mod tests {
         write_and_flush(&cold, 1);
         assert_eq!((uncached_keys(&read), uncached_keys(&cold)), (0, 2_000));
         write_and_flush(&read, 2);
-        block_on(read.compact_fully()).expect("merges");
+        block_on(read.compact_fully()).expect("compactions");
         assert!(engine.stats().compactions > 0);
         assert_eq!(uncached_keys(&read), 0);
     }

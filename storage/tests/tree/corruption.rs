@@ -170,7 +170,7 @@ fn compaction_with_corrupt_output_changes_nothing() {
     for cache_bytes in [0, 64 << 10] {
         let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
         let compacted = intact.fork(9);
-        block_on(compacted.tree.compact_fully()).expect("merges");
+        block_on(compacted.tree.compact_fully()).expect("compactions");
         let output = table_files(&compacted.disk).into_iter().next().expect("a table");
         assert!(!table_files(&intact.disk).contains(&output));
         // Footer, properties, index, filter.

@@ -37,7 +37,7 @@ fn system_keyspace_gets_its_own_table_so_compactions_stay_small() {
     let sealed: Vec<_> = sealed.iter().filter(|t| t.level == 0 && t.bounds.smallest().0 == SYSTEM_KEYSPACE).collect();
     assert_eq!(sealed.iter().map(|table| table.bounds.largest().0).collect::<Vec<_>>(), [SYSTEM_KEYSPACE]);
     while replica.tree.needs_compaction() {
-        block_on(replica.tree.compact()).expect("merges");
+        block_on(replica.tree.compact()).expect("compactions");
     }
     let after = tree_record(&replica.disk).tables;
     let untouched = before.iter().filter(|table| after.iter().any(|now| now.file == table.file)).count();

@@ -63,7 +63,7 @@ fn v1_store_is_readable_and_upgraded_by_compaction() {
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(1)));
     replica.write(1, b"new", Some(b"value"));
     replica.flush().expect("flushes");
-    block_on(replica.tree.compact_fully()).expect("merges");
+    block_on(replica.tree.compact_fully()).expect("compactions");
     replica.check();
     let version = |path: &str| replica.disk.peek(path).map(|bytes| bytes[bytes.len() - 124]);
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(2)));

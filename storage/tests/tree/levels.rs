@@ -32,7 +32,7 @@ pub fn base() -> Replica {
             replica.write(1, &key(n), Some(&vec![n; bytes]));
         }
         replica.flush().expect("flushes");
-        block_on(replica.tree.compact_fully()).expect("merges");
+        block_on(replica.tree.compact_fully()).expect("compactions");
     }
     replica
 }
@@ -45,7 +45,7 @@ fn sequentially_written_keys_are_compressed_too() {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
     replica.flush().expect("flushes");
-    block_on(replica.tree.compact_fully()).expect("merges");
+    block_on(replica.tree.compact_fully()).expect("compactions");
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =
         table_files(&replica.disk).iter().filter_map(|path| replica.disk.peek(path)).map(|file| file.len()).sum();

@@ -53,7 +53,7 @@ async fn write_and_reopen<D: Disk>(disk: D) {
         tree.put(500 * boot, KeyspaceId(2), b"big", Bytes::copy_from_slice(&big));
         tree.flush(flush_point(500 * boot), vec![]).await.expect("flushes");
         if boot == 2 {
-            tree.compact_fully().await.expect("merges");
+            tree.compact_fully().await.expect("compactions");
         }
         assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
         let (mut iter, mut keys) = (tree.iter(), 0);

@@ -86,7 +86,7 @@ fn unopenable_table_blocks_only_keys_without_a_newer_version() {
     // It goes on: flushes and merges of what is newer, and nothing is forgotten.
     write_round(&mut other, 5);
     other.flush().expect("flushes");
-    block_on(other.tree.compact_fully()).expect("merges");
+    block_on(other.tree.compact_fully()).expect("compactions");
     assert_eq!((other.tree.table_count(), table_files(&other.disk).len()), (3, 3), "the two newer ones are one");
     other.reopen(other.disk.crash_power()).expect("the engine opens");
     assert_eq!(other.tree.corruption().map(|e| e.to_string()), corruption.map(|e| e.to_string()));

@@ -76,7 +76,7 @@ impl StoreStatus {
         let numbers = self.numeric_section("engine");
         let ratio = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
         let number = |name: &str| numbers.get(name).copied().unwrap_or_default();
-        let written = number("flushed_bytes") + number("merged_bytes");
+        let written = number("flushed_bytes") + number("compacted_bytes");
         let mut all: BTreeMap<String, String> = numbers.iter().map(|(name, n)| (name.clone(), n.to_string())).collect();
         let derived = [
             ("read amplification (sorted runs)", number("runs_max").to_string(), true),
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn store_status_json_is_parsed_and_rendered() {
         let text = r#"{"store":"n1/0","node":1,"admitted":true,"failed":null,"connections":2,"counters":{"writes":7},
-            "memory_budget_bytes":1000,"engine":{"flushed_bytes":100,"merged_bytes":150,"table_bytes":180,"last_level_bytes":100},
+            "memory_budget_bytes":1000,"engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
             "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,"floor":0},
                       {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,"floor":0,
                        "damage":"a block"}]}"#;

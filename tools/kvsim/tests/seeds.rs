@@ -66,7 +66,7 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
         run(400, &Options { seconds: Some(60), tiny_limits: true, ops_per_s: Some(250), ..Options::default() });
     assert_eq!(outcome.violations, Vec::<String>::new());
     let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
-    assert!(counter("flushes") > 2000 && counter("merges") > 500, "{:?}", outcome.counters);
+    assert!(counter("flushes") > 2000 && counter("compactions") > 500, "{:?}", outcome.counters);
 }
 
 /// Nobody restarts a node whose disk was full, and no store may fail of it.

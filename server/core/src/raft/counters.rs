@@ -40,12 +40,12 @@ impl RaftCounters {
         [
             ("elections_won", elections_won),
             ("elections_timed_out", elections_timed_out),
-            ("pre_votes_refused", pre_votes_rejected),
-            ("transfers_taken", leader_transfers_received),
-            ("tails_truncated", log_conflicts_truncated),
+            ("pre_votes_rejected", pre_votes_rejected),
+            ("leader_transfers_received", leader_transfers_received),
+            ("log_conflicts_truncated", log_conflicts_truncated),
             ("quorums_lost", quorums_lost),
             ("reads_by_lease", reads_by_lease),
-            ("reads_by_round", reads_by_read_index),
+            ("reads_by_read_index", reads_by_read_index),
             ("leases_expired", leases_expired),
         ]
     }

@@ -34,7 +34,7 @@ fn store(compression: Compression) -> Replica {
             replica.write(1, &key(n), Some(&value(n, round)));
         }
         replica.flush().expect("flushes");
-        block_on(replica.tree.compact_fully()).expect("merges");
+        block_on(replica.tree.compact_fully()).expect("compactions");
     }
     for round in 2..5u8 {
         for n in 0..3 {
@@ -42,7 +42,7 @@ fn store(compression: Compression) -> Replica {
         }
         replica.flush().expect("flushes");
         while round < 4 && replica.tree.needs_compaction() {
-            block_on(replica.tree.compact()).expect("merges");
+            block_on(replica.tree.compact()).expect("compactions");
         }
     }
     let used_levels: BTreeSet<u8> = levels::levels(&replica.disk).into_values().collect();

@@ -77,7 +77,7 @@ fn assert_recovers(replica: &mut Replica, disk: FaultDisk) {
     replica.write(1, &key(64), Some(b"after the crash"));
     replica.flush().expect("flushes");
     while replica.tree.needs_compaction() {
-        compact(replica).expect("merges");
+        compact(replica).expect("compactions");
     }
     replica.reopen(replica.disk.crash_power()).expect("recovers");
     replica.check();

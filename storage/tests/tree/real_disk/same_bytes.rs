@@ -51,12 +51,12 @@ async fn write_history<D: Disk>(disk: &D) {
                     .await
                     .expect("flushes");
                 while tree.needs_compaction() {
-                    tree.compact().await.expect("merges");
+                    tree.compact().await.expect("compactions");
                 }
             }
         }
         if boot == 1 {
-            engine.tree(ShardId(0)).compact_fully().await.expect("merges");
+            engine.tree(ShardId(0)).compact_fully().await.expect("compactions");
         }
     }
 }

@@ -16,39 +16,39 @@ const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 const PROBES: [(&str, &[&str]); 35] = [
     ("election won", &["elections_won"]),
     ("candidacy timed out (split vote)", &["elections_timed_out"]),
-    ("pre-vote refused", &["pre_votes_refused"]),
-    ("leadership transferred", &["transfers_taken"]),
+    ("pre-vote refused", &["pre_votes_rejected"]),
+    ("leadership transferred", &["leader_transfers_received"]),
     ("leader stepped down without a quorum", &["quorums_lost"]),
-    ("conflicting tail truncated", &["tails_truncated"]),
+    ("conflicting tail truncated", &["log_conflicts_truncated"]),
     ("lease expired with a read waiting", &["leases_expired"]),
     ("read by lease", &["reads_by_lease"]),
-    ("read by a round (read-index)", &["reads_by_round"]),
+    ("read by a round (read-index)", &["reads_by_read_index"]),
     ("redirect (not the leader)", &["redirects"]),
     ("redirect followed by a client", &["client_redirects"]),
-    ("retry answered from the session table", &["repeats"]),
+    ("retry answered from the session table", &["duplicates"]),
     ("expired operation refused", &["expired"]),
     ("unknown outcome told to a caller", &["client_unknown"]),
     ("map asked for again", &["client_map_refetches"]),
-    ("further connection to a store", &["client_further_connects"]),
+    ("further connection to a store", &["client_extra_connects"]),
     ("overload refused", &["busy"]),
-    ("clients waited for the next turn", &["put_off"]),
+    ("clients waited for the next turn", &["ingress_deferred"]),
     ("store admitted at its first boot", &["admitted"]),
-    ("redo at boot", &["redone"]),
-    ("torn tail cut", &["tails_cut"]),
-    ("damaged store refused to open", &["damage_refused"]),
-    ("rot found in a table", &["rot_found"]),
-    ("rot repaired", &["rot_repaired"]),
-    ("log poisoned", &["log_poisoned"]),
+    ("redo at boot", &["entries_replayed"]),
+    ("torn tail cut", &["wal_tails_truncated"]),
+    ("damaged store refused to open", &["corrupt_opens_rejected"]),
+    ("rot found in a table", &["corruptions_found"]),
+    ("rot repaired", &["corruptions_repaired"]),
+    ("log poisoned", &["wal_poisoned"]),
     ("failed fsync", &["disk_failed_sync"]),
     ("disk full", &["disk_full"]),
-    ("disk full and back", &["disk_freed"]),
+    ("disk full and back", &["disk_full_cleared"]),
     ("segment recycled", &["segments_recycled"]),
     ("flush", &["flushes"]),
-    ("merge", &["merges"]),
+    ("merge", &["compactions"]),
     ("snapshot sent", &["snapshots_sent"]),
     ("snapshot installed", &["snapshots_installed"]),
     ("snapshot interrupted", &["snapshots_interrupted"]),
-    ("late answer ignored by a client", &["client_late_answers"]),
+    ("late answer ignored by a client", &["client_late_replies"]),
 ];
 
 /// Every mark of one run and how often it was reached, faults included.
@@ -173,10 +173,10 @@ mod tests {
         for seed in 0..100 {
             let flushes = u64::from(seed < 5) * 3;
             let compactions = u64::from(seed < 4);
-            totals.add(seed, &outcome(100, 90, &[("flushes", flushes), ("merges", compactions)]), 1, 1);
+            totals.add(seed, &outcome(100, 90, &[("flushes", flushes), ("compactions", compactions)]), 1, 1);
         }
         // A seed that does not count reaches nothing.
-        totals.add(100, &outcome(1, 1, &[("merges", 50)]), 1, 1);
+        totals.add(100, &outcome(1, 1, &[("compactions", 50)]), 1, 1);
         assert_eq!((totals.seeds, totals.eligible), (101, 100));
         assert_eq!(totals.probes["flush"], ProbeHits { hits: 15, seeds: 5 });
         assert_eq!(totals.probes["merge"], ProbeHits { hits: 4, seeds: 4 });

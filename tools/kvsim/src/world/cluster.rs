@@ -368,7 +368,7 @@ impl Cluster {
             Some(Err(StoreError::Storage { source: StorageError::Corruption { .. }, .. }))
         );
         let mut counts = self.counters.borrow_mut();
-        *counts.entry("damage_refused").or_default() += u64::from(refused);
+        *counts.entry("corrupt_opens_rejected").or_default() += u64::from(refused);
         for (name, n) in running.handle.counters() {
             *counts.entry(name).or_default() += n;
         }

@@ -18,6 +18,6 @@ fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
     let outcome = run(402, &options);
     assert_eq!(outcome.violations, Vec::<String>::new());
     let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
-    let counts = ["flushes", "merges", "snapshots_installed", "redone"].map(counter);
+    let counts = ["flushes", "compactions", "snapshots_installed", "entries_replayed"].map(counter);
     assert!(counts.iter().all(|&count| count > 1_000), "{counts:?}");
 }
