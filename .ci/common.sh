@@ -1,0 +1,38 @@
+# Set-up and functions shared by .ci/run and .ci/long.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+exec </dev/null
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
+PATH=$PATH:/usr/sbin:/sbin
+out=$(mktemp -d)
+trap 'rm -rf "$out"' EXIT
+
+# step TITLE: prints a heading with the elapsed time.
+step() { printf '\n== %s  (at %d s)\n' "$*" "$SECONDS"; }
+
+# apt_install PACKAGE..: installs the Debian packages that are missing.
+apt_install() {
+    local package missing=() sudo=
+    for package; do
+        dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
+    done
+    [ ${#missing[@]} -gt 0 ] || return 0
+    step "installing ${missing[*]}"
+    [ "$(id -u)" = 0 ] || sudo=sudo
+    $sudo apt-get update -qq
+    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# quiet_test ARGUMENT..: runs `cargo test` and prints its full output only on failure. Fails if no test ran, because a
+# filter that matches nothing would otherwise pass unnoticed.
+quiet_test() {
+    cargo test -q --locked "$@" >"$out/test" 2>&1 || { cat "$out/test"; return 1; }
+    grep '^test result: ok\. [1-9]' "$out/test" || { echo "no test matched: $*"; return 1; }
+}
+
+# demo TITLE COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.
+demo() {
+    step "demo: $1"
+    shift
+    timeout --kill-after=10 180 "$@" 2>&1 | cat
+}
