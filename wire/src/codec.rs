@@ -1,62 +1,64 @@
-//! Reading a stranger's bytes without trusting them, and writing ours.
+//! Encoding primitives: a bounds-checked reader for untrusted input, a little-endian writer, and the decode error.
 
 use bytes::{Buf, Bytes};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
-/// What is wrong with bytes that came from outside.
+/// The reason why input could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The bytes end before the field does.
-    #[error("cut short: {wanted} bytes wanted, {left} left")]
+    /// The input ends in the middle of a field.
+    #[error("truncated input: need {wanted} bytes, only {left} left")]
     Truncated {
-        /// Bytes the field needs.
+        /// Number of bytes that the field needs.
         wanted: usize,
-        /// Bytes there were.
+        /// Number of bytes that remained.
         left: usize,
     },
-    /// A magic number is not ours.
-    #[error("not ringkv's: magic {got:#010x}")]
+    /// The magic number is wrong.
+    #[error("bad magic number {got:#010x}; the peer is not using the ringkv protocol")]
     BadMagic {
-        /// What stood there.
+        /// The number that was found.
         got: u32,
     },
-    /// A version this build does not speak.
-    #[error("version {got} is not spoken here")]
+    /// This build does not support the peer's protocol version.
+    #[error("unsupported protocol version {got}")]
     UnsupportedVersion {
-        /// The version asked for.
+        /// The peer's version, or the highest one that it offers.
         got: u16,
     },
-    /// A checksum does not hold.
-    #[error("{what}: checksum {got:#010x}, expected {expected:#010x}")]
+    /// A CRC-32C check failed.
+    #[error("checksum mismatch in {what}: computed {got:#010x}, expected {expected:#010x}")]
     ChecksumMismatch {
-        /// Which part.
+        /// Name of the checksummed part.
         what: &'static str,
-        /// The checksum it carries.
+        /// The checksum stored in the input.
         expected: u32,
-        /// The checksum of its bytes.
+        /// The checksum computed from the input.
         got: u32,
     },
-    /// A number is beyond its limit.
-    #[error("{what} is {got}, the limit is {limit}")]
+    /// A length or count exceeds its limit.
+    #[error("limit exceeded for {what}: got {got}, maximum is {limit}")]
     LimitExceeded {
-        /// Which number.
+        /// Name of the field.
         what: &'static str,
-        /// Its value.
+        /// The value that was found.
         got: u64,
-        /// Its limit.
+        /// The largest allowed value.
         limit: u64,
     },
-    /// A field has a value that means nothing.
-    #[error("{what} has no meaning as {got}")]
+    /// A field has an invalid value.
+    #[error("invalid {what}: {got}")]
     InvalidValue {
-        /// Which field.
+        /// Name of the field.
         what: &'static str,
-        /// Its value.
+        /// The value that was found.
         got: u64,
     },
 }
 
-/// A bounds-checked cursor. Slices it hands out share the memory of the message.
+/// A bounds-checked cursor over a message. The slices that it returns share the message's memory.
+///
+/// Every read past the end of the input fails with [`WireError::Truncated`].
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
@@ -64,63 +66,67 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads `bytes` from their start.
+    /// Creates a reader at the start of `bytes`.
     pub fn new(bytes: Bytes) -> Reader {
         Reader { bytes, offset: 0 }
     }
-    /// Bytes not yet read.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.bytes.len() - self.offset
     }
-    /// Moves on by `n` bytes and borrows them: no count of shares is touched, unlike in [`Reader::take`].
+    /// Consumes and borrows the next `n` bytes. Unlike [`Reader::take`], this does not update a reference count.
     fn read_slice(&mut self, n: usize) -> Result<&[u8], WireError> {
         let (from, left) = (self.offset, self.remaining());
         let bytes = self.bytes.get(from..from.saturating_add(n)).ok_or(WireError::Truncated { wanted: n, left })?;
         self.offset = from + n;
         Ok(bytes)
     }
-    /// The next `n` bytes, sharing the message's memory.
+    /// Returns the next `n` bytes without copying them.
     pub fn take(&mut self, n: usize) -> Result<Bytes, WireError> {
         let from = self.offset;
         self.read_slice(n)?;
         Ok(self.bytes.slice(from..from + n))
     }
-    /// Passes over the next `n` bytes.
+    /// Skips the next `n` bytes.
     pub fn skip(&mut self, n: usize) -> Result<(), WireError> {
         self.read_slice(n).map(drop)
     }
-    /// All that is left.
+    /// Returns all unread bytes.
     pub fn into_remaining(mut self) -> Bytes {
-        // Unlike a split this touches no count of shares.
+        // Unlike a split, `advance` does not update the reference count.
         self.bytes.advance(self.offset);
         self.bytes
     }
-    /// A fixed layout, copied out.
+    /// Reads a fixed-size value by copying its bytes.
     pub fn layout<T: FromBytes + KnownLayout + Immutable>(&mut self) -> Result<T, WireError> {
         let bytes = self.read_slice(size_of::<T>())?;
         T::read_from_bytes(bytes).map_err(|_| WireError::Truncated { wanted: size_of::<T>(), left: 0 })
     }
-    /// `n` reserved bytes: refused unless zero, so that a later version can give them a meaning.
+    /// Reads `n` reserved bytes and fails unless all are zero. This lets a later version give them a meaning.
     pub fn expect_zeros(&mut self, n: usize) -> Result<(), WireError> {
-        crate::entry::check_zeros(self.read_slice(n)?)
+        check_zeros(self.read_slice(n)?)
     }
-    /// One byte.
+    /// Reads a byte.
     pub fn u8(&mut self) -> Result<u8, WireError> {
         self.layout::<u8>()
     }
-    /// A little-endian u16.
+    /// Reads a little-endian `u16`.
     pub fn u16(&mut self) -> Result<u16, WireError> {
         Ok(self.layout::<zerocopy::little_endian::U16>()?.get())
     }
-    /// A little-endian u32.
+    /// Reads a little-endian `u32`.
     pub fn u32(&mut self) -> Result<u32, WireError> {
         Ok(self.layout::<zerocopy::little_endian::U32>()?.get())
     }
-    /// A little-endian u64.
+    /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> Result<u64, WireError> {
         Ok(self.layout::<zerocopy::little_endian::U64>()?.get())
     }
-    /// A count of things of at least `least_bytes` each: refused when the bytes left cannot hold them.
+    /// Reads a `u32` count of items that take at least `min_bytes` each. `what` names the count in errors.
+    ///
+    /// # Errors
+    /// [`WireError::LimitExceeded`] if the remaining input is too short for the items. The count is therefore safe to
+    /// use as an allocation size.
     pub fn count(&mut self, what: &'static str, min_bytes: usize) -> Result<usize, WireError> {
         let n = self.u32()? as usize;
         let capacity = self.remaining() / min_bytes.max(1);
@@ -129,18 +135,26 @@ impl Reader {
         }
         Ok(n)
     }
-    /// Refuses bytes behind the end.
+    /// Ends decoding, and fails if unread bytes remain.
     pub fn finish(self) -> Result<(), WireError> {
         expect_end(self.remaining())
     }
 }
 
-/// Refuses bytes that are `left` behind the end.
+/// Fails if `left`, the number of unread bytes, is not zero.
 pub(crate) fn expect_end(left: usize) -> Result<(), WireError> {
-    if left == 0 { Ok(()) } else { Err(WireError::InvalidValue { what: "bytes behind the end", got: left as u64 }) }
+    if left == 0 { Ok(()) } else { Err(WireError::InvalidValue { what: "number of trailing bytes", got: left as u64 }) }
 }
 
-/// Appends fields to a message.
+/// Fails unless all of the reserved `bytes` are zero.
+pub(crate) fn check_zeros(bytes: &[u8]) -> Result<(), WireError> {
+    match bytes.iter().find(|&&b| b != 0) {
+        None => Ok(()),
+        Some(&got) => Err(WireError::InvalidValue { what: "reserved byte", got: u64::from(got) }),
+    }
+}
+
+/// A buffer to which encoded fields can be appended.
 pub trait Put {
     /// Appends raw bytes.
     fn put(&mut self, bytes: &[u8]);
@@ -148,19 +162,19 @@ pub trait Put {
     fn put_u8(&mut self, v: u8) {
         self.put(&[v]);
     }
-    /// Appends a little-endian u16.
+    /// Appends a little-endian `u16`.
     fn put_u16(&mut self, v: u16) {
         self.put(&v.to_le_bytes());
     }
-    /// Appends a little-endian u32.
+    /// Appends a little-endian `u32`.
     fn put_u32(&mut self, v: u32) {
         self.put(&v.to_le_bytes());
     }
-    /// Appends a little-endian u64.
+    /// Appends a little-endian `u64`.
     fn put_u64(&mut self, v: u64) {
         self.put(&v.to_le_bytes());
     }
-    /// Appends a fixed layout.
+    /// Appends the bytes of a fixed-size value.
     fn put_layout<T: zerocopy::IntoBytes + Immutable>(&mut self, v: &T) {
         self.put(v.as_bytes());
     }

@@ -1,23 +1,26 @@
-//! The entry: the same bytes between stores and in the log (PROTOCOL.md §4).
+//! Raft log entries and the client operations inside them (PROTOCOL.md §4).
+//!
+//! An entry has the same encoding on the network and in the WAL. The leader uses the body of a client's write as the
+//! entry body, without re-encoding it.
 
-use crate::codec::{Put, Reader, WireError, expect_end};
+use crate::codec::{Put, Reader, WireError, check_zeros, expect_end};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
 use bytes::Bytes;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// What an entry's body is.
+/// The type of an entry's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Nothing: a new leader's first (Raft §8).
+    /// The no-op entry that a new leader appends first (Raft §8).
     Empty = 1,
-    /// A client's operations.
+    /// A batch of client writes; see [`Operations`].
     Operations = 2,
-    /// A configuration of the group.
+    /// A membership change; see [`Configuration`](crate::msg::config::Configuration).
     Configuration = 3,
-    /// Log time only.
+    /// An entry without a body that only advances log time.
     AdvanceTime = 4,
 }
 
@@ -33,7 +36,7 @@ impl EntryKind {
     }
 }
 
-/// The 48 bytes in front of an entry's body.
+/// The 48-byte header that precedes an entry's body.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct EntryHeader {
@@ -50,37 +53,37 @@ pub struct EntryHeader {
 }
 const _: () = assert!(size_of::<EntryHeader>() == ENTRY_HEADER_BYTES);
 
-/// Bytes of an entry's header.
+/// Size of an entry header, in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 48;
 
-/// One entry of a shard's log. Cheap to clone: the body is shared.
+/// One entry of a shard's Raft log. Cloning is cheap, because clones share the body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The shard whose log this is in.
+    /// The shard whose log contains the entry.
     pub shard: ShardId,
-    /// The shard's generation when it was proposed.
+    /// The shard's generation when the entry was proposed.
     pub generation: Generation,
-    /// The leader's term.
+    /// Term of the leader that created the entry.
     pub term: u64,
-    /// Its place in the log, from 1.
+    /// Position in the log, starting at 1.
     pub index: u64,
-    /// Log time stamped by the leader, ms.
+    /// Log time stamped by the leader, in ms (PROTOCOL.md §8).
     pub log_time_ms: u64,
-    /// What the body is.
+    /// The type of the body.
     pub kind: EntryKind,
-    /// The body as it came from the client.
+    /// The encoded body. For client writes, these are the bytes that the client sent.
     pub body: Bytes,
-    /// The body's CRC-32C, computed once.
+    /// CRC-32C of the body. It is stored so that encoding need not compute it again.
     pub body_crc: u32,
 }
 
 impl Entry {
-    /// Bytes on the wire and in the log.
+    /// Returns the size of the header plus the body, in bytes.
     pub fn encoded_bytes(&self) -> usize {
         ENTRY_HEADER_BYTES + self.body.len()
     }
 
-    /// The header's bytes; the body follows as it is.
+    /// Returns the encoded header. The full encoding is this header followed by the body.
     pub fn header(&self) -> [u8; ENTRY_HEADER_BYTES] {
         let mut header = EntryHeader {
             shard: U32::new(self.shard.0),
@@ -98,13 +101,16 @@ impl Entry {
         zerocopy::transmute!(header)
     }
 
-    /// Appends header and body.
+    /// Appends the header and the body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put(&self.header());
         out.put(&self.body);
     }
 
-    /// Reads and verifies one entry: header checksum first, then the length is trusted, then the body's.
+    /// Decodes one entry. The header checksum is verified before the body length is used.
+    ///
+    /// # Errors
+    /// Fails on truncated input, a checksum mismatch, an oversized body, an unknown kind, or a nonzero reserved byte.
     pub fn decode(r: &mut Reader) -> Result<Entry, WireError> {
         let bytes = r.take(ENTRY_HEADER_BYTES)?;
         let header = EntryHeader::read_from_bytes(&bytes)
@@ -135,19 +141,11 @@ impl Entry {
     }
 }
 
-/// Refuses reserved bytes that are not zero.
-pub(crate) fn check_zeros(bytes: &[u8]) -> Result<(), WireError> {
-    match bytes.iter().find(|&&b| b != 0) {
-        None => Ok(()),
-        Some(&got) => Err(WireError::InvalidValue { what: "a reserved byte", got: u64::from(got) }),
-    }
-}
-
 pub(crate) fn check_crc(what: &'static str, expected: u32, got: u32) -> Result<(), WireError> {
     if expected == got { Ok(()) } else { Err(WireError::ChecksumMismatch { what, expected, got }) }
 }
 
-/// What one operation does.
+/// The type of a write operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum OpKind {
@@ -157,20 +155,22 @@ pub enum OpKind {
     Delete = 2,
 }
 
-/// One operation of a client, inside an entry's body. Key and value are its own, or borrowed: see [`Operations::read`].
+/// One write operation in an entry's body.
+///
+/// `B` is the type of the key and the value: `Bytes`, or `&[u8]` from [`Operations::decode_borrowed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<B = Bytes> {
-    /// The client's own sequence for this shard, from 1.
+    /// Sequence number, starting at 1. Each client numbers its operations separately for each shard.
     pub seq: u64,
-    /// Expiry in the shard's log time, ms.
+    /// Log time, in ms, from which the operation is rejected and its recorded outcome is dropped.
     pub expiry_ms: u64,
-    /// The keyspace.
+    /// The keyspace of the key.
     pub keyspace: KeyspaceId,
-    /// What it does.
+    /// Put or delete.
     pub kind: OpKind,
-    /// The key, 1..=65,535 bytes.
+    /// The key, 1 to 65,535 bytes.
     pub key: B,
-    /// The value; empty for a delete.
+    /// The value, at most 16 MiB. Empty for a delete.
     pub value: B,
 }
 
@@ -198,39 +198,40 @@ struct OperationHeader {
 }
 const _: () = assert!(size_of::<OperationHeader>() == 32);
 
-/// Bytes of an operation's header; key and value follow.
+/// Size of the header that precedes each operation's key and value, in bytes.
 pub const OPERATION_HEADER_BYTES: usize = 32;
-/// Bytes of the header in front of all operations.
+/// Size of the header that precedes the list of operations, in bytes.
 pub const OPERATIONS_HEADER_BYTES: usize = 32;
 
-/// The body of an entry of kind `Operations`, verified.
+/// The decoded body of an [`EntryKind::Operations`] entry: a batch of writes from one client to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operations<B = Bytes> {
-    /// Who asked.
+    /// The client that issued the operations.
     pub client: ClientId,
-    /// The lowest sequence the client has unfinished in this shard.
+    /// The lowest sequence number that the client has not completed in this shard.
     pub first_open_seq: u64,
-    /// 1..=1024 operations, applied in order.
+    /// 1 to 1,024 operations with strictly increasing sequence numbers. They are applied in order.
     pub ops: Vec<Operation<B>>,
 }
 
 impl Operations {
-    /// Appends the body.
+    /// Appends the encoded body to `out`.
     ///
     /// # Panics
-    /// When a count or a length is beyond its limit: the caller has checked what it was given.
+    /// If the number of operations, a key length or a value length is out of range. The caller must validate these
+    /// first.
     pub fn encode(&self, out: &mut Vec<u8>) {
         Operations::encode_from_iter(self.client, self.first_open_seq, self.ops.iter(), out);
     }
 
-    /// The same, from operations that live elsewhere.
+    /// Like [`Operations::encode`], but takes the operations from an iterator.
     pub fn encode_from_iter<'o>(
         client: ClientId,
         first_open_seq: u64,
         ops: impl ExactSizeIterator<Item = &'o Operation>,
         out: &mut Vec<u8>,
     ) {
-        assert!((1..=limits::OPERATIONS_MAX).contains(&ops.len()), "{} operations", ops.len());
+        assert!((1..=limits::OPERATIONS_MAX).contains(&ops.len()), "operation count out of range: {}", ops.len());
         out.put_layout(&OperationsHeader {
             client: client.0,
             first_open_seq: U64::new(first_open_seq),
@@ -238,8 +239,8 @@ impl Operations {
             zero: U32::new(0),
         });
         for op in ops {
-            assert!((1..=limits::KEY_BYTES_MAX).contains(&op.key.len()), "a key of {} bytes", op.key.len());
-            assert!(op.value.len() <= limits::VALUE_BYTES_MAX, "a value of {} bytes", op.value.len());
+            assert!((1..=limits::KEY_BYTES_MAX).contains(&op.key.len()), "key length out of range: {}", op.key.len());
+            assert!(op.value.len() <= limits::VALUE_BYTES_MAX, "value too long: {} bytes", op.value.len());
             out.put_layout(&OperationHeader {
                 seq: U64::new(op.seq),
                 expiry_ms: U64::new(op.expiry_ms),
@@ -255,7 +256,7 @@ impl Operations {
         }
     }
 
-    /// [`Operations::read`], with keys and values that share the body's memory.
+    /// Like [`Operations::decode_borrowed`], but the keys and values are reference-counted slices of `body`.
     pub fn decode(body: Bytes) -> Result<Operations, WireError> {
         let Operations { client, first_open_seq, ops } = Operations::decode_borrowed(&body)?;
         let share = |Operation { seq, expiry_ms, keyspace, kind, key, value }| {
@@ -265,8 +266,12 @@ impl Operations {
         Ok(Operations { client, first_open_seq, ops: ops.into_iter().map(share).collect() })
     }
 
-    /// Reads and checks a whole body: counts, lengths, kinds, nothing behind the end. Keys and values are borrowed: to count shares of
-    /// the body would cost more than all the rest.
+    /// Decodes and validates a whole body. The keys and values are borrowed, because reference counting would cost more
+    /// than the rest of the decoding.
+    ///
+    /// # Errors
+    /// Fails on an out-of-range count or length, an unknown operation kind, keyspace 0, a nonzero reserved field, or
+    /// truncated or trailing bytes. Sequence numbers must be nonzero, increasing, and at least `first_open_seq`.
     pub fn decode_borrowed(mut body: &[u8]) -> Result<Operations<&[u8]>, WireError> {
         let header: &OperationsHeader = layout(&mut body)?;
         check_zeros(header.zero.as_bytes())?;
@@ -333,7 +338,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     })
 }
 
-/// Reserved fields are zero: a later meaning is never ignored silently.
+/// Fails unless a reserved field is zero, so that a future use of the field is never silently ignored.
 fn zero(what: &'static str, got: u32) -> Result<(), WireError> {
     if got == 0 { Ok(()) } else { Err(WireError::InvalidValue { what, got: u64::from(got) }) }
 }

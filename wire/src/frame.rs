@@ -1,42 +1,45 @@
-//! Frames, and messages as sequences of chunks (PROTOCOL.md §3).
+//! Framing: length-prefixed, checksummed frames over a byte stream (PROTOCOL.md §3).
+//!
+//! A message that does not fit in one frame is split into chunks with the same message ID. [`Decoder`] reassembles
+//! them.
 
-use crate::codec::{Put, WireError};
-use crate::entry::{check_crc, check_limit, check_zeros};
+use crate::codec::{Put, WireError, check_zeros};
+use crate::entry::{check_crc, check_limit};
 use crate::limits;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a frame's header.
+/// Size of a frame header, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVF");
 const FLAG_MORE: u8 = 1;
 const FLAG_CONTINUED: u8 = 2;
-/// Messages in pieces that one connection may have open at once.
+/// Maximum number of partially received messages per connection.
 const PARTIAL_MESSAGES_MAX: usize = 64;
 
-/// What a message is (PROTOCOL.md §6).
+/// The type of a message (PROTOCOL.md §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// A client's operations for one shard.
+    /// A batch of write operations for one shard.
     Write = 1,
-    /// Their outcomes.
+    /// The results of a write.
     WriteReply = 2,
-    /// Keys to read from shards of one store.
+    /// A batch of keys to read, from any shards of one store.
     Read = 3,
-    /// Their values.
+    /// The results of some or all parts of a read.
     ReadReply = 4,
-    /// Asks for the cluster map.
+    /// A request for the cluster map.
     Map = 5,
-    /// The map.
+    /// The cluster map.
     MapReply = 6,
-    /// Asks how the store is.
+    /// A request for the store's status.
     Status = 7,
-    /// JSON text.
+    /// The store's status, as JSON.
     StatusReply = 8,
-    /// A message refused as a whole.
+    /// The rejection of a whole request. The body is only a status header.
     Refused = 9,
     /// Raft messages between stores.
     Peer = 16,
@@ -79,26 +82,26 @@ struct FrameHeader {
 }
 const _: () = assert!(size_of::<FrameHeader>() == FRAME_HEADER_BYTES);
 
-/// A whole message.
+/// A complete, reassembled message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// What it is.
+    /// The message type.
     pub kind: Kind,
-    /// Chosen by the asking side, echoed in the answer.
+    /// The message ID, chosen by the requester and echoed in the reply.
     pub id: u64,
-    /// Its bytes, joined.
+    /// The body, without frame headers.
     pub body: Bytes,
 }
 
-/// The longest body that one frame holds.
+/// Maximum body size of one frame.
 const FRAME_BODY_BYTES_MAX: usize = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 
-/// Appends `body` to `out` as one frame, or as chunks when it is longer than a frame.
+/// Appends a message to `out`: as one frame if `body` fits, and otherwise as several chunks.
 ///
 /// # Panics
-/// When `body` is longer than `MESSAGE_BYTES_MAX`: the caller's own messages are bounded.
+/// If `body` is longer than [`limits::MESSAGE_BYTES_MAX`].
 pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
-    assert!(body.len() <= limits::MESSAGE_BYTES_MAX, "a message of {} bytes", body.len());
+    assert!(body.len() <= limits::MESSAGE_BYTES_MAX, "message too long: {} bytes", body.len());
     let mut sent = 0;
     loop {
         let chunk = &body[sent..body.len().min(sent + FRAME_BODY_BYTES_MAX)];
@@ -113,7 +116,7 @@ pub fn encode(kind: Kind, id: u64, body: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends what `write` appends as one message: [`encode`] without the copy, for a body that is written only once.
+/// Like [`encode`], but `write` appends the body directly to `out`, which saves a copy. Returns the result of `write`.
 pub fn encode_with<T>(kind: Kind, id: u64, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     let start = begin(out);
     let value = write(out);
@@ -121,14 +124,19 @@ pub fn encode_with<T>(kind: Kind, id: u64, out: &mut Vec<u8>, write: impl FnOnce
     value
 }
 
-/// Begins a message whose body is then appended to `out`, until [`finish`]. Gives where it begins.
+/// Starts a message in place by reserving its header, and returns the header's offset in `out`. The caller appends the
+/// body and then calls [`finish`].
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.put(&[0; FRAME_HEADER_BYTES]);
     start
 }
 
-/// Ends the message that began at `start`: all behind that is its body.
+/// Completes the message that [`begin`] started at offset `start`. All bytes after the header form the body. A body
+/// that does not fit in one frame is copied and split into chunks.
+///
+/// # Panics
+/// If the body is longer than [`limits::MESSAGE_BYTES_MAX`].
 pub fn finish(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
     let body = &out[start + FRAME_HEADER_BYTES..];
     if body.len() > FRAME_BODY_BYTES_MAX {
@@ -163,14 +171,15 @@ struct PartialMessage {
     bytes: BytesMut,
 }
 
-/// Turns a stream of bytes into messages. One per connection and direction.
+/// Incremental decoder that turns the received bytes of one connection into messages.
 ///
-/// Memory: at most one frame of unread bytes, and at most `budget` bytes of messages in pieces; the budget is charged
-/// with a message's whole length when its first chunk arrives, memory is taken as the bytes arrive.
+/// Once drained with [`Decoder::next`], it holds at most one incomplete frame and `budget` bytes of partial messages.
+/// The first chunk of a message charges the full message length to the budget, but memory is allocated only as bytes
+/// arrive.
 pub struct Decoder {
-    /// The beginning of a frame whose rest has not come, or what was fed before `fresh`.
+    /// Copied input that precedes `latest`: the start of an incomplete frame, or earlier input that was not consumed.
     buffered: BytesMut,
-    /// What came last: frames that are whole in it share its memory.
+    /// The most recent input. Frames that lie entirely within it are returned without copying.
     latest: Bytes,
     partial: BTreeMap<u64, PartialMessage>,
     reserved: usize,
@@ -178,34 +187,38 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// A decoder that holds at most `budget` bytes of incomplete messages.
+    /// Creates a decoder that accepts partial messages with a total length of at most `budget` bytes.
     pub fn new(budget: usize) -> Decoder {
         Decoder { buffered: BytesMut::new(), latest: Bytes::new(), partial: BTreeMap::new(), reserved: 0, budget }
     }
 
-    /// Whether the beginning of a long message came, and its end did not.
+    /// Returns whether a chunked message has started but is not complete.
     pub fn has_partial_message(&self) -> bool {
         !self.partial.is_empty()
     }
 
-    /// What the incomplete messages will take when they are whole, bytes.
+    /// Returns the total announced length of the partial messages, in bytes.
     pub fn reserved_bytes(&self) -> usize {
         self.reserved
     }
 
-    /// Takes a copy of what came; then call [`Decoder::next`] until it is `None`.
+    /// Adds a copy of received bytes. Afterward, call [`Decoder::next`] until it returns `None`.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.feed_shared(Bytes::copy_from_slice(bytes));
     }
 
-    /// Takes what came; then call [`Decoder::next`] until it is `None`. Messages share its memory.
+    /// Like [`Decoder::feed`], but without the copy: decoded messages may share the memory of `bytes`.
     pub fn feed_shared(&mut self, bytes: Bytes) {
         let before = std::mem::replace(&mut self.latest, bytes);
         self.buffered.extend_from_slice(&before);
     }
 
-    /// The next whole message. An error is final: the connection is to be closed.
-    #[expect(clippy::should_implement_trait, reason = "not an iterator: it ends and goes on")]
+    /// Returns the next complete message, or `None` if more input is needed.
+    ///
+    /// # Errors
+    /// Fails if a frame is corrupt, violates the protocol or exceeds the budget. The caller must then close the
+    /// connection.
+    #[expect(clippy::should_implement_trait, reason = "not an iterator: more messages can follow `None`")]
     pub fn next(&mut self) -> Result<Option<Message>, WireError> {
         loop {
             let Some(head) = self.peek_contiguous(FRAME_HEADER_BYTES) else { return Ok(None) };
@@ -227,8 +240,8 @@ impl Decoder {
         }
     }
 
-    /// The first `wanted` bytes in one piece, once there are so many. What is too little is kept by itself: the memory it came
-    /// in may be large.
+    /// Returns the next `wanted` bytes as one slice, or `None` if fewer have arrived. An incomplete remainder is
+    /// copied, so that it does not keep a large receive buffer alive.
     fn peek_contiguous(&mut self, wanted: usize) -> Option<&[u8]> {
         if self.buffered.is_empty() && self.latest.len() >= wanted {
             return self.latest.get(..wanted);
@@ -247,18 +260,21 @@ impl Decoder {
         let bad_flags = || WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
         let bad_length = WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 };
         match header.flags {
+            // A message in a single frame.
             0 if body.len() == total_bytes => Ok(Some(Message { kind, id, body })),
             0 => Err(bad_length),
+            // The first chunk.
             FLAG_MORE => {
                 if self.partial.contains_key(&id) || body.len() >= total_bytes || body.is_empty() {
                     return Err(bad_flags());
                 }
-                check_limit("messages in pieces", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
-                check_limit("bytes of messages in pieces", self.reserved + total_bytes, self.budget)?;
+                check_limit("partial messages", self.partial.len() + 1, PARTIAL_MESSAGES_MAX)?;
+                check_limit("partial message bytes", self.reserved + total_bytes, self.budget)?;
                 self.reserved += total_bytes;
                 self.partial.insert(id, PartialMessage { kind, total_bytes, bytes: BytesMut::from(&body[..]) });
                 Ok(None)
             }
+            // The last chunk, or a middle chunk (3: both flags are set).
             FLAG_CONTINUED | 3 => {
                 let partial = self.partial.get_mut(&id).ok_or_else(bad_flags)?;
                 if partial.kind != kind || partial.total_bytes != total_bytes || body.is_empty() {
@@ -282,7 +298,7 @@ impl Decoder {
     }
 }
 
-/// A frame's header, from as many bytes.
+/// Decodes and validates a frame header. `bytes` must be exactly [`FRAME_HEADER_BYTES`] long.
 fn decode_header(bytes: &[u8]) -> Result<FrameHeader, WireError> {
     let short = |_| WireError::Truncated { wanted: FRAME_HEADER_BYTES, left: bytes.len() };
     let header = FrameHeader::read_from_bytes(bytes).map_err(short)?;

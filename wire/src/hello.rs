@@ -1,88 +1,88 @@
-//! The first 96 bytes on every connection, in both directions (PROTOCOL.md §2).
+//! The connection handshake: each side first sends a 96-byte hello (PROTOCOL.md §2).
 
-use crate::codec::WireError;
-use crate::entry::{check_crc, check_zeros};
+use crate::codec::{WireError, check_zeros};
+use crate::entry::check_crc;
 use crate::ids::{ClientId, ClusterId, Incarnation, NodeId, StoreId};
 use crate::limits;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a hello.
+/// Size of a hello, in bytes.
 pub const HELLO_BYTES: usize = 96;
 const MAGIC: u32 = u32::from_le_bytes(*b"RKVH");
-/// "Any store of that node."
+/// The store number that means "any store of the target node".
 pub const ANY_STORE: u16 = 0xffff;
 
-/// Who opens a connection.
+/// The type of endpoint that sends a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
     /// A client.
     Client = 1,
-    /// Another store.
+    /// A store.
     Store = 2,
-    /// An administrator's tool.
+    /// An administration tool.
     Admin = 3,
 }
 
-/// What a link between stores carries.
+/// The purpose of a connection between two stores. Separate links keep snapshot transfers from delaying Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Link {
-    /// Votes, heartbeats, small appends.
+    /// Raft messages: votes, heartbeats and appends.
     Control = 0,
-    /// Snapshots and large appends.
+    /// Snapshot messages.
     Bulk = 1,
 }
 
-/// The answering side's verdict.
+/// The result of the handshake, reported by the accepting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HandshakeStatus {
-    /// This is the first hello, no answer.
+    /// No result: this is the hello of the connecting side.
     None = 0,
-    /// Go on.
+    /// The connection is accepted.
     Accepted = 1,
-    /// No common version.
+    /// The two sides have no protocol version in common.
     UnsupportedVersion = 2,
-    /// Another cluster.
+    /// The cluster IDs differ.
     WrongCluster = 3,
-    /// Not the wanted node or store.
+    /// The connection did not reach the requested node or store.
     WrongStore = 4,
-    /// This identity was seen with another incarnation: a wiped or older copy.
+    /// The sender's store ID is known with a different incarnation, so its data directory was wiped or replaced.
     UnknownIncarnation = 5,
-    /// Settings that must agree do not.
+    /// The settings digests differ (PROTOCOL.md §7).
     SettingsMismatch = 6,
-    /// Too many connections.
+    /// The accepting side has too many connections.
     Busy = 7,
-    /// Not ready yet.
+    /// The accepting side is still starting.
     Starting = 8,
 }
 
-/// A hello, decoded. What does not apply to the role is zero.
+/// A decoded hello. Fields that do not apply to the sender's role are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Lowest and highest version spoken.
+    /// The lowest and highest supported protocol versions.
     pub versions: (u16, u16),
-    /// The cluster; zero when not yet known.
+    /// The cluster ID; zero if the sender does not know it yet.
     pub cluster: ClusterId,
-    /// Who speaks.
+    /// The sender's role.
     pub role: Role,
-    /// Verdict; `None` in the first hello.
+    /// The result of the handshake; `None` in the hello of the connecting side.
     pub status: HandshakeStatus,
-    /// What the link is for.
+    /// The purpose of the connection, between stores.
     pub link: Link,
-    /// The speaking store (node 0 for a client).
+    /// The sending store. The node ID is 0 for a client.
     pub from: StoreId,
-    /// The store wanted: node 0 is any node, [`ANY_STORE`] any store.
+    /// The requested store. Node 0 means any node, and [`ANY_STORE`] means any store.
     pub target: StoreId,
-    /// The speaking store's incarnation.
+    /// The sending store's incarnation.
     pub incarnation: Incarnation,
-    /// The speaking client.
+    /// The sending client's ID.
     pub client: ClientId,
-    /// Epoch of the speaker's map, 0 for none.
+    /// Epoch of the sender's cluster map; 0 if it has none.
     pub epoch: u64,
-    /// Digest of settings that must agree between stores.
+    /// Digest of the settings that all stores must share (PROTOCOL.md §7).
     pub settings: u64,
 }
 
@@ -111,7 +111,7 @@ struct HelloLayout {
 const _: () = assert!(size_of::<HelloLayout>() == HELLO_BYTES);
 
 impl Hello {
-    /// A client's first hello: any store, unless `wanted` says which.
+    /// Returns the hello with which `client` opens a connection to `target`.
     pub fn client(client: ClientId, target: StoreId) -> Hello {
         Hello {
             versions: (limits::VERSION, limits::VERSION),
@@ -128,7 +128,7 @@ impl Hello {
         }
     }
 
-    /// Its 96 bytes.
+    /// Encodes the hello, including its checksum.
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut layout = HelloLayout {
             magic: U32::new(MAGIC),
@@ -154,7 +154,11 @@ impl Hello {
         zerocopy::transmute!(layout)
     }
 
-    /// Reads and verifies a hello. A peer of another version decodes too: ask [`Hello::speaks`] next.
+    /// Decodes and validates a hello.
+    ///
+    /// # Errors
+    /// [`WireError::UnsupportedVersion`] if the sender's version range excludes [`limits::VERSION`]. Other errors
+    /// report a bad magic number, a checksum mismatch or an invalid field.
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, WireError> {
         let layout: HelloLayout = zerocopy::transmute!(*bytes);
         if layout.magic.get() != MAGIC {
@@ -188,7 +192,7 @@ impl Hello {
                 6 => HandshakeStatus::SettingsMismatch,
                 7 => HandshakeStatus::Busy,
                 8 => HandshakeStatus::Starting,
-                got => return Err(WireError::InvalidValue { what: "answer", got: u64::from(got) }),
+                got => return Err(WireError::InvalidValue { what: "handshake status", got: u64::from(got) }),
             },
             link: match layout.link {
                 0 => Link::Control,
@@ -204,7 +208,7 @@ impl Hello {
         })
     }
 
-    /// Whether the two version ranges meet.
+    /// Returns whether the sender's version range includes [`limits::VERSION`].
     pub fn is_version_compatible(&self) -> bool {
         self.versions.0 <= limits::VERSION && limits::VERSION <= self.versions.1
     }

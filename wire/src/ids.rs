@@ -1,75 +1,81 @@
-//! The names of things: plain newtypes, no behaviour.
+//! Identifier newtypes, and the time value passed to protocol code.
 
 use std::fmt;
 
-/// A node: one process on one machine, numbered by its operator from 1. 0 means "none".
+/// Identifies a node, which is one server process. The operator numbers nodes from 1; 0 means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u32);
 
-/// A store: a log and the replicas in it. The persistent unit, numbered from 0 within its node.
+/// Identifies a store: one WAL and the shard replicas that share it. A store is the unit of persistence in a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoreId {
-    /// The node that holds it.
+    /// The node that hosts the store.
     pub node: NodeId,
-    /// Its number in that node's data directory.
+    /// The store's number in the node's data directory, starting at 0.
     pub store: u16,
 }
 
-/// A shard: one arc of the ring in one pool. Top 8 bits: pool; low 24 bits: number of the arc when the pool was made.
+/// Identifies a shard, which owns one hash range in one pool.
+///
+/// The top 8 bits are the pool ID. The low 24 bits are the index of the range at the time the pool was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 
-/// Version of a shard's arc and rule; raised by split, merge, change of its rule. From 1.
+/// Version of a shard's hash range and placement rule, starting at 1. A split, a merge or a rule change increments it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u32);
 
-/// A keyspace, from 1. 0 is the store's own.
+/// Identifies a keyspace. User keyspaces start at 1; keyspace 0 holds the store's internal data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(pub u32);
 
-/// A point on the ring of 2^32 positions: the top 32 bits of a key's hash.
+/// One of the 2^32 positions on the hash ring. A key's position is the top 32 bits of its hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u32);
 
-/// 128 random bits that name a client for its lifetime.
+/// 128 random bits that identify a client for its lifetime.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub [u8; 16]);
 
-/// 128 random bits that name a cluster. All zero: not known.
+/// 128 random bits that identify a cluster. All zeros means unknown.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// Random bits made with a data directory: tells a wiped or copied node from the one that was there before. 0: not known.
+/// A random value created with a data directory. It distinguishes a wiped or replaced node from its predecessor with
+/// the same ID. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
-/// The time, as an argument. Protocol code never asks for it.
+/// The current time. Protocol code receives it as an argument and never reads a clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Now {
-    /// Nanoseconds since boot, counting suspend (CLOCK_BOOTTIME). Never goes back.
+    /// Nanoseconds since boot, including time spent suspended (`CLOCK_BOOTTIME`). Never decreases.
     pub boot_ns: u64,
-    /// Milliseconds since the Unix epoch by the wall clock. May jump.
+    /// Wall-clock milliseconds since the Unix epoch. May jump in either direction.
     pub wall_ms: u64,
 }
 
 impl ShardId {
-    /// The shard of `pool` that was arc number `arc` (below 2^24) when the pool was made.
+    /// Returns the ID of the shard with the initial hash range `range_index` in `pool`.
+    ///
+    /// # Panics
+    /// If `range_index` is 2^24 or more.
     pub const fn new(pool: u8, range_index: u32) -> ShardId {
         assert!(range_index < 1 << 24, "a pool has at most 2^24 shards");
         ShardId(((pool as u32) << 24) | range_index)
     }
-    /// The pool this shard belongs to.
+    /// Returns the ID of the shard's pool.
     pub const fn pool(self) -> u8 {
         (self.0 >> 24) as u8
     }
-    /// The number of its arc.
+    /// Returns the index of the shard's initial hash range.
     pub const fn range_index(self) -> u32 {
         self.0 & 0x00ff_ffff
     }
 }
 
 impl StoreId {
-    /// Store `store` of node `node`.
+    /// Returns the ID of store number `store` on node `node`.
     pub const fn new(node: u32, store: u16) -> StoreId {
         StoreId { node: NodeId(node), store }
     }

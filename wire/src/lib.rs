@@ -1,7 +1,7 @@
-//! The contract of ringkv's client and server: ring, frames, messages, entries.
+//! The wire protocol shared by ringkv clients and servers: handshake, framing, messages, log entries and the hash ring.
 //!
-//! No I/O, no runtime, no clock, no chance. `PROTOCOL.md` beside this crate is normative; every layout here is pinned to
-//! it by const assertions and golden tests.
+//! `wire/PROTOCOL.md` is the specification, and comments cite its sections. Const assertions and golden tests check
+//! every layout against it. This crate performs no I/O and uses no runtime, clock or randomness.
 
 pub mod codec;
 pub mod entry;
@@ -14,7 +14,7 @@ pub mod prefetch;
 pub mod ring;
 pub mod status;
 
-/// CRC-32C, the checksum of all that travels or rests.
+/// Returns the CRC-32C of `bytes`, the checksum used on the network and on disk.
 pub fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }

@@ -1,24 +1,24 @@
-//! Every limit of the protocol, once.
+//! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
-/// Protocol version spoken by this build (lowest and highest).
+/// The only protocol version that this build supports.
 pub const VERSION: u16 = 1;
-/// Longest key, bytes. The shortest is 1.
+/// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
-/// Longest value, bytes.
+/// Maximum value length, in bytes.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
-/// Longest frame with its header, bytes.
+/// Maximum frame size including the header, in bytes.
 pub const FRAME_BYTES_MAX: usize = 256 << 10;
-/// Longest message, bytes, all chunks together.
+/// Maximum message size over all chunks, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 18 << 20;
-/// Longest body of one entry, bytes.
+/// Maximum size of an entry body, in bytes.
 pub const ENTRY_BODY_BYTES_MAX: usize = 17 << 20;
-/// Most operations in one write, keys in one read.
+/// Maximum number of operations in one write, and of keys in one read.
 pub const OPERATIONS_MAX: usize = 1024;
-/// How far ahead of log time an operation's expiry may lie, ms.
+/// Maximum distance from the shard's log time to an operation's expiry, in ms.
 pub const EXPIRY_WINDOW_MS: u64 = 120_000;
-/// Expiry a client asks for at the first attempt, ms from the shard's log time.
+/// Distance from the shard's log time to the expiry that a client chooses on the first attempt, in ms.
 pub const EXPIRY_DEFAULT_MS: u64 = 60_000;
-/// How long a new connection has to say hello, ms.
+/// Time within which a new connection must send its hello, in ms.
 pub const HELLO_TIMEOUT_MS: u64 = 2_000;
-/// Virtual nodes of a node of weight 100.
+/// Number of virtual nodes on the hash ring for a node of weight 100.
 pub const VIRTUAL_NODES: u32 = 150;

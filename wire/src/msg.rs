@@ -1,4 +1,4 @@
-//! The bodies of messages (PROTOCOL.md §6).
+//! Encoding and decoding of message bodies (PROTOCOL.md §6).
 
 pub mod client;
 pub mod config;

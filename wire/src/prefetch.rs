@@ -1,10 +1,11 @@
-//! Asks the processor for memory without waiting for it. Lines that are asked for one right behind the other arrive side by side, each in a
-//! tenth of the time that it takes alone: client and stores do so for the keys of a batch.
+//! Software prefetch hints for the CPU cache.
+//!
+//! Prefetches issued back to back overlap their memory latency. The client and the stores use this for the keys of a
+//! batch. The functions do nothing on architectures other than x86-64.
 
-/// Bytes that the processor's caches fetch together.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// The cache line in which this begins.
+/// Prefetches the cache line that contains the first byte of `at`. Does nothing for `None`.
 #[inline]
 pub fn prefetch<T>(at: Option<&T>) {
     if let Some(at) = at {
@@ -12,7 +13,7 @@ pub fn prefetch<T>(at: Option<&T>) {
     }
 }
 
-/// All the cache lines that this lies in.
+/// Prefetches every cache line that `at` occupies. Does nothing for `None`.
 #[inline]
 pub fn prefetch_all_lines<T>(at: Option<&T>) {
     if let Some(at) = at {
@@ -24,7 +25,7 @@ pub fn prefetch_all_lines<T>(at: Option<&T>) {
 #[inline]
 fn prefetch_address(address: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: it reads nothing, and faults at no address.
+    // SAFETY: A prefetch is only a hint. It has no visible effect on memory and cannot fault, at any address.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
     }

@@ -1,4 +1,4 @@
-//! The ring: key hash, virtual nodes, placement, and the cluster map.
+//! The consistent-hash ring: key hashing, replica placement, and the cluster map.
 
 mod encoding;
 pub mod hash;

@@ -1,56 +1,56 @@
-//! What a store answers, and what a client may conclude from it (PROTOCOL.md §6.6).
+//! Reply status codes, and the outcome that each one implies for an operation (PROTOCOL.md §6.6).
 
 /// Status of a request or of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Status {
-    /// Done.
+    /// The request succeeded.
     Ok = 0,
-    /// This store does not lead the shard; the hint says who may.
+    /// This store is not the shard's leader. The reply may contain a leader hint.
     NotLeader = 1,
-    /// Shard or generation is not here.
+    /// This store has no replica of the shard in the requested generation.
     Moved = 2,
-    /// No room now.
+    /// The store is overloaded. The client should back off and retry.
     Busy = 3,
-    /// The deadline passed before it was proposed.
+    /// The request's deadline passed before it was proposed.
     Expired = 4,
-    /// The operation's expiry is outside (L, L + 120 s].
+    /// The operation's expiry is outside (L, L + 120 s], where L is the shard's log time.
     ExpiryWindow = 5,
-    /// The sequence is below the client's recorded floor.
+    /// The sequence number is below the client's first open sequence.
     StaleSequence = 6,
-    /// The disk has no room.
+    /// The store's disk is full.
     DiskFull = 7,
-    /// The store's log failed; it serves nothing until reopened.
+    /// The store's WAL has failed. The store serves no requests until it is reopened.
     StoreFailed = 8,
-    /// Proposed; its fate is not known here.
+    /// The operation was proposed, but this store does not know whether it will commit.
     Unknown = 9,
-    /// The message breaks the protocol.
+    /// The message violates the protocol.
     Malformed = 10,
-    /// Beyond a limit.
+    /// The request exceeds a size limit.
     TooLarge = 11,
     /// A block failed its checksum or could not be read.
     Unreadable = 12,
-    /// Applied; its answer is no longer kept.
+    /// The operation was applied, but its result is no longer stored.
     ResultEvicted = 13,
-    /// There is no such keyspace.
+    /// The keyspace does not exist.
     UnknownKeyspace = 14,
-    /// Not serving yet.
+    /// The store is still starting.
     Starting = 15,
 }
 
-/// What became of an operation.
+/// Whether an operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect.
+    /// The operation took effect.
     Applied,
-    /// By this attempt it did not and will not.
+    /// This attempt did not take effect and never will.
     NotApplied,
-    /// It may have, or may still.
+    /// The operation may have taken effect, or may still do so.
     Unknown,
 }
 
 impl Status {
-    /// All of them, in order of their numbers.
+    /// All status codes, in numeric order.
     pub const ALL: [Status; 16] = [
         Status::Ok,
         Status::NotLeader,
@@ -70,12 +70,12 @@ impl Status {
         Status::Starting,
     ];
 
-    /// The status with this number. One that this build does not know is `None`: treat it as unknown.
+    /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
     pub fn from_u8(v: u8) -> Option<Status> {
         Status::ALL.get(usize::from(v)).copied()
     }
 
-    /// What the attempt that got this answer came to.
+    /// Returns the outcome of the attempt that received this status.
     pub fn outcome(self) -> Outcome {
         match self {
             Status::Ok | Status::ResultEvicted => Outcome::Applied,
@@ -84,7 +84,7 @@ impl Status {
         }
     }
 
-    /// Whether trying again, perhaps elsewhere, can help.
+    /// Returns whether a retry, possibly on another store, can succeed.
     pub fn is_retryable(self) -> bool {
         matches!(
             self,

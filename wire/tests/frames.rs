@@ -1,4 +1,4 @@
-//! Frames and chunks against peers that break the rules.
+//! Tests of framing, chunk reassembly and size limits, including input that violates the protocol.
 
 use bytes::Bytes;
 use ringkv_wire::codec::WireError;
@@ -7,7 +7,7 @@ use ringkv_wire::frame::{Decoder, FRAME_HEADER_BYTES, Kind, Message, encode, enc
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::limits;
 
-/// A frame with a right checksum, whatever it says.
+/// Builds a frame with valid checksums and arbitrary header fields.
 fn frame(version: u8, kind: u8, flags: u8, message_bytes: u32, id: u64, body: &[u8]) -> Vec<u8> {
     let mut out = b"RKVF".to_vec();
     out.extend([version, kind, flags, 0]);
@@ -38,10 +38,14 @@ fn stream_split_at_any_offset_decodes_the_same() {
     encode(Kind::Read, 1, b"first", &mut stream);
     encode(Kind::Write, 2, b"", &mut stream);
     encode(Kind::MapReply, 3, &[7; 1000], &mut stream);
-    let whole = feed(&[stream.clone()]).expect("whole");
+    let whole = feed(&[stream.clone()]).expect("a complete message");
     assert_eq!(whole.len(), 3);
     for cut in 0..stream.len() {
-        assert_eq!(feed(&[stream[..cut].to_vec(), stream[cut..].to_vec()]).as_ref(), Ok(&whole), "cut at {cut}");
+        assert_eq!(
+            feed(&[stream[..cut].to_vec(), stream[cut..].to_vec()]).as_ref(),
+            Ok(&whole),
+            "split at offset {cut}"
+        );
     }
 }
 
@@ -49,14 +53,14 @@ fn stream_split_at_any_offset_decodes_the_same() {
 fn stream_fed_in_small_chunks_decodes_the_same() {
     let mut stream = Vec::new();
     (0..20).for_each(|id| encode(Kind::Read, id, &vec![id as u8; id as usize * 13], &mut stream));
-    let whole = feed(&[stream.clone()]).expect("whole");
+    let whole = feed(&[stream.clone()]).expect("a complete message");
     for step in [1, 7, 32, 33, 100] {
         let chunks: Vec<Vec<u8>> = stream.chunks(step).map(<[u8]>::to_vec).collect();
         assert_eq!(feed(&chunks).as_ref(), Ok(&whole), "{step} bytes at a time");
         let mut decoder = Decoder::new(limits::MESSAGE_BYTES_MAX);
         chunks.iter().for_each(|chunk| decoder.feed_shared(Bytes::copy_from_slice(chunk)));
-        let decoded: Vec<Message> = std::iter::from_fn(|| decoder.next().expect("sound")).collect();
-        assert_eq!(decoded, whole, "taken in all at once, {step} bytes each");
+        let decoded: Vec<Message> = std::iter::from_fn(|| decoder.next().expect("valid frames")).collect();
+        assert_eq!(decoded, whole, "all input fed before decoding, {step} bytes at a time");
     }
 }
 
@@ -68,13 +72,13 @@ fn complete_frames_are_decoded_without_copying() {
     let stream = Bytes::from(stream);
     let mut decoder = Decoder::new(limits::MESSAGE_BYTES_MAX);
     decoder.feed_shared(stream.slice(..stream.len() - 1));
-    let first = decoder.next().expect("sound").expect("whole");
+    let first = decoder.next().expect("valid frames").expect("a complete message");
     assert_eq!(first.body.as_ptr(), stream[FRAME_HEADER_BYTES..].as_ptr());
     assert_eq!(decoder.next(), Ok(None));
     drop(first);
-    assert!(stream.slice(..0).is_empty() && stream.is_unique(), "an unfinished frame does not hold what it came in");
+    assert!(stream.slice(..0).is_empty() && stream.is_unique(), "a partial frame must not retain the input buffer");
     decoder.feed_shared(stream.slice(stream.len() - 1..));
-    assert_eq!(&decoder.next().expect("sound").expect("whole").body[..], b"second");
+    assert_eq!(&decoder.next().expect("valid frames").expect("a complete message").body[..], b"second");
 }
 
 #[test]
@@ -85,9 +89,9 @@ fn encode_with_matches_encode() {
         encode(Kind::ReadReply, 7, &body, &mut copied);
         let returned = encode_with(Kind::ReadReply, 7, &mut in_place, |out| {
             out.extend_from_slice(&body);
-            "told"
+            "result"
         });
-        assert_eq!(returned, "told");
+        assert_eq!(returned, "result");
         assert!(copied == in_place, "{bytes} bytes");
     }
 }
@@ -109,21 +113,21 @@ fn interleaved_chunks_are_reassembled() {
 #[test]
 fn invalid_chunk_sequences_are_rejected() {
     let assert_rejected = |what: &str, frames: &[Vec<u8>]| assert!(feed(frames).is_err(), "{what}");
-    assert_rejected("continued without a first", &[frame(1, 1, 2, 4, 9, b"abcd")]);
-    assert_rejected("a first twice", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 1, 8, 9, b"abcd")]);
-    assert_rejected("a first that is all", &[frame(1, 1, 1, 4, 9, b"abcd")]);
-    assert_rejected("an empty first", &[frame(1, 1, 1, 4, 9, b"")]);
-    assert_rejected("an empty middle", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"")]);
-    assert_rejected("more than announced", &[frame(1, 1, 1, 6, 9, b"abcd"), frame(1, 1, 2, 6, 9, b"abcd")]);
-    assert_rejected("less than announced", &[frame(1, 1, 1, 9, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
-    assert_rejected("the last says more follow", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"abcd")]);
-    assert_rejected("another kind", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 3, 2, 8, 9, b"abcd")]);
-    assert_rejected("another length", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
-    assert_rejected("an unknown flag", &[frame(1, 1, 4, 4, 9, b"abcd")]);
-    assert_rejected("a single frame that lies about its length", &[frame(1, 1, 0, 5, 9, b"abcd")]);
-    assert_rejected("an unknown kind", &[frame(1, 99, 0, 4, 9, b"abcd")]);
+    assert_rejected("continuation without a first chunk", &[frame(1, 1, 2, 4, 9, b"abcd")]);
+    assert_rejected("duplicate first chunk", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 1, 8, 9, b"abcd")]);
+    assert_rejected("first chunk contains the whole message", &[frame(1, 1, 1, 4, 9, b"abcd")]);
+    assert_rejected("empty first chunk", &[frame(1, 1, 1, 4, 9, b"")]);
+    assert_rejected("empty middle chunk", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"")]);
+    assert_rejected("more bytes than announced", &[frame(1, 1, 1, 6, 9, b"abcd"), frame(1, 1, 2, 6, 9, b"abcd")]);
+    assert_rejected("fewer bytes than announced", &[frame(1, 1, 1, 9, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
+    assert_rejected("last chunk has the more flag", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 3, 8, 9, b"abcd")]);
+    assert_rejected("kind changes between chunks", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 3, 2, 8, 9, b"abcd")]);
+    assert_rejected("length changes between chunks", &[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 9, 9, b"abcd")]);
+    assert_rejected("unknown flag", &[frame(1, 1, 4, 4, 9, b"abcd")]);
+    assert_rejected("single frame with a wrong message length", &[frame(1, 1, 0, 5, 9, b"abcd")]);
+    assert_rejected("unknown kind", &[frame(1, 99, 0, 4, 9, b"abcd")]);
     assert_eq!(feed(&[frame(2, 1, 0, 4, 9, b"abcd")]), Err(WireError::UnsupportedVersion { got: 2 }));
-    let joined = feed(&[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 8, 9, b"efgh")]).expect("the rules kept");
+    let joined = feed(&[frame(1, 1, 1, 8, 9, b"abcd"), frame(1, 1, 2, 8, 9, b"efgh")]).expect("valid chunks");
     assert_eq!(joined[0].body, Bytes::from_static(b"abcdefgh"));
 }
 
@@ -145,13 +149,13 @@ fn partial_messages_are_limited_in_bytes_and_count() {
     decoder.feed(&frame(1, 1, 1, 600, 1, b"a"));
     assert_eq!(decoder.next(), Ok(None));
     decoder.feed(&frame(1, 1, 1, 600, 2, b"a"));
-    assert!(matches!(decoder.next(), Err(WireError::LimitExceeded { what: "bytes of messages in pieces", .. })));
+    assert!(matches!(decoder.next(), Err(WireError::LimitExceeded { what: "partial message bytes", .. })));
 
     let many: Vec<_> = (0..65).map(|id| frame(1, 1, 1, 2, id, b"a")).collect();
     assert!(feed(&many[..64]).is_ok());
-    assert!(matches!(feed(&many), Err(WireError::LimitExceeded { what: "messages in pieces", .. })));
+    assert!(matches!(feed(&many), Err(WireError::LimitExceeded { what: "partial messages", .. })));
 
-    // What is done is given back.
+    // A completed message releases its share of the budget.
     let mut decoder = Decoder::new(10);
     for id in 0..100 {
         decoder.feed(&frame(1, 1, 1, 8, id, b"abcd"));

@@ -1,4 +1,4 @@
-//! Everything that travels against the bytes of PROTOCOL.md, and against bytes that are wrong.
+//! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 
 mod samples;
 
@@ -19,18 +19,22 @@ fn decoders_read_the_golden_bytes() {
     }
 }
 
-/// An error, or a value that stands for exactly these bytes: nothing is read that was not there.
+/// A truncated input must either fail to decode or re-encode to exactly the same bytes.
 #[test]
 fn truncated_input_is_rejected_or_round_trips() {
     for sample in samples::all() {
         for len in 0..sample.golden.len() {
             let cut = &sample.golden[..len];
             match (sample.round_trip)(Bytes::copy_from_slice(cut)) {
-                Ok(reencoded) => assert_eq!(reencoded, cut, "{} cut at {len}", sample.name),
+                Ok(reencoded) => assert_eq!(reencoded, cut, "{} truncated to {len} bytes", sample.name),
                 Err(error) => assert!(!error.to_string().is_empty()),
             }
             if sample.checksummed {
-                assert!((sample.round_trip)(Bytes::copy_from_slice(cut)).is_err(), "{} cut at {len}", sample.name);
+                assert!(
+                    (sample.round_trip)(Bytes::copy_from_slice(cut)).is_err(),
+                    "{} truncated to {len} bytes",
+                    sample.name
+                );
             }
         }
     }
@@ -45,12 +49,12 @@ fn bit_flips_are_rejected_or_round_trip() {
                 bad[at] ^= flip;
                 match (sample.round_trip)(bad.clone().into()) {
                     Err(_) => {}
-                    Ok(_) if sample.checksummed => panic!("{}: byte {at} changed unnoticed", sample.name),
-                    // A status of a later version reads as "unknown": the one field that is not kept as it came.
-                    Ok(reencoded) if sample.name.ends_with("reply") || sample.name == "refusal" => {
-                        assert_eq!(reencoded.len(), bad.len(), "{} at {at}", sample.name);
+                    Ok(_) if sample.checksummed => panic!("{}: corruption of byte {at} was not detected", sample.name),
+                    // An unrecognized status decodes as `Unknown`, so a reply may not round-trip exactly.
+                    Ok(reencoded) if sample.name.ends_with("reply") || sample.name == "rejection" => {
+                        assert_eq!(reencoded.len(), bad.len(), "{}: byte {at} flipped", sample.name);
                     }
-                    Ok(reencoded) => assert_eq!(reencoded, bad, "{} at {at}", sample.name),
+                    Ok(reencoded) => assert_eq!(reencoded, bad, "{}: byte {at} flipped", sample.name),
                 }
             }
         }
@@ -60,8 +64,8 @@ fn bit_flips_are_rejected_or_round_trip() {
 #[test]
 fn trailing_bytes_are_rejected() {
     for sample in samples::all() {
-        // A frame is followed by the next one; a piece goes on to the end of its frame.
-        if ["hello", "frame", "piece"].contains(&sample.name) {
+        // A hello or a frame is followed by the next frame, and a chunk extends to the end of its message.
+        if ["hello", "frame", "chunk"].contains(&sample.name) {
             continue;
         }
         let mut long = sample.golden.clone();
@@ -73,7 +77,7 @@ fn trailing_bytes_are_rejected() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
 
-    /// Noise decodes to an error or to what it says.
+    /// Random input must either fail to decode or re-encode to the same bytes.
     #[test]
     fn random_bytes_are_rejected_or_round_trip(which in any::<prop::sample::Index>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
         let samples = samples::all();
@@ -83,7 +87,7 @@ proptest! {
         }
     }
 
-    /// A count or length field set to anything neither panics nor takes memory by its word.
+    /// An arbitrary count or length field must not cause a panic or an allocation of that size.
     #[test]
     fn arbitrary_length_fields_never_panic(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), number in any::<u32>()) {
         let samples = samples::all();

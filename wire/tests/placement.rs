@@ -1,4 +1,5 @@
-//! Placement: deterministic, balanced within one, distinct nodes and racks, and about K/N moves on a change.
+//! Placement and cluster map tests: determinism, balance to within 1, distinct nodes and racks, and movement of about
+//! K/N of the K replicas when one of N nodes joins or leaves.
 
 use proptest::prelude::*;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Position, StoreId};
@@ -28,7 +29,7 @@ fn uniform_members(nodes: std::ops::RangeInclusive<u32>) -> Vec<Member> {
     nodes.map(|id| member(id, 2)).collect()
 }
 
-/// Replicas and leaderships by store, stores without any included.
+/// Returns (replica count, leader count) for every store, including empty stores.
 fn loads(map: &ClusterMap) -> BTreeMap<StoreId, (usize, usize)> {
     let mut loads = BTreeMap::new();
     for node in &map.nodes {
@@ -64,7 +65,7 @@ proptest! {
             let mut on: Vec<NodeId> = shard.replicas.iter().map(|r| r.node).collect();
             on.sort();
             on.dedup();
-            prop_assert_eq!(on.len(), shard.replicas.len(), "distinct nodes");
+            prop_assert_eq!(on.len(), shard.replicas.len(), "replicas must be on distinct nodes");
         }
     }
 
@@ -84,7 +85,7 @@ proptest! {
         let total: usize = weights.iter().map(|&w| usize::from(w)).sum();
         let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
         map.shards.iter().flat_map(|s| &s.replicas).for_each(|r| *held.entry(r.node).or_default() += 1);
-        // A node can hold no more than all shards once: only where nobody is that heavy, shares are exact.
+        // A node holds at most one replica per shard, so shares are exact only if no node's share exceeds that.
         if weights.iter().all(|&w| usize::from(w) * 2 <= total) {
             for (member, weight) in members.iter().zip(&weights) {
                 let (got, fair) = (held[&member.id] * total, 512 * usize::from(*weight));
@@ -110,14 +111,13 @@ proptest! {
             let wanted = shard.replicas.len();
             let capacity = |max: usize| racks.iter().map(|&size| max.min(size as usize)).sum::<usize>();
             let max = (1..).find(|&max| capacity(max) >= wanted).unwrap_or(1);
-            prop_assert!(held.values().all(|&n| n <= max), "{:?}: at most {}", held, max);
-            prop_assert!(racks.len() < wanted || held.len() == wanted, "distinct where there are enough: {:?}", held);
+            prop_assert!(held.values().all(|&n| n <= max), "replicas per rack {:?}, maximum {}", held, max);
+            prop_assert!(racks.len() < wanted || held.len() == wanted, "expected distinct racks: {:?}", held);
         }
     }
 }
 
-/// A change of one node in `n` moves about K/n of the replicas between nodes: never less than the fair share, and
-/// not much more.
+/// When one of `n` nodes joins or leaves, between 1 and 2 times its fair share of the replicas moves.
 #[test]
 fn join_or_leave_moves_about_one_nodes_share() {
     for n in [4u32, 5, 8, 16] {
@@ -125,8 +125,8 @@ fn join_or_leave_moves_about_one_nodes_share() {
         let share = 3 * 1024 / n as usize;
         for (what, moved) in [("join", small.moved_replicas(&large)), ("leave", large.moved_replicas(&small))] {
             println!("{what} of node {n}: {moved} replicas, share {share}");
-            assert!(moved >= share, "{what} of node {n}: {moved} of at least {share}");
-            assert!(moved <= share * 2, "{what} of node {n}: {moved}, share {share}");
+            assert!(moved >= share, "{what} of node {n}: {moved} moved, expected at least {share}");
+            assert!(moved <= share * 2, "{what} of node {n}: {moved} moved, more than twice the share of {share}");
         }
     }
 }
@@ -148,7 +148,7 @@ fn virtual_node_count_scales_with_weight() {
     nodes[1].weight = 50;
     nodes[2].weight = 0;
     let ring = Ring::new(&nodes);
-    // Walking from every 2^20th position meets every node that has tokens once, and never the one of weight zero.
+    // From every sampled position, the successors are the two nodes with tokens, never the node of weight 0.
     let mut first = [0usize; 3];
     for i in 0..4096u32 {
         let successors: Vec<usize> = ring.successors(Position(i << 20)).collect();
@@ -161,14 +161,14 @@ fn virtual_node_count_scales_with_weight() {
     let tokens: Vec<(Position, usize)> = ring.tokens().collect();
     assert!(tokens.is_sorted());
     assert_eq!([0, 1, 2].map(|node| tokens.iter().filter(|token| token.1 == node).count()), [150, 75, 0]);
-    assert!(first[0] > first[1] && first[1] > 4096 / 5, "twice the weight, about twice the arcs: {first:?}");
+    assert!(first[0] > first[1] && first[1] > 4096 / 5, "twice the weight should own about twice the ring: {first:?}");
 }
 
 #[test]
 fn key_maps_to_the_shard_that_owns_its_hash_range() {
     let map = map_of(&uniform_members(1..=3), 3, 4);
     for i in 0..1000u32 {
-        let shard = map.shard_of(KeyspaceId(1), &i.to_le_bytes()).expect("every position is in an arc");
+        let shard = map.shard_of(KeyspaceId(1), &i.to_le_bytes()).expect("every position belongs to a shard");
         let at = ringkv_wire::ring::hash::key_hash(KeyspaceId(1), &i.to_le_bytes()) >> 32;
         let range = u64::from(shard.id.range_index());
         assert!((range << 28..(range + 1) << 28).contains(&at));
@@ -192,7 +192,7 @@ fn shards_have_no_replicas_without_usable_nodes() {
 fn cluster_map_encoding_round_trips() {
     let mut members = uniform_members(1..=4);
     members[0].rack = "süd".into();
-    members[1].address = "[2001:db8::1]:7000".parse().expect("an address");
+    members[1].address = "[2001:db8::1]:7000".parse().expect("a valid address");
     let mut map = map_of(&members, 3, 5);
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(2), name: "p".into(), pool: 1, routing: Routing::Prefix(b'/') });
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(3), name: "t".into(), pool: 1, routing: Routing::HashTag });
@@ -200,7 +200,7 @@ fn cluster_map_encoding_round_trips() {
     map.encode(&mut bytes);
     assert_eq!(ClusterMap::decode(bytes.clone().into()), Ok(map.clone()));
     for len in 0..bytes.len() {
-        assert!(ClusterMap::decode(bytes[..len].to_vec().into()).is_err(), "cut at {len}");
+        assert!(ClusterMap::decode(bytes[..len].to_vec().into()).is_err(), "truncated to {len} bytes");
     }
     for at in 0..bytes.len() {
         for flip in [1u8, 0x80, 0xff] {
@@ -209,7 +209,7 @@ fn cluster_map_encoding_round_trips() {
             if let Ok(other) = ClusterMap::decode(bad.clone().into()) {
                 let mut reencoded = Vec::new();
                 other.encode(&mut reencoded);
-                assert_eq!(reencoded, bad, "what decodes encodes to the same bytes");
+                assert_eq!(reencoded, bad, "accepted input must re-encode to the same bytes");
             }
         }
     }
@@ -238,14 +238,14 @@ fn shard_locator_agrees_with_the_map_in_every_pool() {
     ];
     let pools = [(1, 3), (4, 0), (7, 5)].map(|(id, shard_bits)| PoolInfo { id, replicas: 3, shard_bits });
     let mut map = ClusterMap::from_members(ClusterId([7; 16]), &uniform_members(1..=3), &keyspaces, &pools);
-    // Arcs of different lengths, as after a merge.
+    // Make the hash ranges unequal, as after a shard merge.
     map.shards.retain(|shard| shard.id.range_index() != 3);
     let locator = map.shard_locator();
     for i in 0..4000u32 {
         let key = format!("{{{}}}/{i}", i % 97);
         for id in [1, 2, 9, 11] {
             let found = locator.find(KeyspaceId(id), key.as_bytes()).map(|at| &map.shards[at]);
-            assert_eq!(found, map.shard_of(KeyspaceId(id), key.as_bytes()), "{key} in {id}");
+            assert_eq!(found, map.shard_of(KeyspaceId(id), key.as_bytes()), "key {key} in keyspace {id}");
             assert!(found.is_some());
         }
         assert_eq!(locator.find(KeyspaceId(3), key.as_bytes()), None);

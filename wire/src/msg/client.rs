@@ -1,24 +1,24 @@
-//! What clients and stores say to each other (PROTOCOL.md §6.1, §6.2, §6.3).
+//! Write and read requests from clients, and their replies (PROTOCOL.md §6.1, §6.2).
 
-use crate::codec::{Put, Reader, WireError};
-use crate::entry::{Operations, check_limit, check_zeros};
+use crate::codec::{Put, Reader, WireError, check_zeros};
+use crate::entry::{Operations, check_limit};
 use crate::ids::{Generation, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits;
 use crate::status::Status;
 use bytes::Bytes;
 
-/// What every request to a shard opens with.
+/// The fields at the start of every request to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// The shard.
+    /// The target shard.
     pub shard: ShardId,
-    /// Its generation as the client knows it.
+    /// The shard's generation in the client's cluster map.
     pub generation: Generation,
-    /// The client's map epoch.
+    /// Epoch of the client's cluster map.
     pub epoch: u64,
-    /// Time left, ms.
+    /// Time remaining until the client's deadline, in ms.
     pub deadline_ms: u32,
-    /// Attempt, from 0.
+    /// Attempt number, starting at 0.
     pub attempt: u16,
 }
 
@@ -41,27 +41,27 @@ impl RequestHeader {
     }
 }
 
-/// A write: header, and the operations as they will stand in the log.
+/// A write request: a header, and the encoded operations that become the body of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRequest {
-    /// Where it goes.
+    /// The target shard and the deadline.
     pub header: RequestHeader,
-    /// The entry's body. Not yet checked: [`Operations::read`] is the check.
+    /// The entry body, not yet validated. [`Operations::decode_borrowed`] validates it.
     pub body: Bytes,
 }
 
 impl WriteRequest {
-    /// Appends header and operations.
+    /// Appends the header and the operations to `out`.
     pub fn encode(header: &RequestHeader, ops: &Operations, out: &mut Vec<u8>) {
         WriteRequest::encode_header(header, out);
         ops.encode(out);
     }
-    /// Appends the header alone; [`Operations::encode_each`] follows.
+    /// Appends only the header. The caller then appends the body with [`Operations::encode_from_iter`].
     pub fn encode_header(header: &RequestHeader, out: &mut Vec<u8>) {
         header.encode(out);
         out.put(&[0; 10]);
     }
-    /// Reads the header and keeps the body as it came.
+    /// Decodes the header. The entry body is checked only for its length.
     pub fn decode(body: Bytes) -> Result<WriteRequest, WireError> {
         let mut r = Reader::new(body);
         let header = RequestHeader::decode(&mut r)?;
@@ -72,39 +72,39 @@ impl WriteRequest {
     }
 }
 
-/// What a read must reflect.
+/// The way in which the leader confirms a read. Both levels are linearizable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReadLevel {
-    /// Everything acknowledged before the read began; by the leader's lease when it holds one.
+    /// Uses the leader lease if it is valid, and ReadIndex otherwise.
     #[default]
     Linearizable = 1,
-    /// The same, always by a round to a majority.
+    /// Always uses ReadIndex, which costs a round trip to a quorum but does not depend on clock rates.
     ReadIndex = 2,
 }
 
-/// Keys to read from one shard: a part of a read, which asks one store for the keys of any of its shards.
+/// One *part* of a read message: the keys to read from one shard. A message has one part for each shard that it reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRequest {
-    /// Where it goes.
+    /// The target shard and the deadline.
     pub header: RequestHeader,
-    /// What it must reflect.
+    /// The way to confirm the read.
     pub level: ReadLevel,
-    /// 1..=1024 keys.
+    /// 1 to 1,024 keys.
     pub keys: ReadKeys,
 }
 
-/// The keys of a read where they stand in its message: checked once, borrowed after that.
+/// The encoded keys of a read part. They are validated once and then borrowed from the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadKeys {
     bytes: Bytes,
     count: usize,
 }
 
-/// What stands before each key.
+/// Size of the header before each key: keyspace `u32`, key length `u16`.
 const KEY_HEADER_BYTES: usize = 6;
 
-/// The first key of `bytes`, and what is behind it.
+/// Splits the first key off `bytes`. Returns its keyspace, the key, and the remaining bytes.
 fn split_key(bytes: &[u8]) -> Result<(KeyspaceId, &[u8], &[u8]), WireError> {
     let short = |wanted| WireError::Truncated { wanted, left: bytes.len() };
     let (header, rest) = bytes.split_first_chunk::<KEY_HEADER_BYTES>().ok_or_else(|| short(KEY_HEADER_BYTES))?;
@@ -118,14 +118,17 @@ fn split_key(bytes: &[u8]) -> Result<(KeyspaceId, &[u8], &[u8]), WireError> {
 }
 
 impl ReadKeys {
-    /// Copies keys.
+    /// Encodes `keys` into a new buffer.
+    ///
+    /// # Panics
+    /// If a key is empty or longer than [`limits::KEY_BYTES_MAX`].
     pub fn new<'k>(keys: impl ExactSizeIterator<Item = (KeyspaceId, &'k [u8])>) -> ReadKeys {
         let (mut bytes, count) = (Vec::new(), keys.len());
         keys.for_each(|key| put_key(key, &mut bytes));
         ReadKeys { bytes: bytes.into(), count }
     }
 
-    /// Takes `count` keys off the front of `bytes`.
+    /// Validates `count` keys and splits them off the front of `bytes`.
     fn decode(bytes: &mut Bytes, count: usize) -> Result<ReadKeys, WireError> {
         if count == 0 {
             return Err(WireError::InvalidValue { what: "keys", got: 0 });
@@ -138,13 +141,13 @@ impl ReadKeys {
         Ok(ReadKeys { bytes: bytes.split_to(taken), count })
     }
 
-    /// How many.
-    #[expect(clippy::len_without_is_empty, reason = "there is always one")]
+    /// Returns the number of keys.
+    #[expect(clippy::len_without_is_empty, reason = "a read part always has at least one key")]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Each with its keyspace, in the request's order.
+    /// Returns each key with its keyspace, in request order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (KeyspaceId, &[u8])> {
         let mut left = &self.bytes[..];
         (0..self.count).map(move |_| match split_key(left) {
@@ -152,24 +155,24 @@ impl ReadKeys {
                 left = rest;
                 (keyspace, key)
             }
-            Err(_) => unreachable!("they were checked"),
+            Err(_) => unreachable!("keys are validated on construction"),
         })
     }
 }
 
 fn put_key((keyspace, key): (KeyspaceId, &[u8]), out: &mut Vec<u8>) {
-    assert!((1..=limits::KEY_BYTES_MAX).contains(&key.len()), "a key of {} bytes", key.len());
+    assert!((1..=limits::KEY_BYTES_MAX).contains(&key.len()), "key length out of range: {}", key.len());
     out.put_u32(keyspace.0);
     out.put_u16(key.len() as u16);
     out.put(key);
 }
 
 impl ReadRequest {
-    /// Appends this part: a read is one or more of them, one behind the other, each of another shard.
+    /// Appends this part to `out`. A read message is a concatenation of parts, each for a different shard.
     pub fn encode(&self, out: &mut Vec<u8>) {
         ReadRequest::encode_from_iter(&self.header, self.level, self.keys.iter(), out);
     }
-    /// The same, from keys that live elsewhere.
+    /// Like [`ReadRequest::encode`], but takes the keys from an iterator.
     pub fn encode_from_iter<'k>(
         header: &RequestHeader,
         level: ReadLevel,
@@ -180,7 +183,7 @@ impl ReadRequest {
         keys.for_each(|(keyspace, key)| part.add(keyspace, key));
         part.end(header, level);
     }
-    /// Reads all parts of a read: at least one, with at most 1024 keys together.
+    /// Decodes all parts of a read message. It must have at least one part, and at most 1,024 keys in total.
     pub fn decode_all(mut body: Bytes) -> Result<Vec<ReadRequest>, WireError> {
         let (mut parts, mut keys) = (Vec::with_capacity(1), 0);
         loop {
@@ -205,10 +208,10 @@ impl ReadRequest {
     }
 }
 
-/// Bytes in front of a part's keys.
+/// Size of the header before the keys of a part.
 const PART_HEADER_BYTES: usize = 32;
 
-/// Writes a part of a read whose keys come one by one: what its header says of them is known at the end.
+/// Encodes a read part one key at a time. The header is filled in at the end, when the key count is known.
 #[derive(Debug)]
 pub struct ReadPartWriter<'o> {
     out: &'o mut Vec<u8>,
@@ -217,28 +220,35 @@ pub struct ReadPartWriter<'o> {
 }
 
 impl<'o> ReadPartWriter<'o> {
-    /// Leaves room for the header.
+    /// Starts a part by reserving space for its header in `out`.
     pub fn begin(out: &'o mut Vec<u8>) -> ReadPartWriter<'o> {
         let start = out.len();
         out.put(&[0; PART_HEADER_BYTES]);
         ReadPartWriter { out, start, keys: 0 }
     }
     /// Appends a key.
+    ///
+    /// # Panics
+    /// If the key is empty or longer than [`limits::KEY_BYTES_MAX`].
     pub fn add(&mut self, keyspace: KeyspaceId, key: &[u8]) {
         put_key((keyspace, key), self.out);
         self.keys += 1;
     }
-    /// Bytes so far.
+    /// Returns the current size of the part, in bytes, including its header.
     pub fn bytes(&self) -> usize {
         self.out.len() - self.start
     }
-    /// Writes the header. A part without keys leaves nothing behind.
+    /// Fills in the header. A part without keys is removed from the buffer.
+    ///
+    /// # Panics
+    /// If the part has more than [`limits::OPERATIONS_MAX`] keys.
     pub fn end(self, header: &RequestHeader, level: ReadLevel) {
         let ReadPartWriter { out, start, keys } = self;
-        assert!(keys <= limits::OPERATIONS_MAX, "{keys} keys");
+        assert!(keys <= limits::OPERATIONS_MAX, "too many keys in a read part: {keys}");
         if keys == 0 {
             return out.truncate(start);
         }
+        // Encode the header at the end of the buffer, then move it into the reserved space.
         let end = out.len();
         header.encode(out);
         out.put_u8(level as u8);
@@ -250,40 +260,41 @@ impl<'o> ReadPartWriter<'o> {
     }
 }
 
-/// What every reply opens with.
+/// The header at the start of every reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusHeader {
-    /// The shard asked for.
+    /// The requested shard.
     pub shard: ShardId,
-    /// Its generation at the store.
+    /// The shard's generation on the replying store.
     pub generation: Generation,
-    /// The request as a whole. Items follow only when it is `Ok`.
+    /// Status of the request as a whole. Result items follow only if it is `Ok`.
     pub status: Status,
-    /// 0 none, 1 lease, 2 read index.
+    /// The way in which a read was confirmed: 1 by lease, 2 by ReadIndex, 0 if not applicable.
     pub level: u8,
-    /// Who leads, as far as this store knows.
+    /// The shard's leader, if the store knows it.
     pub leader: Option<StoreId>,
-    /// The store's map epoch.
+    /// Epoch of the store's cluster map.
     pub epoch: u64,
-    /// Log time the leader would stamp now, ms; 0 when not known.
+    /// The log time that the leader would stamp now, in ms; 0 if unknown.
     pub log_time_ms: u64,
-    /// The applied index the answer reflects.
+    /// The applied index that the reply reflects.
     pub index: u64,
-    /// How long the store had the request, us, from the turn that took it in until it began to answer. Not said (0) in refusals.
+    /// Time that the request spent in the store, in µs: from the event-loop iteration that received it to the start of
+    /// the reply. 0 in rejections.
     pub store_us: u32,
 }
 
-/// Bytes of a status header.
+/// Size of a status header, in bytes.
 pub const STATUS_HEADER_BYTES: usize = 48;
 
 impl StatusHeader {
-    /// One that says no more than this.
+    /// Returns a header with `status`, no leader hint, and all other fields zero.
     pub fn new(status: Status) -> StatusHeader {
         let (shard, generation) = (ShardId::default(), Generation::default());
         let (level, leader, epoch, log_time_ms, index, store_us) = (0, None, 0, 0, 0, 0);
         StatusHeader { shard, generation, status, level, leader, epoch, log_time_ms, index, store_us }
     }
-    /// Appends the header, announcing `items`.
+    /// Appends the header to `out`. `items` is the number of results that follow.
     pub fn encode(&self, items: u32, out: &mut Vec<u8>) {
         let hint = self.leader.unwrap_or(StoreId { node: NodeId(0), store: 0xffff });
         out.put_u32(self.shard.0);
@@ -298,7 +309,7 @@ impl StatusHeader {
         out.put_u32(items);
         out.put_u32(self.store_us);
     }
-    /// Reads the header and the number of items.
+    /// Decodes the header and the number of results that follow. An unrecognized status becomes [`Status::Unknown`].
     pub fn decode(r: &mut Reader) -> Result<(StatusHeader, usize), WireError> {
         let (shard, generation) = (ShardId(r.u32()?), Generation(r.u32()?));
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
@@ -311,16 +322,16 @@ impl StatusHeader {
     }
 }
 
-/// Outcome of one operation.
+/// The result of one write operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteResult {
-    /// What became of it.
+    /// The operation's status.
     pub status: Status,
-    /// The index at which it was applied; 0 when it was not.
+    /// The log index at which the operation was applied; 0 if it was not applied.
     pub version: u64,
 }
 
-/// Appends a reply to a write.
+/// Appends a write reply to `out`.
 pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &mut Vec<u8>) {
     header.encode(results.len() as u32, out);
     for result in results {
@@ -330,7 +341,7 @@ pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &
     }
 }
 
-/// Reads a reply to a write, or a refusal (no items).
+/// Decodes a write reply. Also decodes a rejection, which has no results.
 pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>), WireError> {
     let mut r = Reader::new(body);
     let (header, items) = StatusHeader::decode(&mut r)?;
@@ -345,25 +356,27 @@ pub fn decode_write_reply(body: Bytes) -> Result<(StatusHeader, Vec<WriteResult>
     Ok((header, results))
 }
 
-/// What a read found under one key.
+/// The result of reading one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadResult {
-    /// The value and the index that wrote it.
+    /// The key exists.
     Found {
-        /// The value, sharing the message's memory.
+        /// The value, which shares the memory of the reply.
         value: Bytes,
-        /// The index of the write.
+        /// The log index of the write that set the value.
         version: u64,
     },
-    /// There is none.
+    /// The key does not exist.
     Absent,
-    /// The reply would have grown beyond a message: ask for this key again.
+    /// The client must request this key again: the reply would exceed the message size limit, or the block is corrupt
+    /// on this replica and another replica can serve it.
     Retry,
-    /// A block with this key could not be read or failed its checksum.
+    /// The block that contains the key could not be read or failed its checksum.
     Unreadable,
 }
 
-/// Version and value of what was found, where a reply has it at a place told by [`ReadResults::places`]; none when nothing was.
+/// Returns the version and value of the result at offset `at` in `reply`, or `None` if that result has no value. `at`
+/// must come from [`ReadResults::offsets`].
 #[inline]
 pub fn value_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
     let bytes = reply.get(at..)?;
@@ -375,9 +388,9 @@ pub fn value_at(reply: &[u8], at: usize) -> Option<(u64, &[u8])> {
     }
 }
 
-/// Which [`ReadResult`] it is.
+/// The variant of a [`ReadResult`], without its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "see there")]
+#[expect(missing_docs, reason = "the variants are documented on `ReadResult`")]
 pub enum ReadStatus {
     Found,
     Absent,
@@ -385,7 +398,7 @@ pub enum ReadStatus {
     Unreadable,
 }
 
-/// Appends one item of a reply to a read.
+/// Appends one result of a read reply to `out`.
 pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
     match result {
         ReadResult::Found { value, version } => put_found(*version, value, out),
@@ -395,7 +408,7 @@ pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
     }
 }
 
-/// [`ReadResult::Found`] of a value that is somebody else's.
+/// Appends a [`ReadResult::Found`] result with a borrowed value to `out`.
 pub fn put_found(version: u64, value: &[u8], out: &mut Vec<u8>) {
     put_item(0, version, value, out);
 }
@@ -410,20 +423,20 @@ fn put_item(status: u8, version: u64, value: &[u8], out: &mut Vec<u8>) {
     out.put(value);
 }
 
-/// The results of a read where they stand in its reply: checked once, taken out one by one after that.
+/// The encoded results of one read part. They are validated once and then extracted from the reply on demand.
 #[derive(Clone, Debug)]
 pub struct ReadResults {
     reply: Bytes,
-    /// Where the first begins.
+    /// Offset of the first result in `reply`.
     start: usize,
     count: usize,
     retry_count: usize,
 }
 
-/// What stands before each value.
+/// Size of the header of each read result, in bytes.
 pub const RESULT_HEADER_BYTES: usize = 16;
 
-/// Status, version and length of the value of the first result of `bytes`.
+/// Decodes the status, version and value length of the first result in `bytes`.
 #[inline]
 fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireError> {
     let short = |wanted| WireError::Truncated { wanted, left: bytes.len() };
@@ -434,7 +447,10 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
     let status = match status {
         0 if bytes.len() - RESULT_HEADER_BYTES < value_bytes => return Err(short(RESULT_HEADER_BYTES + value_bytes)),
         1..=3 if (value_bytes, version) != (0, 0) => {
-            return Err(WireError::InvalidValue { what: "value bytes of what was not found", got: value_bytes as u64 });
+            return Err(WireError::InvalidValue {
+                what: "value length of a not-found result",
+                got: value_bytes as u64,
+            });
         }
         0 => ReadStatus::Found,
         1 => ReadStatus::Absent,
@@ -446,7 +462,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
 }
 
 impl ReadResults {
-    /// Those that begin at `from`, and where they end.
+    /// Validates `count` results at offset `start`. Also returns the offset at which they end.
     fn decode(reply: &Bytes, start: usize, count: usize) -> Result<(ReadResults, usize), WireError> {
         let (mut at, mut retry_count) = (start, 0);
         for _ in 0..count {
@@ -457,23 +473,23 @@ impl ReadResults {
         Ok((ReadResults { reply: reply.clone(), start, count, retry_count }, at))
     }
 
-    /// How many: none in a refusal.
-    #[expect(clippy::len_without_is_empty, reason = "nobody asks")]
+    /// Returns the number of results, which is 0 for a rejected part.
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// How many are [`ReadResult::AskAgain`].
+    /// Returns the number of [`ReadResult::Retry`] results.
     pub fn retry_count(&self) -> usize {
         self.retry_count
     }
 
-    /// The reply in which they stand.
+    /// Returns the whole reply that contains the results.
     pub fn reply(&self) -> &Bytes {
         &self.reply
     }
 
-    /// What each is and where it stands in the reply, in the request's order.
+    /// Returns the status of each result and its offset in the reply, in request order.
     #[inline]
     pub fn offsets(&self) -> impl ExactSizeIterator<Item = (ReadStatus, usize)> {
         let mut next = self.start;
@@ -483,11 +499,11 @@ impl ReadResults {
                 next = at + RESULT_HEADER_BYTES + value_bytes;
                 (status, at)
             }
-            Err(_) => unreachable!("they were checked"),
+            Err(_) => unreachable!("results are validated on construction"),
         })
     }
 
-    /// Each, in the request's order.
+    /// Returns the results in request order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = ReadResult> {
         self.offsets().map(|(status, at)| match (status, value_at(&self.reply, at)) {
             (_, Some((version, value))) => ReadResult::Found { value: self.reply.slice_ref(value), version },
@@ -498,12 +514,14 @@ impl ReadResults {
     }
 }
 
-/// Reads a reply to a read: the answers to one or more of its parts, a refused one without results. Also a refusal of the whole.
+/// Decodes a read reply, which covers one or more parts of the request. A rejected part has no results. Also decodes
+/// the rejection of a whole read.
 pub fn decode_read_reply(reply: Bytes) -> Result<Vec<(StatusHeader, ReadResults)>, WireError> {
     let (mut parts, mut all) = (Vec::with_capacity(1), 0);
     let mut r = Reader::new(reply.clone());
     loop {
         let (header, items) = StatusHeader::decode(&mut r)?;
+        // A part without results counts as 1, so that the limit also bounds the number of parts.
         all += items.max(1);
         check_limit("items", all, limits::OPERATIONS_MAX)?;
         let from = reply.len() - r.remaining();

@@ -1,37 +1,37 @@
-//! A group's configuration: who votes, who learns (PROTOCOL.md §5; Raft §6).
+//! The membership configuration of a Raft group (PROTOCOL.md §5; Raft §6).
 
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{Incarnation, NodeId, StoreId};
 use bytes::Bytes;
 
-/// One replica of a group.
+/// One member of a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Replica {
-    /// Where it is.
+    /// The store that hosts the replica.
     pub store: StoreId,
-    /// The store's incarnation; 0 while nobody has met it.
+    /// The store's incarnation; 0 if not yet known.
     pub incarnation: Incarnation,
 }
 
-/// Who votes and who learns.
+/// The voters and learners of a Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// Voters.
+    /// The voters. In a joint configuration, the new voter set.
     pub voters: Vec<Replica>,
-    /// They get entries but do not count.
+    /// Non-voting members, which receive entries but do not count toward a quorum.
     pub learners: Vec<Replica>,
-    /// The voters being left, while a joint configuration holds.
+    /// The old voter set of a joint configuration; otherwise empty.
     pub outgoing: Vec<Replica>,
 }
 
 impl Configuration {
-    /// A configuration of these voters, incarnations not yet known.
+    /// Returns a configuration with `stores` as its voters, and unknown incarnations.
     pub fn from_voters(stores: &[StoreId]) -> Configuration {
         let voters = stores.iter().map(|&store| Replica { store, incarnation: Incarnation(0) }).collect();
         Configuration { voters, learners: Vec::new(), outgoing: Vec::new() }
     }
 
-    /// Appends it.
+    /// Appends the encoded configuration to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for list in [&self.voters, &self.learners, &self.outgoing] {
             out.put_u16(list.len() as u16);
@@ -45,7 +45,7 @@ impl Configuration {
         }
     }
 
-    /// Reads a whole configuration.
+    /// Decodes a configuration, which must take up all of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<Configuration, WireError> {
         let mut r = Reader::new(bytes);
         let counts = [r.u16()?, r.u16()?, r.u16()?];

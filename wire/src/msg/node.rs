@@ -1,16 +1,16 @@
-//! What is asked of any store, not of a shard: the map and how it is (PROTOCOL.md §6.3).
+//! Cluster map and status requests, which address a store instead of a shard (PROTOCOL.md §6.3).
 
 use crate::codec::{Put, Reader, WireError};
 use crate::msg::client::StatusHeader;
 use crate::ring::topology::ClusterMap;
 use bytes::Bytes;
 
-/// Appends a request for the map: the epoch the asker has, 0 for none.
+/// Appends a map request to `out`. `epoch` is the epoch of the requester's map, or 0 if it has none.
 pub fn encode_map_request(epoch: u64, out: &mut Vec<u8>) {
     out.put_u64(epoch);
 }
 
-/// Reads a request for the map: the epoch the asker has.
+/// Decodes a map request and returns the epoch of the requester's map.
 pub fn decode_map_request(body: Bytes) -> Result<u64, WireError> {
     let mut r = Reader::new(body);
     let epoch = r.u64()?;
@@ -18,7 +18,7 @@ pub fn decode_map_request(body: Bytes) -> Result<u64, WireError> {
     Ok(epoch)
 }
 
-/// Appends a reply: the map, or `None` when the asker's is the newest known here.
+/// Appends a map reply to `out`. `map` is `None` if the requester's map is up to date.
 pub fn encode_map_reply(header: &StatusHeader, map: Option<&ClusterMap>, out: &mut Vec<u8>) {
     header.encode(0, out);
     if let Some(map) = map {
@@ -26,7 +26,7 @@ pub fn encode_map_reply(header: &StatusHeader, map: Option<&ClusterMap>, out: &m
     }
 }
 
-/// Reads a reply to a request for the map.
+/// Decodes a map reply. The map is `None` if the reply contains only a header.
 pub fn decode_map_reply(body: Bytes) -> Result<(StatusHeader, Option<ClusterMap>), WireError> {
     let mut r = Reader::new(body);
     let (header, _) = StatusHeader::decode(&mut r)?;
@@ -35,13 +35,13 @@ pub fn decode_map_reply(body: Bytes) -> Result<(StatusHeader, Option<ClusterMap>
     Ok((header, map))
 }
 
-/// Appends a reply to a request for the status: JSON text behind the header.
+/// Appends a status reply to `out`: the header, then the JSON text.
 pub fn encode_status_reply(header: &StatusHeader, json: &str, out: &mut Vec<u8>) {
     header.encode(0, out);
     out.put(json.as_bytes());
 }
 
-/// Reads a reply to a request for the status: the header and the JSON text.
+/// Decodes a status reply into its header and JSON text.
 pub fn decode_status_reply(body: Bytes) -> Result<(StatusHeader, String), WireError> {
     let mut r = Reader::new(body);
     let (header, _) = StatusHeader::decode(&mut r)?;

@@ -1,104 +1,105 @@
-//! Raft between stores (PROTOCOL.md §6.4). A frame carries any number of them.
+//! Raft messages between stores (PROTOCOL.md §6.4). One frame can batch the messages of many groups.
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::{ENTRY_HEADER_BYTES, Entry};
 use crate::ids::{Generation, ShardId};
 use bytes::Bytes;
 
-/// One message of one group, between two stores.
+/// A Raft message of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {
-    /// The group.
+    /// The shard that the group replicates.
     pub shard: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// The sender's term (for a pre-vote: the term it would campaign in).
+    /// The sender's term. A pre-vote request, and a reply that grants it, carry the term of the proposed election.
     pub term: u64,
-    /// What it says.
+    /// The message type and its fields.
     pub body: PeerBody,
 }
 
-/// What a message says.
+/// The type and fields of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerBody {
-    /// Would you vote for me? Changes nothing (Raft thesis §9.6).
+    /// Asks whether the receiver would grant a vote, without changing its state (Raft dissertation §9.6).
     PreVote {
-        /// The candidate's last index.
+        /// Index of the candidate's last entry.
         last_index: u64,
-        /// Its term.
+        /// Term of that entry.
         last_term: u64,
-        /// A leadership transfer: a live leader is no reason to refuse.
+        /// Set for a leadership transfer: the receiver must not reject the request just because it has a live leader.
         transfer: bool,
     },
-    /// Answer to a pre-vote.
+    /// The reply to a pre-vote.
     PreVoteReply {
-        /// Whether it would.
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
-    /// Vote for me (Raft §5.2).
+    /// Requests a vote (`RequestVote`, Raft §5.2).
     Vote {
-        /// The candidate's last index.
+        /// Index of the candidate's last entry.
         last_index: u64,
-        /// Its term.
+        /// Term of that entry.
         last_term: u64,
-        /// A leadership transfer.
+        /// Set for a leadership transfer: the receiver must not ignore the request just because it has a live leader.
         transfer: bool,
     },
-    /// Answer to a vote; durable before it leaves.
+    /// The reply to a vote request. A granted vote is durable before the reply is sent.
     VoteReply {
-        /// Whether it was given.
+        /// Whether the vote was granted.
         granted: bool,
     },
-    /// Entries, or the question whether the logs match (Raft §5.3).
+    /// Replicates entries (`AppendEntries`, Raft §5.3). Without entries, it only checks whether the logs match.
     Append {
-        /// The leader's round number; echoed.
+        /// The leader's current heartbeat round, echoed in the reply.
         round: u64,
-        /// Index before the first entry.
+        /// Index of the entry that precedes `entries`.
         prev_index: u64,
-        /// Its term.
+        /// Term of that entry.
         prev_term: u64,
         /// The leader's commit index.
         commit: u64,
         /// Consecutive entries.
         entries: Vec<Entry>,
     },
-    /// Answer to an append; durable before it leaves.
+    /// The reply to an append. Accepted entries are durable before the reply is sent.
     AppendReply {
-        /// The round answered.
+        /// The round of the append; 0 if the append came from an older term.
         round: u64,
-        /// Whether the logs match.
+        /// Whether the logs matched at `prev_index`.
         accepted: bool,
-        /// Accepted: the index up to which they match and are durable. Else: where to try next.
+        /// If accepted, the index up to which the logs match and are durable. Otherwise, the last index at which they
+        /// may match.
         index: u64,
-        /// Not accepted: the term at `index`, 0 when there is none.
+        /// If rejected, the term of the follower's entry at `index`. Otherwise 0.
         term: u64,
-        /// The follower's wall clock, ms.
+        /// The follower's wall clock, in ms since the Unix epoch.
         wall_ms: u64,
     },
-    /// I lead (Raft §5.2); also a round of ReadIndex and of the lease.
+    /// Asserts leadership (Raft §5.2). Each broadcast is a numbered round, used for ReadIndex and the leader lease.
     Heartbeat {
-        /// The leader's round number; echoed.
+        /// The round number, echoed in the reply.
         round: u64,
-        /// Commit index, never above what this follower has acknowledged.
+        /// The leader's commit index, capped at the index that this follower has acknowledged.
         commit: u64,
     },
-    /// Answer to a heartbeat.
+    /// The reply to a heartbeat.
     HeartbeatReply {
-        /// The round answered.
+        /// The round of the heartbeat.
         round: u64,
-        /// Whether this store follows the leader of this term.
+        /// Whether the sender accepts the receiver as the leader of this term.
         follows: bool,
-        /// Wall clock, ms.
+        /// The follower's wall clock, in ms since the Unix epoch. The leader uses it to compute log time.
         wall_ms: u64,
     },
-    /// Stand for election at once (Raft thesis §3.10).
+    /// Tells the target of a leadership transfer to start an election immediately (Raft dissertation §3.10).
     TimeoutNow,
 }
 
 const HEADER_BYTES: usize = 32;
 
 impl PeerMessage {
-    /// Appends the message.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let (kind, flag, round) = self.body.header_fields();
@@ -111,11 +112,12 @@ impl PeerMessage {
         out.put_u32(0);
         out.put_u64(round);
         self.body.encode(out);
+        // Fill in the header's body length, which is known only now.
         let bytes = (out.len() - start - HEADER_BYTES) as u32;
         out[start + 20..start + 24].copy_from_slice(&bytes.to_le_bytes());
     }
 
-    /// Bytes that [`PeerMessage::encode`] appends, at most.
+    /// Returns an upper bound on the number of bytes that [`PeerMessage::encode`] appends.
     pub fn encoded_bytes(&self) -> usize {
         let entries = match &self.body {
             PeerBody::Append { entries, .. } => entries.iter().map(Entry::encoded_bytes).sum(),
@@ -124,7 +126,7 @@ impl PeerMessage {
         HEADER_BYTES + 32 + entries
     }
 
-    /// Reads all messages of a frame.
+    /// Decodes all Raft messages in the body of a [`Kind::Peer`](crate::frame::Kind::Peer) message.
     pub fn decode_all(body: Bytes) -> Result<Vec<PeerMessage>, WireError> {
         let mut r = Reader::new(body);
         let mut messages = Vec::new();
@@ -147,12 +149,10 @@ impl PeerMessage {
         let message =
             PeerMessage { shard, generation, term, body: PeerBody::decode(kind, flags == 1, round, &mut body)? };
         body.finish()?;
+        // The flag and the round must be zero in message kinds that do not use them.
         let (_, flag, kept) = message.body.header_fields();
         if (flag, kept) != (flags == 1, round) {
-            return Err(WireError::InvalidValue {
-                what: "flag or round of a peer message that has none",
-                got: u64::from(kind),
-            });
+            return Err(WireError::InvalidValue { what: "flag or round for peer message kind", got: u64::from(kind) });
         }
         Ok(message)
     }
@@ -218,7 +218,7 @@ impl PeerBody {
             7 => PeerBody::Heartbeat { round, commit: r.u64()? },
             8 => PeerBody::HeartbeatReply { round, follows: flag, wall_ms: r.u64()? },
             9 => PeerBody::TimeoutNow,
-            got => return Err(WireError::InvalidValue { what: "peer message", got: u64::from(got) }),
+            got => return Err(WireError::InvalidValue { what: "peer message kind", got: u64::from(got) }),
         })
     }
 }

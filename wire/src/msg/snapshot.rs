@@ -1,5 +1,7 @@
-//! Shipping a tree's tables to a follower that the log no longer reaches (PROTOCOL.md §6.5; Raft §7). Pulled by the
-//! follower.
+//! Snapshot transfer messages (PROTOCOL.md §6.5; Raft §7).
+//!
+//! A snapshot is the set of SSTables of a shard's LSM tree. The sender offers the tables, and the receiver pulls them
+//! in chunks. Snapshots serve followers that need compacted entries, and repair replicas with corrupt tables.
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
@@ -7,87 +9,88 @@ use crate::ids::{Generation, ShardId};
 use crate::msg::config::Configuration;
 use bytes::Bytes;
 
-/// Most bytes of a table asked for at once.
+/// Maximum size of one table chunk, in bytes.
 pub const CHUNK_BYTES_MAX: usize = 128 << 10;
-/// Most tables in one snapshot.
+/// Maximum number of tables in one snapshot.
 pub const TABLES_MAX: usize = 1 << 16;
 
-/// A message about one snapshot.
+/// A message that belongs to one snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMessage {
-    /// The group.
+    /// The shard.
     pub shard: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// Chosen by the sender of the offer.
+    /// The snapshot ID, chosen by the sender of the offer.
     pub snapshot: u64,
-    /// What it says.
+    /// The message type and its fields.
     pub body: SnapshotBody,
 }
 
-/// One table of a snapshot.
+/// One SSTable of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OfferedTable {
-    /// Its id, kept for life.
+    /// The table's permanent ID.
     pub id: [u8; 16],
-    /// Its length.
+    /// The table's size, in bytes.
     pub bytes: u64,
 }
 
-/// What it says.
+/// The type and fields of a snapshot message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotBody {
-    /// These tables are pinned for you, by a leader or by whoever was asked.
+    /// Offers a set of pinned tables. Sent by the leader, or by any replica in reply to a repair request.
     Offer {
         /// The sender's term.
         term: u64,
-        /// Everything up to this index is in the tables.
+        /// Index of the last entry that the tables reflect.
         index: u64,
-        /// Its term.
+        /// Term of that entry.
         index_term: u64,
-        /// Log time at that index, ms.
+        /// Log time of that entry, in ms.
         log_time_ms: u64,
-        /// Index of the configuration.
+        /// Log index of `config`.
         config_index: u64,
-        /// The configuration at that index.
+        /// The configuration in effect at `index`.
         config: Configuration,
-        /// The tables: those of one sorted run side by side, by key, newest run first.
+        /// The tables, grouped by sorted run with the newest run first, and in key order within each run.
         tables: Vec<OfferedTable>,
     },
-    /// Give me a piece.
+    /// Requests a chunk of a table.
     Fetch {
-        /// Of this table.
+        /// The table ID.
         table: [u8; 16],
-        /// From here.
+        /// Byte offset in the table.
         offset: u64,
-        /// So many bytes.
+        /// Number of bytes to send.
         bytes: u32,
     },
-    /// A piece.
+    /// A chunk of a table, in reply to a fetch.
     Chunk {
-        /// Of this table.
+        /// The table ID.
         table: [u8; 16],
-        /// From here.
+        /// Byte offset in the table.
         offset: u64,
-        /// The bytes.
+        /// The data, at most [`CHUNK_BYTES_MAX`] bytes.
         bytes: Bytes,
     },
-    /// It is no longer held, or there is nothing to offer.
+    /// Reports that the sender no longer has the snapshot, or has no snapshot to offer.
     Unavailable,
-    /// It is installed.
+    /// Reports the end of the transfer. The receiver of the snapshot will fetch no more chunks.
     Installed {
-        /// Up to here. 0: it is not, and its pieces will not be asked for again.
+        /// Last index of the installed snapshot, or 0 if the transfer was abandoned.
         index: u64,
     },
-    /// This replica's tree is damaged: offer yours. The snapshot id is the asker's own, echoed when there is nothing.
+    /// Asks a peer for an offer, because the sender's tree is corrupt. The sender chooses the snapshot ID, and an
+    /// `Unavailable` reply echoes it.
     RepairRequest {
-        /// The tables must reach at least to this index.
+        /// The snapshot must cover the log at least up to this index.
         index: u64,
     },
 }
 
 impl SnapshotMessage {
-    /// Appends the message.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let kind: u32 = match self.body {
             SnapshotBody::Offer { .. } => 1,
@@ -131,7 +134,7 @@ impl SnapshotMessage {
         }
     }
 
-    /// Reads a whole message.
+    /// Decodes a message, which must take up all of `body`.
     pub fn decode(body: Bytes) -> Result<SnapshotMessage, WireError> {
         let mut r = Reader::new(body);
         let kind = r.u32()?;
@@ -146,7 +149,7 @@ impl SnapshotMessage {
             3 => {
                 let (table, offset) = (r.layout()?, r.u64()?);
                 let bytes = r.into_remaining();
-                check_limit("piece bytes", bytes.len(), CHUNK_BYTES_MAX)?;
+                check_limit("snapshot chunk bytes", bytes.len(), CHUNK_BYTES_MAX)?;
                 return Ok(SnapshotMessage {
                     shard,
                     generation,
@@ -157,7 +160,7 @@ impl SnapshotMessage {
             4 => SnapshotBody::Unavailable,
             5 => SnapshotBody::Installed { index: r.u64()? },
             6 => SnapshotBody::RepairRequest { index: r.u64()? },
-            got => return Err(WireError::InvalidValue { what: "snapshot message", got: u64::from(got) }),
+            got => return Err(WireError::InvalidValue { what: "snapshot message kind", got: u64::from(got) }),
         };
         r.finish()?;
         Ok(SnapshotMessage { shard, generation, snapshot, body })

@@ -1,4 +1,4 @@
-//! The cluster map as bytes (PROTOCOL.md §6.3), and the digest of what stores must agree on (§7).
+//! Serialization of the cluster map (PROTOCOL.md §6.3), and the settings digest derived from it (§7).
 
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
@@ -14,15 +14,15 @@ const POOL_BYTES: usize = 4;
 const SHARD_BYTES_MIN: usize = 16;
 
 impl ClusterMap {
-    /// Appends the map. The scope and flow of IPv6 addresses are not carried.
+    /// Appends the encoded map to `out`. The scope ID and flow info of IPv6 addresses are not encoded.
     ///
     /// # Panics
-    /// When a rack or a keyspace's name is longer than 255 bytes: names are checked where they are made.
+    /// If a rack name or keyspace name is longer than 255 bytes. The code that builds the map must validate names.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_parts(true, out);
     }
 
-    /// What stores must agree on: xxh3_64 over the encoded map without addresses.
+    /// Returns the digest that stores compare in the handshake: `xxh3_64` of the map, encoded without addresses.
     pub fn settings_digest(&self) -> u64 {
         let mut bytes = Vec::new();
         self.encode_parts(false, &mut bytes);
@@ -34,7 +34,7 @@ impl ClusterMap {
         out.put_u64(self.epoch);
         out.put_u32(self.nodes.len() as u32);
         for node in &self.nodes {
-            assert!(node.rack.len() <= 255, "a rack's name of {} bytes", node.rack.len());
+            assert!(node.rack.len() <= 255, "rack name too long: {} bytes", node.rack.len());
             out.put_u32(node.id.0);
             out.put_u16(node.weight);
             out.put_u16(node.stores.len() as u16);
@@ -46,7 +46,7 @@ impl ClusterMap {
         }
         out.put_u32(self.keyspaces.len() as u32);
         for keyspace in &self.keyspaces {
-            assert!(keyspace.name.len() <= 255, "a keyspace's name of {} bytes", keyspace.name.len());
+            assert!(keyspace.name.len() <= 255, "keyspace name too long: {} bytes", keyspace.name.len());
             let (routing, delimiter) = match keyspace.routing {
                 Routing::Whole => (1, 0),
                 Routing::Prefix(delimiter) => (2, delimiter),
@@ -74,8 +74,11 @@ impl ClusterMap {
         }
     }
 
-    /// Reads a whole map and checks it: lists are sorted, every name that is used exists, every pool's arcs begin at 0.
-    /// Memory taken is bounded by the bytes given.
+    /// Decodes and validates a map, which must take up all of `bytes`. Memory use is bounded by the input size.
+    ///
+    /// # Errors
+    /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose first hash
+    /// range does not start at 0, or a shard with two replicas on one node.
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
         let (cluster, epoch) = (ClusterId(r.layout()?), r.u64()?);
@@ -113,7 +116,7 @@ impl ClusterMap {
             for (at, replica) in shard.replicas.iter().enumerate() {
                 ensure(self.address(*replica).is_some(), "node of a replica", u64::from(replica.node.0))?;
                 let duplicate = shard.replicas.iter().take(at).any(|r| r.node == replica.node);
-                ensure(!duplicate, "second replica on node", u64::from(replica.node.0))?;
+                ensure(!duplicate, "duplicate replica on node", u64::from(replica.node.0))?;
             }
         }
         Ok(())

@@ -1,22 +1,25 @@
-//! From a key to its place on the ring (PROTOCOL.md §1). Permanent once data exists.
+//! Key hashing: maps a key to its position on the hash ring (PROTOCOL.md §1).
+//!
+//! Stored data depends on this mapping, so it must never change.
 
 use crate::ids::{KeyspaceId, Position};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// Which part of a key decides its place. Fixed when the keyspace is made.
+/// Selects the *routing key*, the part of a key that is hashed. It is fixed when the keyspace is created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Routing {
     /// The whole key.
     #[default]
     Whole,
-    /// Up to and without the first such byte; the whole key when there is none.
+    /// The bytes before the first occurrence of this delimiter, or the whole key if it has no delimiter.
     Prefix(u8),
-    /// Between the first `{` and the next `}` when something stands there; else the whole key.
+    /// The bytes between the first `{` and the next `}`, as in Redis Cluster. The whole key if that tag is missing or
+    /// empty.
     HashTag,
 }
 
 impl Routing {
-    /// The part of `key` that is hashed.
+    /// Returns the part of `key` that is hashed.
     pub fn routing_key<'k>(&self, key: &'k [u8]) -> &'k [u8] {
         let until = |from: &'k [u8], byte: u8| from.iter().position(|&b| b == byte).map(|at| &from[..at]);
         match *self {
@@ -30,7 +33,7 @@ impl Routing {
     }
 }
 
-/// The 64-bit hash of a key's routed part in its keyspace: XXH3 of the keyspace and the part, one behind the other.
+/// Returns the 64-bit XXH3 hash of the keyspace ID (a little-endian `u32`) followed by the routing key `part`.
 #[inline]
 pub fn key_hash(keyspace: KeyspaceId, part: &[u8]) -> u64 {
     match part.len() {
@@ -42,7 +45,7 @@ pub fn key_hash(keyspace: KeyspaceId, part: &[u8]) -> u64 {
 }
 
 fn hash_buffered(keyspace: KeyspaceId, part: &[u8]) -> u64 {
-    // One piece is hashed several times faster than two.
+    // One-shot hashing of a contiguous buffer is several times faster than streaming.
     let mut buffer = [0; 128];
     if let Some(dest) = buffer.get_mut(4..4 + part.len()) {
         dest.copy_from_slice(part);
@@ -55,7 +58,7 @@ fn hash_buffered(keyspace: KeyspaceId, part: &[u8]) -> u64 {
     hasher.digest()
 }
 
-/// The first words of XXH3's secret.
+/// The first 7 words of the default XXH3 secret.
 const SECRET: [u64; 7] = [
     0xbe4b_a423_396c_feb8,
     0x1cad_21f7_2c81_017c,
@@ -66,15 +69,15 @@ const SECRET: [u64; 7] = [
     0x8e24_43f7_7446_08b8,
 ];
 
-/// Hashes what is of a usual length without putting it together in memory: bytes that are stored and read again at another width are
-/// waited for, which takes longer than the hash.
+/// Fast path for common key lengths: builds the first 8 input bytes in a register. Concatenating the input in memory
+/// and reloading it at another width stalls store forwarding, which costs more than the hash.
 #[inline]
 fn hash_in_registers(keyspace: KeyspaceId, part: &[u8], hash: impl Fn(u64, &[u8]) -> Option<u64>) -> Option<u64> {
     let first = u64::from(u32::from_le_bytes(*part.first_chunk()?));
     hash(u64::from(keyspace.0) | first << 32, part)
 }
 
-/// XXH3 of 9 to 16 bytes: the first eight, and what ends with the part.
+/// XXH3 for inputs of 9 to 16 bytes. `first` is the first 8 input bytes; the last 8 are read from `part`.
 #[inline]
 fn xxh3_9_to_16(first: u64, part: &[u8]) -> Option<u64> {
     let last = u64::from_le_bytes(*part.last_chunk()?);
@@ -83,7 +86,7 @@ fn xxh3_9_to_16(first: u64, part: &[u8]) -> Option<u64> {
     Some(avalanche(bytes.wrapping_add(low.swap_bytes()).wrapping_add(high).wrapping_add(mul_fold64(low, high))))
 }
 
-/// XXH3 of 17 to 32 bytes: the first eight, and what ends with the part.
+/// XXH3 for inputs of 17 to 32 bytes. `first` is the first 8 input bytes; the others are read from `part`.
 #[inline]
 fn xxh3_17_to_32(first: u64, part: &[u8]) -> Option<u64> {
     let second = u64::from_le_bytes(*part.get(4..)?.first_chunk()?);
@@ -95,21 +98,21 @@ fn xxh3_17_to_32(first: u64, part: &[u8]) -> Option<u64> {
     Some(avalanche(bytes.wrapping_mul(0x9e37_79b1_85eb_ca87).wrapping_add(front).wrapping_add(back)))
 }
 
-/// Both halves of a product.
+/// Returns the XOR of the two halves of the 128-bit product.
 #[inline]
 fn mul_fold64(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     product as u64 ^ (product >> 64) as u64
 }
 
-/// Lets each bit move all others.
+/// The XXH3 finalizer, which makes every input bit affect every output bit.
 #[inline]
 fn avalanche(hash: u64) -> u64 {
     let hash = (hash ^ hash >> 37).wrapping_mul(0x1656_6791_9e37_79f9);
     hash ^ hash >> 32
 }
 
-/// The place of a hash on the ring.
+/// Returns the ring position of a hash: its top 32 bits.
 pub fn position(hash: u64) -> Position {
     Position((hash >> 32) as u32)
 }
@@ -124,7 +127,7 @@ mod tests {
         for (keyspace, key) in [(1, ""), (1, "a"), (1, "key=10"), (2, "key=10"), (1, "0123456789abcdef")] {
             let hash = key_hash(KeyspaceId(keyspace), key.as_bytes());
             let row = format!("| {keyspace} | `{key}` | {hash:#018x} | {:#010x} |", position(hash).0);
-            assert!(page.contains(&row), "PROTOCOL.md lacks: {row}");
+            assert!(page.contains(&row), "PROTOCOL.md is missing this test vector: {row}");
         }
     }
 

@@ -1,9 +1,10 @@
-//! From a list of nodes to a table of shards: the ring, bounded load, spread leadership.
+//! Replica placement by consistent hashing with bounded loads. The result is a pure function of the nodes and the pool.
 //!
-//! Consistent hashing (Karger et al. 1997) with virtual nodes (Dynamo §4.2) proposes the replicas of each shard. The
-//! proposal is then evened out to exact quotas (consistent hashing with bounded loads, Mirrokni et al. 2018, with the bound
-//! at one): the least number of replicas moves, each along a shortest augmenting path. Everything here is a pure function
-//! of the nodes and the pool.
+//! 1. Consistent hashing (Karger et al. 1997) with virtual nodes (Dynamo §4.2) proposes the nodes of each shard.
+//! 2. Replicas move until every node holds exactly its quota (Mirrokni et al. 2018, with a load factor of 1). Each move
+//!    follows a shortest augmenting path, so few replicas leave their proposed node.
+//! 3. Each replica is assigned to one store of its node.
+//! 4. The preferred leaders are spread evenly over the stores.
 
 use crate::ids::{NodeId, Position, StoreId};
 use crate::limits;
@@ -11,16 +12,18 @@ use crate::ring::hash::{key_hash, position};
 use crate::ring::topology::{NodeInfo, PoolInfo};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The virtual nodes of all nodes, by position.
+/// The hash ring: the virtual nodes (tokens) of all nodes, sorted by position.
 pub struct Ring {
-    /// (token, node id, index of the node); equal tokens are ordered by node id.
+    /// (position, node ID, index in the node list). The node ID breaks ties between equal positions.
     tokens: Vec<(Position, NodeId, usize)>,
     nodes: usize,
 }
 
 impl Ring {
-    /// The ring of these nodes: 150 x weight / 100 tokens each (at least one unless the weight is zero). Token `i` of a
-    /// node is the position of xxh3_64(node id as u32 LE, i as u32 LE). Nodes without stores have none.
+    /// Builds the ring. Each node gets `150 * weight / 100` tokens, and at least 1, unless it has weight 0 or no
+    /// stores.
+    ///
+    /// Token `i` of a node is at the position of the `xxh3_64` hash of the node ID and `i`, both little-endian `u32`.
     pub fn new(nodes: &[NodeInfo]) -> Ring {
         let mut tokens = Vec::new();
         for (index, node) in nodes.iter().enumerate() {
@@ -33,7 +36,7 @@ impl Ring {
         Ring { tokens, nodes: nodes.len() }
     }
 
-    /// Clockwise from `from` (a token at `from` counts): the index of each node, once.
+    /// Returns each node's index once, in clockwise order from `from`. A token exactly at `from` comes first.
     pub fn successors(&self, from: Position) -> impl Iterator<Item = usize> + '_ {
         let start = self.tokens.partition_point(|t| t.0 < from);
         let (before, after) = self.tokens.split_at(start);
@@ -42,15 +45,15 @@ impl Ring {
         indices.filter(move |&node| !std::mem::replace(&mut seen[node], true))
     }
 
-    /// The first node of [`Ring::walk`] that is admitted, without its memory of nodes seen.
+    /// Returns the first node of [`Ring::successors`] for which `accept` is true, without allocating.
     pub fn first_successor(&self, from: Position, accept: impl Fn(usize) -> bool) -> Option<usize> {
         let start = self.tokens.partition_point(|t| t.0 < from);
         let (before, after) = self.tokens.split_at(start);
         after.iter().chain(before).map(|t| t.2).find(|&node| accept(node))
     }
 
-    /// Every virtual node, clockwise from 0: its token, and the index of its node. It takes the keys behind the token
-    /// before it, up to its own.
+    /// Returns (position, node index) of every token, clockwise from 0. A token owns the positions after the previous
+    /// token, up to and including its own.
     pub fn tokens(&self) -> impl Iterator<Item = (Position, usize)> + '_ {
         self.tokens.iter().map(|&(token, _, index)| (token, index))
     }
@@ -63,15 +66,19 @@ fn virtual_nodes(node: &NodeInfo) -> u32 {
     (limits::VIRTUAL_NODES * u32::from(node.weight) / 100).max(1)
 }
 
-/// First position of arc number `arc` of a pool of 2^`shard_bits` shards.
+/// Returns the first position of hash range number `range` in a pool of 2^`shard_bits` shards.
 pub fn range_start(range: u32, shard_bits: u8) -> Position {
     Position(u32::try_from(u64::from(range) << (32 - u32::from(shard_bits))).unwrap_or(0))
 }
 
-/// The replicas of each of the pool's shards, by arc number; the first of each is its preferred leader.
+/// Returns the replicas of each shard of `pool`, by range index. The first replica of a shard is its preferred leader.
 ///
-/// `pool.replicas` distinct nodes each (fewer when there are not so many), in distinct racks where there are enough. In
-/// proportion to weight, nodes, stores of one node, and leaders of stores differ by at most one.
+/// Each shard gets `pool.replicas` distinct nodes, or all usable nodes if there are fewer. The nodes are in distinct
+/// racks if there are enough racks. Replica counts are proportional to node weight, to within 1, as far as those
+/// constraints allow. The stores of a node differ by at most 1 replica, and leaders are balanced to within 1.
+///
+/// # Panics
+/// If `pool.shard_bits` is greater than 24.
 pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     assert!(pool.shard_bits <= 24, "a pool has at most 2^24 shards");
     let shards = 1usize << pool.shard_bits;
@@ -92,7 +99,7 @@ pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     table
 }
 
-/// Which rack each node is in, and how many replicas of one shard a rack may hold.
+/// The rack of each node, and the maximum number of replicas of one shard in a rack.
 struct Racks {
     of_node: Vec<usize>,
     count: usize,
@@ -106,6 +113,7 @@ impl Racks {
         let mut of_node = Vec::new();
         for node in nodes {
             let next_rack = sizes.len();
+            // A node without a rack name forms a rack of its own.
             let rack = if node.rack.is_empty() { next_rack } else { *names.entry(&node.rack).or_insert(next_rack) };
             if rack == next_rack {
                 sizes.push(0);
@@ -113,12 +121,13 @@ impl Racks {
             sizes[rack] += usize::from(virtual_nodes(node) > 0);
             of_node.push(rack);
         }
+        // Use the smallest per-rack limit that still leaves space for all replicas.
         let capacity = |max_per_rack: usize| sizes.iter().map(|&size| size.min(max_per_rack)).sum::<usize>();
         let max_per_rack = (1..=replicas).find(|&max_per_rack| capacity(max_per_rack) >= replicas).unwrap_or(replicas);
         Racks { of_node, count: sizes.len(), max_per_rack }
     }
 
-    /// Whether `add` may join `shard` once `gone` has left it.
+    /// Returns whether node `add` may join the nodes in `shard`, after node `removed` has left.
     fn allows(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
         let rack = self.of_node[add];
         let in_rack = shard.iter().filter(|&&n| Some(n) != removed && self.of_node[n] == rack).count();
@@ -137,8 +146,8 @@ fn initial_replicas(ring: &Ring, racks: &Racks, from: Position, replicas: usize)
     chosen
 }
 
-/// How many replicas each node holds: Sainte-Laguë's method over the weights. No node holds a shard twice, no rack more than
-/// its share.
+/// Apportions the replicas to the nodes by weight, with the Sainte-Laguë method. A node gets at most one replica per
+/// shard, and a rack at most `max_per_rack` per shard.
 fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> Vec<usize> {
     let mut quota = vec![0usize; nodes.len()];
     let mut in_rack = vec![0usize; racks.count];
@@ -148,13 +157,13 @@ fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> 
                 && quota[*n] < shards
                 && in_rack[racks.of_node[*n]] < shards * racks.max_per_rack
         };
-        // (2a + 1) / weight, compared without division; ties go to the lower index.
+        // Pick the smallest (2 * quota + 1) / weight, compared by cross-multiplication. Ties go to the lower index.
         let next = (0..nodes.len()).filter(open).min_by(|&a, &b| {
             let left = (2 * quota[a] as u64 + 1) * u64::from(nodes[b].weight);
             let right = (2 * quota[b] as u64 + 1) * u64::from(nodes[a].weight);
             left.cmp(&right)
         });
-        let Some(next) = next else { unreachable!("the racks have room for every replica") };
+        let Some(next) = next else { unreachable!("the racks have capacity for every replica") };
         quota[next] += 1;
         in_rack[racks.of_node[next]] += 1;
     }
@@ -166,7 +175,8 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
     let mut load = vec![0usize; quota.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
     for over in 0..quota.len() {
-        // First what the ring would do: on to the next node clockwise that has room. Third choices move before first ones.
+        // First try direct moves to the next node clockwise that is below its quota. Later replica slots move first, so
+        // a shard tends to keep its first choice.
         for slot in (0..chosen.first().map_or(0, Vec::len)).rev() {
             for (range, shard) in chosen.iter_mut().enumerate() {
                 if load[over] <= quota[over] {
@@ -183,6 +193,7 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
                 }
             }
         }
+        // Move any remaining excess along an augmenting path. Each edge moves one replica of one shard.
         while load[over] > quota[over] {
             let edges = |from: usize| {
                 let mut to = Vec::new();
@@ -192,7 +203,7 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
                 to
             };
             let Some(path) = shortest_path(quota.len(), over, edges, |n| load[n] < quota[n]) else {
-                unreachable!("the quotas are a feasible flow")
+                unreachable!("the quotas are feasible, so an augmenting path exists")
             };
             for &(from, to, range) in &path {
                 let slot = chosen[range].iter().position(|&n| n == from);
@@ -205,7 +216,9 @@ fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quot
     assert_eq!(load, quota);
 }
 
-/// Breadth-first search: the steps (from, to, by way of which arc) from `start` to the nearest goal.
+/// Finds a shortest path from `start` to a vertex that satisfies `goal`, by breadth-first search.
+///
+/// `edges` returns (neighbor, range index) pairs. The result lists (from, to, range index) steps, last step first.
 fn shortest_path(
     size: usize,
     start: usize,
@@ -235,19 +248,20 @@ fn shortest_path(
     None
 }
 
-/// Gives each replica a store of its node: the one its hash names, or the next with room.
+/// Assigns each replica to a store of its node: the store selected by a hash, or the next one with capacity.
 fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>> {
     let mut load = vec![0usize; nodes.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
     let mut taken: Vec<Vec<usize>> = nodes.iter().map(|n| vec![0; n.stores.len()]).collect();
     let mut assign_one = |range: usize, node: usize| {
         let stores = taken[node].len();
+        // Every store takes `each` replicas, and `extra` stores take one more.
         let (each, extra) = (load[node] / stores, load[node] % stores);
         let above = taken[node].iter().filter(|&&t| t > each).count();
         let first = key_hash(crate::ids::KeyspaceId(nodes[node].id.0), &(range as u64).to_le_bytes()) as usize % stores;
         let has_capacity = |s: &usize| taken[node][*s] < each || (taken[node][*s] == each && above < extra);
         let Some(store) = (first..stores).chain(0..first).find(has_capacity) else {
-            unreachable!("the stores have room for their node's load")
+            unreachable!("the stores have capacity for their node's replicas")
         };
         taken[node][store] += 1;
         StoreId { node: nodes[node].id, store: store as u16 }
@@ -256,7 +270,8 @@ fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>>
     chosen.iter().enumerate().map(of_shard).collect()
 }
 
-/// Puts a leader first in each shard, so that a store leads a `1 / replicas` of its replicas, give or take one.
+/// Moves a preferred leader to the front of each shard, so that every store leads `1 / replicas` of the shards that it
+/// hosts, rounded up or down.
 fn balance_leaders(table: &mut [Vec<StoreId>]) {
     let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
     table.iter().flatten().for_each(|&store| *load.entry(store).or_default() += 1);
@@ -271,7 +286,8 @@ fn balance_leaders(table: &mut [Vec<StoreId>]) {
         leads[index[&shard[0]]] += 1;
         led[index[&shard[0]]].push(range);
     }
-    // First nobody above its most, then nobody below its least: both have a solution, every store leading load / replicas.
+    // Pass 1 brings every store down to its maximum, and pass 2 up to its minimum, along augmenting paths. Both are
+    // feasible, because the fractional assignment of load / replicas to each store satisfies both bounds.
     for goal_is_min in [false, true] {
         for start in 0..stores.len() {
             loop {

@@ -1,4 +1,4 @@
-//! The cluster map: nodes, keyspaces, pools, shards.
+//! The cluster map, which lists the nodes, keyspaces, pools and shards, and routes keys to shards.
 
 use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use crate::ring::hash::{Routing, key_hash, position};
@@ -6,94 +6,94 @@ use crate::ring::placement;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-/// One version of the cluster map. Immutable; swapped whole.
+/// One version of the cluster map. A published map is immutable; an update replaces it as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterMap {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// Version of the map, from 1.
+    /// Version of the map, starting at 1.
     pub epoch: u64,
-    /// Sorted by id.
+    /// The nodes, sorted by ID.
     pub nodes: Vec<NodeInfo>,
-    /// Sorted by id.
+    /// The keyspaces, sorted by ID.
     pub keyspaces: Vec<KeyspaceInfo>,
-    /// Sorted by id.
+    /// The pools, sorted by ID.
     pub pools: Vec<PoolInfo>,
-    /// Sorted by (pool, start).
+    /// The shards, sorted by (pool, start).
     pub shards: Vec<ShardInfo>,
 }
 
 /// A node and its stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its number.
+    /// The node ID.
     pub id: NodeId,
-    /// Its common port: takes any hello and hands the connection to the wanted store.
+    /// The node's shared address. Its listener reads the hello and passes the connection to the requested store.
     pub address: SocketAddr,
-    /// 100 is an ordinary node.
+    /// Relative share of the replicas. The standard weight is 100.
     pub weight: u16,
-    /// Replicas of a shard go to distinct racks where there are any. Empty: no rack.
+    /// The rack name, or empty for none. The replicas of a shard go to distinct racks where possible.
     pub rack: String,
-    /// The stores' own addresses, by store number.
+    /// The direct address of each store, indexed by store number.
     pub stores: Vec<SocketAddr>,
 }
 
-/// A node as its operator lists it: the input of [`ClusterMap::from_members`].
+/// A node in the operator's member list: the input of [`ClusterMap::from_members`].
 pub type Member = NodeInfo;
 
-/// A keyspace.
+/// A keyspace: a named namespace of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceInfo {
-    /// Its number, from 1.
+    /// The keyspace ID, starting at 1.
     pub id: KeyspaceId,
-    /// Its name.
+    /// The name, at most 255 bytes.
     pub name: String,
-    /// The pool that holds it.
+    /// ID of the pool that stores the keyspace.
     pub pool: u8,
-    /// What of a key is hashed.
+    /// Selects the part of a key that is hashed.
     pub routing: Routing,
 }
 
-/// The keyspaces of one mode, replica count and placement rule.
+/// A pool: a set of shards that covers the ring. Its keyspaces share one replication factor and placement rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolInfo {
-    /// Its number.
+    /// The pool ID.
     pub id: u8,
-    /// Replicas of each shard.
+    /// Number of replicas of each shard.
     pub replicas: u8,
-    /// log2 of its number of shards when it was made.
+    /// Base-2 logarithm of the pool's initial number of shards.
     pub shard_bits: u8,
 }
 
-/// A shard: the arc from `start` to the next shard's start (or the end of the ring).
+/// A shard. It owns the hash range from `start` to the start of the pool's next shard, or to the end of the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardInfo {
-    /// Its name.
+    /// The shard ID.
     pub id: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// First position of its arc.
+    /// First position of the hash range.
     pub start: Position,
-    /// Where its replicas are.
+    /// The stores that host the replicas. The first one is the preferred leader.
     pub replicas: Vec<StoreId>,
 }
 
-/// A map's arcs side by side: finds the shards of keys without a look at the map.
+/// A compact index of a map's hash ranges, for fast key-to-shard lookups. Built by [`ClusterMap::shard_locator`].
 #[derive(Clone, Debug, Default)]
 pub struct ShardLocator {
-    /// With the places of its pool's shards.
+    /// Each keyspace, with the index range of its pool's shards in `starts`.
     keyspaces: Vec<(KeyspaceId, Routing, Range<usize>)>,
-    /// Of every shard.
+    /// Start position of every shard, in map order.
     starts: Vec<u32>,
 }
 
 impl ShardLocator {
-    /// The place in the map's `shards` of the shard that holds `key`, when the keyspace exists.
+    /// Returns the index in [`ClusterMap::shards`] of the shard that owns `key`, or `None` for an unknown keyspace.
     pub fn find(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<usize> {
         let (_, routing, ranges) = self.keyspaces.iter().find(|(id, ..)| *id == keyspace)?;
         let at = position(key_hash(keyspace, routing.routing_key(key))).0;
         let starts = self.starts.get(ranges.clone())?;
-        // Arcs begin as equal parts of the ring: then the first guess is right, and costs no search.
+        // Hash ranges initially have equal sizes. Interpolation then finds the shard without a binary search.
         let guess = ((u64::from(at) * starts.len() as u64) >> 32) as usize;
         let guess_is_right = *starts.get(guess)? <= at && starts.get(guess + 1).is_none_or(|&next| at < next);
         let after = if guess_is_right { guess + 1 } else { starts.partition_point(|&start| start <= at) };
@@ -102,12 +102,13 @@ impl ShardLocator {
 }
 
 impl ClusterMap {
-    /// The map of a static list of members: epoch 1, every shard in generation 1, the shard table computed from the ring
-    /// (see [`placement::table`]). The order of the lists does not matter.
+    /// Builds the map for a static member list, with epoch 1 and all shards in generation 1.
+    ///
+    /// [`placement::shard_table`] places the replicas. The order of the input lists does not matter.
     ///
     /// # Panics
-    /// When two members, keyspaces or pools share an id, or a keyspace names a pool that is not there: the caller checks
-    /// its configuration first.
+    /// If two members, keyspaces or pools have the same ID, or a keyspace refers to a missing pool. The caller must
+    /// validate its configuration first.
     pub fn from_members(
         cluster: ClusterId,
         members: &[Member],
@@ -118,10 +119,10 @@ impl ClusterMap {
         nodes.sort_by_key(|n| n.id);
         keyspaces.sort_by_key(|k| k.id);
         pools.sort_by_key(|p| p.id);
-        assert!(nodes.is_sorted_by(|a, b| a.id < b.id), "two members share an id");
-        assert!(keyspaces.is_sorted_by(|a, b| a.id < b.id), "two keyspaces share an id");
-        assert!(pools.is_sorted_by(|a, b| a.id < b.id), "two pools share an id");
-        assert!(keyspaces.iter().all(|k| pools.iter().any(|p| p.id == k.pool)), "a keyspace without a pool");
+        assert!(nodes.is_sorted_by(|a, b| a.id < b.id), "duplicate node ID");
+        assert!(keyspaces.is_sorted_by(|a, b| a.id < b.id), "duplicate keyspace ID");
+        assert!(pools.is_sorted_by(|a, b| a.id < b.id), "duplicate pool ID");
+        assert!(keyspaces.iter().all(|k| pools.iter().any(|p| p.id == k.pool)), "a keyspace refers to a missing pool");
         let mut shards = Vec::new();
         for pool in &pools {
             for (range, replicas) in placement::shard_table(&nodes, pool).into_iter().enumerate() {
@@ -136,12 +137,12 @@ impl ClusterMap {
         ClusterMap { cluster, epoch: 1, nodes, keyspaces, pools, shards }
     }
 
-    /// The keyspace of this name.
+    /// Returns the keyspace named `name`.
     pub fn keyspace(&self, name: &str) -> Option<&KeyspaceInfo> {
         self.keyspaces.iter().find(|k| k.name == name)
     }
 
-    /// The shard that holds `key`, when the keyspace exists.
+    /// Returns the shard that owns `key`, or `None` for an unknown keyspace.
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let info = self.keyspaces.iter().find(|k| k.id == keyspace)?;
         let at = position(key_hash(keyspace, info.routing.routing_key(key)));
@@ -149,7 +150,7 @@ impl ClusterMap {
         self.shards.get(end.checked_sub(1)?).filter(|s| s.id.pool() == info.pool)
     }
 
-    /// For who looks for many keys.
+    /// Builds an index that is faster than [`ClusterMap::shard_of`] for looking up many keys.
     pub fn shard_locator(&self) -> ShardLocator {
         let ranges = |pool: u8| {
             let first = self.shards.partition_point(|shard| shard.id.pool() < pool);
@@ -161,34 +162,34 @@ impl ClusterMap {
         }
     }
 
-    /// The last position of each shard's arc, for the shard at this place in `shards`.
+    /// Returns the last position (inclusive) of the hash range of `shards[index]`.
     pub fn range_end(&self, index: usize) -> Position {
         let next = self.shards.get(index + 1).zip(self.shards.get(index)).filter(|(n, s)| n.id.pool() == s.id.pool());
         Position(next.map_or(u32::MAX, |(next, _)| next.start.0 - 1))
     }
 
-    /// The shard with this id.
+    /// Returns the shard with this ID.
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
         self.shards.iter().find(|s| s.id == id)
     }
 
-    /// The node with this id.
+    /// Returns the node with this ID.
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.binary_search_by_key(&id, |n| n.id).ok().and_then(|at| self.nodes.get(at))
     }
 
-    /// A store's own address.
+    /// Returns the direct address of `store`.
     pub fn address(&self, store: StoreId) -> Option<SocketAddr> {
         self.node(store.node)?.stores.get(usize::from(store.store)).copied()
     }
 
-    /// The shards that have a replica on this store.
+    /// Returns the shards that have a replica on `store`.
     pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardInfo> {
         self.shards.iter().filter(move |s| s.replicas.contains(&store))
     }
 
-    /// Replicas of `newer` that are on a node where this map has none of the same shard: what a change has to copy between
-    /// nodes.
+    /// Returns the number of replicas that a change to the map `newer` must copy between nodes: those on a node that
+    /// has no replica of the same shard in this map.
     pub fn moved_replicas(&self, newer: &ClusterMap) -> usize {
         let moved = |shard: &ShardInfo| {
             let before = self.shard(shard.id).map_or(&[][..], |s| &s.replicas);

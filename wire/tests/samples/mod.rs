@@ -1,5 +1,4 @@
-//! One sample of everything that travels: its golden bytes, the bytes our encoder gives, and a way to decode and encode
-//! again.
+//! Test samples of the wire formats. Each has golden bytes, the encoder's output, and a round-trip function.
 
 mod bytes;
 
@@ -18,16 +17,16 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::*;
 use ringkv_wire::status::Status;
 
-/// One thing that travels.
+/// A sample of one wire format.
 pub struct Sample {
     pub name: &'static str,
-    /// As PROTOCOL.md says.
+    /// The bytes according to PROTOCOL.md.
     pub golden: Vec<u8>,
-    /// As our encoder says.
+    /// The bytes that the encoder produces.
     pub encoded: Vec<u8>,
-    /// Decodes, and encodes what came out.
+    /// Decodes the input and encodes the result again.
     pub round_trip: fn(Bytes) -> Result<Vec<u8>, WireError>,
-    /// No byte can change unnoticed.
+    /// Whether checksums cover every byte.
     pub checksummed: bool,
 }
 
@@ -107,8 +106,8 @@ fn map() -> ClusterMap {
         rack: rack.into(),
         stores: vec![local(store)],
     };
-    let shard = |arc, start, replicas: [u32; 2]| ShardInfo {
-        id: ShardId::new(1, arc),
+    let shard = |range, start, replicas: [u32; 2]| ShardInfo {
+        id: ShardId::new(1, range),
         generation: Generation(1),
         start: Position(start),
         replicas: replicas.map(|node| StoreId::new(node, 0)).to_vec(),
@@ -119,7 +118,7 @@ fn map() -> ClusterMap {
         epoch: 1,
         nodes: vec![
             node(1, local(7000), 100, "r", 7001),
-            node(2, "[2001:db8::1]:7000".parse().expect("an address"), 50, "", 7002),
+            node(2, "[2001:db8::1]:7000".parse().expect("a valid address"), 50, "", 7002),
         ],
         keyspaces: vec![keyspace(1, "default", Routing::Whole), keyspace(2, "p", Routing::Prefix(b'/'))],
         pools: vec![PoolInfo { id: 1, replicas: 2, shard_bits: 1 }],
@@ -127,7 +126,7 @@ fn map() -> ClusterMap {
     }
 }
 
-/// Everything that travels.
+/// Returns all samples.
 pub fn all() -> Vec<Sample> {
     let mut samples = connection();
     samples.extend(client());
@@ -246,7 +245,7 @@ fn client() -> Vec<Sample> {
             write_round_trip,
         ),
         unchecksummed(
-            "refusal",
+            "rejection",
             bytes::REJECTION,
             encoded(|out| encode_write_reply(&status(Status::NotLeader, 0, None), &[], out)),
             write_round_trip,
@@ -262,7 +261,7 @@ fn client() -> Vec<Sample> {
     ]
 }
 
-/// Of two shards.
+/// Returns a read request and a reply that span two shards.
 fn reads() -> Vec<Sample> {
     let read = |header, level, keys: &[(KeyspaceId, &[u8])]| {
         let keys = ReadKeys::new(keys.iter().copied());
@@ -365,10 +364,10 @@ fn snapshot() -> Vec<Sample> {
     let messages = [
         ("offer", bytes::OFFER, offer),
         ("fetch", bytes::FETCH, SnapshotBody::Fetch { table, offset: 131_072, bytes: 65_536 }),
-        ("piece", bytes::CHUNK, SnapshotBody::Chunk { table, offset: 131_072, bytes: chunk }),
-        ("gone", bytes::UNAVAILABLE, SnapshotBody::Unavailable),
+        ("chunk", bytes::CHUNK, SnapshotBody::Chunk { table, offset: 131_072, bytes: chunk }),
+        ("unavailable", bytes::UNAVAILABLE, SnapshotBody::Unavailable),
         ("installed", bytes::INSTALLED, SnapshotBody::Installed { index: 99 }),
-        ("want", bytes::REPAIR_REQUEST, SnapshotBody::RepairRequest { index: 99 }),
+        ("repair request", bytes::REPAIR_REQUEST, SnapshotBody::RepairRequest { index: 99 }),
     ];
     let sample = |(name, golden, body)| {
         let message = SnapshotMessage { shard: SHARD, generation: GENERATION, snapshot: 0x55, body };
