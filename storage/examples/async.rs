@@ -1,10 +1,10 @@
-//! The database in an async program: many tasks, one thread, and nothing waits in it.
+//! The async API: many tasks share one executor thread, and no database call blocks it.
 //!
 //! `cargo run -p ringkv-storage --example async`
 
 use ringkv_storage::db::{AsyncDb, Durability, Error};
 
-/// Orders that each survive a power cut before they are confirmed; all who confirm at a time share the syncs.
+/// Stores an order durably and returns its number. Concurrent calls share disk syncs.
 async fn place_order(db: &AsyncDb, customer: u32) -> Result<i64, Error> {
     let (orders, counts) = (db.tree("orders").await?, db.tree("counts").await?);
     let number = counts.increment(b"orders", 1).await?;
@@ -14,7 +14,7 @@ async fn place_order(db: &AsyncDb, customer: u32) -> Result<i64, Error> {
     Ok(number)
 }
 
-// Any other executor does as well: nothing in the database knows one.
+// Any other executor works too: the database does not depend on tokio.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         numbers.push(task.await??);
     }
     numbers.sort_unstable();
-    assert_eq!(numbers, (1..=100).collect::<Vec<i64>>(), "each order has a number of its own");
+    assert_eq!(numbers, (1..=100).collect::<Vec<i64>>(), "order numbers are unique");
 
     let before = db.snapshot();
     place_order(&db, 7).await?;
@@ -47,7 +47,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(count, 100);
     assert!(orders.get(&101i64.to_be_bytes()).await?.is_some());
 
-    // The last handle is dropped where one may wait.
+    // Dropping the last handle blocks, so drop the others first and let `close` drop it on the thread pool.
     drop((before, orders, all));
     db.close().await;
     Ok(())

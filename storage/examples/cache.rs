@@ -1,4 +1,4 @@
-//! An embedded cache: what is expensive to make is kept for a time, outlives the process, and goes by itself.
+//! A persistent cache: expensive results survive a restart and expire after a TTL.
 //!
 //! `cargo run -p ringkv-storage --example cache`
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ringkv_storage::db::{Db, Error, Tree};
 use std::time::Duration;
 
-/// Pages that take long to make, each kept for a time.
+/// Caches rendered pages for `ttl`.
 struct PageCache {
     tree: Tree,
     ttl: Duration,
@@ -18,21 +18,21 @@ impl PageCache {
         Ok(PageCache { tree: db.tree("pages")?, ttl, renders: 0 })
     }
 
-    /// The page of this name: the kept one, or one made now.
+    /// Returns the cached page called `name`, or renders and caches it.
     fn get(&mut self, name: &str) -> Result<Bytes, Error> {
-        // What has expired is not found, whether it still takes space or not.
+        // An expired value is never returned, even if it still occupies disk space.
         if let Some(page) = self.tree.get(name.as_bytes())? {
             return Ok(page);
         }
         self.renders += 1;
         let page = Bytes::from(format!("<h1>{name}</h1>"));
-        // Buffered: it survives the death of the process. A cache has no need to wait for the disk.
+        // A buffered write survives a process crash. A cache does not need to wait for a disk sync.
         self.tree.put_with_ttl(name.as_bytes(), &page, self.ttl)?;
         Ok(page)
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a lifetime passes")]
+#[expect(clippy::disallowed_methods, reason = "the example sleeps until a TTL expires")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("cache");
@@ -40,31 +40,31 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let db = Db::open(&path)?;
     let mut pages = PageCache::new(&db, Duration::from_secs(3600))?;
     assert_eq!(pages.get("home")?, pages.get("home")?);
-    println!("two gets made the page {} time(s)", pages.renders);
+    println!("2 gets rendered the page {} time(s)", pages.renders);
     assert_eq!(pages.renders, 1);
-    // The database closes with its last handle, and each tree is one.
+    // The database closes when its last handle is dropped, and every tree is a handle.
     drop((pages, db));
 
     let db = Db::open(&path)?;
     let mut pages = PageCache::new(&db, Duration::from_millis(20))?;
     assert_eq!(pages.get("home")?, "<h1>home</h1>");
-    println!("after opening it again: made {} time(s)", pages.renders);
+    println!("after reopening: rendered {} time(s)", pages.renders);
     assert_eq!(pages.renders, 0);
 
-    // Lives for 20 ms only.
+    // These pages expire after 20 ms.
     for n in 0..1000 {
         pages.get(&format!("page {n}"))?;
     }
     std::thread::sleep(Duration::from_millis(40));
     let left = pages.tree.range(..).count();
-    println!("of 1,001 pages {left} is left");
+    println!("{left} of 1,001 pages left after expiry");
     assert_eq!(left, 1);
     pages.get("page 7")?;
-    assert_eq!(pages.renders, 1001, "an expired page is made anew");
+    assert_eq!(pages.renders, 1001, "an expired page is rendered again");
 
-    // Merges give back the space of what has expired; this one does not wait until it is worth it.
+    // Compaction reclaims the space of expired values. Force one instead of waiting for it.
     db.compact()?;
-    println!("tables take {} bytes", db.stats().table_bytes);
+    println!("table size: {} bytes", db.stats().table_bytes);
     assert!(db.stats().table_bytes <= 8192);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A secondary index: people by name in one tree, by town in another, both written by one batch, so that they always agree.
+//! A secondary index: one tree stores people by name and another by town. Atomic batches keep the two consistent.
 //!
 //! `cargo run -p ringkv-storage --example index`
 
@@ -8,16 +8,16 @@ use std::sync::{Mutex, PoisonError};
 
 struct People {
     db: Db,
-    /// Name to town.
+    /// Maps a name to a town.
     by_name: Tree,
-    /// Town, a zero byte and name, to nothing: what is sought is the key.
+    /// The index. Each key is a town, a zero byte and a name, and the values are empty.
     by_town: Tree,
-    /// A batch is all or nothing, but what was read for it may have changed: this keeps changes one after another.
+    /// Serializes updates. A batch is atomic, but it does not protect the reads that it was built from.
     write_lock: Mutex<()>,
 }
 
 impl People {
-    /// Somebody lives there from now on.
+    /// Sets the town of `name` and updates the index.
     fn move_to(&self, name: &str, town: &str) -> Result<(), Error> {
         let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch();
@@ -29,20 +29,20 @@ impl People {
         self.db.write(batch, Durability::Buffered)
     }
 
-    /// Who lives there, in order.
+    /// Returns the sorted names of the people in `town`.
     fn living_in(&self, town: &str) -> Result<Vec<Bytes>, Error> {
         let start = town_key(town.as_bytes(), b"");
         self.by_town.prefix(&start).map(|item| Ok(item?.0.slice(start.len()..))).collect()
     }
 
-    /// Compares both trees as they were at one moment.
+    /// Checks that both trees agree in `snapshot`.
     fn check(&self, snapshot: &Snapshot) -> Result<(), Error> {
         for item in snapshot.range(&self.by_name, ..) {
             let (name, town) = item?;
-            assert!(snapshot.get(&self.by_town, &town_key(&town, &name))?.is_some(), "somebody is not in the index");
+            assert!(snapshot.get(&self.by_town, &town_key(&town, &name))?.is_some(), "missing index entry");
         }
         let [names, towns] = [&self.by_name, &self.by_town].map(|tree| snapshot.range(tree, ..).count());
-        assert_eq!(names, towns, "somebody is in the index twice");
+        assert_eq!(names, towns, "the index has a stale entry");
         Ok(())
     }
 }
@@ -63,16 +63,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(people.living_in("London")?, ["ada", "emmy"]);
     assert_eq!(before.get(&people.by_name, b"emmy")?.as_deref(), Some(&b"Erlangen"[..]));
 
-    // While one thread moves them about, another finds both trees alike at every moment.
+    // One thread keeps moving people while another checks that every snapshot is consistent.
     let mover = || (0..5000).try_for_each(|n| people.move_to(["ada", "emmy"][n % 2], ["Rome", "Oslo", "Bern"][n % 3]));
     std::thread::scope(|threads| {
         let moving = threads.spawn(mover);
         while !moving.is_finished() {
             people.check(&people.db.snapshot())?;
         }
-        moving.join().expect("a mover does not panic")
+        moving.join().expect("the mover thread does not panic")
     })?;
-    println!("in Rome in the end: {:?}", people.living_in("Rome")?);
+    println!("finally in Rome: {:?}", people.living_in("Rome")?);
     Ok(())
 }
 

@@ -1,8 +1,13 @@
-//! The block cache of a store: verified blocks, by table and number, within a budget of bytes that may change.
+//! Block cache: verified, uncompressed SSTable blocks within an adjustable memory budget.
 //!
-//! Blocks stand in slots of one page each, side by side in huge pages: a block at a page of its own somewhere costs a walk over the
-//! page tables for each look. Each table knows in which slots its blocks are ([`Places`]), so that a hit asks no map; the map, which
-//! decides who stays, hears of hits later, some at each insertion.
+//! - **Storage.** Blocks are copied into 4 KiB *slots*, which are packed into 2 MiB *chunks* of one huge page each.
+//!   This avoids a TLB miss on most lookups. A block that is too large for a slot keeps its own heap allocation.
+//! - **Lookup.** A table with a pinned index has a [`BlockSlots`] array that maps block numbers to slots, so a hit
+//!   needs no hash lookup.
+//! - **Eviction.** A `quick_cache` map owns the entries and chooses the victims. Hits that bypass the map are queued,
+//!   and each insertion replays some of them into it.
+//! - **Admission.** A full cache admits a block only on its second recent miss, so blocks that are read once do not
+//!   evict others.
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
@@ -21,24 +26,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// A table's handle, and the number of a block in it.
+/// A table's cache ID and a block number.
 type Key = (u64, u64);
 
-/// What a block costs besides its bytes: the cache's own records of it, and of what it remembers of evicted ones.
+/// Bookkeeping bytes charged per block, for the map's entry and its history of evicted keys.
 const BLOCK_OVERHEAD_BYTES: usize = 160;
-/// Bytes of a slot.
+/// Size of a slot in bytes, including its [`SlotHeader`].
 const SLOT_BYTES: usize = 4096;
-/// Slots that are made at once: one huge page.
+/// Number of slots in a chunk, the unit of allocation. A chunk is one 2 MiB huge page.
 const CHUNK_SLOTS: usize = 512;
 
-/// Most slots of which it is remembered that they were hit.
+/// Maximum number of queued hits. Further hits are not reported to the map.
 const PENDING_HITS_MAX: usize = 1024;
-/// Hits that the map hears of at one insertion.
+/// Maximum number of queued hits that one insertion reports to the map.
 const HITS_PER_INSERT: usize = 32;
-/// Slots that are looked at at one insertion, whether their table is still there: a quarter of them at most are of tables that are gone.
+/// Number of slots that each insertion checks for orphans. This keeps orphans to at most about 25% of the slots.
 const ORPHAN_CHECKS_PER_INSERT: usize = 4;
 
-/// In front of a block in its slot.
+/// Metadata that precedes the raw block in a slot.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct SlotHeader {
@@ -51,38 +56,42 @@ struct SlotHeader {
 const HEADER_BYTES: usize = size_of::<SlotHeader>();
 const _: () = assert!(HEADER_BYTES == 16);
 
-/// Where the blocks of one table are, by their number: a slot's number + 1, or one of three other words. Only who holds the cache
-/// reads or changes one. It may be empty: then the map is asked.
+/// The cache state of each block of one table, indexed by block number.
+///
+/// A state is a slot number plus 1, [`NOT_CACHED`], [`ON_HEAP`], or [`GHOST_BIT`] with a generation. Only a thread with
+/// exclusive access to the cache may change or rely on a state. If the array is empty, lookups use the map instead.
 #[derive(Default)]
 pub struct BlockSlots(Box<[AtomicU32]>);
 
-/// Not in the cache.
+/// State of a block that is not cached.
 const NOT_CACHED: u32 = 0;
-/// In the cache, but in no slot.
+/// State of a block that is cached outside the slots, and must be looked up in the map.
 const ON_HEAP: u32 = u32::MAX;
-/// Not in the cache, but read from the disk in the era that the lower bits tell.
+/// Flag of a ghost state: the block is not cached, but was read from disk in the generation that the low bits hold.
 const GHOST_BIT: u32 = 1 << 31;
+/// Generations wrap around at this number.
 const GENERATIONS: u32 = 1 << 30;
 
 impl BlockSlots {
-    /// Of a table with so many blocks, none of which is in the cache.
+    /// Creates the array for a table with `blocks` blocks, none of them cached.
     pub fn new(blocks: usize) -> BlockSlots {
         BlockSlots((0..blocks).map(|_| AtomicU32::new(NOT_CACHED)).collect())
     }
 
-    /// Memory that those of so many blocks take.
+    /// Returns the memory usage in bytes of an array for `blocks` blocks.
     pub(crate) fn bytes(blocks: usize) -> usize {
         blocks * size_of::<AtomicU32>()
     }
 
-    /// Whether a block is known to be in the cache, when nobody changes that meanwhile.
+    /// Returns whether the array marks `block` as cached. Without exclusive access to the cache, this is only a hint.
     pub(crate) fn is_cached(&self, block: usize) -> bool {
         let state = self.get(block);
         state == ON_HEAP || state != NOT_CACHED && state & GHOST_BIT == 0
     }
 
-    /// Notes that a block that is not in the cache was read; whether it was in this era or the last one before. Where nothing can be
-    /// noted it counts as read.
+    /// Records a miss of `block`, and returns whether it also missed in this generation or the previous one.
+    ///
+    /// An empty array has no history and always returns `true`.
     fn record_miss(&self, block: usize, generation: u64) -> bool {
         let now = GHOST_BIT | (generation as u32 % GENERATIONS);
         let before = self.get(block);
@@ -102,16 +111,16 @@ impl BlockSlots {
     }
 }
 
-/// Numbers of free slots. Behind a lock, because a cache may move to another thread with all that is kept in it.
+/// Numbers of the free slots, shared with the entries. The mutex lets the whole cache move to another thread.
 type FreeList = Arc<Mutex<Vec<u32>>>;
 
 fn lock(free: &FreeList) -> MutexGuard<'_, Vec<u32>> {
     free.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A block that is kept, until this is dropped.
+/// A cached block. Dropping the entry marks the block as not cached and frees its slot.
 struct CacheEntry {
-    /// Of the table as it was open when the block was kept: perhaps no more.
+    /// The table's array at the time of insertion. It is gone once the table is closed or its index is unpinned.
     block_slots: Weak<BlockSlots>,
     block: usize,
     storage: BlockStorage,
@@ -122,7 +131,7 @@ enum BlockStorage {
         number: u32,
         free: FreeList,
     },
-    /// It is larger than a slot.
+    /// A block that is too large for a slot.
     Heap(Block),
 }
 
@@ -150,14 +159,14 @@ impl Weighter<Key, CacheEntry> for EntryWeighter {
     fn weight(&self, _: &Key, entry: &CacheEntry) -> u64 {
         let bytes = match &entry.storage {
             BlockStorage::Slot { .. } => SLOT_BYTES,
-            // The block may share the pages it was read into.
+            // The block may keep its whole page-aligned read buffer alive.
             BlockStorage::Heap(block) => block.raw().len().next_multiple_of(crate::disk::ALIGN) + crate::disk::ALIGN,
         };
         (bytes + BLOCK_OVERHEAD_BYTES) as u64
     }
 }
 
-/// A hasher that gives the same order in every run of one seed.
+/// Builds seeded hashers, so that the cache behaves identically in every run with the same seed.
 #[derive(Clone)]
 struct SeededState(u64);
 
@@ -168,7 +177,7 @@ impl BuildHasher for SeededState {
     }
 }
 
-/// [`mix`] over each word.
+/// A hasher that applies [`mix`] to each word.
 struct MixHasher(u64);
 
 impl Hasher for MixHasher {
@@ -185,19 +194,19 @@ impl Hasher for MixHasher {
     }
 }
 
-/// The memory of all slots.
+/// The memory and metadata of all slots. `keys`, `tables` and `hit` are indexed by slot number.
 #[derive(Default)]
 struct Slots {
     chunks: Vec<Pages>,
-    /// Memory of the chunk after them, made ready by somebody who has the time.
+    /// A chunk that was prefaulted in the background, used by the next [`Slots::grow`].
     spare_chunk: Option<Pages>,
-    /// Who is in each slot.
+    /// Key of the block in each slot.
     keys: Vec<Key>,
-    /// Its table; none when that was gone when it was last looked at.
+    /// Table of the block in each slot, or `None` once the orphan check has found the table closed.
     tables: Vec<Option<Weak<BlockSlots>>>,
-    /// Who was looked at last.
+    /// The slot that the orphan check visited last.
     orphan_cursor: usize,
-    /// Whether it was hit since the map heard of it: by itself, for every hit looks here.
+    /// Whether the slot has a queued hit. This is a separate, dense array because every hit accesses it.
     hit: Vec<Cell<bool>>,
 }
 
@@ -208,7 +217,7 @@ impl Slots {
         &self.chunks[chunk].bytes()[at..at + SLOT_BYTES]
     }
 
-    /// Makes more of them; the first is given away, the others are free.
+    /// Adds a chunk. Returns its first slot for immediate use, and adds the other slots to `free`.
     fn grow(&mut self, free: &mut Vec<u32>) -> u32 {
         let first = self.keys.len();
         self.chunks.push(self.spare_chunk.take().unwrap_or_else(new_chunk));
@@ -219,7 +228,9 @@ impl Slots {
         first as u32
     }
 
-    /// Gives the last chunk back, when the free slots in others have room for what it holds. Answers who moved where.
+    /// Frees the last chunk after moving its blocks to free slots in other chunks.
+    ///
+    /// Returns the key and new slot of each moved block, or `None` if the other chunks have too few free slots.
     fn shrink(&mut self, free: &mut Vec<u32>) -> Option<Vec<(Key, u32)>> {
         let first = self.keys.len().checked_sub(CHUNK_SLOTS)? as u32;
         let (removed, mut kept): (Vec<u32>, Vec<u32>) = free.iter().partition(|number| **number >= first);
@@ -251,7 +262,9 @@ impl Slots {
         &mut self.chunks[chunk].bytes_mut()[at..at + SLOT_BYTES]
     }
 
-    /// Of the next few slots those whose table nobody has open any more: what merges leave would fill the cache otherwise.
+    /// Checks the next few slots, and returns the keys of *orphans*: blocks whose table is no longer open.
+    ///
+    /// Without this check, blocks of tables that compaction has replaced would fill the cache.
     fn orphans(&mut self) -> [Option<Key>; ORPHAN_CHECKS_PER_INSERT] {
         std::array::from_fn(|_| {
             self.orphan_cursor = (self.orphan_cursor + 1) % self.keys.len().max(1);
@@ -261,7 +274,7 @@ impl Slots {
         })
     }
 
-    /// Copies a block of a table into a slot.
+    /// Copies `block` into slot `number`, and records its key and table.
     fn store(&mut self, number: u32, key: Key, table: &Arc<BlockSlots>, block: &Block) {
         let (base, prefix_bytes, count) = block.layout();
         let header = SlotHeader {
@@ -280,38 +293,42 @@ impl Slots {
     }
 }
 
-/// Memory of as many slots as are made at once.
+/// Allocates the memory of one chunk.
 fn new_chunk() -> Pages {
     Pages::zeroed(CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>())
 }
 
-/// The same, given by the system: at the first touch it clears it, and looks for a huge page meanwhile.
+/// Allocates and prefaults a chunk, so that an insertion does not wait for the kernel to find and zero a huge page.
 pub(crate) fn prefaulted_chunk() -> Pages {
     let chunk = new_chunk();
     chunk.populate(0..chunk.words().len());
     chunk
 }
 
-/// Whether a block is kept in a slot, copied; else with its own memory.
+/// Returns whether `block` can be copied into a slot. A larger block is cached in its own allocation.
 pub(crate) fn fits_in_slot(block: &Block) -> bool {
     HEADER_BYTES + block.raw().len() <= SLOT_BYTES
 }
 
-/// Keeps blocks: [`BlockCache`], or several of them.
+/// The interface through which point lookups use a block cache, either one [`BlockCache`] or a sharded one.
+///
+/// A `table` argument is a table's cache ID and its [`BlockSlots`].
 pub trait BlockSource {
-    /// Looks into a block of the table with this handle, if it is here.
+    /// Calls `visit` with block `number` of `table`. Returns `None` if the block is not cached.
     fn with_block<T>(
         &self,
         table: (u64, &BlockSlots),
         number: usize,
         visit: impl FnOnce(BlockView<'_>) -> T,
     ) -> Option<T>;
-    /// Looks at the bytes of what is kept under this number, if it is here; none when it is not.
+    /// Calls `visit` with the raw bytes cached under `number`, such as an index page. Returns `None` on a miss.
     fn with_raw(&self, table: (u64, &BlockSlots), number: usize, visit: &mut dyn FnMut(&[u8])) -> Option<()>;
-    /// Keeps a block of the table with this handle, making room; one larger than an eighth of the budget is not kept.
+    /// Offers a block to the cache, which may evict others or decline it. A block above 12.5% of the budget is
+    /// declined.
     fn insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block);
-    /// A block that is not here, by table and number: as `read` brings it, or as it was brought for another key that is read meanwhile
-    /// or was read just before.
+    /// Loads an uncached block, identified by cache ID and block number, by awaiting `read`.
+    ///
+    /// An implementation may instead share the result of a concurrent or just completed read of the same block.
     fn fetch(
         &self,
         _block_key: (u64, usize),
@@ -321,38 +338,38 @@ pub trait BlockSource {
     }
 }
 
-/// Keeps blocks for walks too.
+/// The interface through which iterators use a block cache.
 pub(crate) trait IterCache: Send + Sync {
-    /// A block of the table with this handle, if it is here.
+    /// Returns block `number` of `table`, if it is cached.
     fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block>;
-    /// As [`Blocks::insert`].
+    /// Offers a block to the cache, like [`BlockSource::insert`].
     fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block);
 }
 
-/// Blocks of all tables of a store.
+/// The block cache that all tables of a store share. It is not `Sync`.
 pub struct BlockCache {
-    /// Who stays.
+    /// Owns the entries and implements the eviction policy.
     map: RefCell<Cache<Key, CacheEntry, EntryWeighter, SeededState>>,
     slots: RefCell<Slots>,
-    /// Slots that hold nothing.
+    /// Numbers of the unused slots.
     free: FreeList,
-    /// Slots that were hit and that the map is to hear of.
+    /// Slots with a hit that has not been reported to the map yet.
     pending_hits: RefCell<Vec<u32>>,
     hits: Cell<u64>,
     misses: Cell<u64>,
-    /// Blocks that came while it was full.
+    /// Number of blocks offered while the cache was full. It determines the current generation.
     misses_while_full: Cell<u64>,
 }
 
 impl BlockCache {
-    /// At most `budget` bytes.
+    /// Creates a cache of at most `budget` bytes. `seed` seeds the map's hasher.
     pub fn new(budget: usize, seed: u64) -> BlockCache {
         let mut options = OptionsBuilder::new();
         options
             .estimated_items_capacity(budget / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES))
             .weight_capacity(budget as u64)
             .shards(1);
-        let options = options.build().expect("both capacities are given");
+        let options = options.build().expect("both capacity options are set");
         BlockCache {
             map: RefCell::new(Cache::with_options(
                 options,
@@ -369,18 +386,19 @@ impl BlockCache {
         }
     }
 
-    /// For lookups. While it lives, nothing can be kept.
+    /// Returns a guard for lookups. Inserting a block or changing the budget while the guard lives panics.
     pub fn reader(&self) -> CacheReader<'_> {
         CacheReader { cache: self, map: self.map.borrow(), slots: self.slots.borrow() }
     }
 
-    /// Whether one more block comes in without another's going.
+    /// Returns whether one more slot-sized block fits without an eviction.
     pub fn has_capacity(&self) -> bool {
         has_capacity(&self.map.borrow())
     }
 
     fn try_insert(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block) {
         let mut map = self.map.borrow_mut();
+        // Do a bounded amount of deferred work first, so that eviction sees recent hits and orphans free space.
         self.report_hits(&map);
         let orphans = self.slots.borrow_mut().orphans();
         orphans.iter().flatten().for_each(|orphan| drop(map.remove(orphan)));
@@ -404,43 +422,45 @@ impl BlockCache {
         if EntryWeighter.weight(&key, &entry) <= max {
             let at = if let BlockStorage::Slot { number, .. } = entry.storage { number + 1 } else { ON_HEAP };
             map.insert(key, entry);
-            // What stood there before is dropped by now, and it may not have been admitted. What was read again soon counts as hit:
-            // else it would go before those that were there first.
+            // Set the state only now, because dropping a replaced entry resets it, and the map may reject the new
+            // entry. In a full cache the block was just reread, so `get` counts a hit. Otherwise the block would be
+            // evicted before older ones.
             let admitted = if full { map.get(&key) } else { map.peek(&key) }.is_some();
             table.1.set(number, if admitted { at } else { NOT_CACHED });
             if at == ON_HEAP {
                 self.release_free_chunks(&mut map);
             }
         }
-        assert!(map.weight() <= map.capacity(), "the cache stays within its budget");
+        assert!(map.weight() <= map.capacity(), "block cache exceeds its budget");
     }
 
-    /// Whether a block that was read was also read before, since as many others came as there is room for, or twice as many. Only
-    /// such a one comes into a full cache: to keep each costs a sixth of what its read from the disk does, and most would go before
-    /// they are hit.
+    /// Admission policy of a full cache: admits a block only if it missed in this or the previous generation too.
+    ///
+    /// A generation lasts for as many misses as the cache has capacity for blocks. Inserting every block would add CPU
+    /// time to each miss, and most blocks would be evicted before their first hit.
     fn should_admit(&self, capacity: u64, block_slots: &BlockSlots, number: usize) -> bool {
         let misses = self.misses_while_full.get() + 1;
         self.misses_while_full.set(misses);
         block_slots.record_miss(number, misses / (capacity / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64).max(1))
     }
 
-    /// At most `budget` bytes from now on: what is too much goes, its memory too.
+    /// Changes the budget to `budget` bytes. Excess blocks are evicted, and unneeded chunks are freed.
     pub fn set_budget(&self, budget: usize) {
         let mut map = self.map.borrow_mut();
         if map.capacity() == budget as u64 {
             return;
         }
         map.set_capacity(budget as u64);
-        // It may be beyond what there is room for now.
+        // The spare chunk may not fit in the new budget.
         self.slots.borrow_mut().spare_chunk = None;
         self.release_free_chunks(&mut map);
     }
 
-    /// Gives the memory of free slots back: large blocks, which have their own, would take it a second time.
+    /// Frees surplus chunks. Otherwise free slots would hold memory that the budget has already given to heap blocks.
     fn release_free_chunks(&self, map: &mut Cache<Key, CacheEntry, EntryWeighter, SeededState>) {
         loop {
             let (mut slots, mut free) = (self.slots.borrow_mut(), lock(&self.free));
-            // Half a chunk more than goes: else the next few blocks take it again.
+            // Require 1.5 free chunks as hysteresis, so that the next few insertions do not allocate the chunk again.
             let Some(moved) = (free.len() > CHUNK_SLOTS + CHUNK_SLOTS / 2).then(|| slots.shrink(&mut free)).flatten()
             else {
                 return;
@@ -455,13 +475,15 @@ impl BlockCache {
         }
     }
 
-    /// Memory that its slots have.
+    /// Returns the number of allocated chunks, excluding the spare one.
     pub(crate) fn chunk_count(&self) -> usize {
         self.slots.borrow().chunks.len()
     }
 
-    /// Whether it will take more memory as blocks come, and has none ready. It is to keep `most_bytes` of them at most; a cache that
-    /// nobody has used wants nothing.
+    /// Returns whether the cache will soon grow and has no spare chunk.
+    ///
+    /// `max_bytes` is an upper bound on the bytes of blocks that there are to cache. An unused cache needs no spare
+    /// chunk.
     pub(crate) fn needs_spare_chunk(&self, max_bytes: u64) -> bool {
         let slots = self.slots.borrow();
         let capacity = self.map.borrow().capacity() / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64;
@@ -470,14 +492,14 @@ impl BlockCache {
         slots.spare_chunk.is_none() && has > 0 && (has as u64) < max && lock(&self.free).len() < CHUNK_SLOTS
     }
 
-    /// Takes a [`touched_chunk`], if it still wants one.
+    /// Stores a chunk from [`prefaulted_chunk`] as the spare, or drops it if the cache no longer needs one.
     pub(crate) fn set_spare_chunk(&self, chunk: Pages) {
         if self.needs_spare_chunk(u64::MAX) {
             self.slots.borrow_mut().spare_chunk = Some(chunk);
         }
     }
 
-    /// Some of the hits since the last insertion.
+    /// Reports up to [`HITS_PER_INSERT`] of the most recently queued hits to the map.
     fn report_hits(&self, map: &Cache<Key, CacheEntry, EntryWeighter, SeededState>) {
         let slots = self.slots.borrow();
         let mut pending = self.pending_hits.borrow_mut();
@@ -488,12 +510,12 @@ impl BlockCache {
         }
     }
 
-    /// Bytes held.
+    /// Returns the bytes charged to the budget, including per-block overhead.
     pub fn bytes(&self) -> u64 {
         self.map.borrow().weight()
     }
 
-    /// Lookups that found their block, and that did not.
+    /// Returns the total numbers of hits and misses.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())
     }
@@ -526,7 +548,7 @@ fn has_capacity(map: &Cache<Key, CacheEntry, EntryWeighter, SeededState>) -> boo
     map.weight() + (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64 <= map.capacity()
 }
 
-/// Looks blocks up where they are.
+/// A read guard for a [`BlockCache`], which looks up blocks without copying them.
 pub struct CacheReader<'c> {
     cache: &'c BlockCache,
     map: Ref<'c, Cache<Key, CacheEntry, EntryWeighter, SeededState>>,
@@ -534,7 +556,7 @@ pub struct CacheReader<'c> {
 }
 
 impl CacheReader<'_> {
-    /// A block of the table with this handle.
+    /// Looks up block `number` of `table`, and counts a hit or a miss.
     #[inline]
     pub fn get(&self, table: (u64, &BlockSlots), number: usize) -> Option<SlotRef<'_>> {
         let slot = match table.1.get(number) {
@@ -559,6 +581,7 @@ impl CacheReader<'_> {
         })
     }
 
+    // Queues a hit on slot `number`, unless the slot is already queued or the queue is full.
     #[inline]
     fn touch(&self, number: u32) {
         let hit = &self.slots.hit[number as usize];
@@ -573,17 +596,17 @@ impl CacheReader<'_> {
     }
 }
 
-/// Where a block stands, not yet looked at.
+/// A reference to a cached block whose memory has not been read yet, so it can still be prefetched.
 #[derive(Clone, Copy)]
 pub enum SlotRef<'c> {
-    /// A head and a block.
+    /// The bytes of a slot: a [`SlotHeader`] followed by the raw block.
     Slot(&'c [u8]),
-    /// A block.
+    /// A block that is too large for a slot.
     Heap(&'c Block),
 }
 
 impl<'c> SlotRef<'c> {
-    /// The same, the memory where a search begins asked for.
+    /// Prefetches the first 3 cache lines of a slot, where a search starts, and returns `self`.
     #[inline]
     pub fn prefetched(self) -> SlotRef<'c> {
         if let SlotRef::Slot(slot) = self {
@@ -592,7 +615,7 @@ impl<'c> SlotRef<'c> {
         self
     }
 
-    /// The block.
+    /// Returns a view of the block, or `None` if the cached bytes have no entries, as with an index page.
     #[inline]
     pub fn view(self) -> Option<BlockView<'c>> {
         match self {
@@ -606,7 +629,7 @@ impl<'c> SlotRef<'c> {
         }
     }
 
-    /// Its bytes.
+    /// Returns the raw block.
     fn raw(self) -> Option<&'c [u8]> {
         match self {
             SlotRef::Slot(slot) => {

@@ -1,3 +1,3 @@
-//! Fewer tables: what to merge is a pure choice, merging is a job.
+//! Compaction policy. [`picker`] chooses a compaction, and [`Tree::compact`](crate::tree::Tree::compact) runs it.
 
 pub mod picker;

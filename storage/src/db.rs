@@ -1,4 +1,4 @@
-//! The engine as a library: an embedded, ordered key-value store for one process.
+//! An embedded, ordered key-value store for one process, built on the LSM engine.
 //!
 //! ```
 //! use ringkv_storage::db::Db;
@@ -14,44 +14,48 @@
 //!     let (name, born) = item?;
 //!     println!("{name:?} {born:?}");
 //! }
-//! db.sync()?; // Everything before it survives a power cut from here on.
+//! db.sync()?; // All earlier writes now survive a power loss.
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A [`Db`] holds named [`Tree`]s of keys and values, bytes both; keys are ordered. All handles are cheap clones that any thread may
-//! use. The programs in `storage/examples` show a cache, a log of events, a secondary index and
-//! an async program; `storage/docs/choosing.md` tells when
-//! another engine serves better.
+//! A [`Db`] holds named [`Tree`]s, which are similar to RocksDB's column families. A tree maps byte-string keys to
+//! byte-string values in key order. Handles are cheap to clone and can be used from any thread.
 //!
-//! # What survives
-//! | written by | survives kill -9 | survives a power cut |
+//! The programs in `storage/examples` show a cache, an event log, a secondary index and an async program.
+//! `storage/docs/choosing.md` compares this engine with others, and `docs/design/embedded-db.md` explains the design.
+//!
+//! # Durability
+//! | Write | Survives `kill -9` | Survives a power loss |
 //! |---|---|---|
-//! | [`Durability::Buffered`] ([`Tree::put`]) | when it returns: its bytes are in memory that the kernel owns | after the next [`Db::sync`], or with a later synced write |
-//! | [`Durability::Synced`] ([`Tree::put_synced`]) | when it returns | when it returns |
+//! | [`Durability::Buffered`] ([`Tree::put`]) | on return: the bytes are in the page cache | after the next [`Db::sync`] or synced write |
+//! | [`Durability::Synced`] ([`Tree::put_synced`]) | on return | on return |
 //!
-//! Writes become durable in their order: after a power cut a beginning of them is there, at least up to the last that was synced. A
-//! [`Batch`] is all there or not at all, over all its trees. Syncs of many threads are one: four threads that write synced wait for
-//! the disk about as long as one. Closing neither syncs nor flushes; what was written is there when it is opened again.
+//! Every write goes to the journal, the database's write-ahead log. After a power loss the database holds a prefix of
+//! all writes, up to at least the last synced one. A [`Batch`] is atomic across all its trees. Concurrent syncs are
+//! coalesced (group commit), so 4 threads that write synced wait about as long as 1. Closing the database neither syncs
+//! nor flushes; the next open replays the journal.
 //!
-//! # What waits, and for what
-//! Reads never wait for writes: a reader looks at memtables that one thread writes and any number read, and at tables that never change.
-//! Writes go one after the other, each into the log and the memtable; threads of the database's own make tables of full memtables and
-//! merge them.
+//! # Blocking
+//! Reads never wait for writes: memtables have a single writer and lock-free readers, and tables are immutable. Writes
+//! are serialized, and each goes to the journal and then to the memtable. Background threads flush full memtables to
+//! tables and compact the tables.
 //!
-//! | call | waits for |
+//! | Call | Blocks for |
 //! |---|---|
-//! | [`Tree::get`], [`Tree::get_many`], a step of a [`Range`] | nothing, or a read of each block that is not in the cache: mostly one a key. The first step of a range also for the order of what was written since the last walk, some 0.3 us a write, and for a flush that does the same |
-//! | a buffered write | other writers; when flushes or merges are behind up to 20 ms, by bytes written; when all memory of memtables is full, the end of a flush |
-//! | a synced write, [`Db::sync`], [`Db::remove_tree`] | besides, one sync of the disk, or two when one has just begun |
-//! | [`Db::flush`], [`Db::checkpoint`] | all flushes asked for before, or the first one that fails |
-//! | [`Db::settle`], [`Db::compact`] | besides, merges: of all data in the latter's case |
-//! | [`Builder::open`] | reading what no table holds yet from the log |
+//! | [`Tree::get`], [`Tree::get_many`], a step of a [`Range`] | one disk read per uncached block, usually at most one per key |
+//! | the first step of a [`Range`] | also sorting the writes made since the previous scan (about 0.3 µs each), or a flush that is sorting them |
+//! | a buffered write | other writers; a throttling delay of up to 20 ms when flush or compaction lags; a flush when all memtable memory is in use |
+//! | a synced write, [`Db::sync`], [`Db::remove_tree`] | also one disk sync, or two if one has just started |
+//! | [`Db::flush`], [`Db::checkpoint`] | all flushes requested earlier, or the first one that fails |
+//! | [`Db::wait_for_compaction`], [`Db::compact`] | also compactions; the latter compacts all data |
+//! | [`Builder::open`] | replaying the journal records that are not in tables yet |
 //!
-//! The calls of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] wait on the thread they are made on.
+//! The methods of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] block the calling thread.
 //!
-//! # In an async program
-//! [`Db::asynchronous`], or [`AsyncDb::open`], is the same database for futures on any executor; none is needed or known besides.
+//! # Async API
+//! [`Db::asynchronous`] and [`AsyncDb::open`] return a handle whose methods are futures. It works on any executor and
+//! depends on none.
 //!
 //! ```
 //! use ringkv_storage::db::AsyncDb;
@@ -62,7 +66,7 @@
 //! # let path = dir.path().join("db");
 //! let db = AsyncDb::open(&path).await?;
 //! let users = db.tree("users").await?;
-//! users.put_synced(b"ada", b"1815").await?; // Whoever syncs at the same time shares the sync.
+//! users.put_synced(b"ada", b"1815").await?; // Concurrent synced writes share one disk sync.
 //! let mut all = users.range(..);
 //! while let Some(item) = all.next().await {
 //!     let (name, born) = item?;
@@ -72,81 +76,106 @@
 //! # }
 //! ```
 //!
-//! No call of it waits on the executor's thread. What memory answers (a key in a memtable or a cached block, a key that no filter knows, a
-//! buffered write of up to 256 KiB when nobody else is writing and there is room) is done in the first poll, as fast as without futures. What
-//! waits, in the table above, is done by threads of a pool: reads side by side, of each database one write and one sync at a
-//! time. So reads find a thread however many writes wait, and synced writes that wait at a time are durable after two syncs of the disk.
+//! No async call blocks the executor's thread. A call that needs only memory completes in its first poll. This covers a
+//! key in a memtable or in a cached block, and a key that the filters rule out. It also covers a buffered write of up
+//! to 256 KiB, if no other write is running and the memtable and journal have space.
 //!
-//! - **Order**: of two writes the one that was awaited before the other began is the earlier. Those that are polled side by side
-//!   have no order.
-//! - **A future that is dropped** before its first poll did nothing. A write that was polled may be made or not, at once or a little
-//!   later: nobody knows. A read is forgotten; a step of an [`AsyncRange`] is not lost but goes on with the next one. Futures that
-//!   are kept and not polled hold up nobody.
-//! - **Closing**: work that is in the pool holds the database open until it is done, so after dropped futures it may be closed a
-//!   little later than its last handle is dropped. Where the last handle is dropped, the thread waits for the end of the database's threads;
-//!   [`AsyncDb::close`] does that elsewhere.
+//! Everything that blocks runs on a thread pool. Reads run there in parallel, but each database runs only one write and
+//! one sync at a time. Blocked writes therefore cannot starve reads, and any number of waiting synced writes become
+//! durable within two disk syncs.
+//!
+//! - **Ordering.** A write that completed before another one started is ordered first. Writes that are polled
+//!   concurrently have no defined order.
+//! - **Cancellation.** A future that is dropped before its first poll has no effect. A write that is dropped later may
+//!   or may not be applied, possibly after a short delay. A dropped read is discarded. A dropped [`AsyncRange::next`]
+//!   loses no item: the next call resumes it. A future that is kept but not polled does not delay other calls.
+//! - **Closing.** A job on the pool keeps the database open, so after a cancellation the database may close shortly
+//!   after its last handle is dropped. Dropping the last handle blocks until the background threads have exited;
+//!   [`AsyncDb::close`] does this on the pool instead.
 //!
 //! # Threads and processes
-//! Four threads of its own for each open database, or six where io_uring is refused: `ringkv-db-flush` makes tables of full memtables, `ringkv-db` merges tables (both over
-//! io_uring, or where that is refused by ordinary system calls), `ringkv-db-ready` prepares memory, `ringkv-db-log` prepares and removes segments of the log.
-//! While a merge of many megabytes runs, up to three more (`ringkv-db-merge`) write parts of it on processors that are idle. All end with the last
-//! handle: [`Db`], [`Tree`], [`Batch`], [`Snapshot`], [`Range`], or one of the asynchronous kind. For the latter a process has up to 32 more for all its databases,
-//! `ringkv-db-pool`, which end when there was nothing to do for some seconds. One process has a database open; a second one gets [`Error::InUse`].
+//! | Thread | Number | Work |
+//! |---|---|---|
+//! | `ringkv-db` | 1 per database | schedules background jobs, compacts tables and updates the manifest |
+//! | `ringkv-db-flush` | 1 per database | flushes full memtables to tables |
+//! | `ringkv-prealloc` | 1 per database | prefaults memory |
+//! | `ringkv-journal` | 1 per database | prepares and releases journal segments |
+//! | `ringkv-compact` | up to 3 per database | runs part of a large compaction on an idle CPU |
+//! | `ringkv-db-pool` | up to 32 per process | runs blocking work for the async API; exits after 5 s without work |
 //!
-//! # Memory
-//! [`Builder::memtable_bytes`] and [`Builder::cache_bytes`] are nearly all of it: filters and indexes (2.4 bytes a key) that do not fit into
-//! seven eighths of the latter are read from the disk. Beyond them: the memtables' indexes, up to a quarter of their memory, what snapshots and walks still hold, a batch or value larger than
-//! a third of `memtable_bytes` until it is flushed, and pages of the log, which are the kernel's.
-//! Its files are segments of a quarter of `memtable_bytes`, 2 to 16 MiB each: two when little is written, up to eight beside those of
-//! the memtables when much is, and a few KiB in one when the database is closed.
+//! Flush and compaction use io_uring. Where io_uring is unavailable, each of their threads starts one more thread for
+//! blocking system calls. A database's threads exit when its last handle is dropped: a [`Db`], [`Tree`], [`Batch`],
+//! [`Snapshot`], [`Range`] or one of their async counterparts. A database can be open only once at a time; a second
+//! open fails with [`Error::InUse`].
+//!
+//! # Memory and journal size
+//! [`Builder::memtable_bytes`] and [`Builder::cache_bytes`] bound nearly all memory use. Filters and indexes take about
+//! 2.4 bytes per key and may use 87.5% of `cache_bytes`; any excess is read from disk. These items are outside both
+//! budgets:
+//!
+//! - the memtables' indexes, up to 25% of the memtables' size;
+//! - memtables that snapshots and ranges keep alive;
+//! - a batch or value larger than a third of `memtable_bytes`, until it is flushed;
+//! - journal pages, which are in the kernel's page cache.
+//!
+//! A journal segment is 25% of `memtable_bytes`, clamped to between 2 and 16 MiB. A lightly used database has 2
+//! segments. Under heavy writes it keeps up to 8 empty ones in addition to those with unflushed records. Closing
+//! removes the empty segments and truncates the current one.
 //!
 //! # Limits
-//! Keys and names of trees have 1 to 65,535 bytes, values up to 16 MiB; a batch up to 1 GiB in the log, which counts keys, values and 12
-//! to 20 bytes a write. What is beyond gets [`Error::Size`], and nothing is written. All trees have the same settings; there may be
-//! some four thousand million of them in the life of a database, those that were removed counted (then [`Error::NoMoreTrees`]). Each table takes two open files: beyond
-//! some 50 GB the process needs more than the usual 1,024 (`ulimit -n`). Linux only.
+//! Keys and tree names are 1 to 65,535 bytes, and values at most 16 MiB. A batch is at most 1 GiB in the journal, which
+//! counts keys, values and 12 to 20 bytes per write. A call that exceeds a limit fails with [`Error::InvalidSize`] and
+//! writes nothing.
+//!
+//! All trees share the same settings. About 2^32 trees can be created over the lifetime of a database, including
+//! removed ones; after that, creation fails with [`Error::NoMoreTrees`]. Each table takes 2 file descriptors, so above
+//! about 50 GB the process needs more than the usual 1,024 (`ulimit -n`). Only Linux is supported.
 //!
 //! # Snapshots and checkpoints
-//! A [`Snapshot`] takes no copy and no lock, and costs what it keeps: memtables that were flushed since stay in memory, tables that were merged
-//! since stay on the disk, removed trees with them. Under steady writing one that lives for minutes may hold a multiple of
-//! `memtable_bytes`; [`Stats`] tells how much (`held_bytes`). So does a [`Range`], which is the snapshot of its own moment.
+//! Taking a [`Snapshot`] copies nothing and takes no lock. A snapshot keeps its memtables in memory after they are
+//! flushed, and its tables on disk after they are compacted or their tree is removed. Under steady writes, a snapshot
+//! that lives for minutes may retain a multiple of `memtable_bytes`; [`Stats`] reports the amount as `retained_bytes`.
+//! The same applies to a [`Range`], which is an implicit snapshot.
 //!
-//! [`Db::checkpoint`] makes a second database that opens by itself: it flushes, then gives the tables a second name, so on the same file
-//! system it takes next to no space until merges replace them here. It is a backup only when its files are copied to another
-//! disk.
+//! [`Db::checkpoint`] creates an independent database by flushing and then hard-linking the tables. On the same file
+//! system it takes almost no space until compaction replaces the original's tables. It is a backup only after its files
+//! are copied to another disk.
 //!
-//! # Errors, and what to do
-//! | error | what is so | what to do |
+//! # Error handling
+//! | Error | Meaning | Action |
 //! |---|---|---|
-//! | [`Error::InUse`], [`Error::Setting`], [`Error::Size`], [`Error::NotACounter`] | nothing was changed | correct the call, or close the other opening |
-//! | [`Error::Removed`] | somebody removed the tree; nothing was changed | forget the handle; [`Db::tree`] makes a new one, empty |
-//! | [`StorageError::DiskFull`], or [`DiskError::NoSpace`] | the write was not made; reads go on | make room, write again: flushes and merges try again by themselves. Deleting keys makes room only by merges, which need some |
-//! | [`StorageError::Poisoned`] | a sync failed: nobody knows what of the unsynced writes is on the disk, so none are taken any more; reads go on | open it again, which recovers what the disk really has |
-//! | an error for which [`StorageError::is_damage`] holds, of a read | these bytes are not what was written. Never is wrong data answered; keys in other blocks are unharmed | restore the last checkpoint, or copy what can be read |
-//! | the same when opening | log or manifest are damaged; nothing was changed on the disk | restore the last checkpoint |
-//! | [`StorageError::Newer`] | a newer ringkv wrote it; nothing was changed | use that one |
-//! | [`Error::Failed`] | the database's thread has ended, for the reason that it names; reads go on | open it again |
-//! | other [`StorageError`]s | the disk refused; the message has file and reason | as it says; a write was not made unless it was the sync that failed |
+//! | [`Error::InUse`], [`Error::InvalidOption`], [`Error::InvalidSize`], [`Error::NotACounter`] | Nothing was changed. | Correct the call, or close the other open instance. |
+//! | [`Error::TreeRemoved`] | The tree was removed. Nothing was changed. | Drop the handle; [`Db::tree`] creates a new, empty tree. |
+//! | [`StorageError::DiskFull`], [`DiskError::NoSpace`] | The write was not applied. Reads still work. | Free disk space and retry; flushes and compactions retry automatically. Deleting keys frees space only through compaction, which itself needs space. |
+//! | [`StorageError::Poisoned`] | A sync failed, so the state of unsynced writes on disk is unknown. Further writes are rejected. Reads still work. | Reopen the database, which recovers the data that reached the disk. |
+//! | corruption ([`StorageError::is_corruption`]) during a read | Stored bytes failed verification and are not returned. Keys in other blocks are unaffected. | Restore the last checkpoint, or copy out the readable data. |
+//! | corruption while opening | The journal or manifest is corrupt. No file was changed. | Restore the last checkpoint. |
+//! | [`StorageError::UnsupportedVersion`] | A newer ringkv wrote the files. Nothing was changed. | Use the newer version. |
+//! | [`Error::BackgroundFailed`] | The background thread has exited; the error names the cause. Reads still work. | Reopen the database. |
+//! | any other [`StorageError`] | An I/O operation failed; the message names the file and the cause. A write was not applied, unless only its sync failed. | Follow the message. |
 //!
-//! Every block, record of the log and section of a table has a checksum that is looked at before its bytes are believed.
+//! Every block, journal record and table section has a checksum that is verified before the bytes are used.
 //!
 //! # Choosing settings
-//! The defaults suit some gigabytes on a machine with little memory to spare. In this order:
-//! - **`cache_bytes`**: filters and indexes come first, 2.4 bytes a key; what is left keeps blocks that are read again. With
-//!   [`Builder::direct`], the default, this is all that reads have; without it the page cache helps beside it.
-//! - **`memtable_bytes`**: the larger, the fewer merges a written byte sees, and the longer an opening reads the log. A third of
-//!   it is one memtable. Above 256 MiB there is seldom more to gain.
-//! - **`compression`**: LZ4 costs little; [`Compression::Zstd`] for [`Builder::last_compression`] where data is read seldom; none when values
-//!   are compressed or random already.
-//! - **`block_bytes`**: 4,096 for lookups; 16,384 when most reads are walks, for better compression.
+//! The defaults suit a few gigabytes of data on a machine with little spare memory. Tune in this order:
 //!
-//! [`Stats`] tells whether they fit: cache hits and misses, what is owed to merges, bytes flushed beside bytes merged.
+//! - **`cache_bytes`**: filters and indexes have priority, at about 2.4 bytes per key, and the block cache gets the
+//!   remainder. With [`Builder::direct_io`], the default, reads have no other cache. Without it they also use the page
+//!   cache.
+//! - **`memtable_bytes`**: a larger value lowers write amplification but lengthens journal replay on open. One memtable
+//!   is a third of this value. Values above 256 MiB seldom help.
+//! - **`compression`**: LZ4 is cheap. Use [`Compression::Zstd`] as [`Builder::bottommost_compression`] for rarely read
+//!   data, and no compression for values that are already compressed or random.
+//! - **`block_bytes`**: 4,096 suits point lookups. 16,384 compresses better and suits workloads that mostly scan.
+//!
+//! [`Stats`] shows whether the settings fit: cache hits and misses, compaction debt, and bytes flushed compared with
+//! bytes compacted.
 //!
 //! [`StorageError`]: crate::error::StorageError
 //! [`StorageError::DiskFull`]: crate::error::StorageError::DiskFull
 //! [`StorageError::Poisoned`]: crate::error::StorageError::Poisoned
-//! [`StorageError::Newer`]: crate::error::StorageError::Newer
-//! [`StorageError::is_damage`]: crate::error::StorageError::is_damage
+//! [`StorageError::UnsupportedVersion`]: crate::error::StorageError::UnsupportedVersion
+//! [`StorageError::is_corruption`]: crate::error::StorageError::is_corruption
 //! [`DiskError::NoSpace`]: crate::error::DiskError::NoSpace
 
 mod asynchronous;
@@ -192,17 +221,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use super_version::{ReaderTables, SuperVersion};
 
-/// What a write survives.
+/// The kind of failure that a write survives once its call has returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// The death of the process, also by kill -9.
+    /// The write survives a process crash, including `kill -9`.
     #[default]
     Buffered,
-    /// A power cut.
+    /// The write also survives a power loss.
     Synced,
 }
 
-/// An open database. Clones are the same one; it is closed with the last of them, of its [`Tree`]s and [`Snapshot`]s.
+/// A handle to an open database.
+///
+/// Clones refer to the same database. It closes when the last clone and every [`Tree`], [`Batch`], [`Snapshot`] and
+/// [`Range`] of it have been dropped.
 #[derive(Clone)]
 pub struct Db(Arc<DbInner>);
 
@@ -210,9 +242,9 @@ struct DbInner {
     core: Arc<Core>,
     catalog: Catalog,
     thread: Option<JoinHandle<()>>,
-    /// Where what futures wait for is done.
+    /// Queues for the blocking writes and syncs of the async API.
     queues: SerialQueues,
-    /// Held while it is open.
+    /// The directory lock, held while the database is open.
     lock: Option<options::DirLock>,
 }
 
@@ -230,24 +262,26 @@ impl Drop for DbInner {
 }
 
 impl Db {
-    /// Opens the database in a directory, made when it is not there, with the settings that [`Builder`] begins with.
+    /// Opens the database in the directory `path` with the default settings of [`Builder`]. Creates it if it is
+    /// missing.
     ///
     /// # Errors
-    /// [`Error::InUse`]; what disk, log or tables say.
+    /// [`Error::InUse`] if the database is already open. [`Error::Storage`] on an I/O error or corruption.
     pub fn open(path: impl AsRef<Path>) -> Result<Db, Error> {
         Db::builder().open(path)
     }
 
-    /// The same database for futures, on any executor.
+    /// Returns an async handle to the same database. It works on any executor.
     pub fn asynchronous(&self) -> AsyncDb {
         AsyncDb::new(self.clone())
     }
 
-    /// Settings to open a database with.
+    /// Returns a builder for opening a database with custom settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
+    /// Starts the background thread, which opens the tables, then replays the journal and loads the catalog.
     fn start(options: DbOptions, root: Root, lock: options::DirLock, sync_pages: SyncPages) -> Result<Db, Error> {
         let started = background::start(root.clone(), options.clone())?;
         let mut replay = Replay::new(&options);
@@ -257,7 +291,7 @@ impl Db {
             match journal::open(&root, flushed, options.journal_options(), &mut apply, sync_pages) {
                 Ok(journal) => journal,
                 Err(error) => {
-                    // The directory is somebody else's when this returns.
+                    // Join the thread first: the directory lock is released when this function returns.
                     started.abort();
                     return Err(error.into());
                 }
@@ -285,7 +319,7 @@ impl Db {
             write_delay_ns_per_byte: AtomicU64::new(0),
             options,
         });
-        // A thread that ended by now says so to whoever asks it for something.
+        // If the thread has already exited, later requests to it report the failure.
         let _ = core_sender.send(core.clone());
         let db = Db(Arc::new(DbInner {
             core: core.clone(),
@@ -303,95 +337,107 @@ impl Db {
         &self.0.core
     }
 
-    /// An empty batch.
+    /// Creates an empty batch for [`Db::write`].
     pub fn batch(&self) -> Batch {
         Batch::new(self.clone())
     }
 
-    /// Writes all of a batch, or on an error nothing. Readers see all of it or nothing.
+    /// Applies `batch` atomically. Readers see either all of its writes or none.
     ///
     /// # Errors
-    /// [`Error::Size`] and [`Error::Storage`]: nothing was written. After an error of a sync nothing is known of its durability, but
-    /// readers see it.
+    /// [`Error::InvalidSize`] if a key, a value or the batch exceeds its limit; otherwise as [`Tree::put`]. Nothing was
+    /// written, unless only the sync failed: then the batch is visible but may not be durable.
     ///
     /// # Panics
-    /// When a tree in it is another database's.
+    /// If the batch belongs to another database.
     pub fn write(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
         batch.write_to(self, durability)
     }
 
-    /// Makes all that was written before this call durable; waits for one sync of the disk, or for two when one has just begun.
-    /// Nothing is to be done when it is durable already.
+    /// Makes all earlier writes durable.
+    ///
+    /// Blocks for one disk sync, or for two if one has just started. Returns at once if the writes are already durable.
     ///
     /// # Errors
-    /// [`StorageError::Poisoned`](crate::error::StorageError::Poisoned): a sync failed, now or before, and no more writes are taken until
-    /// it is opened again.
+    /// [`StorageError::Poisoned`](crate::error::StorageError::Poisoned) if this or an earlier sync failed. The database
+    /// then rejects writes until it is reopened.
     pub fn sync(&self) -> Result<(), Error> {
         let last = self.core().visible_seq.load(Ordering::Acquire);
         Ok(self.core().journal.sync_to(journal::Position(last))?)
     }
 
-    /// What there is now; later writes do not change it. It keeps memtables in memory and replaced tables on the disk as long as it
-    /// lives.
+    /// Returns a point-in-time view of all trees, which later writes do not change.
+    ///
+    /// While the snapshot lives, it keeps its memtables in memory and its tables on disk.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot::new(self.clone())
     }
 
-    /// Makes tables of all that was written before this call, so that the next opening has none of it to read from the log.
+    /// Flushes all earlier writes to tables, so that the next open does not have to replay them from the journal.
     ///
     /// # Errors
-    /// What the disk says, a full one too: the flush is tried again by itself, and nothing is lost. [`Error::Failed`].
+    /// [`Error::Storage`] on an I/O error, including a full disk. No data is lost, and the flush is retried in the
+    /// background. [`Error::BackgroundFailed`] if the background thread has exited.
     pub fn flush(&self) -> Result<(), Error> {
         self.rotate_memtable()?;
         job_result(self.core().job_sender.request(Job::WaitForFlush).wait())
     }
 
-    /// As [`Db::flush`], then waits until the merges are done that the database wants by itself, those too that it would put off until
-    /// it was left alone for a while: when no more than a sixteenth is left above its last levels. Worth a call between a large load and the first
-    /// reads: merges wait while it goes on, and reads look into each sorted run that it left, which may be some ninety.
+    /// Flushes the memtable and blocks until all pending compactions have finished.
+    ///
+    /// This includes compactions that are normally deferred until the database is idle. Without concurrent writes, at
+    /// most 1/16 of the data is above the last level on return. Call it after a bulk load: compaction is deferred
+    /// during a load, so reads may otherwise have to search up to about 90 sorted runs.
     ///
     /// # Errors
-    /// As [`Db::flush`], and those of a merge, which is tried again.
+    /// As [`Db::flush`], and any error of a compaction. A failed compaction is retried in the background.
     pub fn wait_for_compaction(&self) -> Result<(), Error> {
         self.rotate_memtable()?;
         job_result(self.core().job_sender.request(Job::WaitForCompaction).wait())
     }
 
-    /// As [`Db::flush`], then merges all tables: each key stands once on the disk then, and what was deleted is gone, as most of what had
-    /// expired when something was last flushed. Reads and writes go on meanwhile, and what is written then need not be merged when it ends; it reads
-    /// and writes nearly all there is.
+    /// Flushes the memtable and runs a full compaction, which reads and rewrites nearly all data.
+    ///
+    /// Afterwards each key is stored once and deleted keys are gone, as are most values that had expired by the last
+    /// flush. Reads and writes continue meanwhile, but concurrent writes may be left uncompacted.
     ///
     /// # Errors
-    /// As [`Db::flush`], and those of a merge.
+    /// As [`Db::flush`], and any error of a compaction.
     pub fn compact(&self) -> Result<(), Error> {
         self.rotate_memtable()?;
         job_result(self.core().job_sender.request(Job::CompactAll).wait())
     }
 
-    /// Makes `dir`, which must not be there, a database with all that was written before this call. It shares the tables' files with
-    /// this one where the file system can, and is durable when this returns; elsewhere they are copied, and nothing else is flushed
-    /// meanwhile. Until it is whole it is called `dir` with `.partial` behind; what is left there of a try before is removed.
+    /// Creates a checkpoint: a new database in `dir` that holds all earlier writes and is durable on return.
+    ///
+    /// `dir` must not exist. Tables are hard-linked if the file system allows it. Otherwise they are copied, and
+    /// flushes pause during the copy. The checkpoint is built in `<dir>.partial` and then renamed; a directory of that
+    /// name from an earlier attempt is removed first.
     ///
     /// # Errors
-    /// `dir` is there; what the disk refuses; damage of a table, which a checkpoint would only hide.
+    /// [`Error::Storage`] if `dir` exists, on an I/O error, or if a table is known to be corrupt, because the
+    /// checkpoint would hide the corruption. Otherwise as [`Db::flush`].
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         self.rotate_memtable()?;
         let dir = dir.as_ref().components().collect();
         job_result(self.core().job_sender.request(|reply| Job::Checkpoint(dir, reply)).wait())
     }
 
+    /// Queues the active memtable for flushing, unless it is empty.
     fn rotate_memtable(&self) -> Result<(), Error> {
         let core = self.core();
         let mut writer = core.writer();
         if writer.memtable_writer.memtable().entries() == 0 { Ok(()) } else { core.rotate_memtable(&mut writer, 0, 0) }
     }
 
-    /// What it holds and has done since it was opened: as it was some milliseconds ago, 50 when nothing goes on.
+    /// Returns current sizes, and counters since the database was opened.
+    ///
+    /// The figures are a few milliseconds old under load, and up to 50 ms old when the database is idle.
     pub fn stats(&self) -> Stats {
         *self.core().stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes of the log's files whose records no table holds yet; those that are ready for what comes are not counted.
+    /// Returns the total size of the journal segments that hold unflushed records. Prepared segments are not counted.
     pub fn journal_bytes(&self) -> u64 {
         self.core().journal.bytes()
     }
@@ -403,11 +449,11 @@ impl std::fmt::Debug for Db {
     }
 }
 
-/// Memtables of what the log holds.
+/// Rebuilds memtables from the journal while the database is opened.
 struct Replay<'s> {
     options: &'s DbOptions,
     writer: crate::memtable::concurrent::MemtableWriter,
-    /// Full ones, oldest first, with the last write in each.
+    /// Full memtables, oldest first, each with the sequence number of its last write.
     frozen: Vec<(Arc<ConcurrentMemtable>, u64)>,
 }
 
@@ -417,7 +463,7 @@ impl Replay<'_> {
         Replay { options, writer, frozen: Vec::new() }
     }
 
-    /// What there is, with these tables.
+    /// Combines the replayed memtables with `tables`.
     fn super_version(&self, tables: Arc<ReaderTables>) -> SuperVersion {
         let frozen = self.frozen.iter().rev().map(|(memtable, _)| memtable.clone()).collect();
         SuperVersion { active: self.writer.memtable().clone(), frozen, tables, dropped: None }

@@ -1,4 +1,10 @@
-//! The disk: what the log and the tables ask of it, with its guarantees per method.
+//! The [`Disk`] trait, the asynchronous file system interface below the storage engine, and its aligned buffers.
+//!
+//! Each method documents its durability guarantee. There are three implementations:
+//!
+//! - [`uring::UringDisk`] submits I/O to the io_uring instance of the calling thread.
+//! - [`posix::PosixDisk`] makes blocking system calls on a helper thread.
+//! - [`fault::FaultDisk`] is an in-memory disk that injects faults, for tests and simulation.
 
 pub mod blocking_thread;
 #[cfg(test)]
@@ -18,61 +24,76 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 pub mod fault;
 
-/// Buffers, offsets and lengths of direct files are multiples of this.
+/// Alignment for direct I/O, in bytes. Buffer addresses, file offsets and lengths are multiples of it.
 pub const ALIGN: usize = 4096;
-/// As much as there is in one piece of memory: [`DiskBuf::for_writing`].
+/// Size of one physically contiguous write buffer. See [`DiskBuf::for_writing`].
 pub(crate) const HUGE_BUF_BYTES: usize = 256 << 10;
 
-/// How a file is opened.
+/// Access mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, read only.
+    /// Opens an existing file for reading only.
     Read,
-    /// An existing file, for reading and writing.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// A new file for reading and writing; an existing one is an error.
+    /// Creates a file for reading and writing. Fails if the file exists.
     Create,
 }
 
-/// A place for bytes and names. Paths are relative to its root, with `/` between parts.
+/// Asynchronous access to the files and directories under one root directory.
 ///
-/// A dropped future leaves its buffer with the disk until the operation completes; the operation may still take effect.
-/// Operations on one file that are in flight together may take effect in any order. Futures need not be `Send`.
-#[expect(async_fn_in_trait, reason = "one core drives one disk: its futures never leave the thread")]
+/// Paths are relative to the root and use `/` as the separator.
+///
+/// Dropping a future does not cancel the operation: it may still take effect, and the disk keeps its buffer until it
+/// completes. Concurrent operations on one file may take effect in any order. Futures need not be `Send`.
+#[expect(async_fn_in_trait, reason = "a disk is driven by one thread, so its futures need not be `Send`")]
 pub trait Disk: Clone + 'static {
-    /// An open file; closed with its last clone.
+    /// Handle to an open file. The file is closed when the last clone is dropped.
     type File: Clone + 'static;
 
-    /// Opens a file, past the page cache (O_DIRECT) where the disk can. A new name is durable only after
-    /// [`Disk::sync_dir`].
+    /// Opens a file, with `O_DIRECT` if the file system supports it.
+    ///
+    /// The directory entry of a new file is durable only after [`Disk::sync_dir`].
     async fn open(&self, path: &str, mode: OpenMode) -> Result<Self::File, DiskError>;
-    /// The file's length in bytes.
+    /// Returns the file's size in bytes.
     async fn size(&self, file: &Self::File) -> Result<u64, DiskError>;
-    /// Fills `buf` (its whole length) from `offset`; both aligned to [`ALIGN`]. Answers the number of bytes read, smaller
-    /// only at the file's end.
+    /// Fills all of `buf` from `offset`, which must be a multiple of [`ALIGN`].
+    ///
+    /// Returns the number of bytes read and the buffer. The read is short only at the end of the file.
     async fn read_at(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf);
-    /// Writes all of `buf` at `offset`; both aligned. Not durable before [`Disk::sync`]. A short write is an error.
+    /// Writes all of `buf` at `offset`, which must be a multiple of [`ALIGN`], and returns the buffer.
+    ///
+    /// The data is not durable until [`Disk::sync`] succeeds. A short write is an error.
     async fn write_at(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
-    /// Writes all of `buf`, then makes the file's data durable. `Ok` only when both were. Nothing is said about other
-    /// writes in flight. The file's size must already cover the range.
+    /// Writes all of `buf` at `offset` and makes it durable, like `pwrite` followed by `fdatasync`.
+    ///
+    /// Returns `Ok` only if both steps succeeded, and guarantees nothing about other writes in flight. The range must
+    /// lie within the file's current size (see [`Disk::allocate`]).
     async fn write_durable(&self, file: &Self::File, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
-    /// Makes every completed write to the file durable, and its size. After an error nothing is known of any of them;
-    /// asking again proves nothing.
+    /// Makes the file's size and all its completed writes durable (fsync).
+    ///
+    /// After an error, the durability of those writes is unknown. A retry that succeeds proves nothing, because the
+    /// kernel may have marked the pages clean.
     async fn sync(&self, file: &Self::File) -> Result<(), DiskError>;
-    /// Makes the file at least `bytes` long; what is new is written zeros, durable with the size.
+    /// Extends the file to at least `bytes` by writing zeros, and makes the zeros and the new size durable.
     async fn allocate(&self, file: &Self::File, bytes: u64) -> Result<(), DiskError>;
-    /// Makes names made, renamed or removed in a directory durable. `""` is the root.
+    /// Makes all creations, renames and removals in a directory durable. `""` is the root.
     async fn sync_dir(&self, path: &str) -> Result<(), DiskError>;
-    /// Makes a directory, and its parents; an existing one is no error.
+    /// Creates a directory and any missing parents. Succeeds if the directory exists.
     async fn create_dir(&self, path: &str) -> Result<(), DiskError>;
-    /// Renames a file, replacing `to` atomically. Durable after `sync_dir` of the directory.
+    /// Renames a file, replacing `to` atomically. The rename is durable after [`Disk::sync_dir`] on the directory.
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
-    /// Removes a file. Open handles keep reading.
+    /// Removes a file. Open handles can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
-    /// Names in a directory, sorted, without `.` and `..`.
+    /// Returns the names in a directory, sorted, without `.` and `..`.
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError>;
-    /// A section of a file that is never written again, in memory: read once, checked once by `verify`, locked there, so
-    /// that no page is dropped and read again unverified. `range` may start anywhere; the bytes begin at `range.start`.
+    /// Loads `range` of an immutable file into memory and checks it once with `verify`.
+    ///
+    /// The bytes are locked in memory or copied, so the kernel cannot evict a page and later reread it unverified.
+    /// `range` need not be aligned. The result begins at `range.start`.
+    ///
+    /// # Errors
+    /// [`DiskError::Section`] if `verify` returns false. Also fails if `range` extends past the end of the file.
     async fn map(
         &self,
         file: &Self::File,
@@ -81,12 +102,12 @@ pub trait Disk: Clone + 'static {
     ) -> Result<Mapped, DiskError>;
 }
 
-/// A verified section of a file, in memory until its last clone is dropped.
+/// A verified section of a file. It stays in memory until the last clone is dropped.
 #[derive(Clone)]
 pub struct Mapped(Bytes);
 
 impl Mapped {
-    /// Wraps whatever holds the bytes, which stay where they are.
+    /// Takes ownership of `bytes` without copying them.
     pub fn new(bytes: impl AsRef<[u8]> + Send + 'static) -> Mapped {
         Mapped(Bytes::from_owner(bytes))
     }
@@ -106,12 +127,12 @@ impl std::fmt::Debug for Mapped {
     }
 }
 
-/// An owned buffer whose start and length are multiples of [`ALIGN`].
+/// An owned I/O buffer whose address and length are multiples of [`ALIGN`].
 pub struct DiskBuf(Backing);
 
 enum Backing {
     Heap(Vec<Page>),
-    /// The first so many of a [`whole`] piece.
+    /// A buffer from [`huge_buffers`], and the number of leading pages in use.
     Huge(&'static mut [Page], usize),
 }
 
@@ -130,20 +151,22 @@ struct Page([u8; ALIGN]);
 
 impl Page {
     fn zeroed(pages: usize) -> Vec<Page> {
-        // Cleared where they are, not copied from one that is clear.
-        Page::new_vec_zeroed(pages).expect("memory for a buffer")
+        // Zero the pages in place instead of cloning a zeroed page.
+        Page::new_vec_zeroed(pages).expect("out of memory for a disk buffer")
     }
 }
 
 impl DiskBuf {
-    /// A zeroed buffer of at least `bytes`, rounded up to [`ALIGN`].
+    /// Returns a zeroed buffer of `bytes`, rounded up to a multiple of [`ALIGN`].
     pub fn zeroed(bytes: usize) -> DiskBuf {
         DiskBuf(Backing::Heap(Page::zeroed(bytes.div_ceil(ALIGN))))
     }
-    /// The same, to be written to the disk: from memory that it takes in one piece, when some is free.
+    /// Like [`DiskBuf::zeroed`], but prefers physically contiguous memory, which the device writes faster.
+    ///
+    /// Falls back to the heap if `bytes` exceeds 256 KiB or no such memory is free.
     pub fn for_writing(bytes: usize) -> DiskBuf {
         let pages = bytes.div_ceil(ALIGN);
-        // One page lies in one piece anyhow.
+        // A single page is already contiguous. Only a request for a full-size buffer may grow the pool.
         let huge = (2..=HUGE_BUF_BYTES / ALIGN)
             .contains(&pages)
             .then(|| huge_buffers::take(bytes == HUGE_BUF_BYTES))
@@ -152,8 +175,9 @@ impl DiskBuf {
         huge[..pages].as_mut_bytes().fill(0);
         DiskBuf(Backing::Huge(huge, pages))
     }
-    /// A buffer of at least `bytes`, rounded up to [`ALIGN`], to be read into: what it holds was read before, or zeros. Small ones,
-    /// and those of walks that read ahead, come from those that this thread dropped.
+    /// Returns a buffer of `bytes`, rounded up to a multiple of [`ALIGN`], to read into.
+    ///
+    /// Buffers of 1 or 2 pages and readahead buffers come from a thread-local pool, so they may hold stale data.
     pub fn for_reading(bytes: usize) -> DiskBuf {
         let pages = bytes.div_ceil(ALIGN);
         if let Some(pool) = BUFFER_POOL.with_borrow_mut(|pool| pool.take(pages)) {
@@ -164,31 +188,32 @@ impl DiskBuf {
         buf.truncate(pages);
         DiskBuf(Backing::Heap(buf))
     }
-    /// Its length in bytes, a multiple of [`ALIGN`].
+    /// Returns the length in bytes, a multiple of [`ALIGN`].
     pub fn len(&self) -> usize {
         size_of_val(self.0.pages())
     }
-    /// Whether it holds nothing.
+    /// Returns true if the length is 0.
     pub fn is_empty(&self) -> bool {
         self.0.pages().is_empty()
     }
 }
 
-/// Most chunks of a buffer that is kept for the next read: blocks of tables lie across two pages.
+/// Size of the largest pooled small buffer, in pages. A table block usually spans 2 pages.
 const SMALL_PAGES_MAX: usize = 2;
-/// Most of them, of each length: as many as reads are in flight.
+/// Maximum number of pooled small buffers of each size. It covers the number of reads in flight.
 const SMALL_POOL_MAX: usize = 64;
 
-/// Chunks of a buffer that is read ahead of a walk: 128 KiB that begin inside a page, at most. All of them have room for as many.
+/// Capacity of every readahead buffer, in pages: enough for 128 KiB at an unaligned offset.
 const READAHEAD_PAGES_MAX: usize = 33;
-/// What they are all about as long as: a single large block, which may be kept, gets no more memory than it needs.
+/// Sizes, in pages, that are served by a readahead buffer. The range is narrow so that a single large block, which may
+/// be retained, does not hold more memory than it needs.
 const READAHEAD_PAGES: RangeInclusive<usize> = READAHEAD_PAGES_MAX - 2..=READAHEAD_PAGES_MAX;
-/// Most of them that are kept: a walk drops one for each that it takes.
+/// Maximum number of pooled readahead buffers. An iterator drops one buffer for each that it takes.
 const READAHEAD_POOL_MAX: usize = 2;
 
-/// Buffers that were dropped: memory for each read, cleared, costs more than looking a key up in it.
+/// Thread-local pool of read buffers. Allocating and zeroing a buffer costs more than a key lookup in it.
 struct BufferPool {
-    /// By their chunks.
+    /// Indexed by the number of pages minus 1.
     small: [Vec<Vec<Page>>; SMALL_PAGES_MAX],
     readahead: Vec<Vec<Page>>,
 }
@@ -197,7 +222,7 @@ impl BufferPool {
     const fn new() -> BufferPool {
         BufferPool { small: [const { Vec::new() }; SMALL_PAGES_MAX], readahead: Vec::new() }
     }
-    /// Those that have room for so many chunks and little more, and how many are kept.
+    /// Returns the free list for buffers of `capacity` pages and its length limit, if that size is pooled.
     fn free_list(&mut self, capacity: usize) -> Option<(&mut Vec<Vec<Page>>, usize)> {
         if capacity == READAHEAD_PAGES_MAX {
             return Some((&mut self.readahead, READAHEAD_POOL_MAX));
@@ -226,7 +251,7 @@ impl Drop for DiskBuf {
         match std::mem::replace(&mut self.0, Backing::Heap(Vec::new())) {
             Backing::Huge(huge, _) => huge_buffers::release(huge),
             Backing::Heap(pages) if pages.capacity() <= READAHEAD_PAGES_MAX && !pages.is_empty() => {
-                // A thread that ends has no use for it.
+                // `try_with` fails while the thread exits. The buffer is then simply freed.
                 let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
             }
             Backing::Heap(_) => {}
@@ -257,21 +282,21 @@ mod tests {
     #[test]
     fn huge_buffers_are_exclusive_and_zeroed() {
         let make = |fill: usize| {
-            // Of any length that fits, of memory that others left dirty.
+            // Alternate between the largest and smallest size. The second round reuses dirty memory.
             let bytes = if fill.is_multiple_of(2) { HUGE_BUF_BYTES } else { ALIGN + 1 };
             let mut buf = DiskBuf::for_writing(bytes);
             assert_eq!(buf.len(), bytes.next_multiple_of(ALIGN));
-            assert!(buf.iter().all(|byte| *byte == 0), "not clear");
+            assert!(buf.iter().all(|byte| *byte == 0), "buffer is not zeroed");
             assert!(buf.as_ptr().addr().is_multiple_of(ALIGN));
             buf.fill(fill as u8 | 1);
             buf
         };
         for _ in 0..2 {
-            // More than there are pieces.
+            // Take more buffers than the pool can hold.
             let held: Vec<_> = (0..2 * huge_buffers::BUFFERS_MAX).map(make).collect();
             assert!(cfg!(miri) || held.iter().any(|buf| matches!(buf.0, Backing::Huge(..))));
             for (fill, buf) in held.iter().enumerate() {
-                assert!(buf.iter().all(|byte| *byte == fill as u8 | 1), "two hold the same memory");
+                assert!(buf.iter().all(|byte| *byte == fill as u8 | 1), "two buffers share memory");
             }
         }
         let is_huge = |bytes| matches!(DiskBuf::for_writing(bytes).0, Backing::Huge(..));
@@ -288,14 +313,14 @@ mod tests {
         };
         let first = at(32);
         for pages in [33, 31] {
-            assert_eq!(at(pages), first, "{pages} chunks");
+            assert_eq!(at(pages), first, "{pages} pages");
         }
         let held: Vec<_> = (0..2 * READAHEAD_POOL_MAX).map(|_| DiskBuf::for_reading(32 * ALIGN)).collect();
         drop(held);
         assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.readahead.len()), READAHEAD_POOL_MAX);
-        // Of other lengths none is kept.
+        // Buffers of other sizes are not pooled.
         for pages in [3, 16, 30, 34] {
-            assert!(DiskBuf::for_reading(pages * ALIGN).iter().all(|byte| *byte == 0), "{pages} chunks");
+            assert!(DiskBuf::for_reading(pages * ALIGN).iter().all(|byte| *byte == 0), "{pages} pages");
         }
         assert_eq!(
             BUFFER_POOL.with_borrow(|pool| (pool.readahead.len(), pool.small.each_ref().map(Vec::len))),
@@ -313,15 +338,15 @@ mod tests {
         };
         let held: Vec<_> = (0..=SMALL_POOL_MAX as u8).map(small).collect();
         for (fill, buf) in held.iter().enumerate() {
-            assert!(buf.iter().all(|byte| usize::from(*byte) == fill), "two hold the same memory");
+            assert!(buf.iter().all(|byte| usize::from(*byte) == fill), "two buffers share memory");
         }
         let of: Vec<_> = held.iter().map(|buf| buf.as_ptr()).collect();
         drop(held);
         let again: Vec<_> = (0..SMALL_POOL_MAX).map(|_| DiskBuf::for_reading(2 * ALIGN)).collect();
-        assert!(again.iter().all(|buf| of.contains(&buf.as_ptr())), "memory that was not kept");
-        assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small[1].len()), 0, "more are kept than are wanted");
+        assert!(again.iter().all(|buf| of.contains(&buf.as_ptr())), "a buffer did not come from the pool");
+        assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small[1].len()), 0, "the pool exceeded its limit");
         assert!(DiskBuf::zeroed(2 * ALIGN).iter().all(|byte| *byte == 0));
-        // What is larger is not kept, and of one page there are others.
+        // A 3-page buffer is not pooled, and 1-page buffers have their own free list.
         assert_eq!([0, 1, 3 * ALIGN].map(|bytes| DiskBuf::for_reading(bytes).len()), [0, ALIGN, 3 * ALIGN]);
         assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small.each_ref().map(Vec::len)), [1, 1]);
     }

@@ -1,4 +1,8 @@
-//! All trees of one store: one manifest, one block cache, one directory of tables.
+//! The LSM storage engine: all trees of one store, sharing a manifest, a block cache and a table directory.
+//!
+//! The engine spawns no tasks and has no WAL of its own. Its owner decides when to flush and compact each [`Tree`], and
+//! polls the resulting futures. The engine tracks the memory and the compaction debt of all trees, which are inputs of
+//! the [throttle](crate::throttle). See `docs/design/storage-engine.md`.
 
 mod pinning;
 pub(crate) mod table_factory;
@@ -28,40 +32,43 @@ use std::rc::Rc;
 use std::sync::Arc;
 use table_factory::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id};
 
-/// The block cache gets at least this part of what reads have.
+/// The block cache gets at least `cache_bytes / CACHE_MIN_DIVISOR`.
 const CACHE_MIN_DIVISOR: usize = 8;
-/// Its budget changes by such a part: with each change it forgets a little of what it learnt.
+/// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, because each resize loses some of its
+/// access history.
 const CACHE_RESIZE_STEPS: usize = 64;
 
-/// How an engine is set up.
+/// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineOptions {
-    /// What reads have: indexes and filters of all tables, and the block cache, which gets the rest, an eighth at least; bytes. Where
-    /// indexes and filters do not fit, lookups read what is not in memory.
+    /// Memory for reads, in bytes. Indexes and filters use up to 87.5% of it, and the block cache gets the rest.
+    /// Lookups read from disk when an index or filter does not fit.
     pub cache_bytes: usize,
-    /// Whether the engine keeps the blocks; else whoever reads does.
+    /// Whether the engine has a block cache. The embedded database turns it off and uses its own.
     pub caches_blocks: bool,
-    /// What memtables have, with those being flushed; bytes. Of less that they use, the memory of flushed ones is kept for the
-    /// next ones.
+    /// Memory budget of all memtables, including those being flushed, in bytes. The unused part of the budget keeps the
+    /// memory of flushed memtables for reuse.
     pub memtable_bytes: usize,
-    /// Target size of a block, 512 to 32,768.
+    /// Target size of an uncompressed block, from 512 to 32,768 bytes.
     pub block_bytes: usize,
-    /// Keys that as many flushes wrote to want a merge: what a read may have to look at.
+    /// Number of overlapping level-0 runs that triggers a compaction. It limits read amplification.
     pub runs_max: usize,
-    /// Smallest table that merges aim at, bytes.
+    /// Lower limit of the target size of compaction output tables, in bytes.
     pub table_bytes: u64,
-    /// How the blocks of merged tables are made smaller above the last level. Flushed ones stay as they are: they are soon read
-    /// again.
+    /// Compression of the levels between level 0 and the last level. Level 0 is not compressed, because compaction soon
+    /// reads it again.
     pub compression: Compression,
-    /// The same in the last level, where most of the data is and which is written least often.
+    /// Compression of the last level, which holds most of the data and is rewritten least often.
     pub bottommost_compression: Compression,
-    /// For the hashers of cache and memtables and the ids of tables: random bits that no other store and no other opening has used, else two
-    /// tables may get the same id. (A simulation derives it from its own seed, the node and the boot.)
+    /// Seed for table ids and for the hash functions of the block cache and the memtables.
+    ///
+    /// It must be random and differ for every store and every opening, or two tables may get the same id. The simulator
+    /// derives it from its own seed, the node and the boot count.
     pub seed: u64,
 }
 
 impl EngineOptions {
-    /// How tables of a level are made smaller.
+    /// Returns the compression used for tables of `level`.
     pub fn compression_of(&self, level: u8) -> Compression {
         match level {
             0 => Compression::None,
@@ -87,63 +94,63 @@ impl Default for EngineOptions {
     }
 }
 
-/// What an engine holds and has done since it was opened.
+/// Gauges of an engine, and its counters since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Trees.
+    /// Number of trees.
     pub trees: usize,
-    /// Tables of all trees.
+    /// Number of open tables in all trees.
     pub tables: usize,
-    /// Their files, bytes.
+    /// Total size of the table files, in bytes.
     pub table_bytes: u64,
-    /// Index, filter and properties in memory, bytes.
+    /// Memory used by indexes, filters and table properties, in bytes.
     pub mapped_bytes: u64,
-    /// Trees known to be damaged.
+    /// Number of trees with known corruption.
     pub trees_corrupt: usize,
-    /// Tables whose filter could not be made.
+    /// Number of tables whose filter is corrupt or could not be built.
     pub tables_without_filter: usize,
-    /// Memtables of all trees, bytes.
+    /// Memory used by the memtables of all trees, in bytes.
     pub memtable_bytes: usize,
-    /// Memory kept for the next ones, bytes.
+    /// Memory of flushed memtables that is kept for reuse, in bytes.
     pub spare_bytes: usize,
-    /// Of an embedded database: memtables that are in tables by now, and that snapshots or walks still look at, bytes.
+    /// Memory of flushed memtables that snapshots or iterators still hold, in bytes. Embedded database only.
     pub retained_bytes: usize,
-    /// Block cache, bytes.
+    /// Memory used by the block cache, in bytes.
     pub cache_bytes: u64,
-    /// Lookups in the block cache that found their block.
+    /// Number of block cache hits.
     pub cache_hits: u64,
-    /// Lookups in the block cache that did not.
+    /// Number of block cache misses.
     pub cache_misses: u64,
-    /// Sorted runs of the tree that has most: what a read of an absent key asks (read amplification).
+    /// Largest number of sorted runs in any tree. A lookup of an absent key checks each run (read amplification).
     pub runs_max: usize,
-    /// Of the tables' bytes those in last levels: the rest is what space amplification is made of.
+    /// The part of `table_bytes` that is in last levels. The rest is space amplification.
     pub last_level_bytes: u64,
-    /// Bytes that merges have to read before none is wanted, about.
+    /// Compaction debt: the estimated bytes that compactions must read until none is due.
     pub debt_bytes: u64,
-    /// Bytes of tables that flushes wrote.
+    /// Table bytes written by flushes.
     pub flushed_bytes: u64,
-    /// Bytes of tables that merges wrote; both together beside `flushed_bytes` are the write amplification.
+    /// Table bytes written by compactions. Write amplification is `(flushed_bytes + compacted_bytes) / flushed_bytes`.
     pub compacted_bytes: u64,
-    /// Flushes done.
+    /// Number of completed flushes.
     pub flushes: u64,
-    /// Merges done.
+    /// Number of completed compactions.
     pub compactions: u64,
-    /// Flushes and merges that failed.
+    /// Number of failed flushes and compactions.
     pub failures: u64,
-    /// Files of dropped tables not yet removed.
+    /// Number of obsolete table files that await deletion.
     pub obsolete_files: usize,
-    /// The manifest, bytes.
+    /// Size of the manifest, in bytes.
     pub manifest_bytes: u64,
 }
 
 impl EngineStats {
-    /// What it takes for its data in memory, bytes: memtables and what is kept for them, what snapshots keep of them, the cache, indexes
-    /// and filters.
+    /// Returns the memory used for data, in bytes: memtables (live, spare and retained), block cache, indexes and
+    /// filters.
     pub fn memory_bytes(&self) -> u64 {
         (self.memtable_bytes + self.spare_bytes + self.retained_bytes) as u64 + self.cache_bytes + self.mapped_bytes
     }
 
-    /// Everything with its name.
+    /// Returns all statistics as `(name, value)` pairs.
     pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let count = |number: usize| number as u64;
         [
@@ -175,7 +182,7 @@ impl EngineStats {
     }
 }
 
-/// The engine. Clones are the same one; single-threaded.
+/// Handle to a storage engine. Clones share one engine, which is confined to one thread.
 pub struct Engine<D: Disk>(pub(crate) Rc<EngineState<D>>);
 
 impl<D: Disk> Clone for Engine<D> {
@@ -190,22 +197,21 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) options: EngineOptions,
     pub(crate) cache: BlockCache,
     pub(crate) reads_in_flight: InflightReads,
-    /// Memory of memtables that were flushed, for the next ones.
+    /// Memory of flushed memtables, kept for reuse.
     pub(crate) pool: Rc<PagePool>,
     pub(crate) manifest: Manifest<D>,
     pub(crate) memtable_bytes: Cell<usize>,
-    /// What all tables have in common.
+    /// State shared by all tables: the metadata budget and the list of obsolete files.
     pub(crate) context: TableContext,
-    /// Whether it is being decided what of them stays in memory.
     repin_state: Cell<RepinState>,
-    /// How merges share the time with flushes.
+    /// Yield ratio between flushes and compactions.
     pub(crate) shares: Rc<JobShares>,
-    /// What the tables of all trees weigh.
+    /// Table sizes, summed over all trees.
     level_sizes: Cell<LevelSizes>,
-    /// Bytes written to memtables since writers last asked for their pace, and the pressure that they felt then.
+    /// Key and value bytes written to memtables since the write delay was last computed.
     pub(crate) new_write_bytes: Cell<u64>,
     smoothed_pressure: Cell<f64>,
-    /// Memory that memtables took beyond their budget then, as a part of it.
+    /// Memtable usage beyond the budget, as a fraction of the budget, when the write delay was last computed.
     memtable_fill: Cell<f64>,
     pub(crate) flushes: Cell<u64>,
     pub(crate) flushed_bytes: Cell<u64>,
@@ -218,9 +224,14 @@ pub(crate) struct EngineState<D: Disk> {
 }
 
 impl<D: Disk> Engine<D> {
-    /// Opens the engine in `dir`, made if need be: reads the manifest, moves to a fresh one, maps index and filter of as many
-    /// tables as there is room for, removes files that nobody names. Damage to the manifest is an error; a table that is damaged in
-    /// footer, index or filter, or is missing, makes its tree damaged ([`Tree::damage`]) and no other.
+    /// Opens the engine in `dir`, and creates the directory if necessary.
+    ///
+    /// Recovers the manifest and switches to a new one, pins the indexes and filters that fit the budget, and deletes
+    /// table files that the manifest does not list. A missing or corrupt table does not fail the call and affects only
+    /// its own tree: see [`Tree::corruption`].
+    ///
+    /// # Errors
+    /// Fails if the manifest is corrupt, if a file has an unsupported format version, or on a disk error.
     pub async fn open(disk: D, dir: &str, options: EngineOptions) -> Result<Engine<D>, StorageError> {
         let tables_dir = join(dir, "tables");
         disk.create_dir(&tables_dir).await?;
@@ -233,13 +244,14 @@ impl<D: Disk> Engine<D> {
         let records = manifest.trees();
         let live: BTreeSet<u64> =
             records.values().flat_map(|record| &record.tables).map(|table| table.file.number).collect();
+        // Orphans count too, so that a new table never takes the name of a file that awaits deletion.
         let highest = files.iter().filter_map(|name| table_number(name)).chain(live.iter().copied()).max().unwrap_or(0);
         let cache = BlockCache::new(if options.caches_blocks { options.cache_bytes } else { 0 }, options.seed);
         let context = TableContext {
             obsolete: ObsoleteFiles::default(),
             budget: MemoryBudget::new(metadata_budget_bytes(options.cache_bytes)),
         };
-        let names = IdAllocator::new(highest + 1, id_rng(options.seed, manifest.number(), 2));
+        let ids = IdAllocator::new(highest + 1, id_rng(options.seed, manifest.number(), 2));
         let pool = Rc::new(PagePool::new(options.memtable_bytes));
         let state = Rc::new(EngineState {
             disk,
@@ -263,7 +275,7 @@ impl<D: Disk> Engine<D> {
             compactions: Cell::new(0),
             failures: Cell::new(0),
             trees: RefCell::default(),
-            ids: names,
+            ids,
             next_cache_id: Cell::new(1),
         });
         for (shard, record) in records {
@@ -276,26 +288,29 @@ impl<D: Disk> Engine<D> {
         Ok(Engine(state))
     }
 
-    /// The tree of a shard: a cheap handle; empty when the manifest has none.
+    /// Returns a cheap handle to the tree of `shard`. The tree is empty if the manifest has no record of it.
     pub fn tree(&self, shard: ShardId) -> Tree<D> {
         let mut trees = self.0.trees.borrow_mut();
         let state = trees.entry(shard).or_insert_with(|| TreeState::empty(&self.0, shard));
         Tree::new(self.0.clone(), state.clone())
     }
 
-    /// Shards whose trees the manifest or this process knows, in order.
+    /// Returns the shards that have a tree in the manifest or in memory, in ascending order.
     pub fn shards(&self) -> Vec<ShardId> {
         self.0.trees.borrow().keys().copied().collect()
     }
 
-    /// Memory of all memtables, also those being flushed.
+    /// Returns the memory used by all memtables, including those being flushed, in bytes.
     pub fn memtable_bytes(&self) -> usize {
         self.0.memtable_bytes.get()
     }
 
-    /// How much time each byte of keys and values gets that is written, ns, so that flushes and merges keep up (for a
-    /// [`Pacer`](crate::throttle::Pacer)): hardly any in everyday work, more the further they are behind. To be asked now and then while one writes, once a turn: it goes by
-    /// how far behind they were over what was written since. `memtable_bytes`: what memtables may take before they are flushed.
+    /// Returns the write delay, in nanoseconds per key and value byte, that lets flush and compaction keep up.
+    ///
+    /// The delay is near zero in normal operation and grows with compaction debt and memtable usage. Pass it to a
+    /// [`WriteLimiter`](crate::throttle::WriteLimiter). Call this once per event-loop iteration while writing: each
+    /// call updates a moving average of the compaction pressure, weighted by the bytes written since the previous call.
+    /// `memtable_bytes` is the flush threshold of all memtables together.
     pub fn write_delay_ns_per_byte(&self, memtable_bytes: usize) -> f64 {
         let state = &self.0;
         let smoothed = smoothed_pressure(
@@ -311,15 +326,21 @@ impl<D: Disk> Engine<D> {
         write_delay_ns_per_byte(smoothed, fill)
     }
 
-    /// The part of the thread's time that each flush or merge needs, above 0 and at most 1, with memtables as full as
-    /// [`Engine::wait_ns_per_byte`] last saw them. Whoever polls the jobs may hold them to it. `lateness`: of flushes
-    /// that he wants for reasons of his own, from 0, in time, to 1, when they are waited for.
+    /// Returns the share of the thread's time that each flush or compaction needs, above 0 and at most 1.
+    ///
+    /// The caller that polls the jobs may limit them to this share. Memtable usage is taken from the last call of
+    /// [`Engine::write_delay_ns_per_byte`]. `lateness` is the urgency of flushes that the caller needs for its own
+    /// reasons, such as freeing WAL space: 0 if they are on schedule, 1 if the caller is waiting for them.
     pub fn background_cpu_share(&self, lateness: f64) -> f64 {
         background_cpu_share(self.0.pressure(), self.0.memtable_fill.get(), lateness)
     }
 
-    /// [`Engine::wait_ns_per_byte`] for whoever keeps memtables of his own and writes on another thread: bytes written since this was
-    /// last asked, what memtables take now, and what one may take; sorted runs that merges are to make fewer, none when no merge is wanted now.
+    /// Variant of [`Engine::write_delay_ns_per_byte`] for the embedded database, which has its own memtables and writer
+    /// threads.
+    ///
+    /// `written_bytes` were written since the previous call. `used_bytes` is the memory of all memtables, and
+    /// `memtable_bytes` is the limit of one. `runs` is the number of sorted runs that count toward the delay, or `None`
+    /// if no compaction is wanted now.
     pub(crate) fn threaded_delay_ns_per_byte(
         &self,
         written_bytes: u64,
@@ -335,7 +356,7 @@ impl<D: Disk> Engine<D> {
         threaded_delay_ns_per_byte(smoothed, fill, runs.unwrap_or(0))
     }
 
-    /// What it holds and has done.
+    /// Returns the current statistics.
     pub fn stats(&self) -> EngineStats {
         let state = &self.0;
         let (cache_hits, cache_misses) = state.cache.hits_and_misses();
@@ -372,54 +393,59 @@ impl<D: Disk> Engine<D> {
         stats
     }
 
-    /// What indexes and filters take, bytes, those of older tables that somebody still reads included. While that does not change, nor the
-    /// tables, fitting them once more is in vain: what is let go and stays with a reader makes no room, and the next would go for it.
+    /// Returns the memory used by indexes and filters, in bytes, including those that only readers of old versions
+    /// hold.
+    ///
+    /// A repin is useless until this value or the set of tables changes. Unpinning a table that a reader holds frees no
+    /// memory, so a repeated repin would only unpin further tables.
     pub(crate) fn pinned_bytes(&self) -> usize {
         self.0.context.budget.used_bytes()
     }
 
-    /// Whether [`Engine::fit`] would change anything: readers on other threads had older tables in memory when it was last decided what
-    /// stays there.
+    /// Whether [`Engine::repin`] would change anything, for example because readers on other threads have released old
+    /// tables since the last repin.
     pub(crate) fn needs_repin(&self) -> bool {
         self.0.needs_repin()
     }
 
-    /// Lets go what does not fit of indexes and filters, and brings into memory what does again. Flushes, merges and installs do it too.
+    /// Unpins the indexes and filters that exceed the budget, and pins those that fit again. Flushes, compactions and
+    /// snapshot installs also do this.
     pub(crate) fn repin(&self) -> impl Future<Output = ()> + 'static {
         let state = self.0.clone();
         async move { state.repin().await }
     }
 
-    /// Whether there are files to be removed.
+    /// Whether any obsolete files await deletion.
     pub(crate) fn has_obsolete_files(&self) -> bool {
         !self.0.context.obsolete.is_empty()
     }
 
-    /// Removes the files of dropped tables whose last reader has gone. Flushes, merges and installs do it too.
+    /// Deletes the files of obsolete tables that have no readers left. Flushes, compactions and snapshot installs also
+    /// do this.
     pub async fn purge_obsolete_files(&self) {
         self.0.purge_obsolete_files().await;
     }
 }
 
 impl<D: Disk> EngineState<D> {
-    /// What makes tables on this thread.
+    /// Returns a table factory for this thread.
     pub(crate) fn table_factory(&self) -> TableFactory<D> {
         let shares = self.shares.clone();
         TableFactory { disk: self.disk.clone(), shares, context: self.factory_context() }
     }
 
-    /// What makes them on any thread.
+    /// Returns the state from which another thread can build a table factory.
     pub(crate) fn factory_context(&self) -> FactoryContext {
         let (dir, ids) = (self.tables_dir.clone(), self.ids.clone());
         FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() }
     }
 
-    /// Opens a table file.
+    /// Opens a table file. A corrupt filter or index is an error.
     pub(crate) async fn open_table(&self, table_ref: TableRef) -> Result<Arc<Table<D>>, StorageError> {
         self.open_table_lenient(table_ref).await?.reject_degraded()
     }
 
-    /// Opens one whose filter may be damaged.
+    /// Opens a table file, and accepts a degraded table (corrupt filter or rebuilt index).
     pub(crate) async fn open_table_lenient(&self, table_ref: TableRef) -> Result<Arc<Table<D>>, StorageError> {
         let cache_id = self.next_cache_id.get();
         self.next_cache_id.set(cache_id + 1);
@@ -427,12 +453,13 @@ impl<D: Disk> EngineState<D> {
         Table::open_lenient(self.disk.clone(), path, table_ref, cache_id, &self.context).await
     }
 
-    /// The path of a table file.
     pub(crate) fn table_path(&self, number: u64) -> String {
         join(&self.tables_dir, &table_name(number))
     }
 
-    /// Removes what is in the trash, unless a failed edit may yet bring it back. What cannot be removed stays there.
+    /// Deletes obsolete files, and keeps those that cannot be deleted for the next call.
+    ///
+    /// Does nothing after a failed manifest edit: that edit may be on disk, so recovery could still need the files.
     pub(crate) async fn purge_obsolete_files(&self) {
         if !self.manifest.is_consistent() {
             return;
@@ -446,15 +473,15 @@ impl<D: Disk> EngineState<D> {
         }
     }
 
-    /// What follows every change of the tables.
+    /// Deletes obsolete files and repins. Call it after every change to the set of tables.
     pub(crate) async fn purge_and_repin(&self) {
         self.purge_obsolete_files().await;
         self.repin().await;
-        // Deciding what stays in memory holds on to all tables.
+        // The repin held a reference to every table, which may have delayed the deletion of some.
         self.purge_obsolete_files().await;
     }
 
-    /// When to merge.
+    /// Returns the picker options for a regular compaction. The tree's version fills in the log time.
     pub(crate) fn compaction_options(&self) -> CompactionOptions {
         CompactionOptions {
             runs_max: self.options.runs_max,
@@ -464,25 +491,25 @@ impl<D: Disk> EngineState<D> {
         }
     }
 
-    /// Merges that read less than a few of the smallest tables are soon done.
+    /// Returns the compaction pressure. Debt below `runs_max` minimum-size tables is paid off quickly, and counts less.
     fn pressure(&self) -> f64 {
         self.level_sizes.get().pressure(self.options.table_bytes * self.options.runs_max as u64)
     }
 
-    /// Shares the time between flushes and merges.
+    /// Recomputes the yield ratio between flushes and compactions.
     fn update_job_shares(&self) {
         let (flush_yields, compaction_yields) = yield_ratio(self.pressure(), self.memtable_fill.get());
         self.shares.set(flush_yields, compaction_yields);
     }
 
-    /// The tables of a tree weigh other than before.
+    /// Records that the table sizes of one tree changed from `before` to `now`.
     pub(crate) fn update_level_sizes(&self, before: LevelSizes, now: LevelSizes) {
         self.level_sizes.set(self.level_sizes.get().minus(before).plus(now));
         self.update_job_shares();
         self.resize_block_cache();
     }
 
-    /// The block cache has what indexes and filters leave.
+    /// Gives the block cache the part of `cache_bytes` that indexes and filters do not use.
     fn resize_block_cache(&self) {
         if self.options.caches_blocks {
             self.cache.set_budget(block_cache_bytes(self.options.cache_bytes, self.context.budget.used_bytes()));
@@ -490,22 +517,24 @@ impl<D: Disk> EngineState<D> {
     }
 
     pub(crate) fn count_memtable(&self, grown: isize) {
-        self.memtable_bytes.set(self.memtable_bytes.get().checked_add_signed(grown).expect("what shrinks was counted"));
+        self.memtable_bytes.set(
+            self.memtable_bytes.get().checked_add_signed(grown).expect("released memtable bytes were counted before"),
+        );
     }
 }
 
-/// What indexes and filters may take of what reads have, bytes.
+/// Returns the part of `cache_bytes` that indexes and filters may use.
 fn metadata_budget_bytes(cache_bytes: usize) -> usize {
     cache_bytes - cache_bytes / CACHE_MIN_DIVISOR
 }
 
-/// What blocks may take of what reads have, when indexes and filters have taken so much, bytes.
+/// Returns the block cache's part of `cache_bytes` when indexes and filters use `used_bytes`.
 pub(crate) fn block_cache_bytes(cache_bytes: usize, used_bytes: usize) -> usize {
     let used = used_bytes.next_multiple_of((cache_bytes / CACHE_RESIZE_STEPS).max(1));
     cache_bytes.saturating_sub(used).max(cache_bytes / CACHE_MIN_DIVISOR)
 }
 
-/// Makes the names of `dir`, of its parents and of what it holds durable.
+/// Syncs `dir` and all its ancestors, so that their directory entries are durable.
 async fn sync_dirs_to<D: Disk>(disk: &D, dir: &str) -> Result<(), DiskError> {
     let mut at = dir;
     loop {

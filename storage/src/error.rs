@@ -1,66 +1,69 @@
-//! What can go wrong, with what a person needs to act.
+//! Error types: [`DiskError`] for a failed file operation, and [`StorageError`] for the WAL and the engine.
 
 use ringkv_wire::ids::ShardId;
 use std::sync::Arc;
 
-/// The disk refused or failed.
+/// A failed file operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DiskError {
-    /// No such file.
-    #[error("{path}: not found")]
+    /// The file or directory does not exist.
+    #[error("{path}: file or directory not found")]
     NotFound {
-        /// The path, relative to the disk's root.
+        /// The file's path, relative to the disk's root.
         path: String,
     },
-    /// No space left.
-    #[error("{path}: no space left on the disk")]
+    /// The file system is full, or a quota is exceeded.
+    #[error("{path}: no space left on the disk; free space or raise the quota")]
     NoSpace {
-        /// The path.
+        /// The file's path.
         path: String,
     },
-    /// Fewer bytes were written than asked for.
-    #[error("{path}: at {offset}: wrote {got} of {wanted} bytes")]
+    /// A write stored fewer bytes than requested.
+    #[error("{path}: short write at offset {offset}: wrote {got} of {wanted} bytes")]
     ShortWrite {
-        /// The path.
+        /// The file's path.
         path: String,
-        /// Where.
+        /// File offset of the write.
         offset: u64,
-        /// Bytes wanted.
+        /// Number of bytes requested.
         wanted: usize,
-        /// Bytes written.
+        /// Number of bytes written.
         got: usize,
     },
-    /// A mapped section failed its check.
-    #[error("{path}: the section at {offset} of {bytes} bytes fails its check")]
+    /// A memory-mapped section failed verification.
+    #[error("{path}: section of {bytes} bytes at offset {offset} failed verification")]
     Section {
-        /// The path.
+        /// The file's path.
         path: String,
-        /// Where it starts.
+        /// File offset of the section.
         offset: u64,
-        /// Its length.
+        /// Length of the section in bytes.
         bytes: u64,
     },
-    /// Anything else the system says.
+    /// Any other I/O error.
     #[error("{path}: {what}{}: {source}", .offset.map_or_else(String::new, |offset| format!(" at {offset}")))]
     Io {
-        /// The path.
+        /// The file's path.
         path: String,
-        /// The operation.
+        /// The operation that failed, such as `"read"`.
         what: &'static str,
-        /// Where in the file, if at a place.
+        /// File offset of the operation, if it has one.
         offset: Option<u64>,
-        /// The system's word.
+        /// The error from the operating system.
         source: Arc<std::io::Error>,
     },
 }
 
-/// What the system says when a device fails: `EIO`. Of what goes past the page cache it tells the kind: `ENODATA` is an unreadable sector,
-/// `EILSEQ` a checksum of the device that does not fit, `EREMOTEIO` a failed target. By `EBADMSG` and `EUCLEAN` a file system says that its own
-/// records of a file are damaged.
+/// Linux error numbers that indicate corrupt or unreadable data, in this order:
+///
+/// - `EIO`: a general device failure.
+/// - `ENODATA`, `EILSEQ`, `EREMOTEIO`: an unreadable sector, a device checksum mismatch and a failed target. Direct I/O
+///   reports these instead of `EIO`.
+/// - `EBADMSG`, `EUCLEAN`: corrupt file system metadata.
 const DEVICE_ERRORS: [i32; 6] = [5, 61, 84, 121, 74, 117];
 
 impl DiskError {
-    /// An error of the system, told apart where one can act on it.
+    /// Wraps an error from the operation `what` on `path`. A missing file and a full disk get their own variants.
     pub fn io(path: &str, what: &'static str, source: std::io::Error) -> DiskError {
         let path = path.to_owned();
         match source.kind() {
@@ -70,7 +73,7 @@ impl DiskError {
         }
     }
 
-    /// The same, of this place in the file.
+    /// Adds the file offset `position` to a [`DiskError::Io`]. Other variants are returned unchanged.
     pub(crate) fn at_offset(mut self, position: u64) -> DiskError {
         if let DiskError::Io { offset, .. } = &mut self {
             *offset = Some(position);
@@ -80,8 +83,9 @@ impl DiskError {
 }
 
 impl StorageError {
-    /// Whether what stands on the disk is rotten, gone, or cannot be read by the device: a thing of the bytes at rest, not of
-    /// a full disk, a missing permission or a newer format.
+    /// Returns whether stored data is corrupt, missing, or unreadable by the device.
+    ///
+    /// A full disk, a missing permission and a newer format version are not corruption.
     pub fn is_corruption(&self) -> bool {
         match self {
             StorageError::Corruption { .. } | StorageError::Disk(DiskError::Section { .. }) => true,
@@ -93,86 +97,87 @@ impl StorageError {
     }
 }
 
-/// The log or the engine cannot go on, or cannot answer.
+/// An error from the WAL or the storage engine.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
-    /// From the disk.
+    /// A file operation failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Bytes at rest are not what was written.
-    #[error("{path}: damaged at offset {offset}: expected {expected}, got {got}")]
+    /// Stored data differs from the data that was written, or is missing.
+    #[error("{path}: corrupt at offset {offset}: expected {expected}, got {got}")]
     Corruption {
-        /// The file, relative to the disk's root.
+        /// The file's path, relative to the disk's root.
         path: String,
-        /// Where.
+        /// File offset of the corrupt data.
         offset: u64,
-        /// What should stand there.
+        /// Description of the expected data.
         expected: String,
-        /// What does.
+        /// Description of the data found.
         got: String,
     },
-    /// Written by a newer ringkv.
-    #[error("{path}: format version {got}, this build reads up to {known}: use a newer ringkv")]
+    /// A newer version of ringkv wrote the file.
+    #[error("{path}: unsupported format version {got} (this build reads up to {known}); use a newer ringkv")]
     UnsupportedVersion {
-        /// The file.
+        /// The file's path.
         path: String,
-        /// Its version.
+        /// The file's format version.
         got: u32,
-        /// The newest this build reads.
+        /// The newest format version that this build reads.
         known: u32,
     },
-    /// No space even for the records by which the log frees segments. Tried again.
-    #[error("no space left for the log")]
+    /// The journal cannot create a segment, or the WAL has no space even for the records that release old segments.
+    /// The operation can be retried.
+    #[error("no space left for the write-ahead log; free disk space")]
     DiskFull,
-    /// An entry that does not continue its shard's log. Nothing of it was written.
-    #[error("{shard}: entry {got} does not continue the log, which takes {first} to {next}")]
+    /// An appended entry does not continue its shard's Raft log. Nothing was written.
+    #[error("{shard}: cannot append entry {got}: the Raft log accepts only indexes {first} to {next}")]
     LogGap {
-        /// The shard.
+        /// The shard that the entry belongs to.
         shard: ShardId,
-        /// The lowest index that can be written (and truncates).
+        /// The lowest index that can be written. Writing below `next` truncates the log.
         first: u64,
-        /// The next index.
+        /// The index after the last entry.
         next: u64,
-        /// The entry's index.
+        /// The index of the rejected entry.
         got: u64,
     },
-    /// A term that goes back, or another vote within a term. Nothing of it was written.
-    #[error("{shard}: term or vote goes back")]
+    /// A Raft hard state lowers the term, or changes the vote within a term. Nothing was written.
+    #[error("{shard}: hard state rejected: it lowers the term or changes the vote within a term")]
     HardStateRegression {
-        /// The shard.
+        /// The shard that the hard state belongs to.
         shard: ShardId,
     },
-    /// An entry or a hard state of a shard whose state was never logged.
-    #[error("{shard}: not in this log: its state must be logged first")]
+    /// An entry or hard state belongs to a shard whose state was never written to the WAL.
+    #[error("{shard}: unknown to this WAL; append the shard's state first")]
     UnknownShard {
-        /// The shard.
+        /// The unknown shard.
         shard: ShardId,
     },
-    /// The log failed a write or a sync and takes no more until it is opened again.
-    #[error("the log is poisoned: {cause}; open it again (restart the node), which recovers what is durable")]
+    /// A write or fsync of the WAL or journal failed. All further writes are rejected until it is reopened.
+    #[error("the write-ahead log is poisoned: {cause}; reopen it (restart the node) to recover the durable data")]
     Poisoned {
-        /// The first error.
+        /// The first error that occurred.
         cause: Arc<DiskError>,
     },
-    /// A step whose outcome is unknown was given up half way; nothing may follow it.
-    #[error("{what} was given up half way: reopen the store")]
+    /// An operation was abandoned partway, so its outcome is unknown. The store must be reopened.
+    #[error("{what} was interrupted; reopen the store to recover")]
     Interrupted {
-        /// What was given up.
+        /// The interrupted operation.
         what: &'static str,
     },
-    /// A table of a snapshot is not held here, or did not come as announced.
-    #[error("table {table}: expected {expected}, got {got}")]
+    /// A snapshot transfer requested an unknown table, or delivered data that does not match its announcement.
+    #[error("snapshot transfer of table {table} failed: expected {expected}, got {got}")]
     Transfer {
-        /// The table's id, in hex.
+        /// The table's ID in hexadecimal.
         table: String,
-        /// What should have come.
+        /// Description of the expected data.
         expected: String,
-        /// What did.
+        /// Description of the data found.
         got: String,
     },
 }
 
-/// Bytes at `offset` of `path` are not what was written.
+/// Creates a [`StorageError::Corruption`] for the data at `offset` of `path`.
 pub(crate) fn corruption(
     path: &str,
     offset: u64,

@@ -1,4 +1,11 @@
-//! HEADER NEEDED.
+//! Keys, records and key ranges, as all layers of the engine use them.
+//!
+//! - A *keyspace* is a numbered namespace within a tree. Keys sort by keyspace first, then bytewise.
+//! - An *encoded key* is the keyspace ID as 4 big-endian bytes, followed by the key. Encoded keys sort bytewise in the
+//!   same order.
+//! - A *version* identifies the write that stored a record. In a cluster, it is the Raft log index of that write.
+//! - *Log time* is the clock for expiry, in milliseconds. In a cluster it comes from the timestamps of Raft log
+//!   entries, so all replicas agree on which values have expired.
 
 pub(crate) mod prefix;
 
@@ -9,100 +16,100 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A key in its tree: the tree's order is the order of this pair.
+/// A keyspace and a key. The order of this tuple is the sort order of a tree.
 pub type TreeKey<'k> = (KeyspaceId, &'k [u8]);
 
-/// The expiry of what never expires.
+/// The expiry time of a record that never expires.
 pub const NEVER_MS: u64 = u64::MAX;
 
-/// What a tree holds of a key: one version, a value or its deletion.
+/// One version of a key: a borrowed value or a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'r> {
-    /// Log index of the write.
+    /// Version of the write. In a cluster, this is its Raft log index.
     pub version: u64,
-    /// The value, unless deleted.
+    /// The value, or `None` for a tombstone.
     pub value: Option<&'r [u8]>,
-    /// Log time from which on the value is gone, ms; [`NEVER_MS`]: it stays.
+    /// Log time in milliseconds from which the value counts as deleted, or [`NEVER_MS`].
     pub expiry_ms: u64,
 }
 
 impl<'r> Record<'r> {
-    /// A value that stays, or a deletion.
+    /// Creates a value that never expires, or a tombstone if `value` is `None`.
     pub fn new(version: u64, value: Option<&'r [u8]>) -> Record<'r> {
         Record { version, value, expiry_ms: NEVER_MS }
     }
 
-    /// What it is at a log time: a deletion, once it expired.
+    /// Returns the record as seen at `log_time_ms`. An expired value becomes a tombstone with the same version.
     #[inline]
     pub fn as_of(self, log_time_ms: u64) -> Record<'r> {
         if self.expiry_ms <= log_time_ms { Record::new(self.version, None) } else { self }
     }
 
-    /// Whether it will expire.
+    /// Returns whether the record has an expiry time.
     pub fn expires(&self) -> bool {
         self.expiry_ms != NEVER_MS
     }
 
-    /// The value, to be kept; none when deleted.
+    /// Copies the record into an owned [`Value`]. Returns `None` for a tombstone.
     pub(crate) fn to_value(self) -> Option<Value> {
         let Record { version, value, expiry_ms } = self;
         Some(Value { value: Bytes::copy_from_slice(value?), version, expiry_ms })
     }
 }
 
-/// A value and the log index that wrote it.
+/// An owned value with its version and expiry time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The bytes. Those of a walk share the memory of a block: copy what is kept for long.
+    /// The value's bytes. Values from an iterator share the memory of a block, so copy them for long-term storage.
     pub value: Bytes,
-    /// Log index of the write.
+    /// Version of the write. In a cluster, this is its Raft log index.
     pub version: u64,
-    /// As in [`Record`].
+    /// Log time in milliseconds from which the value counts as deleted, or [`NEVER_MS`].
     pub expiry_ms: u64,
 }
 
 impl Value {
-    /// Whether it has not expired; the time is asked for only when it matters.
+    /// Returns whether the value has not expired. `now_ms` is called only if the value has an expiry time.
     pub(crate) fn is_live(&self, now_ms: impl FnOnce() -> u64) -> bool {
         self.expiry_ms == NEVER_MS || self.expiry_ms > now_ms()
     }
 }
 
-/// Bytes of a keyspace in front of its keys.
+/// Length of the keyspace ID at the start of an encoded key.
 pub(crate) const KEYSPACE_BYTES: usize = 4;
 
-/// A key with its keyspace in front, as bytes whose order is the tree's.
+/// Appends the encoded key to `out`: the big-endian keyspace ID, followed by the key.
 pub(crate) fn encode_key(key: TreeKey<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(&key.0.0.to_be_bytes());
     out.extend_from_slice(key.1);
 }
 
-/// The key that [`lay_key`] laid; none when it is too short.
+/// Reverses [`encode_key`]. Returns `None` if `encoded` is shorter than a keyspace ID.
 pub(crate) fn decode_key(encoded: &[u8]) -> Option<TreeKey<'_>> {
     let (keyspace, key) = encoded.split_first_chunk::<KEYSPACE_BYTES>()?;
     Some((KeyspaceId(u32::from_be_bytes(*keyspace)), key))
 }
 
-/// The order of two keys.
+/// Compares two keys like `a.cmp(&b)`, but faster for short keys.
 #[inline]
 pub(crate) fn compare_keys(a: TreeKey<'_>, b: TreeKey<'_>) -> Ordering {
     if a.0 == b.0 { short_bytes::compare(a.1, b.1) } else { a.0.cmp(&b.0) }
 }
 
-/// Whether a key is the tree's.
+/// A predicate that returns whether a tree owns a key.
 pub(crate) type KeyFilter = Arc<dyn Fn(TreeKey<'_>) -> bool + Send + Sync>;
 
-/// The direction of a walk.
+/// The direction of iteration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Direction {
-    /// Ascending keys.
+    /// Ascending key order.
     #[default]
     Forward,
-    /// Descending keys.
+    /// Descending key order.
     Reverse,
 }
 
-/// Keys from `start` up to, without it, `end`: keys as they are laid, with their keyspace in front.
+/// A half-open range of keys, stored as encoded keys. A range without an end is unbounded above.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
     pub(crate) start: Vec<u8>,
@@ -110,17 +117,17 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// All keys of all keyspaces.
+    /// Returns the range of all keys in all keyspaces.
     pub fn all() -> KeyRange {
         KeyRange::default()
     }
 
-    /// Keys of a keyspace between two bounds.
+    /// Returns the range of keys in `keyspace` between `from` and `to`. An unbounded side ends with the keyspace.
     pub fn of(keyspace: KeyspaceId, from: Bound<&[u8]>, to: Bound<&[u8]>) -> KeyRange {
         let encoded = |key: &[u8], after: bool| {
             let mut encoded = Vec::new();
             encode_key((keyspace, key), &mut encoded);
-            // The next possible key.
+            // Appending a zero byte gives the smallest key that is greater than `key`.
             encoded.extend(after.then_some(0));
             encoded
         };
@@ -137,19 +144,19 @@ impl KeyRange {
         KeyRange { start, end }
     }
 
-    /// Keys of a keyspace that begin so.
+    /// Returns the range of keys in `keyspace` that start with `prefix`.
     pub fn prefix(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
         let mut start = Vec::new();
         encode_key((keyspace, prefix), &mut start);
         KeyRange { end: successor(start.clone()), start }
     }
 
-    /// Whether a key lies in it.
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: TreeKey<'_>) -> bool {
         !self.starts_after(key) && self.is_below_end(key)
     }
 
-    /// Whether it starts behind a key.
+    /// Returns whether `key` is less than the start of the range.
     pub(crate) fn starts_after(&self, key: TreeKey<'_>) -> bool {
         compare(key, &self.start) == Ordering::Less
     }
@@ -158,7 +165,7 @@ impl KeyRange {
         self.end.as_ref().is_none_or(|end| compare(key, end) == Ordering::Less)
     }
 
-    /// Whether a walk that began inside is still inside with this key.
+    /// Returns whether an iterator that started inside the range is still inside at `key`. Checks only the far bound.
     #[inline]
     pub(crate) fn continues_at(&self, key: TreeKey<'_>, direction: Direction) -> bool {
         match direction {
@@ -167,23 +174,23 @@ impl KeyRange {
         }
     }
 
-    /// Whether it has keys in common with those from `least` to `greatest`, both included.
+    /// Returns whether the range overlaps the inclusive range from `smallest` to `largest`.
     pub fn overlaps(&self, smallest: TreeKey<'_>, largest: TreeKey<'_>) -> bool {
         !self.starts_after(largest) && self.is_below_end(smallest)
     }
 }
 
-/// The order of a key and an edge of a span, which is laid, or empty: before all keys.
+/// Compares `key` with a range bound, which is an encoded key or empty. The empty bound is less than all keys.
 fn compare(key: TreeKey<'_>, bound: &[u8]) -> Ordering {
     decode_key(bound).map_or(Ordering::Greater, |bound| key.cmp(&bound))
 }
 
-/// The first string behind all that begin with this one; none when there is no such.
+/// Returns the smallest bound greater than all keys that start with `encoded`, or `None` if all its bytes are 0xff.
 fn successor(mut encoded: Vec<u8>) -> Option<Vec<u8>> {
     while let Some(last) = encoded.pop() {
         if last < u8::MAX {
             encoded.push(last + 1);
-            // An edge is never shorter than a keyspace.
+            // Pad with zeros, because a nonempty bound must contain a whole keyspace ID.
             encoded.resize(encoded.len().max(size_of::<KeyspaceId>()), 0);
             return Some(encoded);
         }
@@ -191,11 +198,11 @@ fn successor(mut encoded: Vec<u8>) -> Option<Vec<u8>> {
     None
 }
 
-/// The record that a walk stands at.
+/// The key and record at an iterator's current position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CurrentEntry<'h> {
-    /// Its place in the tree.
+    /// The keyspace and key.
     pub key: TreeKey<'h>,
-    /// What is there said of it.
+    /// The key's version, value and expiry time.
     pub record: Record<'h>,
 }

@@ -1,4 +1,8 @@
-//! The manifest: which tables make up each tree (FORMAT.md §3).
+//! The manifest: the durable list of the SSTables in each tree (FORMAT.md §3).
+//!
+//! As in LevelDB, the manifest is an append-only file of edits, and the file `CURRENT` names the active manifest.
+//! Unlike in LevelDB, an edit holds the whole state of a tree, not a delta. The manifest is rewritten to a new file on
+//! every open, when it grows large, and after a failed write.
 
 mod current;
 mod inspect;
@@ -19,14 +23,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Bytes of edits behind the first one after which a fresh manifest is made.
+/// The manifest is rewritten when its later edits exceed the size of its first edit by this many bytes.
 const REWRITE_BYTES: u64 = 1 << 20;
-/// Bytes by which the file grows.
+/// Minimum number of bytes by which the file is extended.
 const GROW_BYTES: u64 = 64 << 10;
 const CURRENT: &str = "CURRENT";
 const MANIFEST: &str = "MANIFEST-";
 
-/// The manifest of a store. Clones are the same one.
+/// A handle to the manifest of a store. Clones refer to the same manifest.
 pub struct Manifest<D: Disk>(Rc<Inner<D>>);
 
 struct Inner<D: Disk> {
@@ -37,24 +41,25 @@ struct Inner<D: Disk> {
 }
 
 struct State<D: Disk> {
-    /// All trees, as acknowledged.
+    /// The state of all trees after the last acknowledged edit.
     trees: BTreeMap<ShardId, TreeRecord>,
-    /// The file that edits go to; none when the next one needs a fresh file.
+    /// The active file, or `None` if the next edit must go to a new file.
     open: Option<OpenManifest<D>>,
-    /// Highest number ever used for a manifest here.
+    /// The highest manifest number used in this directory.
     number: u64,
-    /// Makes ids: see [`Manifest::open`].
+    /// Generates manifest IDs (see [`Manifest::open`]).
     new_id: Box<dyn FnMut() -> [u8; 16]>,
-    /// A switch of CURRENT whose outcome is unknown and may still change.
+    /// Set while `CURRENT` is being replaced. It stays set if that future is dropped, because the rename may still
+    /// happen.
     switching: bool,
-    /// Numbers of all manifest files that CURRENT names, named, or may name, and of those that could not be removed.
+    /// Numbers of the manifest files that `CURRENT` names, named or may name, and of files whose removal failed.
     files: Vec<u64>,
 }
 
 struct OpenManifest<D: Disk> {
     file: D::File,
     current: Current,
-    /// Where the next edit goes, its number, bytes of the first edit, bytes of the file.
+    /// Byte offset of the next edit.
     end: u64,
     next_edit: u64,
     first_edit_bytes: u64,
@@ -67,16 +72,23 @@ impl<D: Disk> Clone for Manifest<D> {
     }
 }
 
-/// The right to edit, until dropped: what the manifest says does not change under its holder.
+/// An exclusive lock on the manifest. Only its holder can change the manifest.
 pub struct Edit<D: Disk> {
     manifest: Rc<Inner<D>>,
     _guard: AsyncMutexGuard,
 }
 
 impl<D: Disk> Manifest<D> {
-    /// Reads the manifest in `dir`, and moves to a fresh one, which proves what was read. Without CURRENT the store is
-    /// new, unless it `has_tables`. On a full disk the old one is proved instead, and the first edit that finds room moves.
-    /// `ids` draws random ids.
+    /// Reads the manifest in `dir` and rewrites it to a new file, which makes the recovered state durable.
+    ///
+    /// If `CURRENT` is missing and `has_tables` is false, the store is new. On a full disk, the old manifest is synced
+    /// instead, and the first edit that finds space rewrites it. `new_id` returns a random ID for the manifest with the
+    /// given number.
+    ///
+    /// # Errors
+    /// - [`StorageError::Corruption`] if `CURRENT` or the manifest is corrupt or missing.
+    /// - [`StorageError::UnsupportedVersion`] if a newer ringkv wrote the manifest.
+    /// - [`StorageError::Disk`] if an I/O operation failed.
     pub async fn open(
         disk: D,
         dir: &str,
@@ -90,7 +102,7 @@ impl<D: Disk> Manifest<D> {
         let loaded = match names.iter().any(|name| name == CURRENT) {
             true => Some(LoadedManifest::read(&disk, dir).await?),
             false if has_tables => {
-                return Err(corruption(&join(dir, CURRENT), 0, "CURRENT, because there are tables", "no file"));
+                return Err(corruption(&join(dir, CURRENT), 0, "a CURRENT file, because SSTables exist", "no file"));
             }
             false => None,
         };
@@ -115,36 +127,41 @@ impl<D: Disk> Manifest<D> {
         Ok(Manifest(Rc::new(inner)))
     }
 
-    /// Takes a place in the line of editors, now.
+    /// Acquires the edit lock. The caller's place in the queue is fixed by this call, not by the first poll.
     pub fn edit(&self) -> impl Future<Output = Edit<D>> + 'static {
         let (acquire, manifest): (LockFuture, _) = (self.0.lock.lock(), self.0.clone());
         async move { Edit { manifest, _guard: acquire.await } }
     }
 
-    /// All trees, as acknowledged.
+    /// Returns the state of all trees after the last acknowledged edit.
     pub fn trees(&self) -> BTreeMap<ShardId, TreeRecord> {
         self.0.state.borrow().trees.clone()
     }
 
-    /// Whether the file holds exactly what was acknowledged: only then may files it does not name be removed.
+    /// Returns whether the file holds exactly the acknowledged edits. Only then may unreferenced SSTables be removed.
     pub fn is_consistent(&self) -> bool {
         let state = self.0.state.borrow();
         state.open.is_some() && !state.switching
     }
 
-    /// Highest number used for a manifest file.
+    /// Returns the highest manifest number used.
     pub fn number(&self) -> u64 {
         self.0.state.borrow().number
     }
 
-    /// Bytes of the file.
+    /// Returns the size of the active file in bytes, or 0 if the next edit needs a new file.
     pub fn bytes(&self) -> u64 {
         self.0.state.borrow().open.as_ref().map_or(0, |open| open.size)
     }
 }
 
 impl<D: Disk> Edit<D> {
-    /// Makes `record` the durable state of `shard`. After an error nothing has changed, though a crash may find it changed.
+    /// Durably replaces the state of `shard` with `record`.
+    ///
+    /// # Errors
+    /// [`StorageError::Disk`] if an I/O operation failed. The in-memory state is then unchanged, but recovery after a
+    /// crash may find the edit. [`StorageError::Interrupted`] if an earlier edit was canceled while replacing
+    /// `CURRENT`.
     pub async fn apply(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
         let inner = &self.manifest;
         if inner.state.borrow().switching {
@@ -156,6 +173,7 @@ impl<D: Disk> Edit<D> {
             let mut trees = inner.state.borrow().trees.clone();
             trees.insert(shard, record.clone());
             let rewritten = inner.rewrite(trees).await;
+            // If the rewrite failed but the old file is still usable, fall back to appending.
             if rewritten.is_ok() || inner.state.borrow().open.is_none() {
                 return rewritten;
             }
@@ -166,7 +184,7 @@ impl<D: Disk> Edit<D> {
 
 impl<D: Disk> Inner<D> {
     async fn append(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
-        // Taken out: if this future fails or is dropped after the write began, the next edit needs a fresh file.
+        // Take the file out of the state. If the write fails or this future is dropped, the next edit uses a new file.
         let taken = self.state.borrow_mut().open.take();
         let Some(mut open) = taken else { return Err(StorageError::Interrupted { what: "a manifest edit" }) };
         let buf = record::encode_edit(
@@ -179,7 +197,7 @@ impl<D: Disk> Inner<D> {
         if open.end + bytes > open.size {
             let size = open.end + bytes.max(GROW_BYTES);
             if let Err(error) = self.disk.allocate(&open.file, size).await {
-                // Nothing was written: this file is as good as before.
+                // The edit was not written, so the file remains usable.
                 self.state.borrow_mut().open = Some(open);
                 return Err(error.into());
             }
@@ -194,7 +212,7 @@ impl<D: Disk> Inner<D> {
         Ok(())
     }
 
-    /// Moves to a fresh manifest that says `trees`.
+    /// Writes `trees` to a new manifest, points `CURRENT` at it, and removes the old manifests.
     async fn rewrite(&self, trees: BTreeMap<ShardId, TreeRecord>) -> Result<(), StorageError> {
         let current = {
             let mut state = self.state.borrow_mut();
@@ -216,6 +234,7 @@ impl<D: Disk> Inner<D> {
             state.files.push(current.number);
             state.open = None;
         }
+        // Until the directory is synced, `CURRENT` may name either manifest. Both are kept, and neither takes edits.
         let renamed = self.disk.rename(&next, &join(&self.dir, CURRENT)).await;
         let durable = match renamed {
             Ok(()) => self.disk.sync_dir(&self.dir).await,
@@ -235,7 +254,7 @@ impl<D: Disk> Inner<D> {
         Ok(())
     }
 
-    /// Removes the files of a manifest that CURRENT does not name. What cannot be removed goes with the next move.
+    /// Removes the files of a manifest that `CURRENT` does not name. A failed removal is retried by the next rewrite.
     async fn remove(&self, number: u64) {
         for path in [self.manifest_path(number), self.temp_current_path(number)] {
             match self.disk.remove(&path).await {
@@ -245,7 +264,7 @@ impl<D: Disk> Inner<D> {
         }
     }
 
-    /// Makes the files of a fresh manifest and of the CURRENT that names it, durable under other names.
+    /// Durably creates a new manifest, and its `CURRENT` file under the temporary name `next`.
     async fn create_files(
         &self,
         current: &Current,
@@ -270,17 +289,17 @@ impl<D: Disk> Inner<D> {
         join(&self.dir, &format!("{MANIFEST}{number:016x}"))
     }
 
-    /// The name of the CURRENT to be that names a manifest.
+    /// Returns the temporary path of the `CURRENT` file for manifest `number`.
     fn temp_current_path(&self, number: u64) -> String {
         join(&self.dir, &format!("{CURRENT}-{number:016x}"))
     }
 }
 
-/// The manifest that CURRENT names, as it was read.
+/// The contents of the manifest that `CURRENT` names.
 struct LoadedManifest {
     path: String,
     trees: BTreeMap<ShardId, TreeRecord>,
-    /// The last edit's bytes and where they stand.
+    /// Offset and bytes of the last edit.
     last_edit: (u64, DiskBuf),
 }
 
@@ -291,7 +310,7 @@ impl LoadedManifest {
         let path = join(dir, &format!("{MANIFEST}{:016x}", current.number));
         let bytes = match read_file(disk, &path).await {
             Err(StorageError::Disk(DiskError::NotFound { .. })) => {
-                return Err(corruption(&path, 0, "the manifest that CURRENT names", "no file"));
+                return Err(corruption(&path, 0, "the manifest named by CURRENT", "no file"));
             }
             bytes => bytes?,
         };
@@ -302,8 +321,10 @@ impl LoadedManifest {
         Ok(LoadedManifest { path, trees: recovered.trees, last_edit: (range.start as u64, last) })
     }
 
-    /// Makes sure that what was read is durable, without taking room: the last edit and CURRENT may have been seen before
-    /// their syncs ended. The same bytes are written to the same place.
+    /// Makes the loaded state durable without allocating space.
+    ///
+    /// The last edit and `CURRENT` may have been read before their syncs completed. The edit is written again in place,
+    /// and the directory is synced.
     async fn make_durable<D: Disk>(self, disk: &D, dir: &str) -> Result<(), StorageError> {
         let file = disk.open(&self.path, OpenMode::Write).await?;
         disk.write_durable(&file, self.last_edit.0, self.last_edit.1).await.0?;
@@ -318,7 +339,12 @@ async fn read_file<D: Disk>(disk: &D, path: &str) -> Result<DiskBuf, StorageErro
     let (read, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(bytes as usize)).await;
     let got = read?;
     if got as u64 != bytes || buf.len() != got {
-        return Err(corruption(path, got as u64, format!("{bytes} bytes, whole pages"), format!("{got} bytes")));
+        return Err(corruption(
+            path,
+            got as u64,
+            format!("{bytes} bytes, a multiple of the page size"),
+            format!("{got} bytes"),
+        ));
     }
     Ok(buf)
 }
@@ -331,7 +357,7 @@ fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(prefix).filter(|digits| digits.len() == 16)?, 16).ok()
 }
 
-/// A name in a directory; `""` is the root.
+/// Joins a directory and a file name. The directory `""` is the disk's root.
 pub(crate) fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }

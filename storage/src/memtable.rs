@@ -1,5 +1,8 @@
-//! The memtable: the newest writes of one tree. Points are found through a hash index over an arena of records, several times
-//! faster than through an ordered map; the order of keys is made when somebody walks it.
+//! The memtable: the unflushed writes of one tree, as a hash index over an arena of records.
+//!
+//! Point reads and writes are several times faster than with an ordered map. The keys are sorted only when a flush or a
+//! scan iterates over the frozen memtable. The memtable keeps only the newest version of each key, and overwrites a
+//! record in place if the new value fits.
 
 mod arena;
 pub(crate) mod concurrent;
@@ -19,67 +22,71 @@ use ringkv_wire::ring::hash::key_hash;
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-/// What an entry costs besides its record: its share of the index, which is between a quarter and a half full.
+/// Average index memory per entry, in bytes. A slot has 8 bytes, and the index is 25% to 50% full.
 const ENTRY_OVERHEAD_BYTES: usize = 24;
-/// A value from this length on stays the block that it came in; a shorter one is copied, so that it does not hold its message.
+/// A value of at least this size keeps a reference to the buffer in which it arrived. A smaller value is copied, so
+/// that it does not keep its whole message alive.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
-/// Where a search begins: what is known of a key before its record was looked at.
+/// Intermediate result of a pipelined lookup: the index has been searched, but no key has been compared.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Probe {
     tag: u32,
-    /// The first record with this tag; 0: none.
+    /// Offset of the first record with this tag, or 0 if there is none.
     offset: u32,
 }
 
-/// A value as a part of a block, of which a share is taken only when the value is large.
+/// A value that is a slice of `buffer`. The memtable takes a reference to the buffer only for a large value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BorrowedValue<'v> {
     pub bytes: &'v [u8],
     pub buffer: &'v Bytes,
 }
 
-/// Writes not yet in a table.
+/// The writes of one tree that are not yet in a table.
 #[derive(Clone, Debug, Default)]
 pub struct Memtable {
     arena: Arena,
     index: HashIndex,
-    /// Values that are blocks of their own.
+    /// Large values, which are stored outside the arena.
     large: Vec<Bytes>,
     bytes: usize,
     entries: usize,
     version_max: u64,
-    /// The order of its keys, once somebody walked.
+    /// Record offsets in key order, computed by the first iterator.
     sorted: OnceCell<Rc<[u32]>>,
 }
 
 impl Memtable {
-    /// Empty, of the tree with this number: see [`Arena::new`]. `seed` is the store's secret, for the index.
+    /// Creates an empty memtable. `tree` staggers the chunk sizes (see [`Arena::new`]), and `seed` is the store's
+    /// secret for the hash index.
     pub fn new(tree: u32, seed: u64, pool: &Rc<PagePool>) -> Memtable {
         Memtable { arena: Arena::new(tree, pool.clone()), index: HashIndex::new(seed), ..Memtable::default() }
     }
 
-    /// As [`Memtable::new`], with room for so many keys: an index that grows under writes makes one of them wait for all that
-    /// are there.
+    /// Like [`Memtable::new`], with an index sized for `keys` entries. Growing the index later stalls one write while
+    /// all entries are rehashed.
     pub fn with_capacity(tree: u32, seed: u64, pool: &Rc<PagePool>, keys: usize) -> Memtable {
         let mut memtable = Memtable::new(tree, seed, pool);
         memtable.index.reserve(keys, pool);
         memtable
     }
 
-    /// Writes a value that stays, or a tombstone; see [`Memtable::write_until`].
+    /// Writes a value without expiry, or a tombstone. See [`Memtable::write_with_expiry`].
     pub fn write(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>) -> isize {
         self.write_with_expiry(version, key, value, NEVER_MS)
     }
 
-    /// Writes a value that is gone from log time `expiry_ms` on, or a tombstone, which stays. Answers by how many bytes the
-    /// memtable grew.
+    /// Writes a value that expires at log time `expiry_ms`, or a tombstone if `value` is `None`. Tombstones do not
+    /// expire.
+    ///
+    /// Returns the change of [`Memtable::bytes`], which is negative if a large value was released.
     pub fn write_with_expiry(&mut self, version: u64, key: TreeKey<'_>, value: Option<Bytes>, expiry_ms: u64) -> isize {
         let value = value.as_ref().map(|buffer| BorrowedValue { bytes: buffer, buffer });
         self.write_borrowed(version, key, key_hash(key.0, key.1), value, expiry_ms)
     }
 
-    /// The same; `hash` is the key's.
+    /// Like [`Memtable::write_with_expiry`], for a borrowed value and a precomputed key hash.
     pub(crate) fn write_borrowed(
         &mut self,
         version: u64,
@@ -88,13 +95,14 @@ impl Memtable {
         value: Option<BorrowedValue<'_>>,
         expiry_ms: u64,
     ) -> isize {
-        assert!(self.sorted.get().is_none(), "who walks it has frozen it");
+        assert!(self.sorted.get().is_none(), "a memtable must not be written after it was sorted");
         let before = self.bytes;
         let tag = self.index.tag(hash);
         let found = self.index.find(tag, |offset| self.arena.at(offset).key() == key);
         if let Some((_, offset)) = found {
             self.drop_large(offset);
         }
+        // A tombstone or a small value overwrites the key's record if it fits. Any other write appends a record.
         let fits = |value: &BorrowedValue<'_>| value.bytes.len() < LARGE_VALUE_BYTES;
         let small = value.filter(fits);
         let kind = if value.is_some() { RecordKind::Value } else { RecordKind::Tombstone };
@@ -139,33 +147,34 @@ impl Memtable {
         self.arena.push(kind, key, payload, large_index)
     }
 
-    /// Appends a record whose value is a block of its own.
+    /// Appends a record whose value is stored outside the arena.
     fn append_large(&mut self, key: TreeKey<'_>, value: Bytes, payload: &Payload<'_>) -> u32 {
         self.bytes += value.len();
         self.large.push(value);
         self.append(RecordKind::Large, key, payload, Some(self.large.len() as u32 - 1))
     }
 
-    /// Lets go of the block that a record's value is, since the record gets another one.
+    /// Releases the large value, if any, of a record that is about to be replaced.
     fn drop_large(&mut self, offset: u32) {
-        let head = self.arena.at(offset).header;
-        if head.kind() == RecordKind::Large {
-            self.bytes -= std::mem::take(&mut self.large[head.value.get() as usize]).len();
+        let header = self.arena.at(offset).header;
+        if header.kind() == RecordKind::Large {
+            self.bytes -= std::mem::take(&mut self.large[header.value.get() as usize]).len();
         }
     }
 
-    /// The newest write of a key, if it is here.
+    /// Returns the record of `key`, which may be a tombstone. `hash` is the key's hash.
     pub fn get(&self, key: TreeKey<'_>, hash: u64) -> Option<Record<'_>> {
         let (_, offset) = self.index.find(self.index.tag(hash), |offset| self.arena.at(offset).key() == key)?;
         Some(self.record_at(offset))
     }
 
-    /// Begins a search: the index will be at hand when [`Memtable::hint`] asks it. `hash` is the key's, as below.
+    /// First step of a pipelined lookup: prefetches the index slot that [`Memtable::probe`] reads.
     pub fn prefetch_slot(&self, hash: u64) {
         self.index.prefetch(self.index.tag(hash));
     }
 
-    /// Goes on: the record will be at hand when [`Memtable::get_hinted`] reads it.
+    /// Second step of a pipelined lookup: searches the index and prefetches the record that [`Memtable::get_probed`]
+    /// reads.
     pub fn probe(&self, hash: u64) -> Probe {
         let tag = self.index.tag(hash);
         let offset = self.index.find(tag, |_| true).map_or(0, |(_, offset)| offset);
@@ -175,7 +184,7 @@ impl Memtable {
         Probe { tag, offset }
     }
 
-    /// [`Memtable::get`] after these two steps.
+    /// Last step of a pipelined lookup. The result equals that of [`Memtable::get`].
     pub fn get_probed(&self, key: TreeKey<'_>, probe: Probe) -> Option<Record<'_>> {
         if probe.offset == 0 {
             return None;
@@ -197,11 +206,11 @@ impl Memtable {
         Record { version: stored.header.version.get(), value, expiry_ms: stored.expiry_ms() }
     }
 
-    /// Frees it in slices: its memory goes to the pool. `used_bytes` are what other memtables hold.
+    /// Returns the memory to the pool, yielding regularly. `used_bytes` is the memory that other memtables use.
     pub async fn free(self, used_bytes: usize) {
         let mut budget = YieldBudget::default();
         let (chunks, pool) = self.arena.into_chunks();
-        // The index first: it is the largest piece.
+        // Recycle the index first, because it is the largest allocation.
         for pages in [self.index.into_pages()].into_iter().chain(chunks) {
             pool.recycle(pages, used_bytes, &mut budget).await;
         }
@@ -211,19 +220,19 @@ impl Memtable {
         }
     }
 
-    /// Whether nothing was written.
+    /// Whether the memtable has no records.
     pub fn is_empty(&self) -> bool {
         self.entries == 0
     }
-    /// Number of keys.
+    /// Returns the number of distinct keys.
     pub fn entries(&self) -> usize {
         self.entries
     }
-    /// Memory it holds: records, also those that newer ones replaced, values, and what each entry costs.
+    /// Returns the memory used, in bytes: records (superseded ones included), large values and index overhead.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
-    /// The highest version written.
+    /// Returns the highest version written.
     pub fn version_max(&self) -> u64 {
         self.version_max
     }

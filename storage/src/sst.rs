@@ -1,4 +1,16 @@
-//! Tables: sorted, immutable files of one tree (FORMAT.md §2).
+//! SSTables: the sorted, immutable files that hold a tree's data (`FORMAT.md` §2).
+//!
+//! An SSTable, or *table* for short, holds one version of each of its keys. Its layout is:
+//!
+//! ```text
+//! blocks | index | filter | properties | zero padding | footer
+//! ```
+//!
+//! - [`block`], [`index`], [`filter`], [`properties`] and [`footer`] each encode and decode one part of the file.
+//! - [`builder`] assembles a table in memory, and [`writer`] streams it to disk.
+//! - [`reader`] opens a table and serves point lookups, and [`iter`] scans it.
+//! - [`verify`] checks a whole table, or scrubs it incrementally.
+//! - [`context`] holds the state that all tables of a store share.
 
 pub mod block;
 pub mod builder;
@@ -15,7 +27,7 @@ pub mod writer;
 
 use std::fmt;
 
-/// 128 random bits that name a table for its lifetime and seed its checksums.
+/// A random 128-bit ID that identifies a table for its whole lifetime and seeds its checksums.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableId(pub [u8; 16]);
 
@@ -32,17 +44,20 @@ impl fmt::Debug for TableId {
 }
 
 impl TableId {
-    /// What the table's filter knows a key by. The id is in it, so that nobody can choose keys that share a place in the
-    /// filter.
+    /// Converts a key hash into the hash that this table's filter stores.
+    ///
+    /// Mixing in the table ID prevents a client from choosing keys that crowd one position of the filter.
     pub fn filter_hash(&self, key_hash: u64) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.0;
         key_hash ^ u64::from_le_bytes([a, b, c, d, e, f, g, h])
     }
-    /// Where the checksum of bytes at `offset` of this table starts.
+    /// Returns the initial CRC-32C state for the bytes at `offset` of this table.
+    ///
+    /// The seed covers the table ID and the offset, so bytes read from the wrong file or position fail their checksum.
     pub fn seed(&self, offset: u64) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c(&self.0), &offset.to_le_bytes())
     }
-    /// The checksum of `bytes`, which begin at `offset`.
+    /// Returns the CRC-32C of `bytes`, which start at file offset `offset`.
     pub fn checksum(&self, offset: u64, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(self.seed(offset), bytes)
     }

@@ -1,44 +1,102 @@
-//! How writers, flushes and merges share a thread and a disk: pure functions of how far the jobs are behind. Nothing is ever
-//! stopped: who writes faster than merges and flushes can work waits a little for each byte, from the first one that is owed on.
+//! The throttle: the policy that divides a thread's time between writes, flushes and compactions.
+//!
+//! It corresponds to RocksDB's write controller, but it slows writes gradually and never stops them. It has three
+//! inputs:
+//!
+//! - **Compaction pressure** ([`LevelSizes::pressure`]): 0 without compaction debt, 1 at a space amplification of 2.
+//! - **Memtable fill**: memtable usage beyond the budget, as a fraction of the budget. It is negative below the budget.
+//! - **WAL lateness**: 0 while flushes free WAL space on schedule, 1 when the WAL is waiting for them.
+//!
+//! It has two outputs:
+//!
+//! - **Background CPU share** ([`background_cpu_share`]), from all three inputs. [`yield_ratio`] divides the background
+//!   time between flush and compaction.
+//! - **Write delay** ([`write_delay_ns_per_byte`]), from pressure and fill. A [`WriteLimiter`] turns it into the time
+//!   at which each write may be acknowledged.
+//!
+//! The CPU share rises first: background jobs get the whole thread before the write delay becomes significant.
+//!
+//! The policy is pure and reads no clock. The store enforces it in `server/shard/src/store/background/`, and jobs yield
+//! through [`yield_budget`]. The embedded database has background threads, so it uses only a write delay,
+//! [`threaded_delay_ns_per_byte`]. See `docs/design/flow-control.md`.
+//!
+//! Two constants are calibration: `BACKGROUND_NS_PER_BYTE` and `THREADED_NS_PER_BYTE` reflect the CPU speed of the
+//! benchmark machine. The delay still rises with the backlog on other hardware, but balances at another pressure.
 
 pub mod yield_budget;
 
-/// What tables weigh, bytes.
+/// Calibration: the time that one thread of the benchmark machine needs to write, flush and compact one byte, in
+/// nanoseconds. At this write delay, background jobs just keep up. It scales the whole delay curve.
+const BACKGROUND_NS_PER_BYTE: f64 = 14.0;
+/// Calibration: the unit of the threaded write delay, in nanoseconds per byte, fitted to the CPU speed of the benchmark
+/// machine.
+const THREADED_NS_PER_BYTE: f64 = 3.5;
+
+/// Background CPU share when there is no backlog.
+const CPU_SHARE_MIN: f64 = 0.05;
+/// Pressure from which background jobs may use the whole thread.
+const PRESSURE_URGENT: f64 = 0.3;
+/// Memtable fill at which flushes get top priority. It is well below `FILL_BALANCED`, so that writers are not delayed
+/// by the time that compaction takes from a flush.
+const FILL_URGENT: f64 = 0.2;
+
+/// Pressure at which compaction adds `BACKGROUND_NS_PER_BYTE` to the write delay.
+const PRESSURE_BALANCED: f64 = 0.4;
+/// Memtable fill at which flushing adds `BACKGROUND_NS_PER_BYTE` to the write delay.
+const FILL_BALANCED: f64 = 0.7;
+
+/// Pressure that adds one unit of threaded delay. A lower value trades write throughput for space.
+const THREADED_PRESSURE: f64 = 0.75;
+/// Number of sorted runs that adds one unit of threaded delay. The curve is steep: 20 runs cost almost nothing, and
+/// more than 30 are rare outside a bulk load, which defers compaction on purpose.
+const THREADED_RUNS: f64 = 24.0;
+/// Memtable fill that adds one unit of threaded delay.
+const THREADED_FILL: f64 = 1.6;
+/// Memtable fill at which the embedded database has no memtable memory left.
+const FILL_MAX: f64 = 2.0;
+/// Lower limit of the headroom below `FILL_MAX`, which keeps the threaded delay finite.
+const HEADROOM_MIN: f64 = 0.005;
+
+/// Table sizes of one or more trees, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LevelSizes {
-    /// All of them.
+    /// Size of all tables.
     pub total: u64,
-    /// Those that are not in a last level.
+    /// Size of the tables above the last level.
     pub upper: u64,
-    /// What tombstones among these free in the last levels, about.
+    /// Estimated bytes that tombstones in the upper levels free in the last level.
     pub reclaimable: u64,
-    /// What merges have to read before none is wanted, about.
+    /// Compaction debt: the estimated bytes that compactions must read until none is due.
     pub debt: u64,
 }
 
 impl LevelSizes {
-    /// Of both together.
+    /// Returns the field-wise sum.
     pub fn plus(self, other: LevelSizes) -> LevelSizes {
         let (total, upper) = (self.total + other.total, self.upper + other.upper);
         LevelSizes { total, upper, reclaimable: self.reclaimable + other.reclaimable, debt: self.debt + other.debt }
     }
 
-    /// This without a part of it.
+    /// Returns the field-wise difference. `part` must be included in `self`.
     pub fn minus(self, part: LevelSizes) -> LevelSizes {
         let (total, upper) = (self.total - part.total, self.upper - part.upper);
         LevelSizes { total, upper, reclaimable: self.reclaimable - part.reclaimable, debt: self.debt - part.debt }
     }
 
-    /// How far merges are behind. At 1 there is as much above the last levels as in them, and all of it is to be merged: the
-    /// tables take twice what they hold. What is less than `least` bytes is soon done.
+    /// Returns the compaction pressure: `min(debt / total, upper / last-level bytes)`.
+    ///
+    /// At 1, the upper levels are as large as the last level and everything is due for compaction, so space
+    /// amplification is 2. Both divisors are at least `min_bytes`, because a small debt is paid off quickly.
     pub fn pressure(&self, min_bytes: u64) -> f64 {
         let part = |bytes: u64, of: u64| bytes as f64 / of.max(min_bytes).max(1) as f64;
         part(self.debt, self.total).min(part(self.upper, self.total - self.upper))
     }
 }
 
-/// Turns that a flush leaves to a merge after each of its own, and a merge to a flush. Flushes have most while merges are hardly
-/// behind, or as soon as memory fills; merges have the more the further they are behind: the end of a flush only adds to that.
+/// Returns the extra yields per time slice of a flush and of a compaction, in that order, while both are running.
+///
+/// Flush has priority while the pressure is low, or as soon as memtables fill up. Compaction gains priority as the
+/// pressure rises, because each finished flush adds to the debt.
 pub fn yield_ratio(pressure: f64, fill: f64) -> (usize, usize) {
     match pressure {
         _ if fill > FILL_URGENT => (0, 15),
@@ -50,37 +108,33 @@ pub fn yield_ratio(pressure: f64, fill: f64) -> (usize, usize) {
     }
 }
 
-/// How full the memory behind a running flush is when that gets most turns: well before writers wait for it, else they wait for what
-/// merges take meanwhile.
-const FILL_URGENT: f64 = 0.2;
-
-/// The part of its thread's time that a flush or a merge is to take where the thread also serves, above 0 and at most 1: little while
-/// little is owed, all of it before writers wait. Arguments as of [`turns_left`]; `lateness` is 1 when the log waits for flushes.
+/// Returns the share of a serving thread's time that a flush or compaction may use, above 0 and at most 1.
+///
+/// The share is 5% without a backlog, grows with the cube of the most urgent input, and reaches 1 before writes are
+/// delayed significantly. The [module documentation](self) defines the inputs.
 pub fn background_cpu_share(pressure: f64, fill: f64, lateness: f64) -> f64 {
     let urgency = (pressure / PRESSURE_URGENT).max(fill / FILL_URGENT).max(lateness);
     (CPU_SHARE_MIN + urgency.powi(3)).min(1.0)
 }
 
-/// The part that a job has at least, and the pressure at which it has all.
-const CPU_SHARE_MIN: f64 = 0.05;
-const PRESSURE_URGENT: f64 = 0.3;
-
-/// What a byte takes that is written, flushed and merged by one thread, about, ns: who writes one in so much leaves the jobs their time.
-const BACKGROUND_NS_PER_BYTE: f64 = 14.0;
-/// The pressure, and how full the memory behind a running flush is, at which a writer does.
-const PRESSURE_BALANCED: f64 = 0.4;
-const FILL_BALANCED: f64 = 0.7;
-
-/// The pressure as writers feel it: as it was over the last `memtable_bytes` written, about. Each flush and each merge changes it at
-/// once by as much as it wrote, which must not be a shock for whoever comes next.
+/// Updates `before`, a moving average of the pressure over roughly the last `memtable_bytes` written.
+///
+/// `written_bytes` were written since the previous update. Each flush and compaction changes the pressure in one step,
+/// which would cause a latency spike without smoothing.
 pub fn smoothed_pressure(before: f64, pressure: f64, written_bytes: u64, memtable_bytes: usize) -> f64 {
     let part = written_bytes as f64 / memtable_bytes.max(1) as f64;
     before + (pressure - before) * part.min(1.0)
 }
 
-/// How much time a byte gets that is written, ns, at a pressure as [`felt`]: see [`Pacer`]. `filled`: memory that memtables take beyond their budget, as a part of it.
-/// Beyond the even pressure the wait grows slowly: merges gain on whoever waits a little more than they need, and one who writes at
-/// 70% of what is possible is not to fall behind because a flush or a slow disk has just added to what is owed.
+/// Returns the write delay for a [`WriteLimiter`], in nanoseconds per byte.
+///
+/// `pressure` comes from [`smoothed_pressure`]. `fill` is memtable usage beyond the budget, as a fraction of the
+/// budget.
+///
+/// Below the balance point (pressure 0.4), the delay follows the sixth power of the pressure, so it is negligible in
+/// normal operation. Above that point it grows only quadratically. A slightly longer delay already lets compaction
+/// catch up, and a writer at 70% of peak throughput should not fall behind because a flush or a slow disk has just
+/// added debt.
 pub fn write_delay_ns_per_byte(pressure: f64, fill: f64) -> f64 {
     let lag = pressure / PRESSURE_BALANCED;
     let compactions = if lag < 1.0 { lag.powi(6) } else { lag.powi(2) };
@@ -88,21 +142,24 @@ pub fn write_delay_ns_per_byte(pressure: f64, fill: f64) -> f64 {
     BACKGROUND_NS_PER_BYTE * (compactions + flushes)
 }
 
-/// Gives what is written its time: each byte so much, one after the other. Flushes and merges use all time that writers leave them, so
-/// whoever comes no faster than they need waits for nothing, also behind a short standstill.
+/// Token-bucket rate limiter that charges each write a time proportional to its size.
+///
+/// Flushes and compactions use all the time that writers leave idle, so idle time counts as credit. A writer below the
+/// rate is never delayed, even in the burst that follows a short stall.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteLimiter {
-    /// When all that was written so far will have had its time, ns.
+    /// Time at which all previous writes are paid for, in nanoseconds.
     next_free_ns: u64,
 }
 
 impl WriteLimiter {
-    /// Time that nobody wrote in serves for later bytes, but no more than this, ns.
+    /// Maximum credit from idle time, in nanoseconds.
     const BURST_NS: u64 = 50_000_000;
-    /// No write waits for longer, ns.
+    /// Maximum delay of a write, in nanoseconds.
     const DELAY_MAX_NS: u64 = 100_000_000;
 
-    /// When a write of so many bytes may be answered that comes now: `now_ns`, or later. `ns_per_byte` as [`wait_ns_per_byte`] says.
+    /// Charges a write of `bytes` and returns the time at which it may be acknowledged, from `now_ns` to 100 ms later.
+    /// `ns_per_byte` comes from [`write_delay_ns_per_byte`].
     pub fn due_ns(&mut self, now_ns: u64, bytes: usize, ns_per_byte: f64) -> u64 {
         let cost_ns = (bytes as f64 * ns_per_byte) as u64;
         let since_ns = self.next_free_ns.max(now_ns.saturating_sub(WriteLimiter::BURST_NS));
@@ -111,27 +168,18 @@ impl WriteLimiter {
     }
 }
 
-/// How long a writer waits for each byte, ns, where flushes and merges have threads of their own and space may grow further: what counts is
-/// that memory is not outrun (`filled`: memtables beyond the one that is written, in memtables), and that reads do not have too many runs to look at.
+/// Returns the write delay, in nanoseconds per byte, when flushes and compactions run on their own threads.
+///
+/// This variant tolerates more space amplification. It mainly bounds memory and read amplification. `fill` is the
+/// memtable memory beyond one full memtable, in memtables, and `runs` is the number of sorted runs.
 pub fn threaded_delay_ns_per_byte(pressure: f64, fill: f64, runs: usize) -> f64 {
     let compactions = (pressure / THREADED_PRESSURE).powi(2) + (runs as f64 / THREADED_RUNS).powi(12);
     let flushes = (fill.max(0.0) / THREADED_FILL).powi(6);
-    // Whoever finds none left stands still until a flush ends. So the last of it is given out the slower the less there is.
+    // At `FILL_MAX`, writers stall until a flush ends. Avoid that stall by raising the delay steeply as the headroom
+    // shrinks.
     let last = ((FILL_MAX - THREADED_FILL) / (FILL_MAX - fill).max(HEADROOM_MIN)).max(1.0).powi(2) - 1.0;
     THREADED_NS_PER_BYTE * (compactions + flushes + last)
 }
-
-/// As above, for [`wait_beside_ns_per_byte`]. In turn, ten overwrites took at most 2.8 to 3.3 times the space of what is alive with an even
-/// pressure of 1.0, and 2.2 to 2.5 times with 0.6, at an eighth less of them a second.
-const THREADED_NS_PER_BYTE: f64 = 3.5;
-const THREADED_PRESSURE: f64 = 0.75;
-/// Hardly anybody waits for twenty runs, and more than thirty there hardly are, but for what a load piles up on purpose: a load may end while merges are still behind, but what
-/// overwrites leave takes space.
-const THREADED_RUNS: f64 = 24.0;
-const THREADED_FILL: f64 = 1.6;
-/// Where memory ends, and what is taken for the last of it.
-const FILL_MAX: f64 = 2.0;
-const HEADROOM_MIN: f64 = 0.005;
 
 #[cfg(test)]
 mod tests {
@@ -146,9 +194,9 @@ mod tests {
     #[test]
     fn no_debt_means_no_pressure() {
         assert_eq!(sizes(0, 0, 0).pressure(0), 0.0);
-        assert_eq!(sizes(500, 500, 0).pressure(MIB), 0.0, "a first load piles up what nobody wants merged");
-        assert_eq!(sizes(500, 0, 500).pressure(MIB), 0.0, "nothing lies above the last level");
-        assert!(sizes(4, 2, 4).pressure(64 * MIB) < 0.05, "a little is soon done");
+        assert_eq!(sizes(500, 500, 0).pressure(MIB), 0.0, "an initial load has no compaction due");
+        assert_eq!(sizes(500, 0, 500).pressure(MIB), 0.0, "the upper levels are empty");
+        assert!(sizes(4, 2, 4).pressure(64 * MIB) < 0.05, "a small debt causes little pressure");
         assert_eq!(sizes(200, 100, 200).pressure(MIB), 1.0);
     }
 
@@ -182,18 +230,18 @@ mod tests {
         const MS: u64 = 1_000_000;
         let mut limiter = WriteLimiter::default();
         let mut now = 1_000 * MS;
-        assert_eq!(limiter.due_ns(now, 4_000_000, 10.0), now, "the jobs had time before");
-        assert_eq!(limiter.due_ns(now, 2_000_000, 10.0), now + 10 * MS, "no more than so much of it is saved");
-        assert_eq!(limiter.due_ns(now, 100, 10.0), now + 10 * MS + 1_000, "behind the one before");
-        // At 70% of what is possible, but for 30 ms in which nothing happened.
+        assert_eq!(limiter.due_ns(now, 4_000_000, 10.0), now, "idle time counts as credit");
+        assert_eq!(limiter.due_ns(now, 2_000_000, 10.0), now + 10 * MS, "credit is limited to 50 ms");
+        assert_eq!(limiter.due_ns(now, 100, 10.0), now + 10 * MS + 1_000, "a write queues after the previous one");
+        // Write at 70% of the rate, with one stall of 30 ms.
         now += 1_000 * MS;
         for iteration in 0..100 {
             let late = if iteration == 50 { 30 * MS } else { 0 };
             now += MS + late;
             let written = 70_000 * (1 + late as usize / MS as usize);
-            assert_eq!(limiter.due_ns(now, written, 10.0), now, "turn {iteration}");
+            assert_eq!(limiter.due_ns(now, written, 10.0), now, "iteration {iteration}");
         }
-        assert_eq!(limiter.due_ns(now, 1 << 30, f64::from(u32::MAX)), now + 100 * MS, "none waits for ever");
+        assert_eq!(limiter.due_ns(now, 1 << 30, f64::from(u32::MAX)), now + 100 * MS, "the delay is capped");
         assert_eq!(WriteLimiter::default().due_ns(1 << 40, 1 << 20, 0.0), 1 << 40);
     }
 
@@ -204,20 +252,20 @@ mod tests {
             let pressure = f64::from(step) / 100.0;
             let wait = write_delay_ns_per_byte(pressure, 0.0);
             assert!(wait >= before && wait.is_finite(), "at {pressure}: {wait} after {before}");
-            assert!(wait < 0.2 || before > wait * 0.5 || step < 20, "no jump at {pressure}: {wait} after {before}");
+            assert!(wait < 0.2 || before > wait * 0.5 || step < 20, "jump at {pressure}: {wait} after {before}");
             let (flush_yields, compaction_yields) = yield_ratio(pressure, 0.0);
             assert!(flush_yields >= yields.0 && compaction_yields <= yields.1);
             (before, yields) = (wait, (flush_yields, compaction_yields));
         }
-        assert!(write_delay_ns_per_byte(0.15, 0.1) < 0.1, "in everyday work nobody notices");
+        assert!(write_delay_ns_per_byte(0.15, 0.1) < 0.1, "the delay is negligible in normal operation");
         assert!(
             write_delay_ns_per_byte(PRESSURE_BALANCED * 1.2, 0.0) < 1.5 * BACKGROUND_NS_PER_BYTE,
-            "a moment's debt is worked off, not cut off"
+            "a brief excess of debt raises the delay only moderately"
         );
-        assert!(write_delay_ns_per_byte(0.0, 3.0) > 5_000.0, "memory is not outrun");
+        assert!(write_delay_ns_per_byte(0.0, 3.0) > 5_000.0, "the delay bounds memtable memory");
         assert_eq!(write_delay_ns_per_byte(0.0, -0.5), 0.0);
-        assert_eq!(yield_ratio(0.9, 0.8), (0, 15), "memory comes first");
-        assert!(write_delay_ns_per_byte(0.0, FILL_URGENT) < 0.5, "a flush is hurried before anybody waits for it");
+        assert_eq!(yield_ratio(0.9, 0.8), (0, 15), "flush has priority when memtables fill up");
+        assert!(write_delay_ns_per_byte(0.0, FILL_URGENT) < 0.5, "flush gets priority before writes are delayed");
     }
 
     #[test]
@@ -229,9 +277,9 @@ mod tests {
             assert!(wait >= before && wait.is_finite(), "at {part}: {wait} after {before}");
             before = wait;
         }
-        assert!(threaded_delay_ns_per_byte(0.2, 0.9, 18) < 0.5, "in everyday work nobody notices");
-        assert!(threaded_delay_ns_per_byte(0.0, 0.0, 60) > 2_000.0, "runs do not grow without end");
+        assert!(threaded_delay_ns_per_byte(0.2, 0.9, 18) < 0.5, "the delay is negligible in normal operation");
+        assert!(threaded_delay_ns_per_byte(0.0, 0.0, 60) > 2_000.0, "the delay bounds the number of runs");
         let second_ns = |fill: f64| (2.0 - fill) * 20e6 * threaded_delay_ns_per_byte(0.0, fill, 0) > 1e9;
-        assert!(second_ns(1.99) && !second_ns(1.8), "the last hundredth of 20 MB lasts longer than any flush");
+        assert!(second_ns(1.99) && !second_ns(1.8), "the last 1% of a 20 MB memtable outlasts a flush");
     }
 }

@@ -1,4 +1,19 @@
-//! One shard's tree: a memtable, memtables being flushed, tables.
+//! The LSM tree of one shard: an active memtable, frozen memtables that await their flush, and sorted runs of tables.
+//!
+//! The tree has no WAL of its own. Each write carries its Raft log index as its version, and each flush records a
+//! [`FlushPoint`]. After a restart, the owner replays the log from that point.
+//!
+//! # Point lookups
+//!
+//! [`Tree::get`] is the reference implementation of a point lookup, so read it first. It checks the active memtable,
+//! the frozen memtables and the runs, newest first, and stops at the first record of the key.
+//!
+//! The other forms are fast paths behind [`Tree::multi_get_cached`]. They use only memory, and either give the same
+//! answer as `get` or return [`Lookup::NeedsIo`], after which the caller uses `get`:
+//!
+//! - `multi_get_batched` runs each lookup step for up to 32 keys at a time, so that CPU cache misses overlap. A single
+//!   key uses a batch size of 1.
+//! - `multi_get_pipelined` is used while all keys are found in the active memtable.
 
 pub(crate) mod block_fetch;
 mod cache_warmup;
@@ -41,25 +56,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 use version::{LOOKUP_BATCH_KEYS, SearchState, Version};
 
-/// A memtable smaller than this is copied for an iterator; a larger one is frozen.
+/// An iterator copies an active memtable that is smaller than this, and freezes a larger one.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
-/// Keys whose memory [`Tree::write_all`] asks for in one pass.
+/// Number of keys that [`Tree::write_batch`] prefetches in one pass.
 const WRITE_PREFETCH_KEYS: usize = 32;
 
-/// A key that is looked for.
+/// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LookupKey<'k> {
-    /// Its keyspace.
+    /// Keyspace of the key.
     pub keyspace: KeyspaceId,
-    /// The key.
+    /// Key bytes.
     pub key: &'k [u8],
-    /// [`key_hash`] of the two.
+    /// [`key_hash`] of the keyspace and the key.
     pub hash: u64,
 }
 
 impl<'k> LookupKey<'k> {
-    /// A key and its hash.
+    /// Creates a lookup key and computes its hash.
     pub fn new(keyspace: KeyspaceId, key: &'k [u8]) -> LookupKey<'k> {
         LookupKey { keyspace, key, hash: key_hash(keyspace, key) }
     }
@@ -69,24 +84,24 @@ impl<'k> LookupKey<'k> {
     }
 }
 
-/// What memory says of a key.
+/// Result of a lookup that uses only memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup<'t> {
-    /// The newest version.
+    /// The key has a value.
     Found {
         /// Log index of the write.
         version: u64,
-        /// The value, where it stands.
+        /// The value, borrowed from a memtable or the block cache.
         value: &'t [u8],
     },
-    /// There is none, or it was deleted.
+    /// The key is absent, deleted or expired.
     Absent,
-    /// A block must be read: ask [`Tree::get`].
+    /// The lookup needs a disk read. Call [`Tree::get`].
     NeedsIo,
 }
 
 impl<'t> Lookup<'t> {
-    /// What a record says at a log time.
+    /// Converts a record into a result, and treats a value that has expired at `log_time_ms` as absent.
     #[inline]
     pub(crate) fn of(record: Record<'t>, log_time_ms: u64) -> Lookup<'t> {
         let Record { version, value, .. } = record.as_of(log_time_ms);
@@ -94,7 +109,7 @@ impl<'t> Lookup<'t> {
     }
 }
 
-/// One shard's tree. Clones are the same one.
+/// Handle to the LSM tree of one shard. Clones share one tree.
 pub struct Tree<D: Disk> {
     engine: Rc<EngineState<D>>,
     state: Rc<TreeState<D>>,
@@ -106,7 +121,7 @@ impl<D: Disk> Clone for Tree<D> {
     }
 }
 
-/// A memtable that takes no more writes.
+/// An immutable memtable that awaits its flush.
 struct FrozenMemtable {
     number: u64,
     memtable: Rc<Memtable>,
@@ -114,7 +129,7 @@ struct FrozenMemtable {
 
 pub(crate) struct TreeState<D: Disk> {
     shard: ShardId,
-    /// The store's, for memtables.
+    /// The store's secret seed for memtable hash indexes.
     seed: u64,
     pool: Rc<PagePool>,
     active: RefCell<Memtable>,
@@ -122,21 +137,22 @@ pub(crate) struct TreeState<D: Disk> {
     frozen: RefCell<Vec<FrozenMemtable>>,
     next_frozen: Cell<u64>,
     version: RefCell<Rc<Version<D>>>,
-    /// Whether a merge of these tables is wanted, and how many could be read when that was asked.
+    /// Cached result of [`Tree::needs_compaction`], with the version's health score at that time.
     compaction_due: Cell<Option<(usize, bool)>>,
-    /// Which keys are its own, when not all are.
+    /// Selects the keys that the tree owns. `None` means all keys.
     key_filter: RefCell<Option<KeyFilter>>,
-    /// What its tables weigh.
+    /// Table sizes of the current version.
     level_sizes: Cell<LevelSizes>,
-    /// What has an expiry up to then is gone.
+    /// Current log time. Reads do not see values whose expiry is at or before it.
     log_time_ms: Cell<u64>,
-    /// Whether the memtable had all keys of the last pass over some, and each key of it is the tree's.
+    /// Whether to use the pipelined multi-get: the last batch found all its keys in the active memtable, with no frozen
+    /// memtable and no key filter.
     all_hit_memtable: Cell<bool>,
-    /// Keys that were looked for since the last flush, about.
+    /// Approximate number of keys looked up since the last flush. It decides whether a flush warms the cache.
     lookups_since_flush: Cell<usize>,
-    /// Flushes and installs go one at a time, in the order they were called.
+    /// Serializes flushes and snapshot installs, in call order.
     flush_lock: AsyncMutex,
-    /// Merges go one at a time.
+    /// Serializes compactions.
     compaction_lock: AsyncMutex,
 }
 
@@ -180,19 +196,21 @@ impl<D: Disk> TreeState<D> {
         self.version.borrow().clone()
     }
 
-    /// From now on these tables are open as they are here: those of them that are still its own.
+    /// Replaces the handles of `tables` in the current version after a repin. Tables that have left the tree are
+    /// ignored.
     pub(crate) fn replace_tables(&self, tables: &[Arc<Table<D>>]) {
         let version = self.version().with_tables(tables);
         self.version.replace(Rc::new(version));
     }
 
-    /// Freezes the memtable, unless it is empty. Answers the number of the newest frozen one, ever.
+    /// Freezes the active memtable unless it is empty. Returns the number of the most recently frozen memtable, even if
+    /// that one is already flushed.
     fn freeze(&self) -> u64 {
         let mut active = self.active.borrow_mut();
         if !active.is_empty() {
             let number = self.next_frozen.get();
             self.next_frozen.set(number + 1);
-            // The next one will probably take as many keys.
+            // The next memtable will probably receive a similar number of keys.
             let next = Memtable::with_capacity(self.shard.0, self.seed, &self.pool, active.entries());
             let memtable = Rc::new(std::mem::replace(&mut *active, next));
             self.frozen.borrow_mut().insert(0, FrozenMemtable { number, memtable });
@@ -200,18 +218,17 @@ impl<D: Disk> TreeState<D> {
         self.next_frozen.get() - 1
     }
 
-    /// Frozen memtables up to a number, newest first.
+    /// Returns the frozen memtables numbered up to `number`, newest first.
     fn frozen_up_to(&self, number: u64) -> Vec<Rc<Memtable>> {
         let frozen = self.frozen.borrow();
         frozen.iter().filter(|frozen| frozen.number <= number).map(|frozen| frozen.memtable.clone()).collect()
     }
 
-    /// Which keys are its own; none: all.
+    /// Returns the filter for owned keys, or `None` if the tree owns all keys.
     pub(crate) fn key_filter(&self) -> Option<KeyFilter> {
         self.key_filter.borrow().clone()
     }
 
-    /// Whether a key is its own.
     fn owns(&self, key: TreeKey<'_>) -> bool {
         self.key_filter.borrow().as_ref().is_none_or(|key_filter| key_filter(key))
     }
@@ -220,7 +237,8 @@ impl<D: Disk> TreeState<D> {
         self.log_time_ms.get()
     }
 
-    /// What the memtables say: none when they do not know the key.
+    /// Looks up a key in the memtables. Returns `None` if they have no record of it, and `Some(None)` if it is deleted
+    /// or expired.
     fn get_from_memtables(&self, key: LookupKey<'_>) -> Option<Option<Value>> {
         let (active, frozen) = (self.active.borrow(), self.frozen.borrow());
         let slot = active.get(key.tree_key(), key.hash).or_else(|| get_from_frozen(&frozen, key))?;
@@ -228,7 +246,7 @@ impl<D: Disk> TreeState<D> {
     }
 }
 
-/// The newest write of a key in memtables that are being flushed.
+/// Returns the newest record of `key` in the frozen memtables.
 fn get_from_frozen<'f>(frozen: &'f [FrozenMemtable], key: LookupKey<'_>) -> Option<Record<'f>> {
     frozen.iter().find_map(|frozen| frozen.memtable.get(key.tree_key(), key.hash))
 }
@@ -238,44 +256,52 @@ impl<D: Disk> Tree<D> {
         Tree { engine, state }
     }
 
-    /// Writes a value at log index `index`, which is above the flushed index and not below any index written before.
+    /// Writes a value at log index `index`, which must be above the flushed index and at least the index of every
+    /// earlier write.
     ///
     /// # Panics
-    /// When `index` is at or below [`Tree::flushed`]: the write would shadow what was written after it.
+    /// If `index` is at or below the index of [`Tree::flushed`], because the write would shadow newer data.
     pub fn put(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes) {
         self.write(index, (keyspace, key), Some(value), NEVER_MS);
     }
 
-    /// As [`Tree::put`], of a value that is gone when the log time reaches `expiry_ms`: no read finds it from then on, and the
-    /// merge that comes by drops it. The last of its milliseconds, [`NEVER_MS`], does not come.
+    /// Like [`Tree::put`], for a value that expires when the log time reaches `expiry_ms`.
+    ///
+    /// From then on reads do not see the value, and a later compaction drops it. [`NEVER_MS`] means no expiry.
     pub fn put_with_expiry(&self, index: u64, keyspace: KeyspaceId, key: &[u8], value: Bytes, expiry_ms: u64) {
         self.write(index, (keyspace, key), Some(value), expiry_ms);
     }
 
-    /// Deletes a key at log index `index`; see [`Tree::put`].
+    /// Deletes a key at log index `index`. The rules of [`Tree::put`] apply.
     pub fn delete(&self, index: u64, keyspace: KeyspaceId, key: &[u8]) {
         self.write(index, (keyspace, key), None, NEVER_MS);
     }
 
-    /// The log time has come to this, ms: reads from now on go by it. Never goes back. Flushes and merges go by the log time that
-    /// the last flush was told to reflect, so that tables hold what there was then, whenever they are merged.
+    /// Advances the log time, in milliseconds, against which reads check expiry. A lower value is ignored.
+    ///
+    /// Flushes and compactions use the log time of the latest flush point instead. The tables therefore hold the state
+    /// at that flush point, no matter when they are compacted.
     #[inline]
     pub fn set_log_time(&self, log_time_ms: u64) {
         self.state.log_time_ms.set(self.state.log_time_ms().max(log_time_ms));
     }
 
-    /// Of the keys only those are the tree's of which `inside` is true, from now on: its interval of positions became smaller. Others
-    /// are found by no read, and merges drop them; so it must never become larger again. The owner's own keyspace 0 is asked too.
+    /// Restricts the tree to the keys for which `key_filter` returns true, for example when its hash range shrinks.
+    ///
+    /// Other keys become invisible to reads at once and are dropped by flushes and compactions, so a later call must
+    /// never widen the set. `key_filter` is also called for the internal keyspace 0.
     pub fn restrict_keys(&self, key_filter: impl Fn(KeyspaceId, &[u8]) -> bool + Send + Sync + 'static) {
         self.state.all_hit_memtable.set(false);
         self.state.key_filter.replace(Some(Arc::new(move |(keyspace, key)| key_filter(keyspace, key))));
     }
 
-    /// Puts and deletes (`None`) at one log index, in their order. The memory of several keys is fetched side by side. Values are
-    /// parts of `whole`: small ones are copied, large ones keep it.
+    /// Applies puts and deletes (`None`) in order, all at log index `index`, and prefetches memory for several keys at
+    /// a time.
+    ///
+    /// Values must be slices of `buffer`. Values below 64 KiB are copied, and larger ones keep a reference to `buffer`.
     ///
     /// # Panics
-    /// As [`Tree::put`]; when a large value is no part of `whole`; when `writes` uses the tree.
+    /// As for [`Tree::put`], if a large value is not a slice of `buffer`, or if the `writes` iterator uses the tree.
     pub fn write_batch<'w>(
         &self,
         index: u64,
@@ -286,7 +312,7 @@ impl<D: Disk> Tree<D> {
         let (mut writes, mut batch) = (writes, [(LookupKey::default(), None); WRITE_PREFETCH_KEYS]);
         let (mut bytes, mut grown, mut count) = (0, 0, WRITE_PREFETCH_KEYS);
         while count == WRITE_PREFETCH_KEYS {
-            // Step by step for all: only addresses that are given one right behind the other are looked up side by side.
+            // Run each step for the whole batch, because the CPU overlaps only prefetches that are issued back to back.
             count = 0;
             for (slot, write) in batch.iter_mut().zip(&mut writes) {
                 *slot = write;
@@ -311,10 +337,10 @@ impl<D: Disk> Tree<D> {
         self.count_written(bytes, grown);
     }
 
-    /// The memtable that takes a write at this log index.
+    /// Returns the active memtable, after checking that `index` is above the flushed index.
     fn memtable_for_write(&self, index: u64) -> RefMut<'_, Memtable> {
         let flushed = self.state.version.borrow().flush_point.as_ref().map_or(0, |at| at.index);
-        assert!(index > flushed, "redo begins behind the flushed index {flushed}, not at {index}");
+        assert!(index > flushed, "replay must start after the flushed index {flushed}, not at {index}");
         self.state.active.borrow_mut()
     }
 
@@ -323,11 +349,13 @@ impl<D: Disk> Tree<D> {
         self.engine.count_memtable(grown_bytes);
     }
 
-    /// Looks keys up in memtables, filters and the block cache; `each` hears of each in their order. Never waits. Keys are looked
-    /// up side by side, so that their memory is fetched together: in a batch a key costs a fraction of what it costs alone.
+    /// Looks up keys in the memtables, filters and block cache, and calls `on_result` once per key, in order.
+    ///
+    /// This fast path of [`Tree::get`] never waits: a key that needs the disk yields [`Lookup::NeedsIo`]. The CPU cache
+    /// misses of a batch overlap, so a key costs much less in a batch than alone.
     ///
     /// # Panics
-    /// When `keys` or `each` writes to the tree.
+    /// If `keys` or `on_result` writes to the tree.
     pub fn multi_get_cached<'k>(
         &self,
         keys: impl IntoIterator<Item = LookupKey<'k>>,
@@ -336,7 +364,7 @@ impl<D: Disk> Tree<D> {
         let keys = keys.into_iter();
         let max_keys = keys.size_hint().1;
         self.state.lookups_since_flush.set(self.state.lookups_since_flush.get().saturating_add(max_keys.unwrap_or(1)));
-        // What is laid out for many costs a single one dearly.
+        // Initializing the arrays for a full batch would dominate the cost of a single lookup.
         match max_keys {
             Some(1) => self.multi_get_batched::<1>(keys, on_result),
             _ if self.state.all_hit_memtable.get() => self.multi_get_pipelined(keys, on_result),
@@ -344,6 +372,8 @@ impl<D: Disk> Tree<D> {
         }
     }
 
+    /// Looks up `N` keys at a time in three passes: prefetch the index slots, probe the index, and read the records.
+    /// Keys that no memtable has continue in the tables.
     fn multi_get_batched<'k, const N: usize>(
         &self,
         mut keys: impl Iterator<Item = LookupKey<'k>>,
@@ -354,9 +384,9 @@ impl<D: Disk> Tree<D> {
         let mut batch = [LookupKey::default(); N];
         loop {
             let mut count = 0;
-            for (place, key) in batch.iter_mut().zip(&mut keys) {
+            for (slot, key) in batch.iter_mut().zip(&mut keys) {
                 active.prefetch_slot(key.hash);
-                *place = key;
+                *slot = key;
                 count += 1;
             }
             if count == 0 {
@@ -368,12 +398,13 @@ impl<D: Disk> Tree<D> {
             let mut slots = [None; N];
             let mut missing = 0;
             for ((key, probe), slot) in batch.iter().zip(probes).zip(&mut slots) {
-                // Not assigned whole: what says that there is none would be stored, and waited for when it is read at another width.
+                // Assign only on a hit. Storing `None` and reloading it at another width stalls store forwarding.
                 if let Some(record) =
                     active.get_probed(key.tree_key(), probe).or_else(|| get_from_frozen(&frozen, *key))
                 {
                     *slot = Some(record);
                 }
+                // A key that the tree does not own reads as a tombstone.
                 if key_filter.as_ref().is_some_and(|key_filter| !key_filter(key.tree_key())) {
                     *slot = Some(Record::new(0, None));
                 }
@@ -411,9 +442,13 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Looks a key up, reading blocks where needed, in the tree as it is when this is called. A block that cannot be
-    /// read or fails its check is an error for the keys in it only; a table that could not be opened, for the keys that no
-    /// newer table has.
+    /// Returns the value of `key` as of this call, and reads blocks from disk as needed.
+    ///
+    /// The result is `None` if the key is absent, deleted or expired, or if the tree does not own it.
+    ///
+    /// # Errors
+    /// An unreadable or corrupt block fails only the lookups that need it. A table that could not be opened fails
+    /// lookups in its key range, unless a newer run or a memtable has the key.
     pub fn get(
         &self,
         keyspace: KeyspaceId,
@@ -423,7 +458,7 @@ impl<D: Disk> Tree<D> {
         let memory =
             if self.state.owns(lookup_key.tree_key()) { self.state.get_from_memtables(lookup_key) } else { Some(None) };
         let (engine, hash, log_time_ms) = (self.engine.clone(), lookup_key.hash, self.state.log_time_ms());
-        // Only a key that memory does not know is carried to the disk.
+        // Copy the key and retain the version only if the memtables have no answer.
         let disk = memory.is_none().then(|| (self.state.version(), Bytes::copy_from_slice(key)));
         async move {
             let Some((version, key)) = disk else { return Ok(memory.flatten()) };
@@ -435,18 +470,18 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Memory of this tree's memtables, also those being flushed.
+    /// Returns the memory used by this tree's active and frozen memtables, in bytes.
     pub fn memtable_bytes(&self) -> usize {
         let frozen: usize = self.state.frozen.borrow().iter().map(|frozen| frozen.memtable.bytes()).sum();
         self.state.active.borrow().bytes() + frozen
     }
 
-    /// What the durable tables reflect; none before the first flush or install.
+    /// Returns the flush point of the durable tables, or `None` before the first flush or snapshot install.
     pub fn flushed(&self) -> Option<FlushPoint> {
         self.state.version.borrow().flush_point.clone()
     }
 
-    /// Whether a merge of its tables is worth it.
+    /// Whether a compaction is due. The result is cached until the tables change or new corruption is found.
     pub fn needs_compaction(&self) -> bool {
         let version = self.state.version();
         let health = version.health_score();
@@ -460,33 +495,35 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// The durable side as it is now.
+    /// Returns the current set of durable tables.
     pub(crate) fn current_version(&self) -> Rc<Version<D>> {
         self.state.version()
     }
 
-    /// Number of durable tables.
+    /// Returns the number of durable tables.
     pub fn table_count(&self) -> usize {
         self.state.version.borrow().live_tables().count()
     }
 
-    /// Number of sorted runs of durable tables: what a read may have to look at.
+    /// Returns the number of sorted runs, which is the most tables that a point lookup may search.
     pub fn run_count(&self) -> usize {
         self.state.version.borrow().runs.len()
     }
 
-    /// The first thing known to be wrong with its tables: found at opening, by a read, a merge, or while they were shipped. It
-    /// goes when other tables are installed.
+    /// Returns the first known corruption in the tree's tables.
+    ///
+    /// Opening, reads, compactions, scrubbing and snapshot transfer can all detect corruption. Installing a snapshot
+    /// clears it.
     pub fn corruption(&self) -> Option<StorageError> {
         self.state.version.borrow().corruption()
     }
 
-    /// Walks the tree as it is now; later writes, flushes and merges do not change what the walk sees.
+    /// Returns an iterator over the tree as of this call. Later writes, flushes and compactions do not affect it.
     pub fn iter(&self) -> TreeIter<D> {
         self.range(KeyRange::all(), Direction::Forward)
     }
 
-    /// Walks a part of the tree, in either direction; see [`Tree::iter`].
+    /// Returns an iterator over `range` in `direction`. See [`Tree::iter`].
     pub fn range(&self, range: KeyRange, direction: Direction) -> TreeIter<D> {
         let small = self.state.active.borrow().bytes() < COPY_BYTES_MAX;
         let copied = small.then(|| Rc::new(self.state.active.borrow().clone()));
@@ -500,7 +537,7 @@ impl<D: Disk> Tree<D> {
         TreeIter::new(merge, open_error, self.state.key_filter(), self.state.log_time_ms())
     }
 
-    /// From now on the tables are these.
+    /// Makes `version` current, and updates the log time and the throttle's inputs.
     fn install_version(&self, version: Version<D>) {
         let (before, now) = (self.state.level_sizes.get(), version.level_sizes(&self.engine.compaction_options()));
         self.set_log_time(version.log_time_ms());
@@ -510,7 +547,7 @@ impl<D: Disk> Tree<D> {
         self.engine.update_level_sizes(before, now);
     }
 
-    /// The shard it belongs to.
+    /// Returns the shard that this tree belongs to.
     pub fn shard(&self) -> ShardId {
         self.state.shard
     }

@@ -1,8 +1,12 @@
-//! The log of one store: the Raft log of all its shards (FORMAT.md §1).
+//! The write-ahead log (WAL) of a store, which holds the Raft logs of all the store's shards (FORMAT.md §1).
 //!
-//! Nothing here spawns. A commit's future, when polled, drives every write of the log that is in flight and is woken when any
-//! of them completes. So each caller makes progress by polling its own future only; a future that is dropped takes nothing
-//! back (its records are written, with its neighbours') and leaves nobody hanging.
+//! Records of all shards are packed into batches (group commit) and written to preallocated segment files.
+//! [`Wal::open`] recovers the WAL, [`Wal::append`] makes records durable, and [`Wal::maintain`] prepares and recycles
+//! segments.
+//!
+//! The WAL spawns no task. Polling the future of any append drives all in-flight writes, and the completion of any
+//! write wakes that future. Each caller therefore makes progress by polling only its own future. Dropping a future
+//! neither cancels its records, which are written with later appends, nor blocks other callers.
 
 pub mod durable_model;
 mod index;
@@ -36,113 +40,138 @@ use std::task::{Context, Poll};
 use waiters::{AppendHandle, AppendStatus, Waiters};
 use writer::State;
 
-/// What a replica is, as far as its own log knows.
+/// The role of a replica, as recorded in its own WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReplicaState {
-    /// It votes.
+    /// A voting member of the Raft group.
     Voter = 1,
-    /// It gets entries and does not count.
+    /// A non-voting member: it receives entries but does not count toward a quorum.
     Learner = 2,
-    /// It was removed.
+    /// The replica was removed from the group.
     Removed = 3,
-    /// It lost something that it may have acknowledged.
+    /// The replica lost entries that it may have acknowledged.
     Corrupt = 4,
 }
 
-/// Term and vote: durable before any answer that rests on them (Raft §5.1).
+/// Raft's current term and vote. Both must be durable before the replica sends a reply that depends on them (Raft
+/// §5.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// Current term.
     pub term: u64,
-    /// Who got this replica's vote in this term.
+    /// The candidate that received this replica's vote in `term`, if any.
     pub vote: Option<StoreId>,
 }
 
 impl HardState {
-    /// Whether this may come after `earlier`: terms never go back, a vote never changes within its term.
+    /// Returns whether this state may replace `earlier`: the term never decreases, and a vote never changes within a
+    /// term.
     pub fn can_follow(&self, earlier: &HardState) -> bool {
         let vote_unchanged = earlier.vote.is_none() || earlier.vote == self.vote;
         self.term > earlier.term || (self.term == earlier.term && vote_unchanged)
     }
 }
 
-/// All that the log knows of a shard besides its entries.
+/// The persistent state of a shard's replica, apart from its log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardState {
-    /// The shard.
+    /// The shard that this state describes.
     pub shard: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// What this replica is.
+    /// The replica's role.
     pub state: ReplicaState,
-    /// Term and vote.
+    /// The replica's term and vote.
     pub hard: HardState,
-    /// The log begins behind this index.
+    /// Index of the last entry discarded by log compaction. The Raft log starts at the next index.
     pub compacted_index: u64,
-    /// The floor's term.
+    /// Term of the entry at `compacted_index`.
     pub compacted_term: u64,
-    /// Everything up to this index is in the tree's tables.
+    /// All entries up to this index are reflected in the SSTables of the shard's tree.
     pub flushed_index: u64,
-    /// Only when damaged: the last index it may have acknowledged.
+    /// The last index that the replica may have acknowledged. Meaningful only for [`ReplicaState::Corrupt`].
     pub acknowledged_index: u64,
-    /// Index of the active configuration.
+    /// Log index of the active Raft configuration.
     pub config_index: u64,
-    /// The active configuration, encoded (PROTOCOL.md §5).
+    /// The active Raft configuration, encoded as in PROTOCOL.md §5. At most 4,096 bytes.
     pub config: Bytes,
 }
 
-/// What a commit appends.
+impl ShardState {
+    /// Returns the state of a new voter: term 0, no vote, an empty log and an empty configuration.
+    pub fn new_voter(shard: ShardId, generation: Generation) -> ShardState {
+        ShardState {
+            shard,
+            generation,
+            state: ReplicaState::Voter,
+            hard: HardState::default(),
+            compacted_index: 0,
+            compacted_term: 0,
+            flushed_index: 0,
+            acknowledged_index: 0,
+            config_index: 0,
+            config: Bytes::new(),
+        }
+    }
+}
+
+/// A record for [`Wal::append`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// An entry; truncates the shard's log at its index first.
+    /// A Raft log entry. It replaces the shard's existing entries at its index and above.
     Entry(Entry),
     /// A shard's term and vote.
     HardState {
-        /// The shard.
+        /// The shard that the term and vote belong to.
         shard: ShardId,
-        /// Its generation.
+        /// The shard's generation.
         generation: Generation,
-        /// Term and vote.
+        /// The new term and vote.
         hard: HardState,
     },
-    /// All of a shard's state; replaces what was known. Entries at or below the floor are gone. A floor above the one
-    /// known is a snapshot: entries behind it stay only when the log holds the floor's own entry with its term (Raft §7). A
-    /// lower floor or flushed index than known changes neither. A shard's first record is its state.
+    /// Replaces a shard's whole state. This must be the first record of a shard.
+    ///
+    /// Entries at or below the compacted index are discarded. A higher compacted index than before means that a
+    /// snapshot was installed. Later entries are then kept only if the log has an entry with that index and term (Raft
+    /// §7). A lower compacted index or flushed index than before is ignored.
     ShardState(ShardState),
-    /// The shard is no longer here.
+    /// Removes the shard's state and entries from this store.
     ShardRemoved(ShardId),
-    /// The incarnation under which another store is known here.
+    /// Records the incarnation of a peer store.
     Peer {
-        /// The other store.
+        /// The peer store.
         store: StoreId,
-        /// Its incarnation.
+        /// The peer's incarnation.
         incarnation: Incarnation,
     },
-    /// Every peer has recorded this store's incarnation: it may vote.
+    /// Records that every peer has persisted this store's incarnation, so this store may vote.
     Admitted,
 }
 
-/// How a log is kept.
+/// Options for [`Wal::open`].
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
-    /// 128 bits of this store alone: seeds every sector's checksum, so that another store's segment is refused.
+    /// The store's unique 128-bit identity (see [`store_identity`]). It seeds every sector checksum, so a segment of
+    /// another store is rejected.
     pub store_identity: [u8; 16],
-    /// Length of a segment file, at least 128 KiB, a multiple of 4096.
+    /// Size of a segment file in bytes: at least 128 KiB and a multiple of 4,096.
     pub segment_bytes: u64,
-    /// How much log that nothing needs is kept for followers that are behind.
+    /// Bytes of fully flushed segments to retain, so that lagging followers can catch up without a snapshot.
     pub retention_bytes: u64,
 }
 
 impl WalOptions {
-    /// Segments of 32 MiB, two of them kept for followers.
+    /// Returns the default options: 32 MiB segments and 64 MiB of retention.
     pub fn new(store_identity: [u8; 16]) -> WalOptions {
         WalOptions { store_identity, segment_bytes: 32 << 20, retention_bytes: 64 << 20 }
     }
 }
 
-/// The identity that seeds a store's log (FORMAT.md §4): another cluster's, node's or incarnation's log does not open
-/// with it.
+/// Returns the identity that seeds a store's WAL checksums (FORMAT.md §4).
+///
+/// The WAL of another store, node or incarnation fails to open with this identity. Incarnations are random, so the same
+/// holds for the WAL of another cluster.
 pub fn store_identity(store: StoreId, incarnation: Incarnation) -> [u8; 16] {
     let mut identity = [0; 16];
     identity[..8].copy_from_slice(&incarnation.0.to_le_bytes());
@@ -151,85 +180,87 @@ pub fn store_identity(store: StoreId, incarnation: Incarnation) -> [u8; 16] {
     identity
 }
 
-/// What a log held when it was opened.
+/// The contents of a WAL after recovery.
 #[derive(Debug)]
 pub struct Recovered {
-    /// By shard, in order of their ids.
+    /// The shards, ordered by ID.
     pub shards: Vec<RecoveredShard>,
-    /// Under which incarnation other stores are known.
+    /// The recorded incarnation of each peer store.
     pub peers: Vec<(StoreId, Incarnation)>,
-    /// Whether this store may vote: [`Record::Admitted`] was logged.
+    /// Whether [`Record::Admitted`] was appended, so that this store may vote.
     pub admitted: bool,
-    /// What recovery did, for one log line.
+    /// A summary of the recovery.
     pub report: RecoveryReport,
 }
 
-/// One shard as the log holds it.
+/// The recovered state and Raft log of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// Its state.
+    /// The shard's latest state.
     pub state: ShardState,
-    /// All entries above the floor, without gaps.
+    /// All entries after the compacted index, in order and without gaps.
     pub entries: Vec<Entry>,
 }
 
-/// What recovery found and did.
+/// A summary of a recovery. Its `Display` form is one line, intended for logging.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// Segments read as part of the log.
+    /// Number of live segments scanned.
     pub segments: u64,
-    /// Batches read and kept.
+    /// Number of batches accepted.
     pub batches: u64,
-    /// Entries above the floors.
+    /// Number of entries recovered, in all shards.
     pub entries: u64,
-    /// Entries written again, because nothing proved their batches durable.
+    /// Number of entries copied to the new segment, because their batches were not known to be durable or were in a
+    /// nearly empty segment.
     pub rewritten: u64,
-    /// Where an unfinished tail was cut: segment and sector of the first byte not taken; `None` when there was none.
+    /// Segment sequence and sector index of the first valid sector of a discarded torn tail. `None` if there was no
+    /// torn tail.
     pub truncated_at: Option<(u64, u64)>,
-    /// Files that were no longer part of the log.
+    /// Number of obsolete segment files removed.
     pub removed: u64,
 }
 
 impl std::fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let RecoveryReport { segments, batches, entries, rewritten, removed, .. } = self;
-        write!(f, "{batches} batches in {segments} segments, {entries} entries, {rewritten} written again")?;
+        write!(f, "{batches} batches in {segments} segments, {entries} entries, {rewritten} rewritten")?;
         if let Some((segment, sector)) = self.truncated_at {
-            write!(f, ", unfinished tail cut at segment {segment} sector {sector}")?;
+            write!(f, ", torn tail truncated at segment {segment} sector {sector}")?;
         }
-        write!(f, ", {removed} old files removed")
+        write!(f, ", {removed} obsolete files removed")
     }
 }
 
-/// Counters of a log since it was opened.
+/// The current size of a WAL, and its counters since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
-    /// Live segments, the current one included.
+    /// Number of live segments, including the current one.
     pub segments: u64,
-    /// Segments ready for the next switches.
+    /// Number of segments prepared for future use.
     pub prepared: u64,
-    /// Bytes of all segment files.
+    /// Total size of the live and prepared segments, in bytes.
     pub bytes: u64,
-    /// Batches acknowledged.
+    /// Number of batches made durable.
     pub batches: u64,
-    /// Syncs acknowledged.
+    /// Number of completed syncs, one per batch.
     pub syncs: u64,
-    /// Segments made anew.
+    /// Number of segment files created.
     pub created: u64,
-    /// Segments reused for new ones.
+    /// Number of segment files recycled.
     pub recycled: u64,
-    /// Segments removed.
+    /// Number of segment files removed.
     pub removed: u64,
-    /// Entries that went along into a later segment: see [`Log::carry`].
+    /// Number of entries copied to a later segment (see [`Wal::rewrite_entries`]).
     pub rewritten: u64,
-    /// Whether a write or sync failed: the log takes no more.
+    /// Whether a write or sync failed. A poisoned WAL rejects all appends.
     pub poisoned: bool,
-    /// Whether no further segment could be prepared.
+    /// Whether preparing the next segment failed (see [`Wal::is_full`]).
     pub disk_full: bool,
 }
 
 impl WalStats {
-    /// Those that only grow, each with its name.
+    /// Returns the monotonic counters with their metric names.
     pub fn named(&self) -> [(&'static str, u64); 7] {
         [
             ("wal_batches", self.batches),
@@ -243,7 +274,7 @@ impl WalStats {
     }
 }
 
-/// A log. Clones are handles to the same one.
+/// A handle to a write-ahead log. Clones refer to the same WAL.
 pub struct Wal<D: Disk> {
     shared: Rc<Shared<D>>,
 }
@@ -253,7 +284,7 @@ struct Shared<D: Disk> {
     dir: String,
     waiters: Arc<Waiters>,
     state: RefCell<State<D>>,
-    /// Segments no longer needed, that a reader may still hold.
+    /// Retired segments that await recycling, and the progress of preallocation.
     retired: RefCell<reclaim::SegmentPool<D::File>>,
 }
 
@@ -264,16 +295,20 @@ impl<D: Disk> Clone for Wal<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Opens, or makes, the log in `dir` and recovers it (FORMAT.md §1.5). What it returns is durable.
+    /// Opens and recovers the WAL in `dir`, creating it if necessary (FORMAT.md §1.5). All returned state is durable.
     ///
     /// # Errors
-    /// `Damaged`: something that was synced is gone or rotten, or the log is another store's. `Newer`: a newer ringkv wrote
-    /// it. `Disk`: the disk failed; nothing is lost by trying again.
+    /// - [`StorageError::Corruption`] if synced data is missing or corrupt, or the WAL belongs to another store.
+    /// - [`StorageError::UnsupportedVersion`] if a newer ringkv wrote the WAL.
+    /// - [`StorageError::Disk`] if an I/O operation failed. Retrying is safe.
+    ///
+    /// # Panics
+    /// If `options.segment_bytes` is below 128 KiB or not a multiple of 4,096.
     pub async fn open(disk: D, dir: &str, options: WalOptions) -> Result<(Wal<D>, Recovered), StorageError> {
-        assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segments of at least 128 KiB");
+        assert!(options.segment_bytes >= segment::SEGMENT_BYTES_MIN, "segment_bytes must be at least 128 KiB");
         assert!(options.segment_bytes.is_multiple_of(4096));
         let (state, recovered) = recover::recover(&disk, dir, options).await?;
-        tracing::info!(dir, report = %recovered.report, "log opened");
+        tracing::info!(dir, report = %recovered.report, "WAL opened");
         let shared = Shared {
             disk,
             dir: dir.to_owned(),
@@ -284,33 +319,40 @@ impl<D: Disk> Wal<D> {
         Ok((Wal { shared: Rc::new(shared) }, recovered))
     }
 
-    /// Appends records; ready when they and all that was committed before are durable.
+    /// Appends `records`. The future resolves once they and the records of all earlier appends are durable.
     ///
-    /// The order is fixed when this is called; the future may be polled late, or dropped. Several commits may share a batch,
-    /// a large one takes several: after a crash a part from its start may be there, never acknowledged. Entries go on where
-    /// the shard's log ends, or truncate it. When the segment is full, a commit waits for [`Log::maintain`]; on a full disk
-    /// until there is space, and all commits behind it with it. That does not happen to who stops when [`Log::full`] says so
-    /// and has less than a segment under way.
+    /// The call fixes the order of appends, so the future may be polled late or dropped. Several appends may share a
+    /// batch, and a large append spans several batches. An append is not atomic: after a crash, recovery may find a
+    /// prefix of an unacknowledged append. Each entry must either follow its shard's last entry or replace a suffix of
+    /// the shard's log.
+    ///
+    /// If the current segment is full and the next is not ready, the append waits for [`Wal::maintain`]. On a full
+    /// disk, it and all later appends wait until space is freed. A caller avoids that wait by stopping when
+    /// [`Wal::is_full`] returns true and by keeping less than one segment of data in flight.
     ///
     /// # Errors
-    /// `Gap`, `Backwards`, `UnknownShard`: a mistake of the caller; a part from the start of `records` may have been logged,
-    /// the rest was refused. `Poisoned`: nothing is known of it; the log takes no more.
+    /// - [`StorageError::LogGap`], [`StorageError::HardStateRegression`] or [`StorageError::UnknownShard`] if a record
+    ///   is invalid, which is a bug in the caller. The records before it may be written, and the rest are rejected.
+    /// - [`StorageError::Poisoned`] if a write or sync failed. The outcome is unknown, and the WAL rejects all later
+    ///   appends.
     pub fn append(&self, records: Vec<Record>) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let handle = self.shared.state.borrow_mut().enqueue(records);
         AppendFuture { wal: self.clone(), handle }
     }
 
-    /// Logs that segments below `oldest` go.
+    /// Appends the records that retire all segments below `oldest`.
     fn retire_segments(&self, oldest: u64) -> AppendFuture<D> {
         let handle = self.shared.state.borrow_mut().enqueue_retire(oldest);
         AppendFuture { wal: self.clone(), handle }
     }
 
-    /// Entries of a shard from index `from`, in order, at most `max_bytes` of them but at least one; from segments, verified.
-    /// Empty when the log does not hold `from`, or not durably yet.
+    /// Reads consecutive entries of `shard` from disk, starting at index `from`, and verifies their checksums.
+    ///
+    /// The result is limited to `max_bytes` of encoded entries, but a larger first entry is still returned. The result
+    /// may end before the limit is reached. It is empty if the entry at `from` is absent or not yet durable.
     ///
     /// # Errors
-    /// `Damaged`: the disk gave back something else than was written. `Disk`: it failed.
+    /// [`StorageError::Corruption`] if the data fails verification, or [`StorageError::Disk`] if a read fails.
     pub fn read_entries(
         &self,
         shard: ShardId,
@@ -320,7 +362,7 @@ impl<D: Disk> Wal<D> {
         read::read_entries(self.clone(), shard, from, max_bytes)
     }
 
-    /// The first index that the log may still hold: one above the shard's floor.
+    /// Returns the first index that the shard's log may hold: its compacted index plus 1, or 1 for an unknown shard.
     pub fn first_index(&self, shard: ShardId) -> u64 {
         self.shared
             .state
@@ -331,84 +373,99 @@ impl<D: Disk> Wal<D> {
             .map_or(1, |log| log.state.compacted_index.saturating_add(1))
     }
 
-    /// Whether [`Log::maintain`] would do anything. It may when commits have been acknowledged or a tree was flushed since.
+    /// Returns whether [`Wal::maintain`] has work to do. Appends and [`Wal::set_flushed_index`] can create such work.
     pub fn needs_maintenance(&self) -> bool {
         reclaim::needs_maintenance(&self.shared.state.borrow(), &self.shared.retired.borrow())
     }
 
-    /// Prepares the next segment ahead of need and recycles those that nothing needs. To be called every few milliseconds
-    /// while [`Log::wants_care`], not while another call is pending.
+    /// Prepares the next segments ahead of time and recycles segments that are no longer needed.
+    ///
+    /// Call this every few milliseconds while [`Wal::needs_maintenance`] returns true. Calls must not overlap.
     ///
     /// # Errors
-    /// What the disk said; the log goes on. No space is no error here: see [`LogStats::disk_full`].
+    /// [`StorageError::Disk`] if an I/O operation failed, in which case the WAL remains usable.
+    /// [`StorageError::Poisoned`] if the WAL is poisoned. A lack of space for a new segment is not an error: it sets
+    /// [`WalStats::disk_full`].
     pub fn maintain(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
         reclaim::maintain(self.clone())
     }
 
-    /// The shard's tree is durable up to `index`: its entries up to there pin no segment.
+    /// Reports that the shard's tree is durable up to `index`, so that entries up to `index` no longer pin their
+    /// segments.
     pub fn set_flushed_index(&self, shard: ShardId, index: u64) {
         if let Some(log) = self.shared.state.borrow_mut().metadata.shards.get_mut(&shard) {
             log.state.flushed_index = log.state.flushed_index.max(index);
         }
     }
 
-    /// Where the next batch will stand, bytes: as if all segments that there ever were had today's length, and lay one behind the other.
-    /// Differences tell how much the log has grown.
+    /// Returns the logical byte position of the next batch. The difference between two positions measures WAL growth.
+    ///
+    /// The position is computed as if all past segments had the configured size and were concatenated.
     pub fn position(&self) -> u64 {
         let state = self.shared.state.borrow();
         reclaim::position(&state, state.next_position())
     }
 
-    /// From where on each shard needs the log, the oldest first. Shards of which all is flushed are left out.
+    /// Returns the position of each shard's oldest unflushed entries, oldest first. Fully flushed shards are omitted.
     pub fn oldest_unflushed(&self) -> Vec<Unflushed> {
         reclaim::oldest_unflushed(&self.shared.state.borrow())
     }
 
-    /// Shards that need more of the log than its newest `keep` bytes (on a full disk: than its last segment): each with the
-    /// index up to which it is to be flushed, so that older segments can be used again.
+    /// Returns the shards that pin segments older than the newest `retention_bytes` of the WAL.
+    ///
+    /// Each shard comes with the index up to which it must be flushed to release those segments. On a full disk, every
+    /// segment except the current one counts as too old.
     pub fn unflushed_beyond(&self, retention_bytes: u64) -> Vec<(ShardId, u64)> {
         reclaim::unflushed_beyond(&self.shared.state.borrow(), retention_bytes)
     }
 
-    /// Takes the last entries of a shard's log along, from one that cannot be flushed to the last, whose index and term are `last`: they are
-    /// written again when the next segment begins, unless the shard's log went on by then, and keep none of those before. To be called as long
-    /// as [`Log::pins_beyond`] names the shard; `entries` is asked when they are not noted yet. Together they may take a third of a segment, the
-    /// others come later; a shard whose entries take more than that goes on keeping segments.
+    /// Asks the WAL to copy a shard's unflushable entries to the next segment, so that they stop pinning older
+    /// segments.
+    ///
+    /// `entries` must return a suffix of the shard's log that starts at the first unflushed entry, and `last` is the
+    /// `(index, term)` of the suffix's last entry. The closure is called only if the request is not yet registered and
+    /// `last` matches the end of the shard's log. The request is dropped if that log changes before the next segment
+    /// starts, so repeat the call as long as [`Wal::unflushed_beyond`] returns the shard.
+    ///
+    /// The copies of all shards may fill at most 1/3 of a segment, and the remaining shards wait for a later segment. A
+    /// shard whose entries alone exceed that limit keeps pinning its segments.
     pub fn rewrite_entries(&self, shard: ShardId, last: (u64, u64), entries: impl FnOnce() -> Vec<Entry>) {
         let mut state = self.shared.state.borrow_mut();
         let State { rewrites, metadata, .. } = &mut *state;
         rewrites.register(metadata, shard, last, entries);
     }
 
-    /// From now on so many bytes of entries that are in tables are kept, as [`LogOptions::keep_bytes`] says.
+    /// Changes [`WalOptions::retention_bytes`].
     pub fn set_retention(&self, bytes: u64) {
         self.shared.state.borrow_mut().options.retention_bytes = bytes;
     }
 
-    /// Whether nothing new should be proposed or accepted: the next segment could not be prepared. There is still room for
-    /// what is under way (half the segment in use, half of the one in reserve), votes and hard states go on. Ends by itself
-    /// when there is space again.
+    /// Returns whether preparing the next segment failed, in which case the caller should stop proposing and accepting
+    /// entries.
+    ///
+    /// Entries already in flight still fit: half of the current segment and half of the reserve segment are available
+    /// to them. Hard states can still be appended. [`Wal::maintain`] clears the condition once space is available.
     pub fn is_full(&self) -> bool {
         self.shared.state.borrow().prepare_error.is_some()
     }
 
-    /// Bytes of entries committed that have not found a place in a segment yet.
+    /// Returns the total size, in bytes, of appended entries that are not yet in a batch.
     pub fn queued_bytes(&self) -> usize {
         self.shared.state.borrow().queued_bytes()
     }
 
-    /// Counters.
+    /// Returns the current statistics.
     pub fn stats(&self) -> WalStats {
         reclaim::stats(&self.shared.state.borrow())
     }
 
-    /// The error that poisoned the log.
+    /// Returns the error that poisoned the WAL, if any.
     pub fn poison_error(&self) -> Option<StorageError> {
         self.shared.state.borrow().poison_error()
     }
 }
 
-/// See [`Log::commit`].
+/// The future returned by [`Wal::append`].
 struct AppendFuture<D: Disk> {
     wal: Wal<D>,
     handle: Rc<AppendHandle>,

@@ -1,7 +1,7 @@
-//! The embedded database as its users see it.
+//! Integration tests of the embedded database, through its public API.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-#![expect(clippy::disallowed_methods, reason = "processes and file systems that end at random moments are waited for")]
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
+#![expect(clippy::disallowed_methods, reason = "these tests wait in real time for child processes and file systems")]
 
 mod db {
     mod asynchronous;

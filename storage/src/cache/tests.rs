@@ -13,7 +13,7 @@ fn key(block: usize) -> [u8; 8] {
     (block as u64).to_be_bytes()
 }
 
-/// A block with one key and some bytes that belong to it.
+/// Builds a block with one entry, whose key, version and value derive from `number`.
 fn block(number: usize) -> Block {
     block_of(number, 3000)
 }
@@ -22,14 +22,14 @@ fn block_of(number: usize, bytes: usize) -> Block {
     let (mut builder, mut out, id) = (BlockBuilder::default(), Vec::new(), TableId([1; 16]));
     builder.add((K, &key(number)), number as u64, &Record::new(number as u64 + 1, Some(&vec![number as u8; bytes])));
     builder.finish(&id, 0, &mut Compressor::default(), &mut out);
-    Block::verify(Bytes::from(out), &id, 0, "t").expect("just made")
+    Block::verify(Bytes::from(out), &id, 0, "t").expect("a freshly built block is valid")
 }
 
-/// How many blocks are there, each being what it should be.
+/// Counts the cached blocks of table 1, and checks the contents of each.
 fn count(cache: &BlockCache, slots: &Arc<BlockSlots>) -> usize {
     let cached = |number: &usize| {
         let version = cache.with_block((1, slots), *number, |view| {
-            let entry = view.find((K, &key(*number)), *number as u64).expect("the block of this key");
+            let entry = view.find((K, &key(*number)), *number as u64).expect("block contains its key");
             assert_eq!(entry.record.value, Some(&[*number as u8; 3000][..]), "block {number}");
             entry.record.version
         });
@@ -54,7 +54,7 @@ fn shrinking_budget_frees_memory_and_keeps_blocks_intact() {
     }
     cache.set_budget(12 << 20);
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
-    assert!(count(&cache, &slots) > 2000, "what it gave back it may have again");
+    assert!(count(&cache, &slots) > 2000, "the cache must grow again with its budget");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn large_blocks_displace_slot_memory() {
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
     assert!(cache.chunk_count() >= 5);
     let large = Arc::new(BlockSlots::new(BLOCKS));
-    // A full cache keeps what is read again, and what is hit longer than the small ones, which are not.
+    // The large blocks are reread and hit, so the full cache admits them and evicts the idle small blocks.
     for number in (0..8).flat_map(|_| 0..1200) {
         cache.insert((2, &large), number, &block_of(number, 5000));
         cache.with_block((2, &large), number, |_| ());
@@ -73,7 +73,7 @@ fn large_blocks_displace_slot_memory() {
     assert!(cached > 500 && cache.chunk_count() <= 3, "{cached} large blocks, {} chunks", cache.chunk_count());
 }
 
-/// Several tables whose blocks have the same numbers, in slots and beside them: all are there, and none is another one's.
+/// Checks that tables with the same block numbers each get their own blocks, both in slots and on the heap.
 pub(crate) fn tables_do_not_share_blocks(cache: &impl BlockSource) {
     let tables: Vec<_> = (1..4).map(|handle| (handle, Arc::new(BlockSlots::new(60)))).collect();
     let of = |handle: u64, at: usize| handle as usize * 60 + at;
@@ -89,8 +89,8 @@ pub(crate) fn tables_do_not_share_blocks(cache: &impl BlockSource) {
             let entry = view.find((K, &key(number)), number as u64);
             entry.and_then(|entry| entry.record.value.map(<[u8]>::to_vec))
         });
-        let found = found.unwrap_or_else(|| panic!("block {at} of table {handle} is not there"));
-        assert!(found == Some(vec![number as u8; bytes(at)]), "block {at} of table {handle} is another one");
+        let found = found.unwrap_or_else(|| panic!("block {at} of table {handle} is not cached"));
+        assert!(found == Some(vec![number as u8; bytes(at)]), "block {at} of table {handle} has wrong contents");
     }
 }
 
@@ -102,26 +102,26 @@ fn blocks_of_different_tables_do_not_collide() {
 #[test]
 fn spare_chunk_is_used_and_stays_within_budget() {
     let (cache, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
-    assert!(!cache.needs_spare_chunk(u64::MAX), "nobody has used it");
+    assert!(!cache.needs_spare_chunk(u64::MAX), "an unused cache needs no spare chunk");
     let mut prepared = 0;
     for number in 0..BLOCKS {
         let before = cache.chunk_count();
         cache.insert((1, &slots), number, &block(number));
         assert!(
             cache.slots.borrow().spare_chunk.is_none() || cache.chunk_count() == before,
-            "what is ready is taken first"
+            "growth must use the spare chunk first"
         );
         if cache.needs_spare_chunk(u64::MAX) {
             prepared += 1;
             let mut chunk = prefaulted_chunk();
             chunk.words_mut()[CHUNK_SLOTS * SLOT_BYTES / size_of::<u64>() - 1] = prepared;
             cache.set_spare_chunk(chunk);
-            assert!(!cache.needs_spare_chunk(u64::MAX), "one is enough");
+            assert!(!cache.needs_spare_chunk(u64::MAX), "one spare chunk is enough");
         }
     }
     let (chunks, capacity) = (cache.chunk_count(), (12 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES));
-    assert_eq!(chunks, capacity.div_ceil(CHUNK_SLOTS), "as many as without");
-    assert_eq!(prepared as usize, chunks - 1, "all but the first, and none too many");
+    assert_eq!(chunks, capacity.div_ceil(CHUNK_SLOTS), "spare chunks must not add to the chunk count");
+    assert_eq!(prepared as usize, chunks - 1, "every chunk but the first must have been a spare");
     assert!(cache.slots.borrow().spare_chunk.is_none());
     let last = |pages: &Pages| pages.words().last().copied();
     assert!(cache.slots.borrow().chunks.iter().skip(1).zip(1..).all(|(pages, mark)| last(pages) == Some(mark)));
@@ -129,12 +129,12 @@ fn spare_chunk_is_used_and_stays_within_budget() {
 
     let (small, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
     small.insert((1, &slots), 0, &block(0));
-    assert!(small.needs_spare_chunk(3 << 20) && !small.needs_spare_chunk(2 << 20), "not for more than there is");
+    assert!(small.needs_spare_chunk(3 << 20) && !small.needs_spare_chunk(2 << 20), "max_bytes must cap growth");
     small.set_spare_chunk(prefaulted_chunk());
     small.set_budget(1 << 20);
-    assert!(small.slots.borrow().spare_chunk.is_none(), "a smaller budget takes it");
+    assert!(small.slots.borrow().spare_chunk.is_none(), "a smaller budget must drop the spare chunk");
     small.set_spare_chunk(prefaulted_chunk());
-    assert!(small.slots.borrow().spare_chunk.is_none(), "what is not wanted is not kept");
+    assert!(small.slots.borrow().spare_chunk.is_none(), "an unneeded spare chunk must be dropped");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn blocks_of_dropped_tables_are_evicted_early() {
     }
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     (0..1000).for_each(|number| cache.insert((1, &slots), number, &block(number)));
-    assert_eq!(count(&cache, &slots), 1000, "those of a table that is there stay");
+    assert_eq!(count(&cache, &slots), 1000, "blocks of an open table must stay cached");
     let max = 1400 * (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64;
     assert!(
         cache.bytes() < max && cache.chunk_count() <= 4,
@@ -163,13 +163,13 @@ fn full_cache_admits_only_recently_reread_blocks() {
     let read = |number: usize| cache.insert((1, &slots), number, &block(number));
     let cached = |numbers: std::ops::Range<usize>| numbers.filter(|&number| slots.is_cached(number)).count();
     (0..capacity).for_each(read);
-    assert_eq!(cached(0..capacity), capacity, "there is room for all");
+    assert_eq!(cached(0..capacity), capacity, "all blocks fit");
     (capacity..2 * capacity).for_each(read);
-    assert_eq!((cached(0..capacity), cached(capacity..2 * capacity)), (capacity, 0), "each was read once");
+    assert_eq!((cached(0..capacity), cached(capacity..2 * capacity)), (capacity, 0), "one miss must not admit");
     (capacity..capacity + 100).for_each(read);
-    assert_eq!(cached(capacity..capacity + 100), 100, "they are read again");
+    assert_eq!(cached(capacity..capacity + 100), 100, "a second miss must admit");
     assert_eq!(count(&cache, &slots), capacity);
-    // By now the others were read too long ago.
+    // After these misses, the first miss of the remaining blocks is too old to count.
     (2 * capacity..BLOCKS).for_each(read);
     let before = cached(capacity + 100..2 * capacity);
     (capacity + 100..2 * capacity).for_each(read);

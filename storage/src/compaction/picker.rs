@@ -1,9 +1,13 @@
-//! Which tables to merge: a pure function of what there is (leveled compaction; O'Neil and others 1996, and the dynamic level
-//! sizes of Dong and others, "Optimizing Space Amplification in RocksDB", CIDR 2017).
+//! Compaction picker: a pure function from table metadata to the next compaction.
 //!
-//! Flushes are cut where the tables of the level below begin. So what lies above each other falls into small groups that have
-//! no keys in common, and each group is merged by itself when it is worth it: many small merges, one after the other, instead of
-//! one of everything.
+//! The policy is leveled compaction (O'Neil et al., "The Log-Structured Merge-Tree", 1996) with dynamic level sizes
+//! (Dong et al., "Optimizing Space Amplification in RocksDB", CIDR 2017).
+//!
+//! A flush splits its output at the table boundaries of the base level. Level 0 and the base level therefore fall into
+//! *overlap groups* with disjoint key ranges. Each group is compacted on its own when it is due, which gives many small
+//! compactions instead of one that rewrites the whole level.
+//!
+//! Each candidate has a score in percent of its trigger, so 100 means due. The candidate with the highest score wins.
 
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
@@ -11,103 +15,114 @@ use crate::util::hash::mix;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// How much larger a level is than the one above it.
+/// Size ratio between adjacent levels.
 const FANOUT: u64 = 10;
-/// A group is merged when the bytes above are a part of those below that lies between these: less writes more, more takes more
-/// space. Each group has its own, and another one after each merge: were it the same for all, keys that are written evenly would make
-/// all groups ripe in one moment, after a time in which there is nothing to do.
+/// Range of the per-group size trigger: level-0 bytes as a percentage of base-level bytes.
+///
+/// A lower trigger raises write amplification, and a higher one raises space amplification. Each group draws its own
+/// trigger, and draws again after each compaction. With a fixed trigger, uniform writes would make all groups due at
+/// once, after an idle period.
 const TRIGGER_PERCENT: RangeInclusive<u64> = 35..=75;
-/// Above less than so many flushes, about as many are merged at once: else all of it would be written again after every flush or two.
+/// A group whose base-level part is smaller than this number of flushes uses [`TRIGGER_FLUSHES`] instead of the size
+/// trigger, which would rewrite the group after every one or two flushes.
 const SMALL_BASE_FLUSHES: u64 = 4;
-/// How many exactly is drawn likewise. The trees of a store are flushed in turn: with one number for all, every fourth round had all merges.
+/// Range of the per-group flush-count trigger. It is randomized because a store flushes its trees round-robin: with a
+/// fixed trigger, all trees would compact in the same round.
 const TRIGGER_FLUSHES: RangeInclusive<u64> = 2..=6;
-/// Tables of the last level that a tree is cut into, when they are not too small or too large then.
+/// Target number of tables in the last level, subject to the limits on table size.
 const TABLES_PER_TREE: u64 = 16;
-/// Largest table that merges aim at, bytes.
+/// Upper limit of the target table size, in bytes.
 const TARGET_TABLE_BYTES_MAX: u64 = 256 << 20;
-/// The last level of a tree may have so many tables before small neighbours are joined: each takes descriptors and memory. (Keys that are
-/// written in their order make one of each flush, which nothing is ever merged with.)
+/// Number of last-level tables above which small adjacent tables are joined.
+///
+/// Each table costs file descriptors and memory. Sequential writes add one table per flush, and no other compaction
+/// would ever touch these tables.
 const LAST_LEVEL_TABLES_MAX: usize = 4 * TABLES_PER_TREE as usize;
 
-/// What a choice needs to know of a table.
+/// The properties of a table that the picker uses.
 #[derive(Clone, Copy, Debug)]
 pub struct TableMeta<'v> {
-    /// Its file's number.
+    /// File number.
     pub number: u64,
-    /// Its level; 0: from a flush.
+    /// Level, from 0 (flush output) to [`LAST_LEVEL`].
     pub level: u8,
-    /// Of level 0: the flush, later ones are higher.
+    /// Sorted run within level 0. Newer flushes have higher numbers.
     pub run: u64,
-    /// Its bytes.
+    /// File size in bytes.
     pub bytes: u64,
-    /// Its tombstones.
+    /// Number of tombstones.
     pub tombstones: u64,
-    /// Bytes that these free in older tables, about.
+    /// Estimated bytes that the tombstones free in older tables.
     pub reclaimable_bytes: u64,
-    /// From this log time on half of its entries have expired, about, ms.
+    /// Estimated log time at which half of the entries have expired, in milliseconds.
     pub half_expired_ms: u64,
-    /// Open, and nothing was found wrong with it, but for its filter or its index.
+    /// Whether the table is open and has no known corruption. A degraded table is still readable.
     pub readable: bool,
-    /// Its filter or its index is damaged, which it does without.
+    /// Whether the filter or the index is corrupt. Lookups then use no filter, or a rebuilt index.
     pub degraded: bool,
-    /// Its first key.
+    /// Smallest key.
     pub smallest: TreeKey<'v>,
-    /// Its last key.
+    /// Largest key.
     pub largest: TreeKey<'v>,
 }
 
 impl TableMeta<'_> {
-    /// What it is to be merged for: its own bytes, and what it frees.
+    /// Returns the file size plus the bytes that the tombstones free, like RocksDB's compensated size.
     fn compensated_bytes(&self) -> u64 {
         self.bytes + self.reclaimable_bytes
     }
 }
 
-/// When to merge.
+/// Parameters of the picker.
 #[derive(Clone, Copy, Debug)]
 pub struct CompactionOptions {
-    /// A group that as many flushes wrote to is merged, however little they wrote.
+    /// Number of level-0 runs at which an overlap group is compacted regardless of their size.
     pub runs_max: usize,
-    /// Smallest table that merges aim at, bytes.
+    /// Lower limit of the target table size, in bytes.
     pub table_bytes: u64,
-    /// Merge all that can be merged: nobody writes.
+    /// Whether to ignore the triggers and compact everything into the last level (full compaction).
     pub full: bool,
-    /// The log time, ms.
+    /// Log time against which expiry is checked, in milliseconds.
     pub log_time_ms: u64,
 }
 
 impl CompactionOptions {
-    /// The same with `settle`.
+    /// Returns these options with `full` set.
     pub(crate) fn for_full_compaction(self) -> CompactionOptions {
         CompactionOptions { full: true, ..self }
     }
 }
 
-/// What to merge.
+/// A compaction chosen by the picker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compaction {
-    /// The tables, by number.
+    /// File numbers of the input tables.
     pub inputs: BTreeSet<u64>,
-    /// Where the result belongs.
+    /// Output level.
     pub level: u8,
-    /// Its run, of level 0.
+    /// Output run if `level` is 0, otherwise 0.
     pub run: u64,
-    /// Nothing older has keys between theirs: tombstones have done their work.
+    /// Whether no older table overlaps the inputs, so that tombstones can be dropped.
     pub bottommost: bool,
-    /// It is one table, and below it is nothing: it goes there as it is.
+    /// Whether the input is one table that overlaps nothing in the output level, and can move there without a rewrite.
     pub trivial_move: bool,
-    /// Cut the result at about this length.
+    /// Approximate size at which the output is split into tables, in bytes.
     pub table_bytes: u64,
-    /// Bytes to be read.
+    /// Total size of the input tables, in bytes.
     pub input_bytes: u64,
 }
 
-/// The length of a table of the last level, for a tree of this many bytes.
+/// Returns the target size of a last-level table for a tree of `tree_bytes`.
+///
+/// The target is 1/16 of the tree, at most 256 MiB, and never less than `options.table_bytes`.
 pub fn target_table_bytes(tree_bytes: u64, options: &CompactionOptions) -> u64 {
     (tree_bytes / TABLES_PER_TREE).clamp(options.table_bytes, TARGET_TABLE_BYTES_MAX.max(options.table_bytes))
 }
 
-/// The level that flushes are merged into: the highest whose wanted size is above what flushes may pile up.
+/// Returns the base level, which is the level that level 0 is compacted into.
+///
+/// It is the lowest-numbered level whose target size exceeds the capacity of level 0 (`runs_max` flushes), or else the
+/// last level. A lower-numbered level that still holds tables remains the base level until it is empty.
 pub fn base_level(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u8 {
     let mut runs = std::collections::BTreeMap::<u64, u64>::new();
     tables.iter().filter(|t| t.level == 0).for_each(|t| *runs.entry(t.run).or_default() += t.bytes);
@@ -121,13 +136,15 @@ pub fn base_level(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u8 {
     base.min(highest)
 }
 
-/// How large a level above the last one may be.
+/// Returns the target size of `level`: the size of the last level, divided by [`FANOUT`] once per level of distance.
 fn level_target_bytes(level: u8, tables: &[TableMeta<'_>]) -> u64 {
     let last: u64 = tables.iter().filter(|t| t.level == LAST_LEVEL).map(|t| t.bytes).sum();
     (level..LAST_LEVEL).fold(last, |bytes, _| bytes / FANOUT)
 }
 
-/// The most urgent merge, if any is wanted.
+/// Returns the compaction with the highest score, or `None` if none is due.
+///
+/// Small last-level tables are joined only when no other compaction is due.
 pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
     let base = base_level(tables, options);
     let groups =
@@ -138,8 +155,10 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
     urgent.or_else(|| pick_small_tables(tables, options))
 }
 
-/// Of the last level the most tables side by side that make one of the usual length, when there are many. None is more than half of it:
-/// else one table would be written again with each new neighbour.
+/// Joins small adjacent tables if the last level has more than [`LAST_LEVEL_TABLES_MAX`] tables.
+///
+/// Picks the longest sequence of readable tables that fits the target table size. No table may make up more than half
+/// of the sequence, or the same table would be rewritten for each new neighbor.
 fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
     let mut last: Vec<_> = tables.iter().filter(|t| t.level == LAST_LEVEL).collect();
     if last.len() <= LAST_LEVEL_TABLES_MAX {
@@ -147,6 +166,7 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
     }
     last.sort_by_key(|t| t.smallest);
     let target = target_table_bytes(total_bytes(&last), options);
+    // Slide the window `from..=at` over the tables. An unreadable table empties the window.
     let (mut best, mut from, mut bytes) = (0..0, 0, 0);
     for (at, table) in last.iter().enumerate() {
         bytes += table.bytes;
@@ -171,8 +191,10 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
     })
 }
 
-/// A table that is written again by itself: of the last level, when much of it has expired, for nothing else may come by for long; of any
-/// level, when it lacks its filter.
+/// Picks a rewrite of one table within its level.
+///
+/// A degraded table is rewritten to restore its filter or index. A last-level table is rewritten when half of it has
+/// expired, because no other compaction may touch it for a long time.
 fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u64, Compaction)> {
     let is_last = table.level == LAST_LEVEL;
     let is_due = table.readable && (table.degraded || is_last && table.half_expired_ms <= options.log_time_ms);
@@ -188,7 +210,8 @@ fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u
     is_due.then(|| (100, compaction()))
 }
 
-/// Bytes that are to be written before nothing is wanted, about: what lies in groups that are ripe.
+/// Returns the estimated compaction debt in bytes: the inputs of all overlap groups that are due, plus the amount by
+/// which each level exceeds its target size.
 pub fn debt_bytes(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u64 {
     let base = base_level(tables, options);
     let groups =
@@ -203,7 +226,7 @@ fn level_bytes(tables: &[TableMeta<'_>], level: u8) -> u64 {
     tables.iter().filter(|t| t.level == level).map(|t| t.bytes).sum()
 }
 
-/// Tables of flushes and of the base level that overlap, directly or through others.
+/// Partitions level 0 and the base level into groups of tables that overlap, directly or transitively.
 fn overlap_groups<'t, 'v>(tables: &'t [TableMeta<'v>], base: u8) -> Vec<Vec<&'t TableMeta<'v>>> {
     let mut sorted: Vec<_> = tables.iter().filter(|t| t.level == 0 || t.level == base).collect();
     sorted.sort_by_key(|t| t.smallest);
@@ -220,13 +243,14 @@ fn overlap_groups<'t, 'v>(tables: &'t [TableMeta<'v>], base: u8) -> Vec<Vec<&'t 
     groups.into_iter().map(|(_, group)| group).collect()
 }
 
-/// How urgent it is to merge a group's flushes, as a percentage, and the merge.
+/// Returns the score and the compaction of an overlap group, if the group is due.
 fn pick_level0(
     tables: &[TableMeta<'_>],
     group: &[&TableMeta<'_>],
     base: u8,
     options: &CompactionOptions,
 ) -> Option<(u64, Compaction)> {
+    // `above` is the group's part of level 0, and `below` is its part of the base level.
     let (above, below): (Vec<&TableMeta<'_>>, Vec<&TableMeta<'_>>) = group.iter().partition(|t| t.level == 0);
     let (bytes_above, bytes_below) = (total_bytes(&above), total_bytes(&below));
     let runs: BTreeSet<u64> = above.iter().map(|t| t.run).collect();
@@ -237,11 +261,12 @@ fn pick_level0(
     let weight_above: u64 = above.iter().map(|t| t.compensated_bytes()).sum();
     let size_score =
         (weight_above.saturating_mul(100) / bytes_below.max(1)).saturating_mul(100) / jittered(TRIGGER_PERCENT, &below);
+    // Whether the base-level part is smaller than `SMALL_BASE_FLUSHES` flushes of average size.
     let few = bytes_below * (runs.len() as u64) < bytes_above * SMALL_BASE_FLUSHES;
     let score = match runs.len() as u64 {
-        // Above nothing, flushes are merged only when they are many: each would be written again and again.
+        // Empty base: only the run count applies. The size trigger would rewrite the data after every flush.
         2.. if below.is_empty() => runs_score,
-        // Above little, when they are some.
+        // Small base: the flush-count trigger replaces the size trigger.
         flushes if few && !below.is_empty() => runs_score.max(flushes * 100 / jittered(TRIGGER_FLUSHES, &below)),
         _ => runs_score.max(size_score),
     };
@@ -251,6 +276,7 @@ fn pick_level0(
     let all = [above, below].concat();
     let older = |t: &&TableMeta<'_>| t.level > base && all.iter().any(|input| overlap(input, t));
     let bottommost = !tables.iter().any(|t| older(&t));
+    // A table whose tombstones can be dropped is rewritten, because a move would keep them.
     let trivial_move = all.len() == 1 && (all[0].tombstones == 0 || !bottommost);
     let compaction = Compaction {
         inputs: all.iter().map(|t| t.number).collect(),
@@ -264,13 +290,17 @@ fn pick_level0(
     Some((score.max(1), compaction))
 }
 
-/// The lot of a group with these tables below: the same until they are merged.
+/// Returns a pseudo-random value in `from`, seeded by the group's base-level file numbers. The value is stable until
+/// those tables are compacted.
 fn jittered(from: RangeInclusive<u64>, below: &[&TableMeta<'_>]) -> u64 {
     let random = mix(below.iter().map(|t| t.number).min().unwrap_or_default());
     from.start() + random % (from.end() - from.start() + 1)
 }
 
-/// Something older cannot be read: of what is newer, tables are made fewer, so that they do not pile up.
+/// Picks an intra-level-0 compaction for a group that contains an unreadable table.
+///
+/// Data cannot move down past that table. The newer runs are compacted with each other, so that their number stays
+/// bounded.
 fn pick_intra_level0(
     above: &[&TableMeta<'_>],
     runs_score: u64,
@@ -293,16 +323,17 @@ fn pick_intra_level0(
     Some((runs_score, compaction))
 }
 
-/// How urgent it is to make a level smaller, and the cheapest merge that does.
+/// Returns the score of an oversized level, and the compaction that rewrites the fewest next-level bytes per input
+/// byte.
 fn pick_level(tables: &[TableMeta<'_>], level: u8, options: &CompactionOptions) -> Option<(u64, Compaction)> {
     let level_size: u64 = tables.iter().filter(|t| t.level == level).map(TableMeta::compensated_bytes).sum();
     let target = level_target_bytes(level, tables);
     let score = level_size * 100 / target.max(1);
-    // A level that is no longer the base, since the tree shrank, is emptied.
+    // The target follows the size of the last level, so this level drains when the tree shrinks.
     if level_size == 0 || (score <= 100 && !options.full) {
         return None;
     }
-    // What a level above still has to say of these keys stays above.
+    // Only the next level joins in. Newer versions of these keys stay in the levels above.
     let below = |table: &TableMeta<'_>| -> Vec<&TableMeta<'_>> {
         tables.iter().filter(|t| t.level == level + 1 && overlap(t, table)).collect()
     };
@@ -327,7 +358,8 @@ fn pick_level(tables: &[TableMeta<'_>], level: u8, options: &CompactionOptions) 
     Some((score, compaction))
 }
 
-/// Where to cut a result of about `bytes`: into parts of one length, with some room, so that no crumb is left.
+/// Returns the size at which to split about `bytes` of output into equal tables. A margin of 25% avoids a tiny last
+/// table.
 fn output_table_bytes(tables: &[TableMeta<'_>], bytes: u64, options: &CompactionOptions) -> u64 {
     let target = target_table_bytes(level_bytes(tables, LAST_LEVEL).max(bytes), options);
     let parts = (bytes + target / 2) / target;

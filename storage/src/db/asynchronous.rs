@@ -1,6 +1,7 @@
-//! The asynchronous form: the same database for futures on any executor.
+//! Executor-independent async API of the embedded database.
 //!
-//! What memory answers is done in the first poll. What waits is done by threads of a pool, so that no executor's thread ever does.
+//! A call that needs only memory completes in its first poll. Blocking work runs on a thread pool, so it never blocks
+//! an executor thread.
 
 mod pool;
 mod range;
@@ -30,8 +31,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A [`Db`] whose calls are futures, for any executor; see [the module](crate::db#in-an-async-program). Clones are the same database, and
-/// so is the [`Db`] that it is of.
+/// An async handle to a [`Db`], for any executor. See [the module documentation](crate::db#async-api).
+///
+/// Clones refer to the same database, as does the [`Db`] that the handle came from.
 #[derive(Clone, Debug)]
 pub struct AsyncDb(Db);
 
@@ -44,7 +46,7 @@ impl AsyncDb {
         pool_result(pool::run(move || builder.open(path)).await).map(AsyncDb)
     }
 
-    /// Opens a database, as [`Db::open`]; [`Builder::open_async`] takes settings.
+    /// Async version of [`Db::open`]. Use [`Builder::open_async`] for custom settings.
     ///
     /// # Errors
     /// As [`Db::open`].
@@ -52,7 +54,7 @@ impl AsyncDb {
         Db::builder().open_async(path).await
     }
 
-    /// The same database for threads that may wait.
+    /// Returns the blocking handle to the same database.
     pub fn blocking(&self) -> &Db {
         &self.0
     }
@@ -61,7 +63,7 @@ impl AsyncDb {
         self.0.core()
     }
 
-    /// The tree of this name, made when there is none; as [`Db::tree`].
+    /// Returns the tree called `name`, and creates it if it is missing. See [`Db::tree`].
     ///
     /// # Errors
     /// As [`Db::tree`].
@@ -77,7 +79,7 @@ impl AsyncDb {
         Ok(AsyncTree::new(tree))
     }
 
-    /// Removes a tree with all that is in it; as [`Db::remove_tree`].
+    /// Removes a tree and all its data. See [`Db::remove_tree`].
     ///
     /// # Errors
     /// As [`Db::remove_tree`].
@@ -86,18 +88,18 @@ impl AsyncDb {
         pool_result(self.0.0.queues.writes.run(move || db.remove_tree(&name)).await)
     }
 
-    /// An empty batch; its trees are told by [`AsyncTree::blocking`].
+    /// Creates an empty batch. Pass trees to its methods with [`AsyncTree::blocking`].
     pub fn batch(&self) -> Batch {
         self.0.batch()
     }
 
-    /// Writes all of a batch, or on an error nothing; as [`Db::write`].
+    /// Applies `batch` atomically. See [`Db::write`].
     ///
     /// # Errors
     /// As [`Db::write`].
     ///
     /// # Panics
-    /// When a tree in it is another database's.
+    /// If the batch belongs to another database.
     pub async fn write(&self, batch: Batch, durability: Durability) -> Result<(), Error> {
         let attempt = {
             let ops = batch.ops(&self.0)?;
@@ -110,7 +112,7 @@ impl AsyncDb {
         }
     }
 
-    /// Makes all that was written before this call durable; as [`Db::sync`].
+    /// Makes all earlier writes durable. See [`Db::sync`].
     ///
     /// # Errors
     /// As [`Db::sync`].
@@ -118,12 +120,12 @@ impl AsyncDb {
         sync_to(&self.0, Position(self.core().visible_seq.load(Ordering::Acquire))).await
     }
 
-    /// What there is now; as [`Db::snapshot`].
+    /// Returns a point-in-time view of all trees. See [`Db::snapshot`].
     pub fn snapshot(&self) -> AsyncSnapshot {
         AsyncSnapshot::new(self.0.snapshot())
     }
 
-    /// Makes tables of all that was written before this call; as [`Db::flush`].
+    /// Flushes all earlier writes to tables. See [`Db::flush`].
     ///
     /// # Errors
     /// As [`Db::flush`].
@@ -131,15 +133,15 @@ impl AsyncDb {
         self.rotate_and_request(Job::WaitForFlush).await
     }
 
-    /// Flushes, then waits until no merge is wanted; as [`Db::settle`].
+    /// Flushes the memtable and waits for pending compactions. See [`Db::wait_for_compaction`].
     ///
     /// # Errors
-    /// As [`Db::settle`].
+    /// As [`Db::wait_for_compaction`].
     pub async fn wait_for_compaction(&self) -> Result<(), Error> {
         self.rotate_and_request(Job::WaitForCompaction).await
     }
 
-    /// Flushes, then merges all tables; as [`Db::compact`].
+    /// Flushes the memtable and runs a full compaction. See [`Db::compact`].
     ///
     /// # Errors
     /// As [`Db::compact`].
@@ -147,7 +149,7 @@ impl AsyncDb {
         self.rotate_and_request(Job::CompactAll).await
     }
 
-    /// Makes `dir` a database with all that was written before this call; as [`Db::checkpoint`].
+    /// Creates a new database in `dir` that holds all earlier writes. See [`Db::checkpoint`].
     ///
     /// # Errors
     /// As [`Db::checkpoint`].
@@ -162,26 +164,29 @@ impl AsyncDb {
         job_result(self.core().job_sender.request(job).await)
     }
 
-    /// As [`Db::stats`].
+    /// Returns current sizes and counters. See [`Db::stats`].
     pub fn stats(&self) -> Stats {
         self.0.stats()
     }
 
-    /// Drops this handle where one may wait. When it is the last one of the database, the database is closed when this returns; whoever
-    /// drops the last one elsewhere waits there for the end of what the database's threads are at.
+    /// Drops this handle on the thread pool. If it is the last handle, the database is closed on return.
+    ///
+    /// Dropping the last handle directly would block the current thread until the background threads have exited.
     pub async fn close(self) {
-        // A handle that no thread took is dropped all the same.
+        // If no pool thread can be started, the job is dropped, which also drops the handle.
         let _ = pool::run(move || drop(self)).await;
     }
 }
 
-/// What a job of the pool came to.
+/// Unwraps the reply of a pool job. A missing reply (a panic, or no thread) becomes an error.
 fn pool_result<T>(response: Option<Result<T, Error>>) -> Result<T, Error> {
-    response.unwrap_or(Err(Error::Storage(StorageError::Interrupted { what: "work for a future" })))
+    response.unwrap_or(Err(Error::Storage(StorageError::Interrupted { what: "an async database operation" })))
 }
 
-/// Goes on with a write that was tried: makes it if it had to wait, syncs it if it is to be, waits what it owes. False when it was not to
-/// be made; see [`Core::write`].
+/// Completes a write after [`Core::try_write`] returned `attempt`.
+///
+/// Runs the write on the pool if it could not run inline, syncs it if requested, and serves its throttling delay.
+/// Returns false if the precondition failed; see [`Core::write`].
 async fn finish_write(
     db: &Db,
     attempt: Option<Option<AppliedWrite>>,
@@ -203,13 +208,13 @@ async fn finish_write(
     }
     if delay_ns > 0 {
         let delay = move || sleep(Duration::from_nanos(delay_ns));
-        // It is written, whether there is a thread to wait on or not.
+        // The write is already applied, so a failure to run the delay is not an error.
         let _ = db.0.queues.writes.run(delay).await;
     }
     Ok(true)
 }
 
-/// Waits until everything before a position is durable.
+/// Waits until all records up to `position` are durable.
 async fn sync_to(db: &Db, position: Position) -> Result<(), Error> {
     if db.core().journal.is_synced(position)? {
         return Ok(());
@@ -218,7 +223,7 @@ async fn sync_to(db: &Db, position: Position) -> Result<(), Error> {
     pool_result(db.0.queues.syncs.run(move || Ok(db_clone.core().journal.sync_to(position)?)).await)
 }
 
-/// The newest write of a key with a version up to `version`, unless it has expired.
+/// Returns the newest value of `key` at or before `version`, unless it has expired.
 async fn find(db: &Db, view: &Arc<SuperVersion>, key: LookupKey<'_>, version: u64) -> Result<Option<Value>, Error> {
     let core = db.core();
     match view.get_cached(&core.cache, key, version)? {
@@ -227,7 +232,7 @@ async fn find(db: &Db, view: &Arc<SuperVersion>, key: LookupKey<'_>, version: u6
     }
 }
 
-/// Goes on with a lookup where a block must be read.
+/// Resumes a lookup on the pool, at the block that was not cached.
 async fn read_from_disk(
     db: &Db,
     view: Arc<SuperVersion>,

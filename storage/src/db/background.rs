@@ -1,7 +1,11 @@
-//! The thread behind a database: it merges, and knows the tables; others make those of flushes, and parts of merges, meanwhile. Its disk is
-//! a ring of its own, or, where io_uring is refused, ordinary system calls.
+//! The background threads of a database.
+//!
+//! The main background thread runs the [`Scheduler`], which owns the engine, updates the manifest and compacts tables.
+//! Worker threads write the tables of flushes and subcompactions. Each of these threads has its own io_uring instance,
+//! or falls back to blocking system calls. Two more threads, owned by the [`Preallocator`], prepare memory and journal
+//! segments.
 
-#![expect(clippy::disallowed_methods, reason = "this thread has a clock of its own and may wait")]
+#![expect(clippy::disallowed_methods, reason = "background threads use the real clock and may block")]
 
 mod bulk_load;
 mod checkpoint;
@@ -36,47 +40,47 @@ use crate::db::state::{Core, THREAD_EXITED};
 use crate::db::super_version::DroppedKeyspaces;
 use crate::db::{DbOptions, journal};
 
-/// Memory of a memtable is made ready so far ahead of the writer, bytes.
+/// Distance ahead of the writer at which memtable memory is prefaulted.
 const PREFAULT_AHEAD_BYTES: usize = 16 << 20;
-/// How often the preparing thread looks around when nobody calls it.
+/// How often a preallocator thread checks for work when it is not woken.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An answer that somebody waits for.
+/// Sends a job's result to the waiting caller.
 pub(crate) type Reply = OneshotSender<Result<(), StorageError>>;
 
-/// What the thread is asked to do.
+/// A request to the background thread. Requests with a reply start after all earlier flushes have finished.
 pub(crate) enum Job {
-    /// Make tables of a memtable that takes no more writes; the last write in it.
+    /// Flush a frozen memtable, whose last write has the sequence number `last_seq`.
     Flush { memtable: Arc<ConcurrentMemtable>, last_seq: u64 },
-    /// Answer when all flushes asked for before are done.
+    /// Reply when all earlier flushes have finished.
     WaitForFlush(Reply),
-    /// Answer when no merge is wanted, all flushes asked for before are done.
+    /// Reply when no compaction is pending.
     WaitForCompaction(Reply),
-    /// Merge until nothing is left to merge, when all flushes asked for before are done.
+    /// Run a full compaction.
     CompactAll(Reply),
-    /// Link the tables into a new directory, when all flushes asked for before are done.
+    /// Create a checkpoint in the given directory.
     Checkpoint(PathBuf, Reply),
-    /// These trees are there no more: from when tables hold all writes up to this one, flushes and merges leave out what is theirs, and
-    /// tables are to be rid of it.
+    /// Drop the data of removed trees. Once all writes up to `last_seq` are flushed, flushes and compactions skip these
+    /// keyspaces, and their data is removed from existing tables.
     DropTrees { trees: Arc<DroppedKeyspaces>, last_seq: u64 },
-    /// End.
+    /// Exit the thread.
     Stop,
 }
 
-/// Where jobs are put.
+/// Sends jobs to the background thread and wakes it.
 pub(crate) struct JobSender {
     jobs: Sender<Job>,
     thread: Thread,
 }
 
 impl JobSender {
-    /// Asks for a job. A thread that has ended does not answer: see [`Mail::ask`].
+    /// Sends `job`. If the thread has exited, the job is dropped; see [`job_result`].
     pub fn send(&self, job: Job) {
         let _ = self.jobs.send(job);
         self.thread.unpark();
     }
 
-    /// Asks for a job; [`heard`] says what the answer means.
+    /// Sends a job that has a reply. Pass the received value to [`job_result`].
     pub fn request(&self, job: impl FnOnce(Reply) -> Job) -> OneshotReceiver<Result<(), StorageError>> {
         let (reply, response) = oneshot();
         self.send(job(reply));
@@ -84,12 +88,12 @@ impl JobSender {
     }
 }
 
-/// What a job came to; there is no answer when the thread has ended.
+/// Converts a job's reply into a result. A missing reply means that the background thread has exited.
 pub(crate) fn job_result(response: Option<Result<(), StorageError>>) -> Result<(), Error> {
     Ok(response.ok_or(Error::BackgroundFailed { cause: THREAD_EXITED })??)
 }
 
-/// The thread, which has opened the engine, and where to send it what all share.
+/// A background thread that has opened the engine and waits to receive the shared [`Core`].
 pub(crate) struct StartedThread {
     pub opened: OpenedEngine,
     pub job_sender: JobSender,
@@ -97,12 +101,12 @@ pub(crate) struct StartedThread {
     pub thread: JoinHandle<()>,
 }
 
-/// Starts the thread on the database in `root`: it opens the engine and waits for what all share.
+/// Starts the background thread for the database in `root`, and waits until the thread has opened the engine.
 pub(crate) fn start(root: Root, options: DbOptions) -> Result<StartedThread, StorageError> {
     let (jobs, mailbox) = channel();
     let (opened, opened_rx) = sync_channel(1);
     let (core_sender, core_rx) = sync_channel(1);
-    let failed = |error| DiskError::io("", "start the database's thread", error);
+    let failed = |error| DiskError::io("", "start the background thread", error);
     let work = move || run(root, &options, mailbox, &opened, &core_rx);
     let thread = thread::Builder::new().name("ringkv-db".to_owned()).spawn(work).map_err(failed)?;
     let interrupted = StorageError::Interrupted { what: "opening the database" };
@@ -112,7 +116,7 @@ pub(crate) fn start(root: Root, options: DbOptions) -> Result<StartedThread, Sto
             Ok(StartedThread { opened, job_sender, core_sender, thread })
         }
         Err(error) => {
-            // It has the directory's files open until then.
+            // Join the thread, because it keeps files in the directory open until it exits.
             let _ = thread.join();
             Err(error)
         }
@@ -120,7 +124,7 @@ pub(crate) fn start(root: Root, options: DbOptions) -> Result<StartedThread, Sto
 }
 
 impl StartedThread {
-    /// Ends the thread, which never hears of what all share.
+    /// Stops and joins the thread without sending it a [`Core`].
     pub fn abort(self) {
         drop(self.core_sender);
         let _ = self.thread.join();
@@ -136,20 +140,20 @@ fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedS
             let disk = UringDisk::with_root(root.clone(), uring.clone());
             Scheduler::open(disk, root, options, executor, opened)
                 .iter_mut()
-                .for_each(|driver| driver.run(core, &mailbox));
-            // What is in flight ends before its memory goes.
+                .for_each(|scheduler| scheduler.run(core, &mailbox));
+            // In-flight I/O must complete before its buffers are freed.
             let _ = uring.shutdown();
         }
         Err(uring_error) => {
-            tracing::info!(%uring_error, "no io_uring here: the database's thread makes ordinary system calls");
+            tracing::info!(%uring_error, "io_uring is unavailable; the database uses blocking system calls");
             match PosixDisk::with_root(root.clone()) {
                 Ok(disk) => {
                     let last = disk.clone();
                     Scheduler::open(disk, root, options, LocalExecutor::new(None, DutyCycle::default()), opened)
                         .iter_mut()
-                        .for_each(|driver| driver.run(core, &mailbox));
-                    // The disk's own thread does one thing after the other: what it was asked for is done before the directory may be
-                    // somebody else's.
+                        .for_each(|scheduler| scheduler.run(core, &mailbox));
+                    // The disk's I/O thread runs requests in order, so this sync is a barrier: all earlier requests
+                    // finish before the directory is unlocked.
                     let _ = scheduler::run_to_completion(
                         &LocalExecutor::new(None, DutyCycle::default()),
                         last.sync_dir(""),
@@ -161,49 +165,52 @@ fn run(root: Root, options: &DbOptions, mailbox: Receiver<Job>, opened: &OpenedS
     }
 }
 
-/// While it lives, one thread makes memory ready ahead of the writer, and another one log segments, and gives up those that are not needed:
-/// both wait for system and disk most of the time, and must not keep flushes waiting, nor the second one the first.
+/// Owns two threads: one prefaults memory ahead of the writer, the other prepares and releases journal segments.
+///
+/// Both mostly wait for the kernel or the disk. They are separate threads so that they do not delay flushes, and so
+/// that segment I/O does not delay prefaulting.
 pub(super) struct Preallocator {
     threads: Vec<JoinHandle<()>>,
     stop: Arc<AtomicBool>,
-    /// Tables hold everything up to here.
+    /// All writes up to this sequence number are in tables.
     flushed_seq: Arc<AtomicU64>,
 }
 
 impl Preallocator {
     pub fn start(core: &Arc<Core>) -> Result<Preallocator, StorageError> {
-        let mut preparer = Preallocator { threads: Vec::new(), stop: Arc::default(), flushed_seq: Arc::default() };
-        let (stop, core_clone) = (preparer.stop.clone(), core.clone());
-        preparer.spawn("ringkv-db-ready", move || preallocate_memory(&core_clone, &stop))?;
-        let (stop, flushed, journal) = (preparer.stop.clone(), preparer.flushed_seq.clone(), core.journal.clone());
-        preparer.spawn("ringkv-db-log", move || preallocate_segments(&journal, &flushed, &stop))?;
-        Ok(preparer)
+        let mut preallocator = Preallocator { threads: Vec::new(), stop: Arc::default(), flushed_seq: Arc::default() };
+        let (stop, core_clone) = (preallocator.stop.clone(), core.clone());
+        preallocator.spawn("ringkv-prealloc", move || preallocate_memory(&core_clone, &stop))?;
+        let (stop, flushed, journal) =
+            (preallocator.stop.clone(), preallocator.flushed_seq.clone(), core.journal.clone());
+        preallocator.spawn("ringkv-journal", move || preallocate_segments(&journal, &flushed, &stop))?;
+        Ok(preallocator)
     }
 
     fn spawn(&mut self, name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), StorageError> {
-        let failed = |error| DiskError::io("", "start a thread of the database", error);
+        let failed = |error| DiskError::io("", "start a preallocator thread", error);
         self.threads.push(thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?);
         Ok(())
     }
 
-    /// Tables hold everything up to `upto` now.
+    /// Reports that all writes up to `last_seq` are in tables, so that their segments can be released.
     pub fn set_flushed_seq(&self, last_seq: u64) {
         self.flushed_seq.store(last_seq, Ordering::Release);
         self.wake();
     }
 
-    /// The writer may have taken one.
+    /// Wakes both threads, because the writer may have consumed prepared memory or a segment.
     pub fn wake(&self) {
         self.threads.iter().for_each(|thread| thread.thread().unpark());
     }
 }
 
 impl Drop for Preallocator {
-    /// Waits for their end.
+    /// Stops and joins both threads.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
         self.wake();
-        // What went wrong they have said themselves.
+        // The threads log their own errors.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
@@ -220,7 +227,7 @@ fn preallocate_memory(core: &Core, stop: &AtomicBool) {
         active.populate_ahead(PREFAULT_AHEAD_BYTES);
         core.memtable_pool.preallocate(active.bytes());
         drop(active);
-        // Writers first, whose memory may have run out meanwhile.
+        // Prepare at most one cache chunk per iteration, because the writer's memory has priority.
         if !core.cache.preallocate(table_bytes) {
             thread::park_timeout(POLL_INTERVAL);
         }
@@ -241,60 +248,62 @@ fn preallocate_segments(journal: &journal::JournalState, flushed: &AtomicU64, st
     }
 }
 
-/// Makes pages of the log ready.
+/// Prefaults journal pages and logs a failure.
 fn prefault_journal(journal: &journal::JournalState) {
     if let Err(error) = journal.prefault() {
-        tracing::warn!(%error, "no memory for the log");
+        tracing::warn!(%error, "cannot prefault journal pages");
     }
 }
 
-/// Makes a log segment ready; answers whether that failed, which is said once.
+/// Prepares journal segments and returns whether that failed. Only the first of consecutive failures is logged.
 fn prepare_segments(journal: &journal::JournalState, failed_before: bool) -> bool {
     match journal.prepare() {
         Ok(()) => false,
         Err(error) if !failed_before => {
-            tracing::warn!(%error, "no log segment made ready");
+            tracing::warn!(%error, "cannot prepare a journal segment; will retry");
             true
         }
         Err(_) => true,
     }
 }
 
-/// Gives up log segments whose records are in tables up to this one. Those that stay go with the next ones.
+/// Releases the journal segments that hold only records up to `flushed`, and logs a failure.
 fn release_segments(journal: &journal::JournalState, flushed: u64) {
     if let Err(error) = journal.release(flushed) {
-        tracing::warn!(%error, "log segments stay");
+        tracing::warn!(%error, "cannot release flushed journal segments");
     }
 }
 
-/// Milliseconds since 1970, as the system tells.
+/// Returns the system clock's time in milliseconds since the Unix epoch.
 pub(crate) fn unix_time_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Waits for the end of a thread, then does the rest. On that very thread, where a caller's waker may drop the last handle, both are left to
-/// another one.
+/// Joins the thread `handle`, then runs `cleanup`.
+///
+/// A caller's waker can drop the last database handle on the background thread itself. A thread cannot join itself, so
+/// both steps then run on a new thread.
 pub(crate) fn join_then(handle: JoinHandle<()>, cleanup: impl FnOnce() + Send + 'static) {
     let is_current = handle.thread().id() == thread::current().id();
     let finish = move || {
-        // It says itself what went wrong.
+        // The thread logs its own errors.
         let _ = handle.join();
         cleanup();
     };
     if is_current {
-        // Where the system gives none, this one ends by itself, a moment after the directory is unlocked.
-        let _ = thread::Builder::new().name("ringkv-db-end".to_owned()).spawn(finish);
+        // If the spawn fails, the background thread still exits, but shortly after the directory is unlocked.
+        let _ = thread::Builder::new().name("ringkv-db-close".to_owned()).spawn(finish);
     } else {
         finish();
     }
 }
 
-/// Lets other threads have the processor first.
+/// Yields the CPU to other threads.
 pub(crate) fn yield_now() {
     thread::yield_now();
 }
 
-/// Lets the calling thread rest.
+/// Blocks the calling thread for `duration`.
 pub(crate) fn sleep(duration: Duration) {
     thread::sleep(duration);
 }

@@ -1,4 +1,4 @@
-//! Writes that are there together or not at all.
+//! Atomic write batches.
 
 use crate::db::error::Error;
 use crate::db::journal::{BATCH_BYTES_MAX, Op, batch_bytes};
@@ -8,21 +8,23 @@ use crate::key::NEVER_MS;
 use ringkv_wire::ids::KeyspaceId;
 use std::time::Duration;
 
-/// Writes to any trees of one database, for [`Db::write`]. Of a key written twice the later write counts.
+/// A set of writes to any trees of one database, which [`Db::write`] applies atomically.
+///
+/// If a key is written twice, the later write wins. An invalid key or value size is reported by [`Db::write`].
 #[derive(Debug)]
 pub struct Batch {
     db: Db,
-    /// Keys and values, one behind the other.
+    /// All keys and values, concatenated.
     bytes: Vec<u8>,
     entries: Vec<BatchOp>,
-    /// The first thing wrong with it.
+    /// The first size error, which is returned when the batch is written.
     first_error: Option<Error>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct BatchOp {
     keyspace: KeyspaceId,
-    /// Where the key begins and ends, and where the value ends.
+    /// Offsets in `Batch::bytes`: key start, key end (which is the value start), and value end.
     offsets: [usize; 3],
     is_delete: bool,
     expiry_ms: u64,
@@ -33,41 +35,41 @@ impl Batch {
         Batch { db, bytes: Vec::new(), entries: Vec::new(), first_error: None }
     }
 
-    /// Writes a value.
+    /// Adds a write that sets `key` to `value`.
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn put(&mut self, tree: &Tree, key: &[u8], value: &[u8]) {
         self.add(tree, key, Some(value), NEVER_MS);
     }
 
-    /// Writes a value that is gone after a time; see [`Tree::put_for`].
+    /// Adds a write whose value expires `ttl` after this call. See [`Tree::put_with_ttl`].
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn put_with_ttl(&mut self, tree: &Tree, key: &[u8], value: &[u8], ttl: Duration) {
         self.add(tree, key, Some(value), expiry_ms(self.db.core(), ttl));
     }
 
-    /// Deletes a key.
+    /// Adds a deletion of `key`.
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn delete(&mut self, tree: &Tree, key: &[u8]) {
         self.add(tree, key, None, NEVER_MS);
     }
 
-    /// Number of writes.
+    /// Returns the number of writes in the batch.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Returns whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Of one write, whose sizes are right.
+    /// Creates a batch of one operation, whose sizes the caller has already checked.
     pub(super) fn single(db: &Db, op: Op<'_>) -> Batch {
         let mut batch = Batch::new(db.clone());
         batch.push(op);
@@ -75,7 +77,7 @@ impl Batch {
     }
 
     fn add(&mut self, tree: &Tree, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
-        assert!(tree.belongs_to(&self.db), "a batch is for the trees of its own database");
+        assert!(tree.belongs_to(&self.db), "a batch can only write to trees of its own database");
         let error = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
         self.first_error = self.first_error.take().or(error);
         self.push(Op { keyspace: tree.keyspace(), key, value, expiry_ms });
@@ -102,9 +104,9 @@ impl Batch {
         db.core().write_blocking(&ops, durability, None).map(drop)
     }
 
-    /// Its writes, as the log takes them.
+    /// Checks the size limits and returns the writes as journal operations.
     pub(super) fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
-        assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch is for its own database");
+        assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch can only be written to its own database");
         if let Some(error) = &self.first_error {
             return Err(error.clone());
         }

@@ -1,4 +1,6 @@
-//! Reading tables in the thread that asks: what the thread waits for is its own read, never somebody else's work.
+//! Read-only [`Disk`] that makes blocking system calls on the calling thread.
+//!
+//! A reader therefore waits only for its own I/O, never for another thread's work.
 
 use crate::disk::files::{OpenFile, Root};
 use crate::disk::mapped::Section;
@@ -10,24 +12,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// A disk for readers on any thread. Its futures are ready when they are first asked. Whoever wants to change something is
-/// refused.
+/// A disk for readers on any thread. Its futures complete in their first poll, and all modifications fail.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockingDisk(Arc<Root>);
 
 impl BlockingDisk {
-    /// Below this root.
+    /// Creates a disk whose paths are relative to `root`.
     pub fn new(root: Root) -> BlockingDisk {
         BlockingDisk(Arc::new(root))
     }
 
-    /// Opens a file to be read.
+    /// Opens a file for reading.
     pub fn open_blocking(&self, path: &str) -> Result<Arc<OpenFile>, DiskError> {
         Ok(Arc::new(self.0.open_file(path, OpenMode::Read)?))
     }
 }
 
-/// The result of a future that waits for nothing but other turns.
+/// Polls `future` in a loop until it completes. Use it only for futures that may yield but never wait for an event.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     let (mut future, mut cx) = (pin!(future), Context::from_waker(Waker::noop()));
     loop {
@@ -38,7 +39,7 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
 }
 
 fn read_only_error<T>(path: &str) -> Result<T, DiskError> {
-    Err(DiskError::io(path, "change", io::ErrorKind::ReadOnlyFilesystem.into()))
+    Err(DiskError::io(path, "modify", io::ErrorKind::ReadOnlyFilesystem.into()))
 }
 
 impl Disk for BlockingDisk {
@@ -91,7 +92,7 @@ impl Disk for BlockingDisk {
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
-        // A copy: it is for one walk, and not worth a mapping of the file.
+        // Copy the range: it serves a single scan, which does not justify mapping the file.
         Section::load_copy(file, range)?.verify(verify)
     }
 }

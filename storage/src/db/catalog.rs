@@ -1,4 +1,6 @@
-//! Which trees there are, and which there are no more (FORMAT.md, its head).
+//! The catalog, which maps tree names to keyspaces and records removed trees.
+//!
+//! The catalog is stored in two reserved keyspaces of the database itself. See the introduction of `storage/FORMAT.md`.
 
 use crate::db::blocking_disk::block_on;
 use crate::db::error::Error;
@@ -11,24 +13,24 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Names of trees are keys here, their keyspaces the values.
+/// Maps each tree name to its keyspace, a little-endian `u32`.
 const NAMES_KEYSPACE: KeyspaceId = KeyspaceId(1);
-/// Keyspaces of removed trees are keys here, big-endian.
+/// Holds one drop marker per removed tree. The key is the tree's keyspace, a big-endian `u32`.
 const DROPPED_KEYSPACE: KeyspaceId = KeyspaceId(2);
-/// The first tree's keyspace.
+/// The keyspace of the first user tree. Lower ones are reserved.
 pub(super) const FIRST_TREE_KEYSPACE: u32 = 16;
 
-/// The trees of a database.
+/// In-memory copy of the catalog.
 #[derive(Default)]
 pub(super) struct Catalog {
-    /// Held for a moment only.
+    /// Keyspaces by tree name. This lock is held only briefly.
     keyspaces: Mutex<BTreeMap<Vec<u8>, KeyspaceId>>,
-    /// The next tree's keyspace, which no other tree ever had, none when all were given; held while a tree is made or removed.
+    /// The next unused keyspace, or `None` if all are used. This lock is held while a tree is created or removed.
     pub next_keyspace: Mutex<Option<u32>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half changed by a panic under these locks.
+    // A panic under these locks cannot leave the state inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -39,7 +41,7 @@ impl Catalog {
 }
 
 impl Db {
-    /// Reads which trees there are; what is left of others is nobody's from now on.
+    /// Loads the catalog on open, and schedules the removal of any data left by removed trees.
     pub(super) fn load_catalog(&self) -> Result<(), Error> {
         let mut known = lock(&self.0.catalog.keyspaces);
         for item in Tree::new(self.clone(), NAMES_KEYSPACE).range(..) {
@@ -59,14 +61,17 @@ impl Db {
         drop(known);
         if !dropped.is_empty() {
             let remaining = self.prune_dropped(dropped)?;
-            // Nobody makes a checkpoint yet, and each one flushes first what the log holds.
+            // Sequence number 0 drops the data at once. That is safe because no checkpoint is queued yet, and a later
+            // one first flushes the replayed records.
             self.core().set_dropped(remaining, 0);
         }
         Ok(())
     }
 
-    /// Forgets the removed trees of which nothing is left, but for the last one, whose keyspace is not to be used again. What cannot be
-    /// read, or written at once, is forgotten another time.
+    /// Deletes the drop markers of keyspaces that have no data left, and returns the remaining markers.
+    ///
+    /// The highest marker always stays, so that its keyspace is never reused. A marker also stays, until a later open,
+    /// if its keyspace cannot be read or the deletion would block.
     fn prune_dropped(&self, mut dropped: DroppedKeyspaces) -> Result<DroppedKeyspaces, Error> {
         let (view, version) = self.core().read_view();
         let last = dropped.last().copied();
@@ -84,17 +89,18 @@ impl Db {
         Ok(dropped)
     }
 
-    /// The tree of this name, made when there is none. Names are as durable as buffered writes.
+    /// Returns the tree called `name`, and creates it if it is missing. The creation is a buffered write.
     ///
     /// # Errors
-    /// [`Error::Size`] of a name that is no key; [`Error::NoMoreTrees`]; what writing says.
+    /// [`Error::InvalidSize`] unless the name is 1 to 65,535 bytes. [`Error::NoMoreTrees`] if all tree IDs are used.
+    /// Otherwise as [`Tree::put`].
     pub fn tree(&self, name: &str) -> Result<Tree, Error> {
         if let Some(tree) = self.existing_tree(name) {
             return Ok(tree);
         }
         let catalog = &self.0.catalog;
         let mut next = lock(&catalog.next_keyspace);
-        // Somebody else may have made it meanwhile.
+        // Another thread may have created the tree while this one waited for the lock.
         if let Some(tree) = self.existing_tree(name) {
             return Ok(tree);
         }
@@ -105,28 +111,30 @@ impl Db {
         Ok(Tree::new(self.clone(), id))
     }
 
-    /// The tree of this name, if there is one; waits for nothing.
+    /// Returns the tree called `name` if it exists. Never waits for a write or for I/O.
     pub(super) fn existing_tree(&self, name: &str) -> Option<Tree> {
         Some(Tree::new(self.clone(), self.0.catalog.lookup(name)?))
     }
 
-    /// Names of all trees, in order.
+    /// Returns the names of all trees, sorted.
     pub fn tree_names(&self) -> Vec<String> {
         lock(&self.0.catalog.keyspaces).keys().map(|name| String::from_utf8_lossy(name).into_owned()).collect()
     }
 
-    /// Removes a tree with all that is in it; false when there is none of this name. When it returns, the removal survives a power cut.
+    /// Removes the tree called `name` and all its data. Returns false if there is no such tree.
     ///
-    /// Handles of the tree get [`Error::Removed`] from then on, of reads and of writes; a [`Batch`](crate::db::Batch) with a write to it
-    /// is not made. A [`Snapshot`](crate::db::Snapshot) or [`Range`](crate::db::Range) from before still sees what it saw. A tree of the
-    /// same name that is made later is another one, empty.
+    /// The removal is durable on return. From then on, reads and writes through the tree's handles fail with
+    /// [`Error::TreeRemoved`], as does a [`Batch`](crate::db::Batch) that writes to the tree. An earlier
+    /// [`Snapshot`](crate::db::Snapshot) or [`Range`](crate::db::Range) still sees the data. A tree that is later
+    /// created with the same name starts empty.
     ///
-    /// The database's thread gives back its memory and files soon after, [`Db::settle`] waits for that: tables that hold nothing else are
-    /// removed, those that hold parts of other trees are written again without it. What a snapshot or range looks at goes with it.
+    /// Memory and disk space are reclaimed in the background, and [`Db::wait_for_compaction`] waits for that. Tables
+    /// that hold only this tree are deleted, and tables shared with other trees are rewritten. Data that a snapshot or
+    /// range uses is reclaimed when that handle is dropped.
     ///
     /// # Errors
-    /// What writing says: it is still there. After an error of the sync nobody knows whether it will be there when the database
-    /// is opened again.
+    /// As [`Tree::put_synced`]; the tree then still exists. If the sync failed, the tree may or may not exist after the
+    /// database is reopened.
     pub fn remove_tree(&self, name: &str) -> Result<bool, Error> {
         let catalog = &self.0.catalog;
         let _guard = lock(&catalog.next_keyspace);
@@ -136,13 +144,13 @@ impl Db {
             Op { keyspace: NAMES_KEYSPACE, key: name.as_bytes(), value: None, expiry_ms: never },
             Op { keyspace: DROPPED_KEYSPACE, key: &key, value: Some(&[]), expiry_ms: never },
         ];
-        // Durable first: tables cannot be called back.
+        // Sync the removal first, because dropping table data cannot be undone.
         self.core().write_blocking(&ops, Durability::Synced, None)?;
         lock(&catalog.keyspaces).remove(name.as_bytes());
         let view = self.core().super_version.load();
         let dropped = view.dropped.iter().flat_map(|dropped| dropped.iter().copied()).chain([id]);
         self.core().set_dropped(dropped.collect(), self.core().visible_seq.load(Ordering::Acquire));
-        // Its memory is to go soon; when nothing can be flushed now, it goes later.
+        // Flush to free the tree's memtable memory soon. If that fails, a later flush frees it.
         drop(self.rotate_memtable());
         Ok(true)
     }

@@ -1,54 +1,54 @@
-//! What can go wrong.
+//! Error type of the embedded database.
 
 use crate::error::StorageError;
 use std::path::PathBuf;
 
-/// Why a database did not do what it was asked.
+/// An error from a database operation. [The module documentation](crate::db#error-handling) says how to handle each.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// Another process, or another part of this one, has the database open.
-    #[error("{}: in use: whoever has it open must close it first", path.display())]
+    /// The database is already open, in this or another process.
+    #[error("{}: database is locked by another process or handle; close that one first", path.display())]
     InUse {
         /// The database's directory.
         path: PathBuf,
     },
-    /// A key or value is too long, or a key is empty. Nothing was written.
-    #[error("a {what} of {bytes} bytes: from {min} to {max} are allowed")]
+    /// A key, value, tree name or batch is too large, or a key or tree name is empty. Nothing was written.
+    #[error("invalid {what} size of {bytes} bytes: must be {min} to {max} bytes")]
     InvalidSize {
-        /// Key, value, name, or batch.
+        /// `"key"` (also for a tree name), `"value"` or `"batch"`.
         what: &'static str,
-        /// Its length.
+        /// The actual size in bytes.
         bytes: usize,
-        /// The shortest allowed.
+        /// The minimum size in bytes.
         min: usize,
-        /// The longest allowed.
+        /// The maximum size in bytes.
         max: usize,
     },
     /// The tree was removed by [`Db::remove_tree`](crate::db::Db::remove_tree). Nothing was written.
-    #[error("the tree was removed")]
+    #[error("the tree was removed; call `Db::tree` to create a new one")]
     TreeRemoved,
-    /// As many trees were made in the database's life as it has numbers for. Nothing was written.
-    #[error("no number is left for another tree: copy the trees into a new database")]
+    /// All tree IDs have been used; IDs of removed trees are not reused. Nothing was written.
+    #[error("cannot create a tree: all tree IDs are used; copy the trees into a new database")]
     NoMoreTrees,
-    /// The value to be counted up is not eight bytes long, or the sum does not fit. Nothing was written.
-    #[error("not a counter: {reason}")]
+    /// The value to increment is not 8 bytes long, or the sum overflows an `i64`. Nothing was written.
+    #[error("cannot increment the counter: {reason}")]
     NotACounter {
-        /// What is wrong.
+        /// The check that failed.
         reason: &'static str,
     },
-    /// A setting makes no sense.
+    /// A [`Builder`](crate::db::Builder) setting is out of range.
     #[error("{what}")]
     InvalidOption {
-        /// What is wrong, and what would be right.
+        /// A message with the setting's name, its value and the valid range.
         what: String,
     },
-    /// The background thread failed and takes no more work; what was written stays readable. Open the database again.
-    #[error("the database takes no more writes until it is opened again: {cause}")]
+    /// The background thread has exited. Existing data stays readable. Reopen the database to resume writing.
+    #[error("the background thread has exited, so writes fail until the database is reopened: {cause}")]
     BackgroundFailed {
-        /// Why.
+        /// The error that stopped the thread.
         cause: StorageError,
     },
-    /// From disk, log or tables.
+    /// An error from the disk, the journal or the tables.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }

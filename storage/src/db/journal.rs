@@ -1,8 +1,9 @@
-//! The log of an embedded database: what was written, before a table holds it (FORMAT.md §6).
+//! The journal: the embedded database's write-ahead log, which holds writes until they are flushed to tables.
 //!
-//! One [`Writer`] appends into the mapping of a preallocated segment, so that an append survives the death of the process
-//! without a system call. Any thread asks [`Shared::sync_to`] for what must survive the death of the machine. A driver
-//! calls [`Shared::prepare`] to keep segments ready and [`Shared::release`] when a flush made them needless.
+//! One [`JournalWriter`] appends to a preallocated, memory-mapped segment, so an append survives a process crash
+//! without a system call. Any thread can call [`JournalState::sync_to`] to make records survive a power loss. A
+//! background thread calls [`JournalState::prepare`] to keep empty segments ready, and [`JournalState::release`] after
+//! a flush. The on-disk format is in `storage/FORMAT.md` §6.
 
 mod frame;
 mod header;
@@ -21,33 +22,33 @@ pub(crate) use writer::JournalWriter;
 
 use ringkv_wire::ids::KeyspaceId;
 
-/// One change of one key.
+/// A put or delete of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Op<'a> {
     pub keyspace: KeyspaceId,
-    /// At most [`ringkv_wire::limits::KEY_BYTES_MAX`].
+    /// At most [`ringkv_wire::limits::KEY_BYTES_MAX`] bytes.
     pub key: &'a [u8],
-    /// At most [`ringkv_wire::limits::VALUE_BYTES_MAX`]; none: deleted.
+    /// At most [`ringkv_wire::limits::VALUE_BYTES_MAX`] bytes. `None` deletes the key.
     pub value: Option<&'a [u8]>,
-    /// Time from which on the value is gone, ms; [`crate::key::NEVER_MS`]: it stays. Not kept for a deletion.
+    /// Expiry time in Unix milliseconds, or [`crate::key::NEVER_MS`]. It is not stored for a delete.
     pub expiry_ms: u64,
 }
 
-/// A place in the log: behind the record of this sequence number, from 1. 0: the beginning.
+/// The journal position just after the record with this sequence number. Records count from 1, so 0 is the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position(pub u64);
 
-/// How a log is kept.
+/// Journal settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalOptions {
-    /// Size of a segment file, a multiple of 4,096, at least [`SEGMENT_BYTES_MIN`]. A batch that does not fit gets a
-    /// segment of its own size.
+    /// Size of a segment file: a multiple of 4,096 and at least [`SEGMENT_BYTES_MIN`]. A segment is grown for a batch
+    /// that would not fit.
     pub segment_bytes: u64,
-    /// Segments kept ready ahead of the writer; more once much was written.
+    /// Number of empty segments to keep ready. More are prepared under heavy writes.
     pub prepared_segments: usize,
-    /// Random bits that no other opening of this directory has used: salts are made from them.
+    /// Random seed for the segment salts. It must differ for every open of the directory.
     pub seed: u64,
 }
 
-/// Smallest segment.
+/// Minimum segment size.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 8192;

@@ -1,4 +1,4 @@
-//! How a database is set up, and who has it open.
+//! Database settings and the directory lock.
 
 use crate::db::error::Error;
 use crate::db::journal::{self, Segment, SyncPages};
@@ -15,17 +15,17 @@ use super::background::unix_time_ms;
 use super::state::MEMTABLES_MAX;
 
 const LOCK_FILE: &str = "LOCK";
-/// The least that memtables and the cache work with.
+/// Minimum memtable budget and minimum cache budget.
 const MEMORY_BYTES_MIN: usize = 1 << 20;
-/// The most: places in a memtable are counted in 32 bits.
+/// Maximum memtable budget, because positions within a memtable are 32 bits wide.
 const MEMTABLE_BYTES_MAX: usize = 64 << 30;
-/// The most that reads have.
+/// Maximum cache budget.
 const CACHE_BYTES_MAX: usize = 1 << 40;
 
-/// The smallest and the largest segment of the log.
+/// Minimum and maximum size of a journal segment.
 const SEGMENT_BYTES: (usize, usize) = (2 << 20, 16 << 20);
 
-/// Settings of a database. They may be other ones at each opening.
+/// Settings for opening a database. They are not persisted and may differ between opens.
 #[derive(Clone, Debug)]
 pub struct Builder {
     memtable_bytes: usize,
@@ -33,7 +33,7 @@ pub struct Builder {
     block_bytes: usize,
     compression: Compression,
     bottommost_compression: Compression,
-    /// None: by [`Builder::memtable_bytes`].
+    /// `None` derives the size from [`Builder::memtable_bytes`].
     segment_bytes: Option<u64>,
     direct_io: bool,
     cpus: usize,
@@ -55,69 +55,78 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// What memtables take together, those being flushed included; 64 MiB unless said, from 1 MiB to 64 GiB. Their indexes
-    /// come on top, up to a quarter of it; what snapshots and walks still look at is not counted, nor a batch that is larger.
+    /// Sets the memory budget of all memtables, including those being flushed: 1 MiB to 64 GiB, 64 MiB by default.
+    ///
+    /// Memtable indexes add up to 25%. Oversized batches, and memtables that snapshots or ranges retain, do not count
+    /// toward the budget.
     pub fn memtable_bytes(mut self, bytes: usize) -> Builder {
         self.memtable_bytes = bytes;
         self
     }
 
-    /// What reads have: indexes and filters of all tables, and the block cache, which gets the rest, an eighth at least; 64 MiB
-    /// unless said, from 1 MiB to 1 TiB. Indexes and filters take some 2.4 bytes a key; where they do not fit, lookups read what of
-    /// them is not in memory.
+    /// Sets the memory budget for table indexes, filters and the block cache: 1 MiB to 1 TiB, 64 MiB by default.
+    ///
+    /// Indexes and filters take about 2.4 bytes per key. The block cache gets the remainder, and at least 12.5%.
+    /// Lookups read from disk any index or filter that does not fit.
     pub fn cache_bytes(mut self, bytes: usize) -> Builder {
         self.cache_bytes = bytes;
         self
     }
 
-    /// Target size of a block, 512 to 32,768; 4,096 unless said.
+    /// Sets the target size of a table block: 512 to 32,768 bytes, 4,096 by default.
     pub fn block_bytes(mut self, bytes: usize) -> Builder {
         self.block_bytes = bytes;
         self
     }
 
-    /// How blocks are made smaller, in the last level too; LZ4 unless said. What is written stays as it is until it is merged.
+    /// Sets the block compression of all levels, including the last. The default is LZ4.
+    ///
+    /// Existing tables keep their compression until compaction rewrites them.
     pub fn compression(mut self, compression: Compression) -> Builder {
         (self.compression, self.bottommost_compression) = (compression, compression);
         self
     }
 
-    /// How blocks of the last level are made smaller, where most of the data is.
+    /// Sets the block compression of the last level, which holds most of the data.
+    ///
+    /// Call this after [`Builder::compression`], which overwrites it.
     pub fn bottommost_compression(mut self, compression: Compression) -> Builder {
         self.bottommost_compression = compression;
         self
     }
 
-    /// Whether tables are read and written past the page cache where the file system can; yes unless said. Then `cache_bytes` is all
-    /// the memory that reads have.
+    /// Sets whether table I/O bypasses the page cache (`O_DIRECT`) if the file system supports it. The default is true.
+    ///
+    /// With direct I/O, `cache_bytes` is the only cache that reads have.
     pub fn direct_io(mut self, direct_io: bool) -> Builder {
         self.direct_io = direct_io;
         self
     }
 
-    /// How many threads may work at once.
+    /// Overrides the number of CPUs.
     #[cfg(test)]
     pub(super) fn cpus(mut self, cpus: usize) -> Builder {
         self.cpus = cpus;
         self
     }
 
-    /// Size of the log's segments.
+    /// Overrides the journal segment size.
     #[cfg(test)]
     pub(super) fn segment_bytes(mut self, bytes: u64) -> Builder {
         self.segment_bytes = Some(bytes);
         self
     }
 
-    /// Opens the database in a directory, made when it is not there.
+    /// Opens the database in the directory `path`, and creates it if it is missing.
     ///
     /// # Errors
-    /// [`Error::Setting`]; [`Error::InUse`]; what disk, log or tables say.
+    /// [`Error::InvalidOption`] if a setting is out of range. [`Error::InUse`] if the database is already open.
+    /// [`Error::Storage`] on an I/O error or corruption.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Db, Error> {
         self.open_with_sync(path.as_ref(), Box::new(Segment::sync_pages))
     }
 
-    /// [`Builder::open`] as a future.
+    /// Async version of [`Builder::open`].
     ///
     /// # Errors
     /// As [`Builder::open`].
@@ -125,7 +134,7 @@ impl Builder {
         AsyncDb::open_with(self, path.as_ref().to_path_buf()).await
     }
 
-    /// [`Builder::open`], with `sync_pages` for the syncs of the log.
+    /// Like [`Builder::open`], but syncs the journal with `sync_pages`.
     pub(super) fn open_with_sync(self, path: &Path, sync_pages: SyncPages) -> Result<Db, Error> {
         let limits = [
             ("memtable_bytes", self.memtable_bytes, MEMTABLE_BYTES_MAX),
@@ -134,13 +143,13 @@ impl Builder {
         for (what, bytes, max) in limits {
             if !(MEMORY_BYTES_MIN..=max).contains(&bytes) {
                 return Err(Error::InvalidOption {
-                    what: format!("{what} of {bytes}: from {MEMORY_BYTES_MIN} to {max}"),
+                    what: format!("invalid {what} of {bytes}: must be {MEMORY_BYTES_MIN} to {max}"),
                 });
             }
         }
         if !(512..=32_768).contains(&self.block_bytes) {
             return Err(Error::InvalidOption {
-                what: format!("block_bytes of {}: from 512 to 32,768", self.block_bytes),
+                what: format!("invalid block_bytes of {}: must be 512 to 32768", self.block_bytes),
             });
         }
         let root = Root::open(path)?;
@@ -151,32 +160,32 @@ impl Builder {
     }
 }
 
-/// Settings of an open database.
+/// Validated settings of an open database.
 #[derive(Clone, Debug)]
 pub(crate) struct DbOptions {
     builder: Builder,
     pub path: PathBuf,
-    /// A secret of this opening.
+    /// A random secret, generated for each open, that seeds hashes, salts and IDs.
     pub seed: u64,
 }
 
 impl DbOptions {
-    /// What one memtable takes, bytes.
+    /// Returns the size of one memtable.
     pub fn memtable_bytes(&self) -> usize {
         self.builder.memtable_bytes / MEMTABLES_MAX
     }
 
-    /// What blocks may take in memory when indexes and filters take so much, bytes.
+    /// Returns the block cache's budget when indexes and filters take `mapped_bytes`.
     pub fn block_cache_bytes(&self, mapped_bytes: u64) -> usize {
         block_cache_bytes(self.builder.cache_bytes, mapped_bytes as usize)
     }
 
-    /// How many threads may work at once.
+    /// Returns the number of CPUs that the database may use.
     pub fn cpus(&self) -> usize {
         self.builder.cpus
     }
 
-    /// The engine behind: it keeps neither blocks nor memtables in memory.
+    /// Returns the engine's options. Its block cache and memtables are disabled, because the database has its own.
     pub fn engine_options(&self) -> EngineOptions {
         EngineOptions {
             cache_bytes: self.builder.cache_bytes,
@@ -195,23 +204,23 @@ impl DbOptions {
         journal::JournalOptions { segment_bytes, prepared_segments: 1, seed: self.seed }
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         unix_time_ms()
     }
 }
 
-/// Size of the log's segments beside such memtables: small ones are flushed often, and their log is given up as soon.
+/// Returns the journal segment size. Small memtables flush often, and small segments can be released as often.
 fn segment_bytes(memtable_bytes: usize) -> u64 {
     (memtable_bytes / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1).next_multiple_of(4096) as u64
 }
 
-/// Keeps others from opening the database, until it is dropped.
+/// An exclusive lock on the database directory, released on drop.
 #[derive(Debug)]
 pub(crate) struct DirLock(File);
 
 impl Drop for DirLock {
-    /// Not by closing the file alone: a child that another thread is starting has it open too, until it becomes its program.
+    /// Unlocks explicitly. Closing is not enough, because a forked child shares the descriptor until it calls `exec`.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }

@@ -1,4 +1,4 @@
-//! Walking keys in their order.
+//! Range scans.
 
 use crate::db::Db;
 use crate::db::blocking_disk::block_on;
@@ -8,16 +8,17 @@ use crate::key::{Direction, KeyRange};
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 
-/// Memory for items that is made at once, bytes.
+/// Minimum allocation size of the buffer that holds copied items.
 const COPY_BUFFER_BYTES: usize = 4096;
 
-/// A key and its value, where they stand.
+/// A borrowed key and value.
 pub type Entry<'r> = (&'r [u8], &'r [u8]);
 
-/// Keys and values of a tree, in order, as they were when it was made.
+/// An iterator over a tree's keys and values, in key order, as of its creation.
 ///
-/// It is an iterator of copies: a few that are kept for long keep little else in memory. After an error it ends. [`Range::step`] shows the
-/// same without copying it. It keeps what it looks at in memory and on the disk as long as it lives.
+/// The [`Iterator`] implementation yields copies, so a retained item keeps little other memory alive.
+/// [`Range::next_borrowed`] avoids the copy. The range ends after an error. While it lives, it keeps its memtables in
+/// memory and its tables on disk.
 pub struct Range {
     db: Db,
     view: Arc<SuperVersion>,
@@ -26,7 +27,7 @@ pub struct Range {
     direction: Direction,
     iter: Option<DbIter>,
     now_ms: u64,
-    /// Items are copied one behind the other: each by itself would be an allocation.
+    /// Consecutive items share this buffer, which avoids one allocation per item.
     copy_buffer: BytesMut,
     done: bool,
 }
@@ -47,21 +48,21 @@ impl Range {
         }
     }
 
-    /// The same from the last key to the first, to be said before the first step.
+    /// Reverses the direction, so that iteration goes from the last key to the first.
     ///
     /// # Panics
-    /// When it has begun.
+    /// If iteration has already started.
     pub fn reverse(mut self) -> Range {
-        assert!(self.iter.is_none(), "a walk does not turn around");
+        assert!(self.iter.is_none(), "cannot reverse a range after iteration has started");
         self.direction = Direction::Reverse;
         self
     }
 
-    /// Goes to the next key and shows it with its value where they stand, which costs less than the iterator's own bytes. None at
-    /// the end.
+    /// Returns the next key and value without copying them, or `None` at the end.
     ///
     /// # Errors
-    /// A table that cannot be read, or is damaged; the walk has ended then.
+    /// [`Error::TreeRemoved`] if the tree was removed before the range was created. [`Error::Storage`] if a table is
+    /// unreadable or corrupt. The range ends after an error.
     pub fn next_borrowed(&mut self) -> Result<Option<Entry<'_>>, Error> {
         if !self.advance_fused()? {
             return Ok(None);
@@ -70,7 +71,7 @@ impl Range {
         Ok(entry.and_then(|entry| Some((entry.key.1, entry.record.value?))))
     }
 
-    /// Goes to the next key that has a value; false at the end, and behind an error.
+    /// Advances to the next key with a live value. Returns false at the end and on every call after an error.
     fn advance_fused(&mut self) -> Result<bool, Error> {
         if !self.done {
             self.done = true;

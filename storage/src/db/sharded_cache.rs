@@ -1,4 +1,4 @@
-//! The block cache of a database: several caches, each behind a lock of its own, so that readers seldom meet.
+//! Lock-striped block cache. Each stripe is a [`BlockCache`] with its own mutex, so readers seldom contend.
 
 use crate::cache::{BlockCache, BlockSlots, BlockSource, IterCache, prefaulted_chunk};
 use crate::sst::block::Block;
@@ -7,33 +7,35 @@ use crate::util::hash::mix;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 
-/// Most parts.
+/// Maximum number of stripes.
 const STRIPES_MAX: usize = 16;
-/// A part has at least so many bytes, if there is more than one.
+/// Minimum initial budget of a stripe, unless there is only one.
 const STRIPE_BYTES_MIN: usize = 4 << 20;
 
-/// Blocks of all tables.
+/// The block cache that all tables of a database share.
 pub(crate) struct ShardedCache {
     stripes: Box<[Mutex<BlockCache>]>,
-    /// Who makes memory ready.
+    /// The thread that prefaults cache memory.
     preallocator: OnceLock<Thread>,
 }
 
 impl ShardedCache {
-    /// At most `budget` bytes.
+    /// Creates a cache of at most `budget` bytes.
     pub fn new(budget: usize, seed: u64) -> ShardedCache {
         let stripes = (budget / STRIPE_BYTES_MIN).clamp(1, STRIPES_MAX);
         let stripe = |n: usize| Mutex::new(BlockCache::new(budget / stripes, mix(seed ^ n as u64)));
         ShardedCache { stripes: (0..stripes).map(stripe).collect(), preallocator: OnceLock::new() }
     }
 
-    /// This thread will call [`SharedCache::make_ready`], and is woken when there may be something to do.
+    /// Registers the thread that calls [`ShardedCache::preallocate`]. It is unparked whenever a stripe grows.
     pub fn set_preallocator(&self, preallocator: Thread) {
         let _ = self.preallocator.set(preallocator);
     }
 
-    /// Makes memory ready for one part that has begun its last piece of it, unless the parts have enough for `most_bytes` of blocks.
-    /// False when none is wanted. Readers do not wait for it: who needs memory before takes it from the system.
+    /// Prefaults one spare chunk for a stripe that has started its last chunk. Returns false if no stripe needs one.
+    ///
+    /// A stripe that can already hold its share of `max_bytes` gets none. Readers never wait for this method: without a
+    /// spare chunk they allocate one themselves.
     pub fn preallocate(&self, max_bytes: u64) -> bool {
         let max_bytes = max_bytes / self.stripes.len() as u64;
         let Some(stripe) = self.stripes.iter().find(|stripe| locked(stripe).needs_spare_chunk(max_bytes)) else {
@@ -44,17 +46,17 @@ impl ShardedCache {
         true
     }
 
-    /// At most `budget` bytes from now on.
+    /// Changes the budget to `budget` bytes.
     pub fn set_budget(&self, budget: usize) {
         self.stripes.iter().for_each(|stripe| locked(stripe).set_budget(budget / self.stripes.len()));
     }
 
-    /// Bytes held.
+    /// Returns the number of bytes in use.
     pub fn bytes(&self) -> u64 {
         self.stripes.iter().map(|stripe| locked(stripe).bytes()).sum()
     }
 
-    /// Lookups that found their block, and that did not.
+    /// Returns the number of cache hits and misses.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         let counts = self.stripes.iter().map(|stripe| locked(stripe).hits_and_misses());
         counts.fold((0, 0), |(hits, misses), (more_hits, more_misses)| (hits + more_hits, misses + more_misses))
@@ -125,26 +127,26 @@ mod tests {
         let (mut builder, mut out, id) = (BlockBuilder::default(), Vec::new(), TableId([1; 16]));
         builder.add((KeyspaceId(1), b"key"), 1, &Record::new(1, Some(&[1; 3000])));
         builder.finish(&id, 0, &mut Compressor::default(), &mut out);
-        Block::verify(Bytes::from(out), &id, 0, "t").expect("just made")
+        Block::verify(Bytes::from(out), &id, 0, "t").expect("freshly built block is valid")
     }
 
     #[test]
     fn preallocates_only_for_used_stripes_up_to_the_stored_size() {
         let (cache, slots) = (ShardedCache::new(16 << 20, 1), Arc::new(BlockSlots::new(100)));
-        assert!(!cache.preallocate(u64::MAX), "nobody has used it");
+        assert!(!cache.preallocate(u64::MAX), "an unused cache needs no memory");
         let (woken_tx, woken_rx) = channel();
         let sleeper = thread::Builder::new().spawn(move || {
             thread::park();
-            woken_tx.send(()).expect("the test waits");
+            woken_tx.send(()).expect("the test is still waiting");
         });
-        cache.set_preallocator(sleeper.expect("a thread").thread().clone());
+        cache.set_preallocator(sleeper.expect("spawn thread").thread().clone());
         cache.insert((1, &slots), 0, &block());
-        woken_rx.recv_timeout(Duration::from_secs(20)).expect("who makes memory ready is woken");
-        assert!(!cache.preallocate(4 << 20), "there is memory for all blocks of the tables");
-        assert!(cache.preallocate(u64::MAX), "the part in use gets more");
-        assert!(!cache.preallocate(u64::MAX), "and no more than that");
+        woken_rx.recv_timeout(Duration::from_secs(20)).expect("the preallocator is woken");
+        assert!(!cache.preallocate(4 << 20), "the cache can already hold all tables");
+        assert!(cache.preallocate(u64::MAX), "the used stripe gets a spare chunk");
+        assert!(!cache.preallocate(u64::MAX), "one spare chunk is enough");
         cache.set_budget(1 << 20);
         cache.set_budget(16 << 20);
-        assert!(cache.preallocate(u64::MAX), "a change of the budget takes it");
+        assert!(cache.preallocate(u64::MAX), "a budget change drops the spare chunk");
     }
 }

@@ -1,4 +1,4 @@
-//! One moment of a database.
+//! Point-in-time snapshots.
 
 use crate::db::error::Error;
 use crate::db::super_version::SuperVersion;
@@ -10,7 +10,7 @@ use ringkv_wire::ids::KeyspaceId;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-/// All trees as they were at one moment. Clones are the same moment.
+/// A consistent, read-only view of all trees at one point in time. Clones share the same view.
 #[derive(Clone)]
 pub struct Snapshot {
     db: Db,
@@ -28,26 +28,29 @@ impl Snapshot {
         (&self.db, &self.view, self.version)
     }
 
-    /// The tree's number here. Another database's may be anybody's.
+    /// Returns the keyspace of `tree`. Panics for another database's tree, whose ID could name a different tree here.
     pub(super) fn keyspace_of(&self, tree: &Tree) -> KeyspaceId {
-        assert!(tree.belongs_to(&self.db), "a snapshot is of the trees of its own database");
+        assert!(tree.belongs_to(&self.db), "a snapshot can only read trees of its own database");
         tree.keyspace()
     }
 
-    /// The value of a key then; what has expired since is gone.
+    /// Returns the value of `key` as of the snapshot. A value that has expired since then is not returned.
+    ///
+    /// # Errors
+    /// As [`Tree::get`].
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn get(&self, tree: &Tree, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let core = self.db.core();
         let found = self.view.get(&core.cache, LookupKey::new(self.keyspace_of(tree), key), self.version)?;
         Ok(core.unexpired(found).map(|value| value.value))
     }
 
-    /// Keys between two bounds, as [`Tree::range`].
+    /// Scans the keys within `bounds` as of the snapshot. See [`Tree::range`].
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn range<'b>(&self, tree: &Tree, bounds: impl RangeBounds<&'b [u8]>) -> Range {
         Range::new(
             self.db.clone(),
@@ -56,10 +59,10 @@ impl Snapshot {
         )
     }
 
-    /// Keys that begin so, as [`Tree::prefix`].
+    /// Scans the keys that start with `prefix` as of the snapshot. See [`Tree::prefix`].
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub fn prefix(&self, tree: &Tree, prefix: &[u8]) -> Range {
         Range::new(self.db.clone(), (self.view.clone(), self.version), prefix_key_range(self.keyspace_of(tree), prefix))
     }

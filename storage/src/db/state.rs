@@ -1,4 +1,7 @@
-//! What all handles of a database share, and the way of a write: log, memtable, visible.
+//! State shared by all handles of a database, and the write path.
+//!
+//! A write takes the writer lock, appends to the journal, inserts into the memtable, and then publishes its sequence
+//! number to readers. Syncing and throttling happen after the lock is released.
 
 use crate::db::background::{Job, JobSender, sleep};
 use crate::db::error::Error;
@@ -16,27 +19,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
 use std::time::Duration;
 
-/// Memtables there may be: one is written, the others are flushed meanwhile.
+/// Maximum number of memtables: one active, and the others being flushed.
 pub(crate) const MEMTABLES_MAX: usize = 3;
-/// A writer that owes less than this goes on: a shorter sleep would take longer than it says.
+/// Minimum throttling delay. Smaller delays accumulate, because a shorter sleep would overshoot.
 const DELAY_MIN_NS: u64 = 200_000;
-/// It never sleeps longer at once.
+/// Maximum throttling delay of one write.
 const DELAY_MAX_NS: u64 = 20_000_000;
-/// Why nothing happens when the database's thread is no more.
-pub(crate) const THREAD_EXITED: StorageError = StorageError::Interrupted { what: "the work of the database's thread" };
-/// What is copied in less time than another thread takes to hear of it, and to answer.
+/// The error for work that cannot finish because a background thread has exited.
+pub(crate) const THREAD_EXITED: StorageError = StorageError::Interrupted { what: "the database's background work" };
+/// Largest write that the async API runs inline. Copying it takes less time than a round trip to a pool thread.
 const INLINE_WRITE_BYTES_MAX: usize = 256 << 10;
-/// Writes of a batch whose memory is fetched side by side.
+/// Number of writes in a batch whose memtable slots are prefetched together.
 const PREFETCH_BATCH: usize = 16;
-/// How often a writer that waits for memory looks whether it is in vain.
+/// How often a writer that waits for memory rechecks for a flush error.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Core {
     pub options: DbOptions,
     pub super_version: ArcSwap<SuperVersion>,
-    /// The last write that readers may see: all of a batch, or nothing of it.
+    /// Sequence number of the last write that readers may see. It advances by whole batches.
     pub visible_seq: AtomicU64,
-    /// Bytes of records written since it was opened.
+    /// Total size of the records written since the open.
     pub written_bytes: AtomicU64,
     pub cache: Arc<ShardedCache>,
     pub journal: Arc<journal::JournalState>,
@@ -44,19 +47,19 @@ pub(crate) struct Core {
     pub memtable_pool: MemtablePool,
     pub job_sender: JobSender,
     pub stats: Mutex<EngineStats>,
-    /// What writers wait for each byte, ns, as bits of an `f64`.
+    /// The current write delay in nanoseconds per byte, stored as the bits of an `f64`.
     pub write_delay_ns_per_byte: AtomicU64,
 }
 
-/// What only one thread at a time may do.
+/// State guarded by the writer lock.
 pub(crate) struct Writer {
     pub journal: journal::JournalWriter,
     pub memtable_writer: MemtableWriter,
-    /// Of the next write.
+    /// Sequence number of the next write.
     pub next_seq: u64,
-    /// What writers have not waited yet, ns.
+    /// Throttling delay that has accumulated but has not been served yet.
     pub delay_debt_ns: f64,
-    /// Trees that are there no more; none: none.
+    /// Keyspaces of removed trees, or `None` if there are none.
     pub dropped: Option<Arc<DroppedKeyspaces>>,
 }
 
@@ -66,7 +69,7 @@ impl Writer {
         self.next_seq += 1;
     }
 
-    /// At most [`SIDE_BY_SIDE`] of them, their memory fetched together.
+    /// Applies at most [`PREFETCH_BATCH`] operations, after prefetching their memtable slots.
     fn apply_batch(&mut self, ops: &[Op<'_>]) {
         let mut keys = [LookupKey::default(); PREFETCH_BATCH];
         for (op, lookup_key) in ops.iter().zip(&mut keys) {
@@ -77,32 +80,34 @@ impl Writer {
     }
 }
 
-/// What is left to be done for a write that readers see.
+/// A write that is visible to readers. The caller still has to sync it, if requested, and serve its delay.
 #[derive(Debug)]
 pub(crate) struct AppliedWrite {
     pub position: Position,
-    /// What it is to wait so that flushes and merges keep up.
+    /// The throttling delay that lets flush and compaction keep up.
     pub delay_ns: u64,
 }
 
-/// What a change was made of. It holds until somebody else has written, or the value is gone: others may have seen that while the change
-/// waited.
+/// The state that a read-modify-write observed.
+///
+/// The precondition fails if the key has been written since then. It also fails if the observed value has expired,
+/// because other readers may already have seen the key as absent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Precondition {
-    /// The last write that was seen.
+    /// Sequence number at which the key was read.
     pub version: u64,
-    /// Until then there is the value that was seen, ms; [`NEVER_MS`] when there is none.
+    /// Expiry time of the observed value in Unix milliseconds, or [`NEVER_MS`] if the key was absent.
     pub expiry_ms: u64,
 }
 
 impl Precondition {
-    /// A value, or that there is none, as of a version.
+    /// Records that a read at `version` returned `found`.
     pub fn new(version: u64, found: Option<&Value>) -> Precondition {
         Precondition { version, expiry_ms: found.map_or(NEVER_MS, |found| found.expiry_ms) }
     }
 }
 
-/// Memory of memtables: so much and no more, whoever needs it waits.
+/// Bounded pool of memtable memory. A writer blocks while the pool is exhausted.
 pub(crate) struct MemtablePool {
     pool: Mutex<PoolState>,
     freed: Condvar,
@@ -112,18 +117,18 @@ pub(crate) struct MemtablePool {
 #[derive(Default)]
 struct PoolState {
     free: Vec<MemtableMemory>,
-    /// Flushed ones that readers looked at then, and may do still.
+    /// Flushed memtables that readers still referenced at release time. They are tracked only for statistics.
     held_by_readers: Vec<Weak<ConcurrentMemtable>>,
-    /// Those that are written, flushed, or blank.
+    /// Number of memtables that are active, frozen or in `free`.
     allocated: usize,
-    /// Why nothing is flushed.
+    /// The error that currently prevents flushes.
     flush_error: Option<StorageError>,
-    /// Whether nothing ever will be.
+    /// Whether the background thread has exited, so that no flush will ever finish.
     closed: bool,
 }
 
 impl MemtablePool {
-    /// Memtables of so many bytes each; one is in use, and `frozen` ones are to be flushed.
+    /// Creates a pool of memtables of `memtable_bytes` each. One active and `frozen` frozen memtables already exist.
     pub fn new(memtable_bytes: usize, frozen: usize) -> MemtablePool {
         let pool = PoolState { allocated: 1 + frozen, ..PoolState::default() };
         MemtablePool { pool: Mutex::new(pool), freed: Condvar::new(), memtable_bytes }
@@ -133,13 +138,13 @@ impl MemtablePool {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes memory of so many bytes for one more, waiting until one was flushed if need be; an error when none can be.
+    /// Takes `bytes` of memory for a new memtable, and waits for a flush if needed. Fails if flushes are failing.
     fn acquire(&self, bytes: usize) -> Result<MemtableMemory, Error> {
         let mut pool = self.pool();
         loop {
             match pool.free.pop() {
                 Some(memory) if memory.is_sized_for(bytes) => return Ok(memory),
-                // It goes back to the system for the one that is made.
+                // The free memory has the wrong size. Drop it and allocate a replacement below.
                 Some(_) => break,
                 None if pool.allocated < MEMTABLES_MAX => {
                     pool.allocated += 1;
@@ -157,7 +162,7 @@ impl MemtablePool {
         Ok(MemtableMemory::new(bytes))
     }
 
-    /// Makes one ready when `used_bytes` of the one in use are written and none is.
+    /// Prefaults the next memtable if none is free and `used_bytes`, the active one's size, exceeds 50%.
     pub fn preallocate(&self, used_bytes: usize) {
         let is_needed = || {
             let pool = self.pool();
@@ -166,7 +171,7 @@ impl MemtablePool {
         if is_needed() {
             let memory = MemtableMemory::new(self.memtable_bytes).prefaulted();
             let mut pool = self.pool();
-            // The writer may have been faster.
+            // The writer may have allocated the last memtable meanwhile.
             if pool.allocated < MEMTABLES_MAX {
                 pool.allocated += 1;
                 pool.free.push(memory);
@@ -174,14 +179,14 @@ impl MemtablePool {
         }
     }
 
-    /// One was flushed. Its memory serves again unless a reader still looks at it.
+    /// Returns a flushed memtable to the pool. Its memory is reused unless a reader still references it.
     pub fn release(&self, flushed: Arc<ConcurrentMemtable>) {
         let unwrapped = Arc::try_unwrap(flushed);
         let held = unwrapped.as_ref().err().map(Arc::downgrade);
         let memory = unwrapped.ok().map(ConcurrentMemtable::into_memory);
         let mut pool = self.pool();
         pool.held_by_readers.extend(held);
-        // An opening may have found more of them in the log than there may be.
+        // Journal replay can create more than `MEMTABLES_MAX` memtables. The excess is freed.
         match memory.filter(|memory| memory.is_sized_for(self.memtable_bytes) && pool.allocated <= MEMTABLES_MAX) {
             Some(memory) => pool.free.push(memory),
             None => pool.allocated -= 1,
@@ -190,13 +195,13 @@ impl MemtablePool {
         self.freed.notify_all();
     }
 
-    /// Nothing is flushed for this reason, until one is again.
+    /// Makes writers that wait for memory fail with `error`, until the next successful flush.
     pub fn set_flush_error(&self, error: StorageError) {
         self.pool().flush_error = Some(error);
         self.freed.notify_all();
     }
 
-    /// Nothing is flushed any more.
+    /// Marks that no flush will ever finish, and wakes the waiting writers.
     pub fn close(&self) {
         let mut pool = self.pool();
         pool.closed = true;
@@ -204,14 +209,14 @@ impl MemtablePool {
         self.freed.notify_all();
     }
 
-    /// Bytes of those that were flushed and that readers still look at.
+    /// Returns the size of the flushed memtables that readers still reference.
     pub fn held_bytes(&self) -> usize {
         let mut pool = self.pool();
         pool.held_by_readers.retain(|held| held.strong_count() > 0);
         pool.held_by_readers.iter().filter_map(Weak::upgrade).map(|held| held.bytes()).sum()
     }
 
-    /// Bytes of those that nobody uses.
+    /// Returns the size of the free memtables.
     pub fn spare_bytes(&self) -> usize {
         self.pool().free.iter().map(MemtableMemory::memory_bytes).sum()
     }
@@ -222,7 +227,8 @@ impl Core {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes all of `ops` or nothing, and waits for what it has to wait for; see [`Core::write`].
+    /// Runs [`Core::write`], syncs if requested, and serves the throttling delay. Returns false if `precondition`
+    /// fails.
     pub fn write_blocking(
         &self,
         ops: &[Op<'_>],
@@ -239,14 +245,16 @@ impl Core {
         Ok(true)
     }
 
-    /// Writes all of `ops`, or nothing when what they were made of does not hold any more: none then.
+    /// Applies `ops` atomically. Returns `None`, and writes nothing, if `precondition` fails.
     pub fn write(&self, ops: &[Op<'_>], precondition: Option<Precondition>) -> Result<Option<AppliedWrite>, Error> {
         let bytes = ops.iter().map(op_record_bytes).sum();
         self.write_locked(&mut self.writer(), ops, bytes, precondition)
     }
 
-    /// [`Core::write`] where nothing is to be waited for: neither other writers, nor memory, nor a segment of the log, nor the copying of
-    /// more than a little; none when something is, and nothing has changed.
+    /// Non-blocking version of [`Core::write`], whose result it wraps in `Some`.
+    ///
+    /// Returns `None`, and changes nothing, if the writer lock is held, the memtable or the journal segment is full, or
+    /// the write exceeds [`INLINE_WRITE_BYTES_MAX`].
     pub fn try_write(
         &self,
         ops: &[Op<'_>],
@@ -287,8 +295,10 @@ impl Core {
         Ok(Some(AppliedWrite { position, delay_ns: self.write_delay_ns(writer, bytes) }))
     }
 
-    /// Whether the memtable takes so much more. One that was made larger, for a large batch, is full when any other would be: until it
-    /// is flushed writers wait for its memory.
+    /// Returns whether the memtable can take `records` more records with a total size of `bytes`.
+    ///
+    /// A memtable that was enlarged for a big batch counts as full at the standard size. It should be flushed soon,
+    /// because writers may be waiting for its slot in the pool.
     fn has_capacity(&self, memtable_writer: &MemtableWriter, records: usize, bytes: usize) -> bool {
         memtable_writer.has_capacity(records, bytes)
             && memtable_writer.memtable().bytes() < self.options.memtable_bytes()
@@ -312,7 +322,7 @@ impl Core {
         Ok(position)
     }
 
-    /// From now on another memtable is written to, with room for so much; the one before is flushed.
+    /// Freezes the active memtable, queues its flush, and installs a new one with space for `records` and `bytes`.
     pub fn rotate_memtable(&self, writer: &mut Writer, records: usize, bytes: usize) -> Result<(), Error> {
         let memory =
             self.memtable_pool.acquire(MemtableMemory::size_for(records, bytes).max(self.options.memtable_bytes()))?;
@@ -327,7 +337,7 @@ impl Core {
         Ok(())
     }
 
-    /// From now on these trees are there no more, for readers and writers; for tables when they hold all writes up to `upto`.
+    /// Hides the `dropped` trees from readers and writers at once. Their table data goes once `last_seq` is flushed.
     pub fn set_dropped(&self, dropped: DroppedKeyspaces, last_seq: u64) {
         let mut writer = self.writer();
         let dropped = Arc::new(dropped);
@@ -336,7 +346,7 @@ impl Core {
         self.job_sender.send(Job::DropTrees { trees: dropped, last_seq });
     }
 
-    /// What this write is to wait so that flushes and merges keep up, ns; 0: nothing yet.
+    /// Charges a write of `bytes` to the throttle. Returns the delay to serve now, or 0 while the debt is small.
     fn write_delay_ns(&self, writer: &mut Writer, bytes: usize) -> u64 {
         let ns_per_byte = f64::from_bits(self.write_delay_ns_per_byte.load(Ordering::Relaxed));
         if ns_per_byte <= 0.0 {
@@ -351,16 +361,17 @@ impl Core {
         debt_ns.min(DELAY_MAX_NS)
     }
 
-    /// The value, unless it has expired.
+    /// Returns `value` unless it has expired.
     #[inline]
     pub fn unexpired(&self, value: Option<Value>) -> Option<Value> {
         value.filter(|value| value.is_live(|| self.options.now_ms()))
     }
 
-    /// What there is, and the last write that a reader of it is to see.
+    /// Returns a consistent view: the current super version and the sequence number to read it at.
     pub fn read_view(&self) -> (Arc<SuperVersion>, u64) {
-        // In this order: the view is as new as the version, or newer. Its tables are of whole memtables, so when they are newer they are
-        // one later moment: that one, since a memtable may still stand beside the tables that were made of it.
+        // Load the sequence number first, so that the super version holds every write up to it. Its tables may be newer
+        // still, and table reads do not filter by sequence number. In that case read at their flush point, so that a
+        // memtable that is still listed next to its own tables gives the same results as they do.
         let version = self.visible_seq.load(Ordering::Acquire);
         let view = self.super_version.load_full();
         let version = version.max(view.flushed_seq());

@@ -1,4 +1,4 @@
-//! What there is at one moment, for readers on any thread.
+//! The super version: an immutable set of memtables and tables that any thread can read, as in RocksDB.
 
 use crate::cache::BlockSource;
 use crate::db::blocking_disk::{BlockingDisk, block_on};
@@ -17,30 +17,30 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-/// Tables as readers have them open.
+/// The set of tables, opened for blocking reads.
 pub(crate) type ReaderTables = Version<BlockingDisk>;
 
-/// Merges what a view has, on any thread.
+/// A merging iterator over a super version, usable on any thread.
 pub(crate) type DbIter = MergeIter<BlockingDisk, Infallible>;
 
-/// What a look at memory comes to.
+/// The result of a lookup that uses only memory.
 pub(crate) enum CachedLookup {
-    /// All is told.
+    /// The lookup is complete.
     Resolved(Option<Value>),
-    /// A block must be read.
+    /// A block must be read from disk.
     NeedsIo(ResumePoint),
 }
 
-/// Memtables and tables of one moment. A newer one replaces it whole; whoever holds it goes on seeing what it has.
+/// The memtables and tables at one point in time. It is replaced atomically, and a holder keeps its contents alive.
 #[derive(Clone)]
 pub(crate) struct SuperVersion {
-    /// What is written to.
+    /// The memtable that receives writes.
     pub active: Arc<ConcurrentMemtable>,
-    /// What is being flushed, newest first.
+    /// Memtables that await their flush, newest first.
     pub frozen: Vec<Arc<ConcurrentMemtable>>,
-    /// What was flushed.
+    /// The flushed data.
     pub tables: Arc<ReaderTables>,
-    /// Trees that are there no more; none: none.
+    /// Keyspaces of removed trees, or `None` if there are none.
     pub dropped: Option<Arc<DroppedKeyspaces>>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct SuperVersion {
 pub(crate) type DroppedKeyspaces = BTreeSet<KeyspaceId>;
 
 impl SuperVersion {
-    /// An error when a tree is there no more.
+    /// Fails with [`Error::TreeRemoved`] if `tree` was removed.
     #[inline]
     fn check_not_dropped(&self, tree: KeyspaceId) -> Result<(), Error> {
         match &self.dropped {
@@ -61,19 +61,19 @@ impl SuperVersion {
         std::iter::once(&self.active).chain(&self.frozen)
     }
 
-    /// Fetches what a lookup touches first.
+    /// First prefetch stage of a lookup: the active memtable's index slot.
     #[inline]
     pub fn prefetch_slot(&self, hash: u64) {
         self.active.prefetch_slot(hash);
     }
 
-    /// Goes on fetching.
+    /// Second prefetch stage: the record that the slot points to.
     #[inline]
     pub fn prefetch_record(&self, hash: u64) {
         self.active.prefetch_record(hash);
     }
 
-    /// The newest write of a key with a version up to `version`, whether it expired or not.
+    /// Returns the newest value of `key` at or before `version`, even if it has expired.
     #[inline]
     pub fn get(&self, cache: &ShardedCache, key: LookupKey<'_>, version: u64) -> Result<Option<Value>, Error> {
         match self.get_cached(cache, key, version)? {
@@ -82,7 +82,7 @@ impl SuperVersion {
         }
     }
 
-    /// [`View::get`] as far as memory knows: nothing is read.
+    /// Like [`SuperVersion::get`], but stops at the first block that is not cached.
     #[inline]
     pub fn get_cached(&self, cache: &ShardedCache, key: LookupKey<'_>, version: u64) -> Result<CachedLookup, Error> {
         self.check_not_dropped(key.keyspace)?;
@@ -96,7 +96,7 @@ impl SuperVersion {
         })
     }
 
-    /// Goes on where a look at this key ended, reading blocks.
+    /// Resumes a lookup of `key` at `unread`, and reads blocks from disk as needed.
     pub fn read_from_disk(
         &self,
         cache: &impl BlockSource,
@@ -107,8 +107,9 @@ impl SuperVersion {
         Ok(block_on(self.tables.resume_get(unread, cache, key))?.value())
     }
 
-    /// Whether nobody wrote any of these keys behind a version. Tables that are not newer hold nothing newer, and memory knows all the
-    /// rest.
+    /// Returns true if no key in `ops` was written after the sequence number `since`.
+    ///
+    /// Only memtables are checked, so the result is conservatively false if a later write has already been flushed.
     pub fn is_unchanged(&self, ops: &[Op<'_>], since: u64) -> bool {
         self.flushed_seq() <= since
             && ops
@@ -116,17 +117,17 @@ impl SuperVersion {
                 .all(|op| self.newest_version(LookupKey::new(op.keyspace, op.key)).is_none_or(|newest| newest <= since))
     }
 
-    /// The version of a key's newest write, when memory knows it.
+    /// Returns the sequence number of the newest write to `key` in any memtable.
     fn newest_version(&self, key: LookupKey<'_>) -> Option<u64> {
         self.memtables().find_map(|memtable| memtable.newest_version(key.tree_key(), key.hash))
     }
 
-    /// Everything up to here is in tables.
+    /// Returns the sequence number up to which all writes are in tables.
     pub fn flushed_seq(&self) -> u64 {
         self.tables.flush_point.as_ref().map_or(0, |at| at.index)
     }
 
-    /// Walks a span: of each key what has a version up to `version`. A table of these keys that could not be opened is an error.
+    /// Returns an iterator over `key_range` as of `version`. Fails if a table in the range could not be opened.
     pub fn iter(
         &self,
         cache: &Arc<ShardedCache>,
@@ -138,7 +139,7 @@ impl SuperVersion {
         if let Some(error) = self.tables.open_error_in(key_range) {
             return Err(error.into());
         }
-        // The names of trees are read at every opening, by nobody who will go on.
+        // Every open scans the catalog. That must not count as a read for bulk-load detection.
         if decode_key(&key_range.start).is_none_or(|start| start.0.0 >= FIRST_TREE_KEYSPACE) {
             self.tables.mark_read();
         }

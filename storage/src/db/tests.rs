@@ -1,4 +1,4 @@
-//! What only somebody inside can bring about.
+//! Tests of the embedded database that need access to internals.
 
 mod cache;
 mod files;
@@ -15,7 +15,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 
-/// Says that it was woken, and keeps whoever did it until it is told to go on.
+/// A waker that signals when it is woken, and then blocks the waking thread until it is released.
 struct StallingWaker(Sender<()>, Mutex<Receiver<()>>);
 
 impl Wake for StallingWaker {
@@ -25,27 +25,27 @@ impl Wake for StallingWaker {
     }
 }
 
-/// From now on the database's thread does nothing, until the sender goes.
+/// Blocks the background thread until the returned sender is dropped.
 pub(super) fn stall(db: &Db) -> Sender<()> {
     let ((stalls, stalled), (resume, resume_rx)) = (channel(), channel());
     let waker = Waker::from(Arc::new(StallingWaker(stalls, Mutex::new(resume_rx))));
     let mut response = db.core().job_sender.request(Job::WaitForFlush);
-    // It may have been faster: then nothing is stalled, and one asks again.
+    // If the reply arrived before the waker was registered, nothing is stalled, so try again.
     if Pin::new(&mut response).poll(&mut Context::from_waker(&waker)).is_ready() {
         return stall(db);
     }
     drop(waker);
-    stalled.recv().expect("it tells the answer");
+    stalled.recv().expect("the background thread replies");
     resume
 }
 
-/// The thread is no more: writers that need it hear so instead of waiting, and what there is stays readable.
+/// After the background thread exits, calls that need it fail instead of blocking, and data stays readable.
 #[test]
 fn writes_fail_after_the_background_thread_exits() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened");
     let db = open();
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     db.core().job_sender.send(Job::Stop);
     let mut written = 0u32;
     let error = loop {
@@ -58,8 +58,8 @@ fn writes_fail_after_the_background_thread_exits() {
     for result in [db.flush(), db.compact(), db.checkpoint(dir.path().join("copy"))] {
         assert!(matches!(result, Err(Error::BackgroundFailed { .. })), "{result:?}");
     }
-    assert!(written > 500, "all memory was used");
+    assert!(written > 500, "writes failed before memory was full");
     assert_eq!(tree.range(..).count(), written as usize);
     drop((tree, db));
-    assert_eq!(open().tree("t").expect("a tree").range(..).count(), written as usize);
+    assert_eq!(open().tree("t").expect("open tree").range(..).count(), written as usize);
 }

@@ -1,4 +1,4 @@
-//! A named tree: keys and values of its own.
+//! Named trees: point reads, writes, read-modify-write operations and scans.
 
 use crate::db::error::Error;
 use crate::db::journal::Op;
@@ -15,10 +15,10 @@ use std::ops::RangeBounds;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Keys of [`Tree::get_many`] whose memory is fetched side by side.
+/// Number of keys in [`Tree::get_many`] whose memtable entries are prefetched together.
 const PREFETCH_BATCH: usize = 16;
 
-/// A tree of a [`Db`]. A cheap handle; clones are the same tree.
+/// A handle to a named, ordered key-value map in a [`Db`]. Clones are cheap and refer to the same tree.
 #[derive(Clone, Debug)]
 pub struct Tree {
     db: Db,
@@ -42,26 +42,29 @@ impl Tree {
         std::sync::Arc::ptr_eq(&self.db.0, &db.0)
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if the key is absent or has expired.
     ///
     /// # Errors
-    /// [`Error::Removed`]; a table that cannot be read, or is damaged where the key may be.
+    /// [`Error::TreeRemoved`] if the tree was removed. [`Error::Storage`] if a table that may hold the key is
+    /// unreadable or corrupt.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         Ok(self.find(LookupKey::new(self.id, key))?.map(|value| value.value))
     }
 
     fn find(&self, key: LookupKey<'_>) -> Result<Option<Value>, Error> {
         let core = self.db.core();
-        // In this order: the view is as new as the version, or newer.
+        // Load the sequence number first, so that the super version holds every write up to it.
         let version = core.visible_seq.load(Ordering::Acquire);
         Ok(core.unexpired(core.super_version.load().get(&core.cache, key, version)?))
     }
 
-    /// The values of many keys, in their order, of one moment. Faster than one by one: memory is fetched side by side, and a block that
-    /// must come from the disk is read once for all its keys.
+    /// Returns the values of `keys`, in the same order and all as of one point in time.
+    ///
+    /// This is faster than separate calls to [`Tree::get`]: memory is prefetched for several keys at once, and a block
+    /// is read from disk only once for all its keys.
     ///
     /// # Errors
-    /// As [`Tree::get`]; the first one.
+    /// The first error of any lookup; see [`Tree::get`].
     pub fn get_many(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Bytes>>, Error> {
         let (view, version) = self.db.core().read_view();
         let mut values = Vec::with_capacity(keys.len());
@@ -69,7 +72,9 @@ impl Tree {
         Ok(values)
     }
 
-    /// Looks up the keys behind those whose values are there already. False when `reads` is, and a block must be read for the next one.
+    /// Looks up the keys from index `values.len()` on, and appends their values.
+    ///
+    /// If `allow_io` is false, stops at the first key that needs a disk read and returns false.
     pub(super) fn find_many(
         &self,
         (view, version): (&SuperVersion, u64),
@@ -98,7 +103,7 @@ impl Tree {
                 values.push(core.unexpired(found).map(|value| value.value));
             }
         }
-        // In every table the keys of a block come one behind the other then.
+        // Sort the misses by key, so that keys in the same block are read consecutively.
         misses.sort_unstable_by(|(_, one), (_, other)| keys[*one].as_ref().cmp(keys[*other].as_ref()));
         let fetcher = CachedFetcher { cache: &*core.cache, fetcher: RecentBlocks::default() };
         for (miss, position) in misses {
@@ -108,24 +113,26 @@ impl Tree {
         Ok(true)
     }
 
-    /// Writes a value, [`Durability::Buffered`].
+    /// Sets `key` to `value` with [`Durability::Buffered`]. Keys are 1 to 65,535 bytes, and values at most 16 MiB.
     ///
     /// # Errors
-    /// [`Error::Size`], [`Error::Removed`], [`Error::Storage`]: nothing was written. [`Error::Failed`]: the database takes nothing until it
-    /// is opened again.
+    /// [`Error::InvalidSize`], [`Error::TreeRemoved`] or [`Error::Storage`]: nothing was written.
+    /// [`Error::BackgroundFailed`]: the database rejects writes until it is reopened.
     pub fn put(&self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.write(key, Some(value), NEVER_MS, Durability::Buffered)
     }
 
-    /// Writes a value that survives a power cut when this returns.
+    /// Sets `key` to `value` and blocks until the write survives a power loss.
     ///
     /// # Errors
-    /// As [`Tree::put`]; when it is the sync that failed, the value is there but nothing is known of its durability.
+    /// As [`Tree::put`]. If only the sync failed, the value is visible but may not be durable.
     pub fn put_synced(&self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.write(key, Some(value), NEVER_MS, Durability::Synced)
     }
 
-    /// Writes a value that is gone after a time, by the system's clock; [`Durability::Buffered`].
+    /// Sets `key` to a value that expires after `ttl`, with [`Durability::Buffered`].
+    ///
+    /// Expiry follows the system clock and has a resolution of 1 ms.
     ///
     /// # Errors
     /// As [`Tree::put`].
@@ -133,7 +140,7 @@ impl Tree {
         self.write(key, Some(value), expiry_ms(self.db.core(), ttl), Durability::Buffered)
     }
 
-    /// Deletes a key, [`Durability::Buffered`]; one that is not there too.
+    /// Deletes `key` with [`Durability::Buffered`]. Deleting an absent key succeeds.
     ///
     /// # Errors
     /// As [`Tree::put`].
@@ -145,14 +152,16 @@ impl Tree {
         self.db.core().write_blocking(&[self.op(key, value, expiry_ms)?], durability, None).map(drop)
     }
 
-    /// A write of a key, as the log takes it.
+    /// Checks the key and value sizes and returns the journal operation.
     pub(super) fn op<'o>(&self, key: &'o [u8], value: Option<&'o [u8]>, expiry_ms: u64) -> Result<Op<'o>, Error> {
         check_key(key)?;
         check_value(value.unwrap_or(&[]))?;
         Ok(Op { keyspace: self.id, key, value, expiry_ms })
     }
 
-    /// Writes a value, or deletes the key with none, when its value is `expected`; none: it has none. Answers whether it was.
+    /// Atomically sets `key` to `value` if its current value is `expected`. Returns whether it did.
+    ///
+    /// An `expected` of `None` requires the key to be absent, and a `value` of `None` deletes it. The write uses
     /// [`Durability::Buffered`].
     ///
     /// # Errors
@@ -161,7 +170,9 @@ impl Tree {
         self.update(key, cas_update(expected, value, NEVER_MS))
     }
 
-    /// [`Tree::compare_and_set`] of a value that is gone after a time, as [`Tree::put_for`]: a lease, when none is expected.
+    /// Like [`Tree::compare_and_set`], but the value expires after `ttl`, as in [`Tree::put_with_ttl`].
+    ///
+    /// With an `expected` of `None`, this acquires a lease.
     ///
     /// # Errors
     /// As [`Tree::compare_and_set`].
@@ -175,11 +186,14 @@ impl Tree {
         self.update(key, cas_update(expected, Some(value), expiry_ms(self.db.core(), ttl)))
     }
 
-    /// Adds to a counter: a value of eight bytes, a little-endian signed number; one that is not there is 0. Answers the sum.
-    /// A counter that is to be gone some time ([`Tree::put_for`]) still is then. [`Durability::Buffered`].
+    /// Atomically adds `delta` to the counter at `key` and returns the new value.
+    ///
+    /// A counter is an 8-byte little-endian `i64`, and an absent key counts as 0. An existing expiry time (see
+    /// [`Tree::put_with_ttl`]) is kept. The write uses [`Durability::Buffered`].
     ///
     /// # Errors
-    /// [`Error::NotACounter`]; as [`Tree::put`] and [`Tree::get`].
+    /// [`Error::NotACounter`] if the value is not 8 bytes long or the sum overflows. Otherwise as [`Tree::put`] and
+    /// [`Tree::get`].
     pub fn increment(&self, key: &[u8], delta: i64) -> Result<i64, Error> {
         let mut sum = 0;
         self.update(key, |found| {
@@ -189,8 +203,10 @@ impl Tree {
         Ok(sum)
     }
 
-    /// Writes what `change` makes of the value, which nobody else has changed meanwhile; it is asked again when somebody has. With
-    /// none it leaves all as it is. Answers whether it wrote.
+    /// Optimistic read-modify-write: passes the current value to `change` and writes the result. Returns whether it
+    /// wrote.
+    ///
+    /// `change` is called again if the key may have changed in between. If it returns `None`, nothing is written.
     pub(super) fn update(
         &self,
         key: &[u8],
@@ -209,34 +225,36 @@ impl Tree {
         }
     }
 
-    /// Keys between two bounds with their values, in order, as they are now. `..` are all, `&b"a"[..]..&b"m"[..]` those from `a` on that
-    /// are less than `m`; [`Range::backwards`] turns it around.
+    /// Scans the keys within `bounds` in ascending order, as of this call.
+    ///
+    /// `..` selects all keys, and `&b"a"[..]..&b"m"[..]` selects those from `a` up to but excluding `m`. Use
+    /// [`Range::reverse`] for descending order.
     pub fn range<'b>(&self, bounds: impl RangeBounds<&'b [u8]>) -> Range {
         Range::new(self.db.clone(), self.db.core().read_view(), bounds_key_range(self.id, &bounds))
     }
 
-    /// Keys that begin so with their values, in order, as they are now.
+    /// Scans the keys that start with `prefix` in ascending order, as of this call.
     pub fn prefix(&self, prefix: &[u8]) -> Range {
         Range::new(self.db.clone(), self.db.core().read_view(), prefix_key_range(self.id, prefix))
     }
 }
 
-/// What a value is changed into; see [`Tree::update`].
+/// The value to write in a [`Tree::update`].
 pub(super) struct NewValue {
-    /// None: it is deleted.
+    /// `None` deletes the key.
     pub value: Option<Bytes>,
     pub expiry_ms: u64,
 }
 
 impl NewValue {
-    /// A counter, which lives as long as the one before.
+    /// Returns a counter value that keeps the expiry time of `found`.
     pub fn counter(sum: i64, found: Option<&Value>) -> NewValue {
         let expiry_ms = found.map_or(NEVER_MS, |value| value.expiry_ms);
         NewValue { value: Some(Bytes::copy_from_slice(&sum.to_le_bytes())), expiry_ms }
     }
 }
 
-/// Changes what is expected, and nothing else.
+/// Returns the [`Tree::update`] callback of a compare-and-set.
 pub(super) fn cas_update(
     expected: Option<&[u8]>,
     value: Option<&[u8]>,
@@ -248,12 +266,12 @@ pub(super) fn cas_update(
     }
 }
 
-/// What a counter comes to with `number` more.
+/// Returns the counter in `found` plus `delta`.
 pub(super) fn counter_sum(found: Option<&Value>, delta: i64) -> Result<i64, Error> {
     let before = found.map_or(Ok([0; 8]), |found| <[u8; 8]>::try_from(&found.value[..]));
-    let before = before.map_err(|_| Error::NotACounter { reason: "its value is not eight bytes long" })?;
+    let before = before.map_err(|_| Error::NotACounter { reason: "the value is not 8 bytes long" })?;
     let added = i64::from_le_bytes(before).checked_add(delta);
-    added.ok_or(Error::NotACounter { reason: "the sum does not fit into 64 bits" })
+    added.ok_or(Error::NotACounter { reason: "the sum overflows a signed 64-bit integer" })
 }
 
 pub(super) fn bounds_key_range<'b>(keyspace: KeyspaceId, bounds: &impl RangeBounds<&'b [u8]>) -> KeyRange {
@@ -264,7 +282,7 @@ pub(super) fn prefix_key_range(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange 
     KeyRange::prefix(keyspace, prefix)
 }
 
-/// When what lives so long is gone, ms.
+/// Returns the Unix time in milliseconds at which a value with `ttl` expires.
 pub(super) fn expiry_ms(core: &Core, ttl: Duration) -> u64 {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     core.options.now_ms().saturating_add(ttl_ms).min(NEVER_MS - 1)

@@ -1,6 +1,6 @@
-//! One ordinary thread that makes a disk's blocking calls, so that the core's executor never waits in one.
+//! A helper thread for blocking system calls, and a oneshot channel for their results.
 //!
-//! The one place in this crate besides `db/driver` that starts a thread; it belongs to the real disks.
+//! The thread keeps blocking disk calls off the executor's thread.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
-/// A handle to a helper thread, which ends when its last handle is dropped and its last job is done.
+/// Handle to a helper thread. The thread exits after the last handle is dropped and the last job has run.
 pub struct BlockingThread<J> {
     jobs: Sender<J>,
 }
@@ -21,23 +21,23 @@ impl<J> Clone for BlockingThread<J> {
 }
 
 impl<J: Send + 'static> BlockingThread<J> {
-    /// Starts a thread called `name` that runs `work` on the queue of jobs.
+    /// Starts a thread called `name` that runs `work` with the receiving end of the job queue.
     pub fn start(name: &str, work: impl FnOnce(Receiver<J>) + Send + 'static) -> std::io::Result<BlockingThread<J>> {
         let (jobs, queue) = channel();
         thread::Builder::new().name(name.to_owned()).spawn(move || work(queue))?;
         Ok(BlockingThread { jobs })
     }
 
-    /// Queues a job. A job that cannot be queued, because the thread died, is dropped, and its [`Promise`] with it.
+    /// Queues a job. If the thread has died, the job is dropped, along with any [`OneshotSender`] in it.
     pub fn push(&self, job: J) {
         let _ = self.jobs.send(job);
     }
 }
 
-/// The giving end of a value that crosses threads once. Dropped without a value, the taking end gets `None`.
+/// Sending half of a [`oneshot`] channel. If it is dropped without sending, the receiver gets `None`.
 pub struct OneshotSender<T>(Arc<Mutex<Slot<T>>>);
 
-/// The taking end: a future that any executor can drive, because its waker is called from the other thread.
+/// Receiving half of a [`oneshot`] channel. The sender wakes this future directly, so it works on any executor.
 pub struct OneshotReceiver<T>(Arc<Mutex<Slot<T>>>);
 
 struct Slot<T> {
@@ -48,26 +48,26 @@ struct Slot<T> {
 
 impl<T> std::fmt::Debug for OneshotReceiver<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Answer")
+        f.write_str("OneshotReceiver")
     }
 }
 
-/// A value to be given by another thread.
+/// Creates a channel that carries one value between threads.
 pub fn oneshot<T>() -> (OneshotSender<T>, OneshotReceiver<T>) {
     let slot = Arc::new(Mutex::new(Slot { value: None, closed: false, waker: None }));
     (OneshotSender(slot.clone()), OneshotReceiver(slot))
 }
 
 fn lock<T>(slot: &Mutex<Slot<T>>) -> MutexGuard<'_, Slot<T>> {
-    // The critical sections below cannot panic halfway.
+    // No critical section can panic halfway, so the slot is consistent even if the lock is poisoned.
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T> OneshotSender<T> {
-    /// Gives the value and wakes the taker.
+    /// Sends the value and wakes the receiver.
     pub fn send(self, value: T) {
         lock(&self.0).value = Some(value);
-        // The rest is in `drop`.
+        // `drop` closes the channel and wakes the receiver.
     }
 }
 
@@ -85,7 +85,7 @@ impl<T> Drop for OneshotSender<T> {
 }
 
 impl<T> OneshotReceiver<T> {
-    /// Lets the calling thread wait for it.
+    /// Blocks the calling thread until the value arrives. Returns `None` if the sender was dropped without sending.
     pub fn wait(mut self) -> Option<T> {
         let waker = Waker::from(Arc::new(Unparker(thread::current())));
         loop {
@@ -97,7 +97,7 @@ impl<T> OneshotReceiver<T> {
     }
 }
 
-/// A thread that waits.
+/// A waker that unparks a thread.
 struct Unparker(Thread);
 
 impl Wake for Unparker {

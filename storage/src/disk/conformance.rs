@@ -1,4 +1,4 @@
-//! What every real disk must do, as one test over [`Disk`].
+//! Conformance suite that every [`Disk`] backed by a real file system must pass.
 
 use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::error::DiskError;
@@ -11,7 +11,7 @@ fn filled(bytes: usize, byte: u8) -> DiskBuf {
     buf
 }
 
-/// Runs all of it in an empty disk.
+/// Runs the whole suite. `disk` must be empty.
 pub async fn check<D: Disk>(disk: &D) {
     check_read_write(disk).await;
     check_namespace(disk).await;
@@ -29,21 +29,25 @@ async fn check_read_write<D: Disk>(disk: &D) {
     assert_eq!(disk.size(&file).await.unwrap(), 3 << 20);
     let (written, buf) = disk.write_at(&file, 4096, filled(8192, 3)).await;
     written.unwrap();
-    assert!(buf.len() == 8192 && buf.iter().all(|b| *b == 3), "the buffer comes back");
+    assert!(buf.len() == 8192 && buf.iter().all(|b| *b == 3), "the write must return its buffer unchanged");
     disk.sync(&file).await.unwrap();
     disk.write_durable(&file, 2 << 20, filled(1 << 20, 4)).await.0.unwrap();
     let (got, buf) = disk.read_at(&file, 0, filled(4 << 20, 9)).await;
-    assert_eq!(got.unwrap(), 3 << 20, "a read ends with the file");
-    assert!(buf[..4096].iter().all(|b| *b == 0), "allocated bytes are zeros");
+    assert_eq!(got.unwrap(), 3 << 20, "a read must stop at the end of the file");
+    assert!(buf[..4096].iter().all(|b| *b == 0), "allocated bytes must be zero");
     assert!(buf[4096..12288].iter().all(|b| *b == 3));
     assert!(buf[12288..2 << 20].iter().all(|b| *b == 0));
     assert!(buf[2 << 20..3 << 20].iter().all(|b| *b == 4));
     assert_eq!(disk.read_at(&file, 3 << 20, DiskBuf::zeroed(ALIGN)).await.0.unwrap(), 0);
-    // A write behind the end makes the file longer.
+    // A write past the end extends the file.
     disk.write_at(&file, 3 << 20, filled(4096, 5)).await.0.unwrap();
     assert_eq!(disk.size(&file).await.unwrap(), (3 << 20) + 4096);
     disk.remove("bytes").await.unwrap();
-    assert_eq!(disk.read_at(&file, 0, DiskBuf::zeroed(ALIGN)).await.0.unwrap(), ALIGN, "an open handle keeps reading");
+    assert_eq!(
+        disk.read_at(&file, 0, DiskBuf::zeroed(ALIGN)).await.0.unwrap(),
+        ALIGN,
+        "an open handle must still read a removed file"
+    );
 }
 
 async fn check_namespace<D: Disk>(disk: &D) {
@@ -52,7 +56,7 @@ async fn check_namespace<D: Disk>(disk: &D) {
     for name in ["b", "a", "c"] {
         disk.open(&format!("names/deep/{name}"), OpenMode::Create).await.unwrap();
     }
-    assert!(disk.open("names/deep/a", OpenMode::Create).await.is_err(), "create does not replace");
+    assert!(disk.open("names/deep/a", OpenMode::Create).await.is_err(), "create must not replace a file");
     disk.sync_dir("names/deep").await.unwrap();
     disk.sync_dir("").await.unwrap();
     assert_eq!(disk.list("names/deep").await.unwrap(), ["a", "b", "c"]);
@@ -92,7 +96,7 @@ async fn check_concurrent_durable_writes<D: Disk>(disk: &D) {
     let mut waiting = Vec::new();
     for i in 0..40u8 {
         let mut future = Box::pin(disk.write_durable(&file, u64::from(i) * 4096, filled(4096, i + 1)));
-        // The first poll begins it.
+        // The first poll starts the write.
         let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         waiting.push(future);
     }
@@ -113,7 +117,7 @@ async fn check_dropped_futures<D: Disk>(disk: &D) {
         let mut read = pin!(disk.read_at(&file, 0, DiskBuf::zeroed(65536)));
         let _ = read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
-    // Nobody knows when they end; that the file is whole and the memory sound is the test.
+    // The dropped operations may complete at any time. Check only that the file holds nothing but old or new bytes.
     let (got, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(1 << 20)).await;
     assert_eq!(got.unwrap(), 1 << 20);
     assert!(buf.iter().all(|b| matches!(b, 0 | 7)));
@@ -125,6 +129,6 @@ async fn check_failures<D: Disk>(disk: &D) {
     for result in [disk.write_at(&file, 0, filled(4096, 5)).await, disk.write_durable(&file, 0, filled(4096, 5)).await]
     {
         assert!(result.0.unwrap_err().to_string().starts_with("read-only: write"));
-        assert_eq!(result.1.len(), 4096, "the buffer comes back from a failure too");
+        assert_eq!(result.1.len(), 4096, "a failed write must also return its buffer");
     }
 }

@@ -1,17 +1,17 @@
-//! Work of a disk that goes on while whoever wants it does something else.
+//! A future that is started immediately, so that its disk I/O overlaps with the caller's other work.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// Work that has begun. Dropped, it is as any dropped future of a disk.
+/// A future that has been polled once. Dropping it has the same effect as dropping any disk future.
 pub(crate) enum EagerFuture<T> {
     Pending(Pin<Box<dyn Future<Output = T>>>),
     Done(T),
 }
 
 impl<T: 'static> EagerFuture<T> {
-    /// Begins it: the disk hears of it now.
+    /// Polls `future` once, which hands its first operation to the disk.
     pub async fn start(future: impl Future<Output = T> + 'static) -> EagerFuture<T> {
         let mut future: Pin<Box<dyn Future<Output = T>>> = Box::pin(future);
         match poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
@@ -20,7 +20,7 @@ impl<T: 'static> EagerFuture<T> {
         }
     }
 
-    /// What it comes to.
+    /// Waits for the output.
     pub async fn finish(self) -> T {
         match self {
             EagerFuture::Pending(future) => future.await,

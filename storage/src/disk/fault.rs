@@ -1,36 +1,44 @@
-//! The fault disk: a disk in memory that fails on purpose, from a seed. The only one of the project: unit tests, fuzzers and
-//! the simulator turn its knobs.
+//! [`FaultDisk`], a deterministic in-memory disk with fault injection.
 //!
-//! # What it models
-//! A file has two contents: what a read sees (page cache and the device's own cache) and what is on the platter. A
-//! completed write changes the first; a sync moves it to the second. Names work alike: made, renamed and removed names (of
-//! directories too) are seen at once and are durable after [`sync_dir`](crate::disk::Disk::sync_dir) of the directory that
-//! holds them; a directory's own name is durable after `sync_dir` of its parent. Everything is single-threaded, in memory, without a clock; the same
-//! seed and the same calls give the same outcome.
+//! Unit tests, fuzzers and the simulator all use this one implementation. It is single-threaded and has no clock: the
+//! same seed and the same calls give the same outcome.
 //!
-//! **Process death** ([`FaultDisk::crash_process`], kill -9): completed writes and names stay, synced or not. An operation in
-//! flight took effect wholly, in part (whole sectors of 512 bytes) or not at all. **Power loss** ([`FaultDisk::crash_power`]):
-//! of what was not synced, each sector is on the platter or not, in any of the versions written since the last sync; a file
-//! that grew has its old or its new length; unsynced names survive up to some point, or each on its own, a rename whole or
-//! not at all. A sector is never torn inside. A write or sync whose future was dropped may take effect at any time later,
-//! behind the back of whoever works on. After either crash, every handle from before fails: go on with the [`FaultDisk`]
-//! that the crash returned.
+//! # Model
+//! Each file has *visible* content, which reads see (the page cache and the device's cache), and *durable* content
+//! (stable storage). A completed write changes the visible content, and a sync makes it durable.
 //!
-//! **While it runs**, by rate ([`Faults`]) or once, on a chosen operation ([`FaultDisk::inject`]): see [`Fault`]. A failed
-//! sync marks the unsynced sectors clean, as ext4, XFS and Btrfs do: reads still show them, the next sync says ok, a power
-//! loss takes them (any of them may have reached the platter).
+//! Directory entries work the same way. A creation, rename or removal is visible at once, and is durable after
+//! [`sync_dir`](crate::disk::Disk::sync_dir) on the containing directory. This also holds for a new directory, whose
+//! parent must be synced.
 //!
-//! # Zone by zone: who must survive what
-//! - **Log** (`log/`): power loss at any point, torn writes, a failed sync, no space: survived alone. A flipped bit, a lost
-//!   or misdirected write, a read from the wrong place: noticed, in any batch that was synced and that a later one vouches
-//!   for; the store stops, its group repairs it. Not noticed by one copy: a disk that answers a sync and drops whole sectors
-//!   of the last batch ([`Fault::LostSync`], [`Fault::LostWrite`] at the tail).
-//! - **Tables** (`tables/`): written once, synced, then named by the manifest: rot and misdirection are noticed at every
-//!   read of a block and at [`Disk::map`](crate::disk::Disk::map); EIO on one block fails what needs that block only.
-//! - **Manifest** (`MANIFEST-*`, `CURRENT`): as the log; never an older state taken for the newest.
+//! **Process crash** ([`FaultDisk::crash_process`], like `kill -9`). Completed writes and directory changes survive,
+//! whether synced or not. An operation in flight takes effect entirely, in part (whole 512-byte sectors) or not at all.
 //!
-//! Only power loss, process death and errors that the disk reports (failed sync, EIO, no space) may hit all replicas of a
-//! group at once without loss. The silent faults are survived when fewer than a majority have them.
+//! **Power loss** ([`FaultDisk::crash_power`]). Each unsynced sector holds its old content or any version written since
+//! the last sync. A sector is never torn internally. A file that grew has either its old or its new size. Of the
+//! unsynced directory changes, either a prefix or an arbitrary subset survives. A rename is atomic.
+//!
+//! After either crash, all earlier handles fail. Continue with the [`FaultDisk`] that the crash method returns.
+//!
+//! **Dropped futures.** A write or sync whose future was dropped may take effect at any later time.
+//!
+//! **Faults while running.** A [`Fault`] occurs at random ([`Faults`]) or once, on a chosen operation
+//! ([`FaultDisk::inject`]). A failed sync marks the unsynced sectors clean, as ext4, XFS and Btrfs do. Reads still see
+//! those sectors and the next sync succeeds, but any of them may be missing after a power loss.
+//!
+//! # Faults that each kind of file must tolerate
+//! - **WAL** (`log/`): a single replica recovers from power loss at any point, torn writes, a failed sync and a full
+//!   disk. It detects a flipped bit, a lost or misdirected write and a misdirected read in any synced batch that a
+//!   later batch confirms. The store then stops, and its Raft group repairs it. A single replica cannot detect that the
+//!   disk acknowledged a sync but dropped whole sectors of the last batch ([`Fault::LostSync`] or [`Fault::LostWrite`]
+//!   at the tail).
+//! - **Tables** (`tables/`): a table is written once and synced before the manifest refers to it. Every block read and
+//!   every [`Disk::map`](crate::disk::Disk::map) detects corruption and misdirected I/O. `EIO` on one block fails only
+//!   the operations that need that block.
+//! - **Manifest** (`MANIFEST-*`, `CURRENT`): the same as the WAL. An older state is never mistaken for the latest.
+//!
+//! Power loss, process crashes and errors that the disk reports (failed sync, `EIO`, no space) may hit all replicas of
+//! a group at once without data loss. Silent faults are tolerated only on a minority of the replicas.
 
 mod content;
 mod knobs;
@@ -50,14 +58,16 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 
-/// Awaited before an operation takes effect: the simulator's virtual delay.
+/// Returns a future that the disk awaits before an operation takes effect. The simulator adds virtual delay with it.
 pub type LatencyModel = Rc<dyn Fn(OpKind) -> Pin<Box<dyn Future<Output = ()>>>>;
 
-/// Hears of each write that reaches the platter by a sync: path, offset, bytes.
+/// Callback for each write that a sync makes durable. The arguments are the path, the offset and the data.
 pub type SyncObserver = Rc<dyn Fn(&str, u64, &[u8])>;
 
-/// A handle to one disk in memory, of one process lifetime. Clones are cheap. The knobs work from any handle, also one from
-/// before a crash; the operations of [`super::Disk`] only from a live one.
+/// Handle to an in-memory disk, valid for one simulated process lifetime. Clones are cheap.
+///
+/// The [`Disk`](super::Disk) operations fail on a handle from before a crash. The methods that inject faults or inspect
+/// the disk work on any handle.
 #[derive(Clone)]
 pub struct FaultDisk {
     state: Rc<RefCell<State>>,
@@ -65,149 +75,166 @@ pub struct FaultDisk {
 }
 
 impl FaultDisk {
-    /// An empty disk. `seed` decides all that chance decides.
+    /// Creates an empty disk. `seed` determines every random choice.
     pub fn new(seed: u64) -> FaultDisk {
         FaultDisk { state: Rc::new(RefCell::new(State::new(seed))), boot: 0 }
     }
 
-    /// Kill -9: completed writes stay, those in flight may have happened. Gives the handle to go on with.
-    #[must_use = "handles from before the crash are dead"]
+    /// Simulates `kill -9` and returns the handle for the next process.
+    ///
+    /// Completed writes survive. Operations in flight may or may not take effect.
+    #[must_use = "handles from before the crash no longer work; use the returned one"]
     pub fn crash_process(&self) -> FaultDisk {
         self.state.borrow_mut().crash_process();
         self.live_handle()
     }
 
-    /// Power loss: what was not synced survives sector by sector, or not. Gives the handle to go on with.
-    #[must_use = "handles from before the crash are dead"]
+    /// Simulates a power loss and returns the handle for the next process. Each unsynced sector may be lost.
+    #[must_use = "handles from before the crash no longer work; use the returned one"]
     pub fn crash_power(&self) -> FaultDisk {
         self.state.borrow_mut().crash_power();
         self.live_handle()
     }
 
-    /// A live handle to the same disk.
+    /// Returns a handle to the same disk that is valid for the current process lifetime.
     pub fn live_handle(&self) -> FaultDisk {
         FaultDisk { state: self.state.clone(), boot: self.state.borrow().boot }
     }
 
-    /// A copy of the disk as it stands, sharing nothing: to try several futures from one past. Nothing is in flight there.
+    /// Returns an independent copy of the disk with a new seed, to explore several outcomes from one state.
+    ///
+    /// The copy has no operations in flight and no sync observer.
     pub fn fork(&self, seed: u64) -> FaultDisk {
         let state = self.state.borrow().fork(seed);
         let boot = state.boot;
         FaultDisk { state: Rc::new(RefCell::new(state)), boot }
     }
 
-    /// Faults by rate, from now on. They stay over a crash.
+    /// Sets the rates of random faults. They remain in effect after a crash.
     pub fn set_faults(&self, faults: Faults) {
         self.state.borrow_mut().knobs.faults = faults;
     }
 
-    /// One fault, on one operation.
+    /// Schedules one fault on one future operation.
     pub fn inject(&self, injection: Injection) {
         self.state.borrow_mut().knobs.injections.push(injection);
     }
 
-    /// Injections that have not struck yet.
+    /// Returns the number of injections that have not fired yet.
     pub fn pending_injections(&self) -> usize {
         self.state.borrow().knobs.injections.len()
     }
 
-    /// How often each fault has struck, by rate or by injection.
+    /// Returns how often each fault has occurred, at random or by injection.
     pub fn fault_counts(&self) -> BTreeMap<Fault, u64> {
         self.state.borrow().fault_counts.clone()
     }
 
-    /// Bytes that all files together may hold; `None`: no limit. More is refused with `NoSpace`.
+    /// Limits the total size of all files, or lifts the limit (`None`). Growth beyond it fails with `NoSpace`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.borrow_mut().knobs.capacity = bytes;
     }
 
-    /// Bytes that all named files hold.
+    /// Returns the total size of all files in bytes, not counting removed files.
     pub fn used(&self) -> u64 {
         self.used_by_prefix("")
     }
 
-    /// Bytes that all files hold whose names begin like this.
+    /// Returns the total size in bytes of the files whose path starts with `path`.
     pub fn used_by_prefix(&self, path: &str) -> u64 {
         self.state.borrow().used_by_prefix(path)
     }
 
-    /// Reads and writes of a file that touch `range` fail with EIO from now on; an empty range heals the file. It stays
-    /// with the file when it is renamed. `false` when there is no such file.
+    /// Makes all reads and writes that overlap `range` of a file fail with an I/O error, like bad sectors.
+    ///
+    /// The range replaces the previous one, so `0..0` heals the file. It follows the file across renames. Returns false
+    /// if the file does not exist.
     pub fn set_bad_range(&self, path: &str, range: Range<u64>) -> bool {
         self.state.borrow_mut().set_bad_range(path, range)
     }
 
-    /// Rots one bit (0..8) of the byte at `offset`, on the platter and in what reads see. `false` when there is no such
-    /// byte.
+    /// Flips bit `bit` (0 to 7) of the byte at `offset`, in both the visible and the durable content.
+    ///
+    /// Returns false if the file or the byte does not exist.
     pub fn flip_bit(&self, path: &str, offset: u64, bit: u8) -> bool {
         assert!(bit < 8);
         self.state.borrow_mut().flip_bit(path, offset, bit)
     }
 
-    /// Writes bytes past everything, durable at once: a stranger with a hex editor. `false` when there is no such file.
+    /// Overwrites the visible and the durable content at `offset`, bypassing all faults and limits.
+    ///
+    /// Returns false if the file does not exist.
     pub fn poke(&self, path: &str, offset: u64, bytes: &[u8]) -> bool {
         self.state.borrow_mut().poke(path, offset, bytes)
     }
 
-    /// What a read would see, without faults; `None` when there is no such file.
+    /// Returns a file's visible content, bypassing all faults, or `None` if the file does not exist.
     pub fn peek(&self, path: &str) -> Option<Vec<u8>> {
         self.state.borrow().peek(path)
     }
 
-    /// Names of all files, sorted.
+    /// Returns the paths of all files, sorted.
     pub fn paths(&self) -> Vec<String> {
         self.state.borrow().names.keys().cloned().collect()
     }
 
-    /// Changes that took effect so far: writes, syncs (a commit is one of each), allocations, names made, renamed, removed
-    /// or synced.
+    /// Returns the number of changes so far: writes, syncs, allocations and operations that modify or sync a directory.
+    ///
+    /// `write_durable` and `allocate` count as 2 changes each, because they include a sync.
     pub fn writes(&self) -> u64 {
         self.state.borrow().changes
     }
 
-    /// Syncs of files that took effect so far, honest or not.
+    /// Returns the number of file syncs that reported success, including lost ones ([`Fault::LostSync`]).
     pub fn syncs(&self) -> u64 {
         self.state.borrow().syncs
     }
 
-    /// After `n` more changes the machine stops: the next change stays in flight, and every operation fails until
-    /// [`FaultDisk::crash_process`] or [`FaultDisk::crash_power`] says what became of it all.
+    /// Halts the disk after `n` more changes, as counted by [`FaultDisk::writes`].
+    ///
+    /// The next change stays in flight. Every operation then fails until [`FaultDisk::crash_process`] or
+    /// [`FaultDisk::crash_power`] decides which data survives.
     pub fn crash_after_writes(&self, n: u64) {
         let mut state = self.state.borrow_mut();
         state.crash_at = Some(state.changes + n);
     }
 
-    /// Whether the machine stopped by [`FaultDisk::crash_after_writes`].
+    /// Returns true if [`FaultDisk::crash_after_writes`] has halted the disk.
     pub fn is_down(&self) -> bool {
         self.state.borrow().down
     }
 
-    /// After `n` more changes every change fails with EIO, until [`FaultDisk::heal`].
+    /// Lets `n` more changes through, then fails every change with `EIO` until [`FaultDisk::heal`] is called.
     pub fn fail_after(&self, n: u64) {
         let mut state = self.state.borrow_mut();
         state.fail_at = Some(state.changes + n);
     }
 
-    /// No more faults: rates, injections, capacity, bad ranges, `fail_after` and `crash_after_writes` are forgotten. What
-    /// has happened stays.
+    /// Clears fault rates, injections, the capacity limit, bad ranges, `fail_after` and `crash_after_writes`.
+    ///
+    /// Data that is already lost or corrupt stays so.
     pub fn heal(&self) {
         self.state.borrow_mut().heal();
     }
 
-    /// `pace` is awaited before each operation takes effect (a commit asks twice: write, then sync). It must not touch this
-    /// disk while called.
+    /// Sets the delay that is awaited before each operation takes effect.
+    ///
+    /// `write_durable` is delayed twice, for the write and for the sync. `latency` must not call into this disk.
     pub fn set_latency_model(&self, latency: LatencyModel) {
         self.state.borrow_mut().latency = Some(latency);
     }
 
-    /// `tell` hears of each write that a sync takes to the platter: the file's path, the offset, the bytes. It must not touch
-    /// this disk while called. What a power loss spares is not told.
+    /// Sets a callback for each write that a sync makes durable.
+    ///
+    /// Unsynced writes that happen to survive a power loss are not reported. `observer` must not call into this disk.
     pub fn set_sync_observer(&self, observer: SyncObserver) {
         self.state.borrow_mut().sync_observer = Some(observer);
     }
 
-    /// Without a scheduler: each operation yields 1..=`most` times, drawn from the seed, before it takes effect, so that
-    /// operations in flight together take effect in any order. 0, the default: ready at once.
+    /// Makes each operation yield a random number of times, from 1 to `max`, before it takes effect.
+    ///
+    /// This reorders concurrent operations when no latency model is set. With 0, the default, operations complete on
+    /// the first poll.
     pub fn set_yields(&self, max: u32) {
         self.state.borrow_mut().yields = max;
     }

@@ -1,5 +1,6 @@
-//! What the real disks share: names and files below one root, by blocking system calls. How reads and writes are
-//! submitted is each disk's own; this module knows nothing of it.
+//! Blocking file and directory operations under one root directory, shared by the POSIX and io_uring disks.
+//!
+//! Each disk decides how and on which thread its I/O is issued.
 
 use crate::disk::{ALIGN, HUGE_BUF_BYTES, OpenMode};
 use crate::error::DiskError;
@@ -9,14 +10,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of zeros written at once by [`OpenFile::zero_step`].
+/// Maximum number of bytes that one [`OpenFile::zero_step`] writes.
 pub const ZERO_STEP_BYTES: u64 = HUGE_BUF_BYTES as u64;
 
 #[repr(C, align(4096))]
 struct Zeros([u8; ZERO_STEP_BYTES as usize]);
 static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES as usize]);
 
-/// A directory that every path of a disk lies in.
+/// The root directory of a disk. All paths are resolved inside it.
 #[derive(Clone, Debug)]
 pub struct Root {
     path: PathBuf,
@@ -24,19 +25,19 @@ pub struct Root {
     read_only: bool,
 }
 
-/// An open file with the name it was opened by. Cheap to share behind an `Arc`.
+/// An open file and the path by which it was opened.
 #[derive(Debug)]
 pub struct OpenFile {
-    /// The file; O_DIRECT when `direct`.
+    /// The file, opened with `O_DIRECT` if `direct` is true.
     pub file: File,
-    /// Relative to the root, for errors.
+    /// Path relative to the root, for error messages.
     pub path: String,
-    /// Whether it goes past the page cache.
+    /// True if I/O bypasses the page cache.
     pub direct: bool,
 }
 
 impl Root {
-    /// The directory `path`, made when it is not there. Finds out by a real write whether it takes O_DIRECT.
+    /// Opens the directory `path`, creating it if necessary. Probes for `O_DIRECT` support with a real write.
     pub fn open(path: &Path) -> Result<Root, DiskError> {
         let display_path = path.display().to_string();
         std::fs::create_dir_all(path).map_err(|e| DiskError::io(&display_path, "create directory", e))?;
@@ -45,43 +46,48 @@ impl Root {
         Ok(Root { path, direct, read_only: false })
     }
 
-    /// The directory `path`, which must be there, for one who only looks: nothing is probed, and what would change
-    /// anything is refused. Files go past the page cache where they can, so that what is read is what the disk holds.
+    /// Opens the existing directory `path` for inspection. Does not probe, and rejects every modification.
+    ///
+    /// Files are opened with `O_DIRECT` where possible, so that reads show the data on the device.
     pub fn read_only(path: &Path) -> Result<Root, DiskError> {
         let resolved = path.canonicalize().map_err(|e| DiskError::io(&path.display().to_string(), "resolve", e))?;
         Ok(Root { path: resolved, direct: true, read_only: true })
     }
 
-    /// The same root with every file in the page cache: for directories on which O_DIRECT lies, and for tests.
+    /// Disables `O_DIRECT`, for file systems on which it is unreliable and for tests.
     pub fn buffered(mut self) -> Root {
         self.direct = false;
         self
     }
 
-    /// Whether files are opened O_DIRECT.
+    /// Returns true if files are opened with `O_DIRECT`.
     pub fn direct(&self) -> bool {
         self.direct
     }
 
-    /// The directory, absolute.
+    /// Returns the absolute path of the root.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// `path` below the root. Refuses what would lead out of it: absolute paths, `..`, `.`, empty parts.
+    /// Resolves `path` against the root. `""` is the root itself.
+    ///
+    /// # Errors
+    /// If `path` is absolute, contains a NUL byte, or has a component that is empty, `.` or `..`.
     pub fn join(&self, path: &str) -> Result<PathBuf, DiskError> {
         if path.is_empty() {
             return Ok(self.path.clone());
         }
         let inside = path.split('/').all(|part| !matches!(part, "" | "." | "..") && !part.contains('\0'));
         if !inside {
-            let e = io::Error::new(io::ErrorKind::InvalidInput, "not a path inside the disk's root");
+            let e =
+                io::Error::new(io::ErrorKind::InvalidInput, "not a normalized relative path inside the disk's root");
             return Err(DiskError::io(path, "open", e));
         }
         Ok(self.path.join(path))
     }
 
-    /// `path` below the root, to be changed.
+    /// Like [`Root::join`], but fails if the root is read-only.
     fn join_writable(&self, path: &str, what: &'static str) -> Result<PathBuf, DiskError> {
         if self.read_only {
             return Err(DiskError::io(path, what, io::ErrorKind::ReadOnlyFilesystem.into()));
@@ -89,7 +95,7 @@ impl Root {
         self.join(path)
     }
 
-    /// Opens a file as [`crate::disk::Disk::open`] says.
+    /// Opens a file as specified by [`crate::disk::Disk::open`]. Fails if the file is a symbolic link.
     pub fn open_file(&self, path: &str, mode: OpenMode) -> Result<OpenFile, DiskError> {
         let full_path = if mode == OpenMode::Read { self.join(path)? } else { self.join_writable(path, "open")? };
         let mut options = OpenOptions::new();
@@ -99,7 +105,7 @@ impl Root {
             options.open(&full_path)
         };
         let opened = match open(self.direct) {
-            // Nobody could find out before by a write.
+            // A read-only root could not probe for `O_DIRECT`, so fall back to buffered I/O here.
             Err(e) if self.read_only && e.raw_os_error() == Some(libc::EINVAL) => open(false).map(|file| (file, false)),
             opened => opened.map(|file| (file, self.direct)),
         };
@@ -107,19 +113,19 @@ impl Root {
         Ok(OpenFile { file, path: path.to_owned(), direct })
     }
 
-    /// Makes the names in a directory durable. `""` is the root.
+    /// Makes a directory's entries durable. `""` is the root.
     pub fn sync_dir(&self, path: &str) -> Result<(), DiskError> {
         let dir = File::open(self.join(path)?).map_err(|e| DiskError::io(path, "open directory", e))?;
         dir.sync_all().map_err(|e| DiskError::io(path, "sync directory", e))
     }
 
-    /// Makes a directory and its parents; an existing one is no error.
+    /// Creates a directory and any missing parents. Succeeds if the directory exists.
     pub fn create_dir(&self, path: &str) -> Result<(), DiskError> {
         std::fs::create_dir_all(self.join_writable(path, "create directory")?)
             .map_err(|e| DiskError::io(path, "create directory", e))
     }
 
-    /// Renames, replacing `to`.
+    /// Renames a file, replacing `to` atomically.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
         let (old, new) = (self.join_writable(from, "rename")?, self.join_writable(to, "rename")?);
         std::fs::rename(old, new).map_err(|e| DiskError::io(from, "rename", e))
@@ -130,7 +136,7 @@ impl Root {
         std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))
     }
 
-    /// Names in a directory, sorted. A name that is not UTF-8 is not ours and is left out.
+    /// Returns the names in a directory, sorted. Names that are not UTF-8 cannot be ringkv's and are skipped.
     pub fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         let failed = |e| DiskError::io(path, "list", e);
         let mut names = Vec::new();
@@ -142,7 +148,7 @@ impl Root {
     }
 }
 
-/// Whether a file in `dir` can be written and read with O_DIRECT, by doing it.
+/// Returns true if `dir` supports `O_DIRECT`, by writing and reading a temporary file.
 pub fn supports_direct_io(dir: &Path) -> bool {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = format!(".probe-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -154,32 +160,32 @@ pub fn supports_direct_io(dir: &Path) -> bool {
         file.write_at(&ZEROS.0[..ALIGN], 0)?;
         file.read_at(&mut buf, 0)
     });
-    // Some file systems take the flag and fail the write; the file may exist all the same.
+    // Some file systems accept the flag and fail later, so the file may exist even after an error.
     let _ = std::fs::remove_file(&path);
     match works {
         Ok(bytes) => bytes == ALIGN,
-        // The disk is full: that says nothing, and most take it.
+        // On a full disk the probe is inconclusive. Assume support, which most file systems have.
         Err(error) => matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded),
     }
 }
 
 impl OpenFile {
-    /// An error of this file.
+    /// Wraps `e` with this file's path and the name of the operation, `what`.
     pub fn error(&self, what: &'static str, e: io::Error) -> DiskError {
         DiskError::io(&self.path, what, e)
     }
 
-    /// An error for a write that ended early.
+    /// Returns the error for a write at `offset` that stored only `got` of `wanted` bytes.
     pub fn short_write_error(&self, offset: u64, wanted: usize, got: usize) -> DiskError {
         DiskError::ShortWrite { path: self.path.clone(), offset, wanted, got }
     }
 
-    /// Length in bytes.
+    /// Returns the file's size in bytes.
     pub fn size(&self) -> Result<u64, DiskError> {
         Ok(self.file.metadata().map_err(|e| self.error("size", e))?.len())
     }
 
-    /// Fills `buf` from `offset`, by `pread`. Answers the bytes read, fewer only at the file's end.
+    /// Fills `buf` from `offset` with `pread`. Returns the number of bytes read, which is short only at end of file.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
         let mut done = 0;
         while done < buf.len() {
@@ -189,7 +195,7 @@ impl OpenFile {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(self.error("read", e).at_offset(offset + done as u64)),
             }
-            // A direct read that ends inside a block has met the file's end; going on from there would be refused.
+            // An unaligned count from a direct read means end of file. A read from there would be rejected.
             if self.direct && !done.is_multiple_of(ALIGN) {
                 break;
             }
@@ -197,7 +203,10 @@ impl OpenFile {
         Ok(done)
     }
 
-    /// Writes all of `buf`, by `pwrite`. What the system leaves over is tried again to learn why, while it is aligned.
+    /// Writes all of `buf` at `offset` with `pwrite`.
+    ///
+    /// After a partial write, the rest is retried so that the kernel reports the cause. If nothing was written, or the
+    /// rest of a direct write is unaligned, the result is [`DiskError::ShortWrite`].
     pub fn write_at(&self, offset: u64, buf: &[u8]) -> Result<(), DiskError> {
         let mut done = 0;
         while done < buf.len() {
@@ -213,19 +222,21 @@ impl OpenFile {
         Ok(())
     }
 
-    /// Makes completed writes and the size durable.
+    /// Makes completed writes and the file's size durable (`fsync`).
     pub fn sync(&self) -> Result<(), DiskError> {
         self.file.sync_all().map_err(|e| self.error("sync", e))
     }
 
-    /// Makes completed writes inside the file's size durable.
+    /// Makes completed writes within the file's size durable (`fdatasync`).
     pub fn sync_data(&self) -> Result<(), DiskError> {
         self.file.sync_data().map_err(|e| self.error("sync", e))
     }
 
-    /// First step of an allocation: reserves the blocks, so that a full disk is noticed at once. Answers where zeros are to
-    /// be written from, a multiple of [`ALIGN`]; then call [`OpenFile::zero_step`] until it answers `bytes` or more, then
-    /// [`OpenFile::sync`]. After an error: [`OpenFile::give_back`].
+    /// Starts extending the file to `bytes`: reserves the blocks, so that a full disk is detected at once.
+    ///
+    /// Returns the aligned offset at which zero-filling starts, or `bytes` if there is nothing to fill. Call
+    /// [`OpenFile::zero_step`] until it returns at least `bytes`, then [`OpenFile::sync`]. After any error, call
+    /// [`OpenFile::undo_allocation`].
     pub fn reserve(&self, bytes: u64) -> Result<u64, DiskError> {
         let size = self.size()?;
         if size >= bytes {
@@ -243,8 +254,9 @@ impl OpenFile {
         Ok(from)
     }
 
-    /// Sees to it that blocks stand behind `length` bytes from `from`; those that do are left alone. Not every file system
-    /// can: then nothing is done.
+    /// Reserves blocks for `length` bytes at offset `from` with `fallocate`. The file's size and data do not change.
+    ///
+    /// Fails only if the disk is full or the quota is exceeded. Does nothing on file systems without `fallocate`.
     pub fn reserve_blocks(&self, from: u64, length: u64) -> Result<(), DiskError> {
         match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::KEEP_SIZE, from, length) {
             Err(e) if e == rustix::io::Errno::NOSPC || e == rustix::io::Errno::DQUOT => {
@@ -254,23 +266,27 @@ impl OpenFile {
         }
     }
 
-    /// Has `length` bytes from `from` read as zeros: their blocks stay reserved, and what of them is only in memory is never written. False
-    /// where nothing was done: other file systems than ext4 have no such call, or write all of it first.
+    /// Makes `length` bytes at offset `from` read as zeros, with `FALLOC_FL_ZERO_RANGE`.
+    ///
+    /// The blocks stay reserved, and dirty pages in the range are discarded without being written. Returns false if
+    /// nothing was done. Only ext4 is supported: other file systems lack the call or write the dirty pages first.
     pub fn zero_range(&self, from: u64, length: u64) -> Result<bool, DiskError> {
-        let failed = |e: rustix::io::Errno| self.error("make zeros", e.into());
+        let failed = |e: rustix::io::Errno| self.error("zero range", e.into());
         if rustix::fs::fstatfs(&self.file).map_err(failed)?.f_type != libc::EXT4_SUPER_MAGIC {
             return Ok(false);
         }
         let flags = rustix::fs::FallocateFlags::ZERO_RANGE | rustix::fs::FallocateFlags::KEEP_SIZE;
         match rustix::fs::fallocate(&self.file, flags, from, length) {
             Ok(()) => Ok(true),
-            // Ext2, ext3, and files without extents.
+            // Not supported on ext2, ext3, or files without extents.
             Err(rustix::io::Errno::OPNOTSUPP) => Ok(false),
             Err(e) => Err(failed(e)),
         }
     }
 
-    /// Writes at most [`ZERO_STEP_BYTES`] zeros at `from`, up to `bytes` rounded up to [`ALIGN`]. Answers where to go on.
+    /// Writes up to [`ZERO_STEP_BYTES`] zeros at `from` and returns the next offset.
+    ///
+    /// The write does not go past `bytes` rounded up to a multiple of [`ALIGN`].
     pub fn zero_step(&self, from: u64, bytes: u64) -> Result<u64, DiskError> {
         let left = bytes.next_multiple_of(ALIGN as u64).saturating_sub(from);
         let step = left.min(ZERO_STEP_BYTES) as usize;
@@ -278,14 +294,14 @@ impl OpenFile {
         Ok(from + step as u64)
     }
 
-    /// Cuts the file back to `size` after an allocation failed, so that a full disk gets its blocks back.
+    /// Truncates the file to `size` after a failed allocation, to free the blocks. A failure is only logged.
     pub fn undo_allocation(&self, size: u64) {
         if let Err(e) = self.file.set_len(size) {
-            tracing::warn!(path = self.path, error = %e, "blocks of a failed allocation stay taken");
+            tracing::warn!(path = self.path, error = %e, "cannot free the blocks of a failed allocation");
         }
     }
 
-    /// All of an allocation in one go: [`crate::disk::Disk::allocate`].
+    /// Performs all steps of [`crate::disk::Disk::allocate`] in one blocking call.
     pub fn allocate(&self, bytes: u64) -> Result<(), DiskError> {
         let size = self.size()?;
         let zeroed = self.reserve(bytes).and_then(|mut at| {

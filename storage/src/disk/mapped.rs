@@ -1,4 +1,4 @@
-//! Sections of finished files in memory: a locked mapping of the file, or a copy where memory may not be locked.
+//! Loads sections of immutable files into memory: as a locked file mapping, or as a copy if `mlock` fails.
 
 use crate::disk::files::OpenFile;
 use crate::disk::{ALIGN, Mapped};
@@ -6,7 +6,7 @@ use crate::error::DiskError;
 use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 use std::ops::Range;
 
-/// Bytes of a file in memory that nobody has checked yet. The only way to them is [`Section::verify`].
+/// A section of a file that is in memory but not yet verified. Only [`Section::verify`] gives access to the bytes.
 #[derive(Debug)]
 pub struct Section {
     bytes: Pages,
@@ -28,10 +28,11 @@ impl AsRef<[u8]> for Pages {
     }
 }
 
-/// What is asked to be read at once, bytes: the system reads no less than this for one request, whatever its settings are.
+/// Size of one `MADV_WILLNEED` request. The kernel reads at least this many bytes per request, regardless of the
+/// device's readahead setting.
 const PREFETCH_BYTES: usize = 128 << 10;
 
-/// A mapping of a file whose pages are not in memory yet.
+/// A file mapping whose pages have not been read yet.
 pub struct UnloadedMap {
     map: Mmap,
     path: String,
@@ -39,37 +40,38 @@ pub struct UnloadedMap {
 }
 
 impl UnloadedMap {
-    /// Maps `range` of a file that is never written again; none when it does not lie in the file, or is empty.
+    /// Maps `range` of an immutable file. Returns `None` if the range is empty or out of bounds, or if `mmap` fails.
     pub fn map(file: &OpenFile, range: &Range<u64>) -> Option<UnloadedMap> {
         let map = map_range(file, range)?;
-        // Else a touched page has the system read what surrounds it too: blocks, up to megabytes where a disk is set to read far
-        // ahead. Where it cannot be said, too much is read.
+        // Disable readahead on page faults, which could read megabytes of the surrounding data blocks. If the call
+        // fails, the only cost is the extra reads.
         let _ = map.advise(Advice::Random);
         Some(UnloadedMap { map, path: file.path.clone(), offset: range.start })
     }
 
-    /// The pages it stands in: where they begin, and their bytes.
+    /// Returns the address and the length in bytes of the whole pages that cover the mapping.
     pub fn pages(&self) -> (*const u8, usize) {
         let skip = self.map.as_ptr().addr() % ALIGN;
         (self.map.as_ptr().wrapping_sub(skip), (skip + self.map.len()).next_multiple_of(ALIGN))
     }
 
-    /// Its pages in parts that are each to be asked for at once.
+    /// Splits [`UnloadedMap::pages`] into chunks of at most 128 KiB, one per `MADV_WILLNEED` request.
     pub fn prefetch_chunks(&self) -> impl Iterator<Item = (*const u8, usize)> + use<> {
         let (start, bytes) = self.pages();
         let part = move |from: usize| (start.wrapping_add(from), PREFETCH_BYTES.min(bytes - from));
         (0..bytes).step_by(PREFETCH_BYTES).map(part)
     }
 
-    /// Asks the system to read it, without waiting.
+    /// Asks the kernel to start reading the pages.
     fn prefetch(self) -> UnloadedMap {
         let parts = (0..self.map.len()).step_by(PREFETCH_BYTES);
-        // Where it cannot be asked, locking reads page by page.
+        // If the call fails, `mlock` reads the pages one at a time.
         parts.for_each(|at| drop(self.map.advise_range(Advice::WillNeed, at, PREFETCH_BYTES.min(self.map.len() - at))));
         self
     }
 
-    /// Locks what has been read meanwhile; none when it may not be, or cannot be read.
+    /// Locks the pages in memory, reading any that are missing. Returns `None` if that is not permitted or a read
+    /// fails.
     pub fn lock(self) -> Option<Section> {
         self.map.lock().ok()?;
         let length = self.map.len();
@@ -79,19 +81,19 @@ impl UnloadedMap {
 }
 
 impl Section {
-    /// Brings `range` of a file that is never written again into memory, to stay there. Blocking.
+    /// Loads `range` of an immutable file into memory. Blocks the calling thread.
     ///
-    /// First choice is a mapping of the file whose pages are locked: locking reads them all and answers an error of the
-    /// disk as an error, where a touch of an unlocked page would be a SIGBUS, and no page is dropped and read again after
-    /// the check. Where that many bytes may not be locked, or locking fails, an anonymous mapping filled by `pread` and made
-    /// read-only holds a copy.
+    /// The preferred method is a file mapping locked with `mlock`. Locking reads all pages and reports a disk failure
+    /// as an error, whereas access to an unlocked page would raise `SIGBUS`. It also prevents a page from being evicted
+    /// and reread after verification. If locking fails, for example because of `RLIMIT_MEMLOCK`, this falls back to
+    /// [`Section::load_copy`].
     pub fn load(file: &OpenFile, range: Range<u64>) -> Result<Section, DiskError> {
         UnloadedMap::map(file, &range)
             .and_then(|unloaded| unloaded.prefetch().lock())
             .map_or_else(|| Section::load_copy(file, range), Ok)
     }
 
-    /// The second choice of [`Section::load`] alone. Blocking.
+    /// Copies `range` into a read-only anonymous mapping with `pread`. Blocks the calling thread.
     pub fn load_copy(file: &OpenFile, range: Range<u64>) -> Result<Section, DiskError> {
         let size = file.size()?;
         if range.start > range.end || range.end > size {
@@ -107,12 +109,12 @@ impl Section {
         Ok(Section { bytes, path, offset })
     }
 
-    /// Whether the bytes are the file's own locked pages (else they are a copy).
+    /// Returns true if the bytes are locked pages of the file, and false if they are a copy.
     pub fn is_locked(&self) -> bool {
         self.bytes.locked
     }
 
-    /// The bytes, when `check` says they are what was written.
+    /// Returns the bytes if `check` accepts them, and [`DiskError::Section`] otherwise.
     pub fn verify(self, check: &dyn Fn(&[u8]) -> bool) -> Result<Mapped, DiskError> {
         if check(self.bytes.as_ref()) {
             return Ok(Mapped::new(self.bytes));
@@ -123,19 +125,19 @@ impl Section {
 
 fn map_range(file: &OpenFile, range: &Range<u64>) -> Option<Mmap> {
     let length = usize::try_from(range.end.checked_sub(range.start)?).ok()?;
-    // A page behind the file's end cannot be touched.
+    // Access to a page past the end of the file would raise `SIGBUS`.
     if length == 0 || range.end > file.size().ok()? {
         return None;
     }
     let mut options = MmapOptions::new();
     options.offset(range.start).len(length);
-    // SAFETY: the range lies in the file, and files of this disk are never written, cut or replaced in place once they are
-    // mapped. An outsider who does it ends the process by SIGBUS; recovery at restart finds what was done.
+    // SAFETY: The range lies within the file, and ringkv never writes or truncates a file after mapping it. If another
+    // program truncates it, this process dies from `SIGBUS`, and recovery detects the corruption on restart.
     unsafe { options.map(&file.file) }.ok()
 }
 
 fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
-    // Whole blocks, because the file may be direct.
+    // Read whole aligned blocks, because the file may be open with `O_DIRECT`.
     let from = range.start - range.start % ALIGN as u64;
     let skip = (range.start - from) as usize;
     let wanted = (range.end - from) as usize;
@@ -149,6 +151,7 @@ fn copy_range(file: &OpenFile, range: &Range<u64>) -> Result<Pages, DiskError> {
 }
 
 fn out_of_bounds(file: &OpenFile, range: &Range<u64>, got: u64) -> DiskError {
-    let message = format!("the file ends inside the section {}..{}: {got} bytes are there", range.start, range.end);
+    let message =
+        format!("section {}..{} extends past the end of the file: only {got} bytes exist", range.start, range.end);
     file.error("map", std::io::Error::new(std::io::ErrorKind::UnexpectedEof, message))
 }

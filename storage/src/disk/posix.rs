@@ -1,6 +1,7 @@
-//! The disk of ordinary system calls: `pread`, `pwrite`, `fdatasync`, made by one helper thread per disk.
+//! [`PosixDisk`], a [`Disk`] that makes blocking `pread`, `pwrite` and `fdatasync` calls on one helper thread.
 //!
-//! It serves where io_uring is forbidden. Commits of one file that wait in the queue together share one `fdatasync`.
+//! It is the fallback for systems without io_uring. Consecutive queued durable writes to one file share a single
+//! `fdatasync` (group commit).
 
 use crate::disk::blocking_thread::{BlockingThread, OneshotSender, oneshot};
 use crate::disk::files::{OpenFile, Root};
@@ -12,17 +13,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
-/// Commits that may share one sync.
+/// Maximum number of durable writes that share one `fdatasync`.
 const WRITES_PER_SYNC_MAX: usize = 16;
 
-/// A disk below one directory. Cheap to clone; clones share the thread.
+/// A [`Disk`] that uses blocking system calls under one root directory. Clones are cheap and share the helper thread.
 #[derive(Clone)]
 pub struct PosixDisk {
     root: Arc<Root>,
     thread: BlockingThread<Job>,
 }
 
-/// An open file of a [`PlainDisk`].
+/// Handle to an open file of a [`PosixDisk`].
 pub type PosixFile = Arc<OpenFile>;
 
 type WriteResult = (Result<(), DiskError>, DiskBuf);
@@ -40,20 +41,20 @@ struct DurableWrite {
 }
 
 impl PosixDisk {
-    /// The disk rooted at `dir`, made when it is not there. Starts its thread.
+    /// Opens a disk rooted at `dir`, creating the directory if necessary, and starts the helper thread.
     pub fn open(dir: &Path) -> Result<PosixDisk, DiskError> {
         PosixDisk::with_root(Root::open(dir)?)
     }
 
-    /// The disk over a root that was opened before.
+    /// Creates a disk on an already opened root and starts the helper thread.
     pub fn with_root(root: Root) -> Result<PosixDisk, DiskError> {
         let display_path = root.path().display().to_string();
         let thread = BlockingThread::start("disk", run_jobs)
-            .map_err(|e| DiskError::io(&display_path, "start the disk's thread", e))?;
+            .map_err(|e| DiskError::io(&display_path, "start disk thread", e))?;
         Ok(PosixDisk { root: Arc::new(root), thread })
     }
 
-    /// Whether files go past the page cache.
+    /// Returns true if files are opened with `O_DIRECT`.
     pub fn direct(&self) -> bool {
         self.root.direct()
     }
@@ -71,10 +72,10 @@ impl PosixDisk {
 }
 
 fn thread_died(path: &str) -> DiskError {
-    DiskError::io(path, "ask the disk's thread", std::io::Error::other("it is gone"))
+    DiskError::io(path, "run on disk thread", std::io::Error::other("the thread has exited"))
 }
 
-/// The thread's loop: jobs in order, runs of commits to one file together.
+/// Main loop of the helper thread. Runs jobs in order and groups consecutive durable writes to the same file.
 fn run_jobs(queue: Receiver<Job>) {
     let mut next = queue.recv().ok();
     while let Some(job) = next.take() {
@@ -98,11 +99,11 @@ fn run_jobs(queue: Receiver<Job>) {
     }
 }
 
-/// Writes each, then syncs once: every commit that was written is durable exactly when that sync is.
+/// Performs all writes, then syncs once. A write succeeds only if both it and the sync succeed.
 fn write_and_sync(group: Vec<DurableWrite>) {
     let file = group[0].file.clone();
     let written: Vec<_> = group.iter().map(|c| file.write_at(c.offset, &c.buf)).collect();
-    // After a failed write nothing of the file is to be trusted, but its neighbours asked for their own sync.
+    // Sync even if some writes failed, because each of the others needs its own result.
     let synced = if written.iter().any(Result::is_ok) { file.sync_data() } else { Ok(()) };
     for (write, written) in group.into_iter().zip(written) {
         write.reply_to.send((written.and(synced.clone()), write.buf));
@@ -155,7 +156,7 @@ impl Disk for PosixDisk {
         self.run(&path, move |_| file.sync()).await
     }
 
-    /// One job per step, so that commits pass between the zeros.
+    /// Runs each zero-fill step as a separate job, so that durable writes need not wait for the whole allocation.
     async fn allocate(&self, file: &PosixFile, bytes: u64) -> Result<(), DiskError> {
         let size = file.size()?;
         let zeroed = self.zero_fill(file, bytes).await;

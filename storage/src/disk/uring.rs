@@ -1,10 +1,12 @@
-//! The fast disk: files past the page cache, through the core's own io_uring ring.
+//! [`UringDisk`], a [`Disk`] that submits direct I/O to the io_uring instance of the calling thread.
 //!
-//! A commit is one write with `RWF_DSYNC`, which completes when the data is durable: of a write linked to an fdatasync the second
-//! half only starts once this thread has run and heard of the first, which on a busy machine is most of its time. It counts only
-//! when it took every byte. Every buffer in flight belongs to the ring until its completion ([`ring`]). Names are made, renamed and
-//! removed through the ring too, because each may wait for the file system's journal; listing, making directories and mapping
-//! are rare and block.
+//! A durable write is a single write with `RWF_DSYNC`, and succeeds only if it wrote every byte. A write linked to an
+//! `fdatasync` would be slower: the second entry starts only after this thread has processed the first completion, and
+//! on a busy machine that delay dominates.
+//!
+//! The [`driver`] owns every buffer in flight until its operation completes. Opening, renaming and removing files also
+//! go through io_uring, because each may wait for the file system's journal. Listing and creating directories, and the
+//! `mmap` and `mlock` calls of `map`, are rare and block the thread.
 
 pub mod driver;
 pub mod provided;
@@ -25,39 +27,41 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 
-/// Most bytes of one read or write entry.
+/// Maximum length of one read or write entry, in bytes.
 const IO_BYTES_MAX: usize = 1 << 30;
 
-/// A disk below one directory, on one thread's ring. Cheap to clone. Its futures complete while somebody turns the ring.
+/// A [`Disk`] that uses io_uring under one root directory. Clones are cheap.
+///
+/// Its futures make progress only while the thread polls the [`Uring`].
 #[derive(Clone)]
 pub struct UringDisk {
     root: Rc<Root>,
     uring: Uring,
 }
 
-/// An open file of a [`UringDisk`].
+/// Handle to an open file of a [`UringDisk`].
 pub type UringFile = Rc<OpenFile>;
 
 type InFlight = (UringFile, DiskBuf);
 
 impl UringDisk {
-    /// The disk rooted at `dir`, made when it is not there.
+    /// Opens a disk rooted at `dir`, creating the directory if necessary.
     pub fn open(dir: &Path, uring: Uring) -> Result<UringDisk, DiskError> {
         Ok(UringDisk::with_root(Root::open(dir)?, uring))
     }
 
-    /// The disk over a root that was opened before.
+    /// Creates a disk on an already opened root.
     pub fn with_root(root: Root, uring: Uring) -> UringDisk {
         UringDisk { root: Rc::new(root), uring }
     }
 
-    /// Whether files go past the page cache.
+    /// Returns true if files are opened with `O_DIRECT`.
     pub fn direct(&self) -> bool {
         self.root.direct()
     }
 
     fn read(&self, file: &UringFile, offset: u64, buf: DiskBuf, at: usize) -> Op<InFlight> {
-        // SAFETY: `at` lies in the buffer, whose heap memory the operation owns, as it owns the descriptor.
+        // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
         let op = unsafe {
             self.uring.op((file.clone(), buf), |(file, buf)| {
                 let part = &mut buf[at..];
@@ -70,11 +74,12 @@ impl UringDisk {
     }
 
     fn write(&self, file: &UringFile, offset: u64, buf: DiskBuf, part: Range<usize>) -> Op<InFlight> {
-        // SAFETY: as in `read`.
+        // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
         unsafe { self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, part, 0)) }
     }
 
-    /// Writes `part` of the buffer at `offset` + its start; what the system leaves over is tried again to learn why.
+    /// Writes `buf[part]` at `offset + part.start`. After an aligned partial write, the rest is retried so that the
+    /// kernel reports the cause.
     async fn write_part(
         &self,
         file: &UringFile,
@@ -99,14 +104,14 @@ impl UringDisk {
         (Ok(()), buf)
     }
 
-    /// Runs an entry over an open file.
+    /// Runs `entry`, which must refer to nothing but the descriptor of `file`.
     async fn run_file_op(&self, file: &UringFile, what: &'static str, entry: Entry) -> Result<(), DiskError> {
-        // SAFETY: the callers build entries that point at nothing but the file's descriptor, which the operation owns.
+        // SAFETY: All callers pass entries that refer only to the file's descriptor, which the operation owns.
         let done = unsafe { self.uring.op(file.clone(), |_| entry) }.await;
         done.ok().map(drop).map_err(|error| file.error(what, error))
     }
 
-    /// Runs an entry over one or two absolute names.
+    /// Runs the entry that `build` creates from the absolute paths of `names`. Errors mention the first name.
     async fn run_path_op(
         &self,
         names: [&str; 2],
@@ -114,23 +119,24 @@ impl UringDisk {
         build: impl FnOnce(&[CString; 2]) -> Entry,
     ) -> Result<(), DiskError> {
         let paths = [self.c_path(names[0])?, self.c_path(names[1])?];
-        // SAFETY: the names' bytes are on the heap, owned by the operation.
+        // SAFETY: The entry points only at the paths, which the operation owns.
         let done = unsafe { self.uring.op(paths, |paths| build(paths)) }.await;
         done.ok().map(drop).map_err(|error| DiskError::io(names[0], what, error))
     }
 
     fn c_path(&self, path: &str) -> Result<CString, DiskError> {
         let absolute = self.root.join(path)?;
-        CString::new(absolute.as_os_str().as_bytes()).map_err(|error| DiskError::io(path, "name", error.into()))
+        CString::new(absolute.as_os_str().as_bytes()).map_err(|error| DiskError::io(path, "convert path", error.into()))
     }
 
-    /// Brings a mapping's pages into memory: asks for all of them, then waits. What cannot be read is told when they are locked.
+    /// Reads a mapping's pages into memory: requests all chunks, then waits with `MADV_POPULATE_READ`. Errors are
+    /// ignored, because locking the pages detects them.
     async fn populate(&self, mut unloaded: UnloadedMap) -> UnloadedMap {
         let all = std::iter::once((unloaded.pages(), libc::MADV_POPULATE_READ));
         let parts: Vec<_> = unloaded.prefetch_chunks().map(|part| (part, libc::MADV_WILLNEED)).chain(all).collect();
         for ((start, bytes), advice) in parts {
             let entry = opcode::Madvise::new(start.cast(), bytes as libc::off_t, advice).build();
-            // SAFETY: the pages are those of a mapping that the operation owns, however it ends; it is only read.
+            // SAFETY: The pages belong to the mapping, which the operation owns until it completes. They are only read.
             unloaded = unsafe { self.uring.op(unloaded, |_| entry) }.await.resources;
         }
         unloaded
@@ -138,23 +144,25 @@ impl UringDisk {
 
     async fn open_raw(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
         let name = self.c_path(path)?;
-        // SAFETY: the name's bytes are on the heap, owned by the operation.
+        // SAFETY: The entry points only at the path, which the operation owns.
         let opened = unsafe {
             self.uring.op_with_fd_result(name, |name| {
                 opcode::OpenAt::new(Fd(libc::AT_FDCWD), name.as_ptr()).flags(flags).mode(0o644).build()
             })
         };
         let raw = opened.await.ok().map_err(|error| DiskError::io(path, "open", error))?;
-        // SAFETY: the descriptor is new and nobody else's; there was no await since it was taken.
+        // SAFETY: The descriptor is new and has no other owner. There is no `await` since it was received.
         let file = unsafe { std::fs::File::from_raw_fd(raw) };
         Ok(OpenFile { file, path: path.to_owned(), direct: flags & libc::O_DIRECT != 0 })
     }
 
-    /// Has the system write what is in the page cache, without waiting: else a sync finds all of a table there at once, and those of the
-    /// log wait behind it. It proves nothing; an error is the sync's to tell.
+    /// Starts writeback of a buffered write without waiting for it to finish.
+    ///
+    /// Otherwise the final sync would write a whole table at once and delay the syncs of the WAL. This gives no
+    /// durability. Errors are ignored, because the sync reports them.
     async fn start_writeback(&self, file: &UringFile, offset: u64, bytes: usize) {
         let range = opcode::SyncFileRange::new(fd(file), bytes as u32).offset(offset);
-        let writeback = self.run_file_op(file, "begin to write out", range.flags(libc::SYNC_FILE_RANGE_WRITE).build());
+        let writeback = self.run_file_op(file, "start writeback", range.flags(libc::SYNC_FILE_RANGE_WRITE).build());
         drop(writeback.await);
     }
 
@@ -183,7 +191,7 @@ impl Disk for UringDisk {
         };
         let direct = if self.direct() { libc::O_DIRECT } else { 0 };
         let flags = access | direct | libc::O_CLOEXEC | libc::O_NOFOLLOW;
-        // Reads that tell the file system when they were cost it some; only a file's owner may leave that out.
+        // `O_NOATIME` saves the access-time update on reads, but only the file's owner may use it.
         match self.open_raw(path, flags | libc::O_NOATIME).await {
             Err(DiskError::Io { source, .. }) if source.raw_os_error() == Some(libc::EPERM) => {
                 Ok(Rc::new(self.open_raw(path, flags).await?))
@@ -208,7 +216,7 @@ impl Disk for UringDisk {
                 Err(error) if is_retryable(&error) => {}
                 Err(error) => return (Err(file.error("read", error).at_offset(offset + at as u64)), buf),
             }
-            // A direct read that ends inside a block has met the file's end; going on from there would be refused.
+            // An unaligned count from a direct read means end of file. A read from there would be rejected.
             if file.direct && !at.is_multiple_of(ALIGN) {
                 break;
             }
@@ -229,8 +237,8 @@ impl Disk for UringDisk {
     async fn write_durable(&self, file: &UringFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
         check_aligned(file, offset);
         let wanted = buf.len();
-        assert!(wanted <= IO_BYTES_MAX, "{}: a commit of {wanted} bytes is not one write", file.path);
-        // SAFETY: as in `read`.
+        assert!(wanted <= IO_BYTES_MAX, "{}: durable write of {wanted} bytes exceeds the 1 GiB limit", file.path);
+        // SAFETY: The entry points into the buffer's memory and at the file's descriptor. The operation owns both.
         let op = unsafe {
             self.uring.op((file.clone(), buf), |(file, buf)| write_entry(file, offset, buf, 0..wanted, libc::RWF_DSYNC))
         };
@@ -285,7 +293,7 @@ impl Disk for UringDisk {
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError> {
-        // A worker of the kernel reads the pages, not this thread when it touches them.
+        // Let a kernel worker read the pages, so that this thread does not block on page faults.
         let read = match UnloadedMap::map(file, &range) {
             Some(unloaded) => self.populate(unloaded).await.lock(),
             None => None,
@@ -298,7 +306,7 @@ impl Disk for UringDisk {
     }
 }
 
-/// What a commit's two results mean: durable only when the write took every byte and the sync succeeded.
+/// Interprets the result of an `RWF_DSYNC` write, which succeeds only if it wrote all `wanted` bytes.
 fn check_durable_write(file: &OpenFile, offset: u64, wanted: usize, result: i32) -> Result<(), DiskError> {
     let got = to_result(result).map_err(|error| file.error("write", error).at_offset(offset))? as usize;
     if got == wanted { Ok(()) } else { Err(file.short_write_error(offset, wanted, got)) }

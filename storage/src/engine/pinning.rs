@@ -1,9 +1,12 @@
-//! What of all tables stays in memory when indexes and filters together are more than there is room for.
+//! Pinning policy: chooses the indexes and filters that stay in memory when not all of them fit the budget.
 //!
-//! A filter spares a block read for a key that is not in its table; an index spares the read of two of its pages for each key that may
-//! be. Above the last levels, where a tenth of the data is, both serve nearly every lookup; in them a filter serves only keys that are
-//! nowhere. So what goes first are filters of last levels, then their indexes. The index of a table with several keyspaces stays as long as
-//! those above them: its pages lead nowhere, and each lookup without it would read all of it.
+//! A pinned filter saves a block read for a key that is absent from its table. A pinned index saves two index page
+//! reads for each key that may be present. The upper levels hold about 10% of the data, and nearly every lookup uses
+//! their indexes and filters. A last-level filter helps only keys that are absent from the whole tree. Last-level
+//! filters are therefore unpinned first, then last-level indexes.
+//!
+//! The index of a table with several keyspaces has the priority of an upper-level index. It cannot be searched page by
+//! page, so each lookup would have to read all of it.
 
 use crate::disk::Disk;
 use crate::engine::EngineState;
@@ -18,11 +21,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A table, as what stays is decided.
+/// The properties of a table that the pinning policy uses.
 #[derive(Clone, Copy, Debug)]
 struct PinCandidate {
     is_last_level: bool,
-    /// It has keys of several keyspaces.
+    /// Whether the table has keys of several keyspaces.
     is_multi_keyspace: bool,
     pinning: Pinning,
     index_bytes: usize,
@@ -30,7 +33,7 @@ struct PinCandidate {
 }
 
 impl PinCandidate {
-    /// What so much of it takes.
+    /// Returns the memory that the table uses at `pinning`, in bytes.
     fn bytes_of(&self, pinning: Pinning) -> usize {
         match pinning {
             Pinning::Nothing => 0,
@@ -39,13 +42,17 @@ impl PinCandidate {
         }
     }
 
-    /// Whether so much of it is among what goes first.
+    /// Whether the part that `target` adds (the index or the filter) is among the first to be unpinned.
     fn is_low_priority(&self, target: Pinning) -> bool {
         self.is_last_level && !(self.is_multi_keyspace && target == Pinning::Index)
     }
 }
 
-/// What of each is to be in memory, within `room_bytes`. What is there already comes before others of its kind.
+/// Returns the pinning of each candidate within `budget_bytes`.
+///
+/// The budget goes to high-priority indexes, high-priority filters, low-priority indexes and low-priority filters, in
+/// this order. Within a class, parts that are already pinned come first, to avoid reloading. A filter is pinned only
+/// together with its index.
 fn plan_pinning(candidates: &[PinCandidate], budget_bytes: usize) -> Vec<Pinning> {
     let mut plan = vec![Pinning::Nothing; candidates.len()];
     let mut left = budget_bytes;
@@ -69,17 +76,17 @@ fn plan_pinning(candidates: &[PinCandidate], budget_bytes: usize) -> Vec<Pinning
     plan
 }
 
-/// Whether it is being decided.
+/// Whether a repin is in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum RepinState {
     #[default]
     Idle,
     Running,
-    /// Tables have changed since that began.
+    /// The tables changed during the current pass, so another pass must follow.
     Rerun,
 }
 
-/// It is no longer, however it ends.
+/// Resets the state to `Idle` when the repin finishes or is canceled.
 struct RepinGuard<'f>(&'f Cell<RepinState>);
 
 impl Drop for RepinGuard<'_> {
@@ -88,7 +95,7 @@ impl Drop for RepinGuard<'_> {
     }
 }
 
-/// A table of a tree.
+/// An open table and the shard that owns it.
 struct ShardTable<D: Disk> {
     shard: ShardId,
     table: Arc<Table<D>>,
@@ -96,8 +103,10 @@ struct ShardTable<D: Disk> {
 }
 
 impl<D: Disk> EngineState<D> {
-    /// Lets go what does not fit, and brings into memory what does again. What cannot be read stays as it is. One at a time: whoever comes
-    /// meanwhile has it done once more.
+    /// Unpins the indexes and filters that exceed the budget, and pins those that fit again.
+    ///
+    /// A table that cannot be read keeps its pinning. Only one repin runs at a time: a concurrent call returns at once
+    /// and makes the running one do another pass.
     pub(crate) async fn repin(&self) {
         if self.repin_state.get() != RepinState::Idle {
             return self.repin_state.set(RepinState::Rerun);
@@ -113,14 +122,14 @@ impl<D: Disk> EngineState<D> {
         self.resize_block_cache();
     }
 
-    /// Whether more of the tables would be in memory, or less, if it were decided now.
+    /// Whether a repin would change the pinning of any table.
     pub(super) fn needs_repin(&self) -> bool {
         let items = self.shard_tables();
         let target = self.target_pinning(&items);
         items.iter().zip(&target).any(|(item, target)| item.candidate.pinning != *target)
     }
 
-    /// What of each of these is to be in memory.
+    /// Returns the pinning that each of `items` should have.
     fn target_pinning(&self, items: &[ShardTable<D>]) -> Vec<Pinning> {
         let budget = &self.context.budget;
         if budget.has_capacity(0) && items.iter().all(|item| item.candidate.pinning == Pinning::All) {
@@ -128,7 +137,7 @@ impl<D: Disk> EngineState<D> {
         }
         let candidates: Vec<PinCandidate> = items.iter().map(|item| item.candidate).collect();
         let own: usize = candidates.iter().map(|candidate| candidate.bytes_of(candidate.pinning)).sum();
-        // What snapshots, walks and merges have besides cannot be let go.
+        // Memory that only snapshots, iterators and compactions hold cannot be released here.
         let others = budget.used_bytes().saturating_sub(own);
         plan_pinning(&candidates, budget.max_bytes().saturating_sub(others))
     }
@@ -136,6 +145,7 @@ impl<D: Disk> EngineState<D> {
     async fn repin_once(&self) {
         let (budget, mut items) = (&self.context.budget, self.shard_tables());
         let target = self.target_pinning(&items);
+        // Unpin first, so that the released memory is available for pinning.
         for grows in [false, true] {
             let mut changed: BTreeMap<ShardId, Vec<Arc<Table<D>>>> = BTreeMap::new();
             for (item, target) in items.iter_mut().zip(&target) {
@@ -156,7 +166,7 @@ impl<D: Disk> EngineState<D> {
         }
     }
 
-    /// The open tables of all trees.
+    /// Returns the open tables of all trees.
     fn shard_tables(&self) -> Vec<ShardTable<D>> {
         let trees = self.trees.borrow();
         let tables = |(shard, tree): (&ShardId, &Rc<TreeState<D>>)| {
@@ -193,7 +203,7 @@ mod tests {
     use ringkv_wire::ids::KeyspaceId;
     use std::ops::Range;
 
-    /// What of each table is in memory above the last levels; what of those in them is, bytes.
+    /// Returns the pinning of each upper-level table, and the pinned bytes of the last level.
     fn pinned_state(engine: &Engine<FaultDisk>) -> (Vec<Pinning>, usize) {
         let items = engine.0.shard_tables();
         let (last, above): (Vec<_>, Vec<_>) =
@@ -215,7 +225,7 @@ mod tests {
         block_on(tree.flush(at, Vec::new())).unwrap();
     }
 
-    /// Some tables of a last level, with so much for reads.
+    /// Opens an engine with a read budget of `cache_bytes`, and fills its last level with several tables.
     fn loaded(cache_bytes: usize) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
         let uncompressed = Compression::None;
         let options =
@@ -225,7 +235,7 @@ mod tests {
         let tree = engine.tree(ShardId(1));
         write_keys(&tree, 0..2000, 1);
         flush(&tree, 2000);
-        // One table is only moved; two are merged and cut.
+        // A single table would only be moved. Two tables are compacted, which splits the output.
         write_keys(&tree, 0..2000, 2001);
         flush(&tree, 4000);
         block_on(tree.compact_fully()).unwrap();
@@ -252,7 +262,7 @@ mod tests {
         block_on(tree.compact_fully()).unwrap();
         let (above, now) = pinned_state(&engine);
         assert!(above.is_empty() && now > then && engine.stats().mapped_bytes <= budget, "{now} after {then}");
-        // The whole table is gone, and with it what it took.
+        // Deleting all keys removes the tables and releases their memory.
         (0..2000)
             .zip(4101..)
             .for_each(|(n, index): (u64, u64)| tree.delete(index, KeyspaceId(1), format!("{n:06}").as_bytes()));
@@ -273,7 +283,7 @@ mod tests {
         assert_eq!(planned(65), [All, All, Index]);
         assert_eq!(planned(42), [Index, All, Index]);
         assert_eq!(planned(41), [Index, All, Nothing]);
-        assert_eq!(planned(21), [Index, Index, Nothing], "what is left serves one of the others");
+        assert_eq!(planned(21), [Index, Index, Nothing], "the remaining budget pins a last-level index");
         assert_eq!(planned(9), [Nothing; 3]);
     }
 
@@ -281,7 +291,7 @@ mod tests {
     fn multi_keyspace_index_is_unpinned_last() {
         let mixed = PinCandidate { is_multi_keyspace: true, ..candidate(true, Nothing) };
         assert_eq!(plan_pinning(&[candidate(true, All), mixed], 10), [Nothing, Index]);
-        assert_eq!(plan_pinning(&[candidate(true, All), mixed], 32), [All, Index], "its filter is like others");
+        assert_eq!(plan_pinning(&[candidate(true, All), mixed], 32), [All, Index], "its filter has low priority");
     }
 
     #[test]
@@ -289,10 +299,10 @@ mod tests {
         assert_eq!(
             plan_pinning(&[candidate(true, Nothing), candidate(true, All)], 22),
             [Index, Index],
-            "an index comes before a filter"
+            "an index has priority over a filter"
         );
         assert_eq!(plan_pinning(&[candidate(true, Index), candidate(true, All)], 32), [Index, All]);
         assert_eq!(plan_pinning(&[candidate(true, Nothing), candidate(true, Index)], 10), [Nothing, Index]);
-        assert_eq!(plan_pinning(&[candidate(true, Nothing)], 100), [All], "and what fits comes back");
+        assert_eq!(plan_pinning(&[candidate(true, Nothing)], 100), [All], "metadata that fits is pinned again");
     }
 }

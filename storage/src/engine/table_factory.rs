@@ -1,4 +1,4 @@
-//! What new tables are made with, on whatever thread: names of files and ids that no other table has.
+//! Table factory: creates table files with unique file numbers and table ids, on any thread.
 
 use crate::disk::Disk;
 use crate::engine::EngineOptions;
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Numbers of table files and ids of tables, each given once. Clones give of the same ones.
+/// Allocates unique file numbers and table ids. Clones share one allocator.
 #[derive(Clone, Debug)]
 pub(crate) struct IdAllocator(Arc<IdState>);
 
@@ -27,12 +27,12 @@ struct IdState {
 }
 
 impl IdAllocator {
-    /// Numbers from `first` on.
+    /// Creates an allocator whose file numbers start at `first`.
     pub fn new(first: u64, rng: ChaCha12Rng) -> IdAllocator {
         IdAllocator(Arc::new(IdState { next_file: AtomicU64::new(first), rng: Mutex::new(rng) }))
     }
 
-    /// The number of a table file never used before.
+    /// Returns an unused table file number.
     pub fn next_file_number(&self) -> u64 {
         self.0.next_file.fetch_add(1, Ordering::Relaxed)
     }
@@ -42,26 +42,26 @@ impl IdAllocator {
     }
 }
 
-/// What all threads that make tables of one store have in common.
+/// State shared by all threads that create tables for one engine.
 #[derive(Clone, Debug)]
 pub(crate) struct FactoryContext {
-    /// The tables' folder.
+    /// Directory of the table files.
     pub dir: String,
     pub ids: IdAllocator,
     pub options: EngineOptions,
     pub obsolete: ObsoleteFiles,
 }
 
-/// Makes tables on one thread.
+/// Creates tables on one thread.
 pub(crate) struct TableFactory<D> {
     pub disk: D,
-    /// How flushes and merges of this thread share its time.
+    /// Yield ratio between the flushes and compactions of this thread.
     pub shares: Rc<JobShares>,
     pub context: FactoryContext,
 }
 
 impl<D: Disk> TableFactory<D> {
-    /// Begins a new table of a level.
+    /// Creates a table file, with the compression configured for `level`.
     pub async fn create_table(&self, level: u8, kind: JobKind) -> Result<TableWriter<D>, StorageError> {
         let FactoryContext { dir, ids, options, obsolete } = &self.context;
         let (number, id) = (ids.next_file_number(), ids.next_table_id());
@@ -72,7 +72,8 @@ impl<D: Disk> TableFactory<D> {
     }
 }
 
-/// The random stream of one opening; `stream` tells manifests from tables.
+/// Returns the id generator for one opening of the engine. `number` is a manifest number, and `stream` separates
+/// manifest ids from table ids.
 pub(crate) fn id_rng(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
     let mut bytes = [0; 32];
     for (to, word) in bytes.chunks_exact_mut(8).zip([seed, number, stream, 0]) {
@@ -81,7 +82,7 @@ pub(crate) fn id_rng(seed: u64, number: u64, stream: u64) -> ChaCha12Rng {
     ChaCha12Rng::from_seed(bytes)
 }
 
-/// The next id of a stream.
+/// Draws a 128-bit id from `rng`.
 pub(crate) fn random_id(rng: &mut ChaCha12Rng) -> [u8; 16] {
     let mut bytes = [0; 16];
     rng.fill_bytes(&mut bytes);

@@ -1,12 +1,14 @@
-//! The first bytes of keys as numbers, to be compared without looking into memory.
+//! Fixed-size key prefixes (abbreviated keys), which decide most comparisons without dereferencing the keys.
 
 use crate::key::TreeKey;
 use ringkv_wire::ids::KeyspaceId;
 
-/// Bytes of a key that its front has.
+/// Number of leading key bytes in a [`KeyPrefix`].
 pub(crate) const KEY_PREFIX_BYTES: usize = size_of::<u128>();
 
-/// A key's keyspace and first bytes, zeros behind its end: in the order of the keys, up to equality.
+/// A key's keyspace and first 16 bytes, padded with zeros.
+///
+/// Different prefixes are ordered like their keys. If the prefixes are equal, the full keys must be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeyPrefix {
     keyspace: u32,
@@ -14,7 +16,7 @@ pub(crate) struct KeyPrefix {
 }
 
 impl KeyPrefix {
-    /// Of a key.
+    /// Returns the prefix of a key.
     #[inline]
     pub(crate) fn of((KeyspaceId(keyspace), key): TreeKey<'_>) -> KeyPrefix {
         let bytes = match key.first_chunk() {
@@ -27,7 +29,8 @@ impl KeyPrefix {
         KeyPrefix { keyspace, bytes }
     }
 
-    /// Of a key that begins with the `shared` bytes this is of, and goes on with the first `bytes` of `part`.
+    /// Appends the first `bytes` bytes of `part` to this prefix, which must have been built from a key of length
+    /// `shared`.
     #[inline]
     pub(crate) fn with_suffix(self, shared: usize, part: &[u8; KEY_PREFIX_BYTES], bytes: usize) -> KeyPrefix {
         let bits = |bytes: usize| 8 * bytes.min(KEY_PREFIX_BYTES) as u32;

@@ -1,4 +1,4 @@
-//! CURRENT: which manifest counts (FORMAT.md §3.1).
+//! The `CURRENT` file, which names the active manifest (FORMAT.md §3.1).
 
 use crate::disk::{ALIGN, DiskBuf};
 use crate::error::{StorageError, corruption};
@@ -7,7 +7,7 @@ use crate::manifest::record::MANIFEST_VERSION;
 const MAGIC: [u8; 4] = *b"RKCU";
 const CRC_OFFSET: usize = ALIGN - 4;
 
-/// A manifest's number and id.
+/// The number and random ID of a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
     pub(super) number: u64,
@@ -15,12 +15,12 @@ pub(super) struct Current {
 }
 
 impl Current {
-    /// The checksum of the manifest's id, where those of its sectors start.
+    /// Returns the CRC of the manifest's ID, which seeds the checksums of its sectors.
     pub(super) fn seed(&self) -> u32 {
         crc32c::crc32c(&self.id)
     }
 
-    /// The file's bytes.
+    /// Encodes the file's contents.
     pub(super) fn encode(&self) -> DiskBuf {
         let mut buf = DiskBuf::zeroed(ALIGN);
         buf[..4].copy_from_slice(&MAGIC);
@@ -32,7 +32,7 @@ impl Current {
         buf
     }
 
-    /// Reads the file's bytes; `path` is its name in errors.
+    /// Decodes and verifies the file's contents. `path` is used only in errors.
     pub(super) fn decode(bytes: &[u8], path: &str) -> Result<Current, StorageError> {
         let part = |at: usize, n: usize| bytes.get(at..at + n).unwrap_or_default();
         if bytes.len() != ALIGN {

@@ -1,4 +1,4 @@
-//! A manifest read by one who changes nothing of it.
+//! Read-only access to a manifest.
 
 use super::{CURRENT, LoadedManifest, TreeRecord, join};
 use crate::disk::Disk;
@@ -6,11 +6,11 @@ use crate::error::{StorageError, corruption};
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
-/// All trees that the manifest in `dir` names. Nothing is moved to a fresh file, so what is read may not be durable
-/// yet.
+/// Reads the state of all trees from the manifest in `dir`. No file is written, so the result may not be durable yet.
 ///
 /// # Errors
-/// As [`super::Manifest::open`]; without CURRENT a store that `has_tables` is damaged, another is new.
+/// The same as [`super::Manifest::open`]. A missing `CURRENT` is corruption if `has_tables` is true, and otherwise
+/// gives an empty result.
 pub async fn read_trees<D: Disk>(
     disk: &D,
     dir: &str,
@@ -18,7 +18,9 @@ pub async fn read_trees<D: Disk>(
 ) -> Result<BTreeMap<ShardId, TreeRecord>, StorageError> {
     match disk.list(dir).await?.iter().any(|name| name == CURRENT) {
         true => Ok(LoadedManifest::read(disk, dir).await?.trees),
-        false if has_tables => Err(corruption(&join(dir, CURRENT), 0, "CURRENT, because there are tables", "no file")),
+        false if has_tables => {
+            Err(corruption(&join(dir, CURRENT), 0, "a CURRENT file, because SSTables exist", "no file"))
+        }
         false => Ok(BTreeMap::new()),
     }
 }

@@ -1,4 +1,4 @@
-//! What the manifest says of a tree, and an edit's bytes (FORMAT.md §3.2).
+//! Manifest records, which describe a tree and its SSTables, and the encoding of edits (FORMAT.md §3.2).
 
 use crate::disk::{ALIGN, DiskBuf};
 use crate::key::TreeKey;
@@ -11,22 +11,22 @@ use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
-/// Newest version of a manifest that this build reads.
+/// The manifest version that this build writes, and the newest that it reads.
 pub const MANIFEST_VERSION: u16 = 2;
 pub(super) const EDIT_MAGIC: u32 = u32::from_le_bytes(*b"RKME");
-/// Bytes of an edit before its records.
+/// Size of the header before an edit's records.
 pub(super) const EDIT_HEADER_BYTES: usize = 32;
 const SECTORS_PER_PAGE: usize = ALIGN / SECTOR_BYTES;
-/// Bytes of a table before its keys; of version 1, where this was all.
+/// Size of a table entry without its keys. A version 1 entry has no keys.
 const TABLE_ENTRY_BYTES: usize = 56;
 const TABLE_ENTRY_BYTES_V1: usize = 32;
-/// A bound is kept up to this length.
+/// Maximum stored length of a key bound.
 const BOUND_BYTES_MAX: usize = 1024;
 const LARGEST_TRUNCATED: u8 = 1;
-/// Runs and files are counted up from 1.
+/// Maximum run or file number. Numbers count up from 1, so this limit leaves headroom against overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// What is read, by name, and the most that is ever written.
+/// `(field name, decoded value, maximum value)` for each field to check.
 type Limits<const N: usize> = [(&'static str, u64, u64); N];
 
 fn limits_of(file: &TableRef) -> Limits<2> {
@@ -40,64 +40,65 @@ fn check_limits<const N: usize>(limits: &Limits<N>) -> Result<(), WireError> {
     }
 }
 
-/// What a tree's tables reflect: the state of its shard at a log index.
+/// The position in the Raft log that a tree's SSTables reflect, and the shard's metadata at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlushPoint {
-    /// Everything up to this log index is in the tables.
+    /// All entries up to this log index are reflected in the SSTables.
     pub index: u64,
     /// The term of the entry at that index.
     pub term: u64,
-    /// Log time at that index, ms.
+    /// Log time at that index, in milliseconds.
     pub log_time_ms: u64,
-    /// Index of the active configuration.
+    /// Log index of the active Raft configuration.
     pub config_index: u64,
-    /// The active configuration, encoded.
+    /// The active Raft configuration, encoded as in PROTOCOL.md §5.
     pub config: Bytes,
 }
 
-/// What makes a key of one that was cut which is greater than those that begin like it.
+/// Number of `0xff` bytes appended to a truncated upper bound, so that it sorts after the keys that share its prefix.
 const UPPER_BOUND_PADDING_BYTES: usize = 32;
 
-/// Between which keys a table's lie. Long ones are cut, so that it may look wider than it is.
+/// The key range of an SSTable. Long keys are truncated in the manifest, so the range may be wider than the table's
+/// contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
     smallest: (KeyspaceId, Bytes),
     largest: (KeyspaceId, Bytes),
-    /// All keys that begin like the greatest belong to it.
+    /// Whether the range also includes all keys that start with `largest`.
     largest_truncated: bool,
 }
 
 impl Bounds {
-    /// From `least` to `greatest`, both included.
+    /// Creates the inclusive range from `smallest` to `largest`.
     pub fn new(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> Bounds {
         let to_owned = |key: TreeKey<'_>| (key.0, Bytes::copy_from_slice(key.1));
         Bounds { smallest: to_owned(smallest), largest: to_owned(largest), largest_truncated: false }
     }
 
-    /// All keys.
+    /// Returns the range of all keys.
     pub fn all() -> Bounds {
         let empty = |keyspace| (KeyspaceId(keyspace), Bytes::new());
         Bounds { smallest: empty(0), largest: empty(u32::MAX), largest_truncated: true }
     }
 
-    /// No key is less.
+    /// Returns the inclusive lower bound.
     #[inline]
     pub fn smallest(&self) -> TreeKey<'_> {
         (self.smallest.0, &self.smallest.1)
     }
 
-    /// No key is greater, but those that begin like it when it was cut.
+    /// Returns the inclusive upper bound. If it is truncated, greater keys that start with it are also in the range.
     #[inline]
     pub fn largest(&self) -> TreeKey<'_> {
         (self.largest.0, &self.largest.1)
     }
 
-    /// Whether only the beginning of the greatest key is known.
+    /// Returns whether only a prefix of the largest key is known.
     pub fn is_largest_truncated(&self) -> bool {
         self.largest_truncated
     }
 
-    /// Whether a key lies between them.
+    /// Returns whether `key` is in the range.
     #[inline]
     pub fn contains(&self, key: TreeKey<'_>) -> bool {
         let has_prefix = || self.largest_truncated && key.0 == self.largest.0 && key.1.starts_with(&self.largest.1);
@@ -111,21 +112,21 @@ impl Bounds {
     }
 }
 
-/// What the manifest says of one table.
+/// The manifest's description of one SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableEntry {
-    /// Id, file, length.
+    /// The table's ID, file number and size.
     pub file: TableRef,
-    /// 0: made by a flush, or from such tables only; else the level.
+    /// The table's level, 0 to 6. Level 0 holds flushed tables and tables compacted only from those.
     pub level: u8,
-    /// Tables of one level and one run do not overlap; of two runs of a level the higher number is newer.
+    /// The table's sorted run. Tables of the same level and run do not overlap. Within a level, a higher run is newer.
     pub run: u64,
-    /// Its keys.
+    /// The table's key range.
     pub bounds: Bounds,
 }
 
 impl TableEntry {
-    /// The same with the bounds that the open table tells.
+    /// Replaces the bounds with the exact ones from the opened table's properties.
     pub(crate) fn with_exact_bounds(self, properties: &Properties) -> TableEntry {
         TableEntry { bounds: Bounds::new(properties.smallest(), properties.largest()), ..self }
     }
@@ -157,8 +158,8 @@ impl TableEntry {
         let (mut last, largest_truncated) =
             (r.take(usize::from(largest_bytes))?.to_vec(), flags & LARGEST_TRUNCATED != 0);
         if largest_truncated && last.len() == BOUND_BYTES_MAX {
-            // Behind the keys that begin so, until the open table tells its last one: whoever asks what lies above a table that does
-            // not open would overlook them.
+            // Pad the bound so that it sorts after the keys with this prefix. Opening the table gives the exact bound.
+            // If the table fails to open, range checks would otherwise miss those keys.
             last.extend([0xff; UPPER_BOUND_PADDING_BYTES]);
         }
         let largest = (largest, Bytes::from(last));
@@ -166,7 +167,7 @@ impl TableEntry {
         Ok(TableEntry { file, level, run, bounds })
     }
 
-    /// Table number `at` from the newest of `count`: version 1 knew neither levels nor bounds.
+    /// Decodes entry `at` of `count`, ordered newest first. Version 1 stores neither levels nor bounds.
     fn decode_v1(r: &mut Reader, at: usize, count: usize) -> Result<TableEntry, WireError> {
         let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
         check_limits(&limits_of(&file))?;
@@ -174,12 +175,12 @@ impl TableEntry {
     }
 }
 
-/// The whole state of one tree.
+/// The complete durable state of one tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TreeRecord {
-    /// What the tables reflect.
+    /// The log position that the tables reflect.
     pub flush_point: FlushPoint,
-    /// The tables: those of one run side by side, newest run first.
+    /// The tables, grouped by run, newest run first.
     pub tables: Vec<TableEntry>,
 }
 
@@ -203,7 +204,7 @@ impl TreeRecord {
         let (index, term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
         let config_bytes = r.u32()? as usize;
         r.u32()?;
-        // Its own memory: the rest of the manifest is not kept.
+        // Copy the bytes, so that the record does not keep the whole edit's buffer alive.
         let config = Bytes::copy_from_slice(&r.take(config_bytes)?);
         let max_tables = r.remaining() / if version == 1 { TABLE_ENTRY_BYTES_V1 } else { TABLE_ENTRY_BYTES };
         if count > max_tables {
@@ -218,8 +219,7 @@ impl TreeRecord {
     }
 }
 
-/// The pages of edit `number`, to stand from sector `index` of the manifest on. `seed` is the checksum of the
-/// manifest's id.
+/// Encodes edit `number` as whole pages, for writing at sector `index`. `seed` is the CRC of the manifest's ID.
 pub(super) fn encode_edit<'r>(
     seed: u32,
     number: u64,
@@ -248,7 +248,7 @@ pub(super) fn encode_edit<'r>(
     buf
 }
 
-/// The head of an edit.
+/// The header of an edit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EditHeader {
     pub(super) magic: u32,
@@ -267,7 +267,7 @@ impl EditHeader {
     }
 }
 
-/// The records of an edit's body.
+/// Decodes the `count` records of an edit's body.
 pub(super) fn decode_records(body: Vec<u8>, count: u32, version: u16) -> Result<Vec<(ShardId, TreeRecord)>, WireError> {
     let mut r = Reader::new(Bytes::from(body));
     let mut records = Vec::new();

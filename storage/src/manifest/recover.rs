@@ -1,4 +1,4 @@
-//! Reading a manifest back, telling a torn tail from rot (FORMAT.md §3.4).
+//! Manifest recovery: replays the edits and distinguishes a torn tail from corruption (FORMAT.md §3.4).
 
 use crate::disk::ALIGN;
 use crate::error::{StorageError, corruption};
@@ -7,18 +7,18 @@ use crate::manifest::sector::{self, SECTOR_BYTES, Sector};
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
-/// What a manifest says.
+/// The result of replaying a manifest.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Recovered {
-    /// All trees.
+    /// The latest state of each tree.
     pub(super) trees: BTreeMap<ShardId, TreeRecord>,
-    /// The last edit taken.
+    /// Number of the last complete edit.
     pub(super) last_edit: u64,
-    /// Where it stands.
+    /// Byte range of that edit in the file.
     pub(super) last_range: std::ops::Range<usize>,
 }
 
-/// Reads all of a manifest.
+/// Replays the contents of a manifest file. `path` is used only in errors.
 pub(super) fn recover(bytes: &[u8], seed: u32, path: &str) -> Result<Recovered, StorageError> {
     let mut recovered = Recovered::default();
     let mut at = 0;
@@ -30,14 +30,14 @@ pub(super) fn recover(bytes: &[u8], seed: u32, path: &str) -> Result<Recovered, 
     }
     check_tail(bytes, at, seed, recovered.last_edit + 1, path)?;
     if recovered.last_edit == 0 {
-        return Err(corruption(path, 0, "edit 1", "no whole edit"));
+        return Err(corruption(path, 0, "edit 1", "no complete edit"));
     }
     Ok(recovered)
 }
 
 type Records = Vec<(ShardId, TreeRecord)>;
 
-/// The edit of this number at `at`, and where it ends; none when it is not whole there.
+/// Reads edit `number` at offset `at`. Returns its end offset and records, or `None` if the edit is incomplete.
 fn read_edit(
     bytes: &[u8],
     at: usize,
@@ -80,7 +80,7 @@ fn sector_payload(bytes: &[u8], at: usize, seed: u32, number: u64) -> Option<&[u
     }
 }
 
-/// Whether what stands from `at` on can be the work of a crash while edit `number` was written.
+/// Checks that a crash while writing edit `number` can explain all data from offset `at` onward.
 fn check_tail(bytes: &[u8], at: usize, seed: u32, number: u64, path: &str) -> Result<(), StorageError> {
     let rest = bytes.get(at..).unwrap_or_default();
     for (sector, part) in (at / SECTOR_BYTES..).zip(rest.chunks(SECTOR_BYTES)) {
@@ -92,7 +92,7 @@ fn check_tail(bytes: &[u8], at: usize, seed: u32, number: u64, path: &str) -> Re
                 return Err(corruption(
                     path,
                     offset,
-                    format!("edit {number}, synced before the next"),
+                    format!("edit {number}, which is synced before any later edit"),
                     format!("edit {got}"),
                 ));
             }

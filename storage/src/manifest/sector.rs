@@ -1,12 +1,14 @@
-//! Sectors that prove themselves, so that a torn write is told apart from rot (FORMAT.md §3.2). The log's are a little
-//! different: its batches are searched for, edits stand where the one before ends.
+//! Checksummed manifest sectors, which let recovery distinguish a torn write from corruption (FORMAT.md §3.2).
+//!
+//! Unlike WAL sectors, they have no start flag. WAL recovery searches for batch headers, whereas an edit always starts
+//! at the end of the previous edit.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a sector: a disk writes one whole or not at all.
+/// Size of a sector, the unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = size_of::<Layout>();
-/// Bytes of a sector that carry payload.
+/// Number of payload bytes in a sector.
 pub(super) const PAYLOAD_BYTES: usize = 496;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -22,33 +24,35 @@ const _: () = assert!(size_of::<Layout>() == 512);
 const _: () = assert!(std::mem::offset_of!(Layout, number) == 496);
 const _: () = assert!(std::mem::offset_of!(Layout, crc) == 508);
 
-/// What a sector is.
+/// The classification of a sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sector<'s> {
     /// Never written.
     Zero,
-    /// Written, and just here.
+    /// Intact and at the right position.
     Valid {
-        /// What it belongs to.
+        /// Number of the edit that the sector belongs to.
         number: u64,
-        /// What it carries.
+        /// The sector's part of the edit.
         payload: &'s [u8],
     },
-    /// Neither: not the work of a crash.
+    /// Corrupt or misdirected. A crash cannot cause this.
     Corrupt {
-        /// The checksum it carries.
+        /// The stored checksum.
         expected: u32,
-        /// The checksum of its bytes.
+        /// The computed checksum.
         got: u32,
     },
 }
 
-/// Fills `out`, whole sectors from sector `index` of the file on, with `payload` and zeros behind it. `seed` is the
-/// checksum of the file's identity; `number` is not 0.
+/// Fills `out` with the sectors of edit `number`, padding `payload` with zeros.
+///
+/// `index` is the first sector's position in the file, `seed` is the CRC of the manifest's ID, and `number` must not be
+/// 0.
 pub(super) fn pack(seed: u32, number: u64, index: u32, payload: &[u8], out: &mut [u8]) {
-    assert!(number > 0, "0 is a sector never written");
-    assert!(out.len().is_multiple_of(SECTOR_BYTES), "whole sectors");
-    assert!(payload.len() <= out.len() / SECTOR_BYTES * PAYLOAD_BYTES, "the payload fits");
+    assert!(number > 0, "edit number 0 is reserved for unwritten sectors");
+    assert!(out.len().is_multiple_of(SECTOR_BYTES), "the buffer must be a multiple of the sector size");
+    assert!(payload.len() <= out.len() / SECTOR_BYTES * PAYLOAD_BYTES, "the payload must fit in the buffer");
     let mut parts = payload.chunks(PAYLOAD_BYTES);
     for (at, to) in (index..).zip(out.chunks_exact_mut(SECTOR_BYTES)) {
         let mut layout =
@@ -60,7 +64,7 @@ pub(super) fn pack(seed: u32, number: u64, index: u32, payload: &[u8], out: &mut
     }
 }
 
-/// Tells what sector `index` of a file is, from its 512 bytes.
+/// Classifies the 512 `bytes` that were read from sector `index` of the file.
 pub(super) fn classify(seed: u32, index: u32, bytes: &[u8]) -> Sector<'_> {
     let Ok(layout) = Layout::ref_from_bytes(bytes) else { return Sector::Corrupt { expected: 0, got: 0 } };
     let got = crc32c::crc32c_append(seed, &bytes[..SECTOR_BYTES - 4]);
@@ -83,15 +87,15 @@ mod tests {
         let mut read = Vec::new();
         for (at, bytes) in out.chunks(SECTOR_BYTES).enumerate() {
             let Sector::Valid { number: 9, payload } = classify(7, 4 + at as u32, bytes) else {
-                panic!("sector {at} is not whole")
+                panic!("sector {at} is not valid")
             };
             read.extend_from_slice(payload);
         }
         assert_eq!(read[..1000], payload[..]);
         assert!(read[1000..].iter().all(|b| *b == 0));
         let first = &out[..SECTOR_BYTES];
-        assert!(matches!(classify(7, 5, first), Sector::Corrupt { .. }), "another place");
-        assert!(matches!(classify(8, 4, first), Sector::Corrupt { .. }), "another file");
+        assert!(matches!(classify(7, 5, first), Sector::Corrupt { .. }), "a wrong position must be detected");
+        assert!(matches!(classify(8, 4, first), Sector::Corrupt { .. }), "a wrong file must be detected");
         assert_eq!(classify(7, 0, &[0; SECTOR_BYTES]), Sector::Zero);
         for bit in 0..SECTOR_BYTES * 8 {
             let mut corrupt = first.to_vec();

@@ -1,3 +1,5 @@
+//! Tests of manifest edits, rewrites and recovery.
+
 use super::*;
 use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use crate::sst::TableId;
@@ -30,12 +32,12 @@ fn path(manifest: &Manifest<FaultDisk>) -> String {
     manifest.0.manifest_path(manifest.number())
 }
 
-/// A manifest of 4 edits, the last of two pages, and what it says.
+/// Writes a manifest with 4 edits, the last of which spans several pages. Returns the disk, the path and the trees.
 fn four_edits() -> (FaultDisk, String, BTreeMap<ShardId, TreeRecord>) {
     let disk = FaultDisk::new(1);
-    let manifest = open(&disk).expect("opens");
+    let manifest = open(&disk).expect("open the manifest");
     for (shard, tables) in [(1, 2), (2, 0), (1, 200)] {
-        apply_edit(&manifest, shard, record(u64::from(shard) * 10 + tables as u64, tables)).expect("commits");
+        apply_edit(&manifest, shard, record(u64::from(shard) * 10 + tables as u64, tables)).expect("apply the edit");
     }
     (disk, path(&manifest), manifest.trees())
 }
@@ -54,7 +56,7 @@ fn applied_edits_are_read_back() {
     assert_eq!(trees[&ShardId(1)], record(210, 200));
     let manifest = open(&disk.crash_power()).unwrap();
     assert_eq!(manifest.trees(), trees);
-    assert_eq!(manifest.number(), 2, "every opening moves on");
+    assert_eq!(manifest.number(), 2, "every open rewrites the manifest");
     assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)]);
 }
 
@@ -74,7 +76,7 @@ fn torn_last_edit_is_discarded_whichever_sectors_are_missing() {
             (3, 12),
             "sectors {missing:#06x} are missing"
         );
-        // The same with rot in what is left of it: not the work of a crash.
+        // A crash cannot explain a flipped bit in the remaining sectors.
         if let Some(left) = (0..16).find(|sector| missing & (1 << sector) == 0) {
             torn[LAST_EDIT][left * 512 + 77] ^= 1;
             assert!(matches!(recovered(&torn), Err(StorageError::Corruption { .. })));
@@ -96,9 +98,9 @@ fn missing_edit_before_a_valid_one_is_corruption() {
         let mut swapped = bytes.clone();
         let (first, second) = swapped.split_at_mut((page + 1) * PAGE_BYTES);
         first[page * PAGE_BYTES..].swap_with_slice(&mut second[..PAGE_BYTES]);
-        assert!(recovered(&swapped).is_err(), "pages in the wrong place");
+        assert!(recovered(&swapped).is_err(), "swapped pages must be detected");
     }
-    assert!(recovered(&[]).is_err() && recovered(&[0; 8192]).is_err(), "edit 1 must be there");
+    assert!(recovered(&[]).is_err() && recovered(&[0; 8192]).is_err(), "edit 1 is required");
     assert!(recovered(&bytes[..4000]).is_err());
 }
 
@@ -141,7 +143,7 @@ fn failed_edit_changes_nothing_and_the_next_uses_a_new_file() {
         disk.inject(Injection { path: "MANIFEST".into(), skip: 0, fault });
         apply_edit(&manifest, 3, record(2, 0)).unwrap_err();
         assert_eq!(manifest.trees()[&ShardId(3)].flush_point.index, 1);
-        assert!(!manifest.is_consistent(), "{fault:?}: nobody may remove files now");
+        assert!(!manifest.is_consistent(), "{fault:?}: removing files must be blocked");
         apply_edit(&manifest, 4, record(5, 1)).unwrap();
         assert!(manifest.is_consistent() && path(&manifest) != before);
         assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)]);
@@ -160,7 +162,7 @@ fn full_disk_does_not_force_a_new_manifest_file() {
     let file = path(&manifest);
     disk.set_capacity(Some(disk.used()));
     let applied = (1..100).take_while(|n| apply_edit(&manifest, 1, record(*n, 0)).is_ok()).count() as u64;
-    assert!((8..99).contains(&applied), "the room made beforehand is used: {applied} edits");
+    assert!((8..99).contains(&applied), "preallocated space must be used: {applied} edits");
     assert!(manifest.is_consistent());
     disk.set_capacity(None);
     apply_edit(&manifest, 1, record(500, 0)).unwrap();
@@ -176,7 +178,7 @@ fn manifest_is_rewritten_and_stays_small() {
         apply_edit(&manifest, (index % 7) as u32, record(index, 3)).unwrap();
         assert!(manifest.bytes() <= (1 << 20) + (128 << 10));
     }
-    assert_eq!(manifest.number(), 3, "two moves in 600 edits");
+    assert_eq!(manifest.number(), 3, "600 edits cause 2 rewrites");
     assert_eq!(open(&disk.crash_power()).unwrap().trees(), manifest.trees());
 }
 
@@ -193,7 +195,7 @@ fn cancelled_switch_blocks_further_edits() {
         let mut edit = Box::pin(async { manifest.edit().await.apply(ShardId(3), record(2, 0)).await });
         for _ in 0..polls {
             if edit.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-                return assert!(stopped >= 2 && continued >= 2, "{stopped} stopped, {continued} went on");
+                return assert!(stopped >= 2 && continued >= 2, "{stopped} stopped, {continued} continued");
             }
         }
         drop(edit);
@@ -206,17 +208,18 @@ fn cancelled_switch_blocks_further_edits() {
             open(&disk.crash_power()).unwrap().trees().get(&ShardId(3)).map_or(0, |record| record.flush_point.index);
         assert!([0, 2, 4].contains(&index));
     }
-    panic!("the edit never ends");
+    panic!("the edit never completed");
 }
 
-/// Found by the tree's model test: such a file stayed until the engine was opened again.
+/// Files left by a failed rewrite must not remain until the engine is reopened.
 #[test]
 fn leftover_files_are_removed_by_the_next_rewrite() {
     let mut leftovers = 0;
     for changes in 0..16 {
         let (disk, _, _) = four_edits();
         let manifest = open(&disk).unwrap();
-        // The edit behind one that failed moves, on a disk that soon does nothing any more; so does the next one.
+        // The edit after a failed one rewrites the manifest. The first rewrite runs on a failing disk, and the second
+        // succeeds.
         let fail = || {
             disk.inject(Injection { path: "MANIFEST".into(), skip: 0, fault: Fault::FailedSync });
             apply_edit(&manifest, 3, record(1, 0)).unwrap_err();
@@ -230,12 +233,12 @@ fn leftover_files_are_removed_by_the_next_rewrite() {
             fail();
         }
         apply_edit(&manifest, 3, record(3, 0)).unwrap();
-        assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)], "{changes} changes before");
+        assert_eq!(disk.paths(), ["CURRENT".to_owned(), path(&manifest)], "disk failed after {changes} mutations");
     }
-    assert!(leftovers > 5, "{leftovers} left something");
+    assert!(leftovers > 5, "only {leftovers} runs left files behind");
 }
 
-/// File numbers found by the fuzz target `manifest`: the next one overflowed.
+/// The `manifest` fuzz target found that a huge file number made the next number overflow.
 #[test]
 fn out_of_range_levels_runs_and_files_are_corruption() {
     let read = |change: &dyn Fn(&mut TableEntry)| {
@@ -244,7 +247,7 @@ fn out_of_range_levels_runs_and_files_are_corruption() {
         let buf = record::encode_edit(crc32c::crc32c(&[1; 16]), 1, 0, [(&ShardId(1), &record)].into_iter());
         recovered(&buf).map(|recovered| recovered.trees.len())
     };
-    assert_eq!(read(&|_| ()).expect("a good one"), 1);
+    assert_eq!(read(&|_| ()).expect("the unmodified record is valid"), 1);
     assert!(matches!(read(&|table| table.level = 7), Err(StorageError::Corruption { .. })));
     assert!(matches!(read(&|table| table.run = u64::MAX), Err(StorageError::Corruption { .. })));
     assert!(matches!(read(&|table| table.file.number = u64::MAX), Err(StorageError::Corruption { .. })));

@@ -1,4 +1,8 @@
-//! Records one behind the other, in chunks; a place names one for as long as the memtable lives.
+//! Arena allocator for memtable records.
+//!
+//! Records are appended to chunks of up to 2 MiB and aligned to 8-byte words. A record is a header, the key, an
+//! optional expiry and the value. Its 32-bit *offset* (chunk number and word index) stays valid for the lifetime of the
+//! memtable. Offset 0 is never used, so it can mean "no record".
 
 use crate::key::{NEVER_MS, TreeKey};
 use crate::util::pages::{PagePool, Pages};
@@ -8,42 +12,40 @@ use std::rc::Rc;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// log2 of a chunk's words: 2 MiB, one huge page.
+/// Base-2 logarithm of the words per chunk. A chunk is 2 MiB, one huge page.
 const CHUNK_BITS: u32 = 18;
-/// The first chunk begins with so many words, and doubles: most trees are small.
+/// Initial size of the first chunk, in words. The chunk starts small and doubles, because most trees are small.
 const INITIAL_WORDS: usize = 64;
 
-/// Cache lines of a record that are fetched ahead of its reading.
+/// Number of cache lines prefetched per record.
 const PREFETCH_LINES: usize = 3;
 
-/// What a record is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
     Value,
-    /// The value is a block of its own; the record holds its number.
+    /// The value is stored in a separate buffer, and the record holds that buffer's index.
     Large,
     Tombstone,
-    /// A newer record of the key stands elsewhere.
+    /// A newer record of the same key is stored at another offset.
     Superseded,
 }
 
-/// In front of key and value.
+/// Fixed-size header that precedes the key and the value.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct RecordHeader {
     pub version: U64,
     pub keyspace: U32,
-    /// Bytes of the value, or the number of the block it is.
+    /// Value length in bytes, or the buffer index of a `Large` record.
     pub value: U32,
-    /// Bytes there is room for.
+    /// Bytes available for the expiry and the value.
     pub capacity: U32,
     pub key_bytes: U16,
-    /// 0: here nothing was written yet.
+    /// Encoded [`RecordKind`], or 0 in unwritten memory.
     kind: u8,
-    /// Whether an expiry stands in front of the value.
+    /// Nonzero if an expiry precedes the value.
     expires: u8,
 }
-/// Bytes of an expiry.
 const EXPIRY_BYTES: usize = size_of::<u64>();
 const HEADER_BYTES: usize = size_of::<RecordHeader>();
 const _: () = assert!(HEADER_BYTES == 24);
@@ -76,11 +78,11 @@ impl RecordHeader {
     }
 }
 
-/// What a record says.
+/// The part of a record that an overwrite replaces.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Payload<'w> {
     pub version: u64,
-    /// The bytes that stand in the record.
+    /// The inline value. It is empty for a tombstone or a large value.
     pub value: &'w [u8],
     pub expiry_ms: u64,
 }
@@ -90,7 +92,7 @@ impl Payload<'_> {
         self.expiry_ms != NEVER_MS
     }
 
-    /// Bytes behind the key.
+    /// Returns the bytes stored after the key: the expiry, if any, and the value.
     pub fn encoded_bytes(&self) -> usize {
         self.value.len() + if self.expires() { EXPIRY_BYTES } else { 0 }
     }
@@ -105,11 +107,11 @@ impl Payload<'_> {
     }
 }
 
-/// A record where it stands.
+/// A view of a record in the arena.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoredRecord<'m> {
     pub header: &'m RecordHeader,
-    /// Key, value, and what room is left.
+    /// The bytes from the record's key to the end of the chunk.
     rest: &'m [u8],
 }
 
@@ -118,13 +120,13 @@ impl<'m> StoredRecord<'m> {
         (KeyspaceId(self.header.keyspace.get()), &self.rest[..usize::from(self.header.key_bytes.get())])
     }
 
-    /// The value's bytes, of a record that holds them.
+    /// Returns the inline value. Must not be called on a `Large` record.
     pub fn value(&self) -> &'m [u8] {
         let from = usize::from(self.header.key_bytes.get()) + self.header.expiry_bytes();
         &self.rest[from..from + self.header.value.get() as usize]
     }
 
-    /// When it expires, log time, ms.
+    /// Returns the expiry in log time, in milliseconds, or [`NEVER_MS`].
     #[inline]
     pub fn expiry_ms(&self) -> u64 {
         if self.header.expires == 0 {
@@ -139,11 +141,10 @@ impl<'m> StoredRecord<'m> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arena {
     chunks: Vec<Pages>,
-    /// Words of the last chunk that are taken.
+    /// Words used in the last chunk.
     used: usize,
-    /// What the first chunk lacks of a whole one, words.
+    /// Words by which the fully grown first chunk is shorter than the others.
     stagger_words: usize,
-    /// Where chunks come from.
     pool: Rc<PagePool>,
 }
 
@@ -151,20 +152,23 @@ fn record_words(key_bytes: usize, capacity: usize) -> usize {
     (HEADER_BYTES + key_bytes + capacity).div_ceil(8)
 }
 
-/// What a record takes, bytes.
+/// Returns the size of a record in bytes, including header and padding.
 pub(super) fn record_bytes(key_bytes: usize, capacity: usize) -> usize {
     record_words(key_bytes, capacity) * 8
 }
 
 impl Arena {
-    /// Empty. The system clears a huge page at its first touch, which takes up to milliseconds, and the trees of a store grow
-    /// side by side: so that they do not come to a fresh chunk in the same turn, each begins with a chunk of another length.
+    /// Creates an empty arena for the tree with this `number`.
+    ///
+    /// The kernel zeroes a huge page on first touch, which can take milliseconds, and the trees of a store grow at
+    /// similar rates. The size of the first chunk therefore depends on `number`, so that the trees do not all start a
+    /// new chunk in the same event-loop iteration.
     pub fn new(number: u32, pool: Rc<PagePool>) -> Arena {
         let stagger = number.wrapping_mul(0x9e37_79b9) >> (33 - CHUNK_BITS);
         Arena { stagger_words: stagger as usize, pool, ..Arena::default() }
     }
 
-    /// Writes a record; its place is never 0. `what.value` are its bytes, `number` stands for them when they are a block of its own.
+    /// Appends a record and returns its offset, which is never 0. `large_index` is the buffer index of a large value.
     pub fn push(&mut self, kind: RecordKind, key: TreeKey<'_>, payload: &Payload<'_>, large_index: Option<u32>) -> u32 {
         let Payload { version, value, .. } = *payload;
         let capacity = payload.encoded_bytes();
@@ -175,25 +179,25 @@ impl Arena {
             keyspace: U32::new(key.0.0),
             value: U32::new(large_index.unwrap_or(value.len() as u32)),
             capacity: U32::new(capacity as u32),
-            key_bytes: U16::new(u16::try_from(key.1.len()).expect("a key is no longer than KEY_BYTES_MAX")),
+            key_bytes: U16::new(u16::try_from(key.1.len()).expect("keys are at most KEY_BYTES_MAX long")),
             kind: 0,
             expires: u8::from(payload.expires()),
         };
         header.set_kind(kind);
         let bytes = &mut self.tail_mut(offset)[..words * 8];
-        let (front, rest) = bytes.split_at_mut(HEADER_BYTES);
-        front.copy_from_slice(header.as_bytes());
+        let (header_bytes, rest) = bytes.split_at_mut(HEADER_BYTES);
+        header_bytes.copy_from_slice(header.as_bytes());
         rest[..key.1.len()].copy_from_slice(key.1);
         payload.encode(&mut rest[key.1.len()..]);
         offset
     }
 
-    /// Writes another version into a record that has the room.
+    /// Overwrites a record in place. The payload must fit the record's capacity.
     pub fn overwrite(&mut self, offset: u32, kind: RecordKind, payload: &Payload<'_>) {
-        let (header, rest) = RecordHeader::mut_from_prefix(self.tail_mut(offset)).expect("a place is a record's");
+        let (header, rest) = RecordHeader::mut_from_prefix(self.tail_mut(offset)).expect("offset points to a record");
         assert!(
             payload.encoded_bytes() <= header.capacity.get() as usize,
-            "{} bytes into {}",
+            "payload of {} bytes exceeds the record capacity of {}",
             payload.encoded_bytes(),
             header.capacity
         );
@@ -204,23 +208,23 @@ impl Arena {
         payload.encode(&mut rest[usize::from(header.key_bytes.get())..]);
     }
 
-    /// A newer record stands elsewhere.
+    /// Marks a record as replaced by a newer one at another offset.
     pub fn mark_superseded(&mut self, offset: u32) {
         RecordHeader::mut_from_prefix(self.tail_mut(offset))
-            .expect("a place is a record's")
+            .expect("offset points to a record")
             .0
             .set_kind(RecordKind::Superseded);
     }
 
-    /// The record at a place that [`Arena::push`] gave.
+    /// Returns the record at an offset that [`Arena::push`] returned.
     pub fn at(&self, offset: u32) -> StoredRecord<'_> {
         let (chunk, word) = split_offset(offset);
         let (header, rest) =
-            RecordHeader::ref_from_prefix(&self.chunks[chunk].bytes()[word * 8..]).expect("a place is a record's");
+            RecordHeader::ref_from_prefix(&self.chunks[chunk].bytes()[word * 8..]).expect("offset points to a record");
         StoredRecord { header, rest }
     }
 
-    /// Fetches a record's first lines: all of one with a small value.
+    /// Prefetches the first cache lines of a record, which cover all of a small record.
     pub fn prefetch(&self, offset: u32) {
         let (chunk, word) = split_offset(offset);
         let words = self.chunks.get(chunk).map_or(&[][..], Pages::words);
@@ -229,7 +233,8 @@ impl Arena {
         }
     }
 
-    /// The place behind `place`, or the first; none at the end. Void records too.
+    /// Returns the offset of the record after `offset` (the first record for `None`), or `None` at the end. Superseded
+    /// records are included.
     pub fn next_offset(&self, offset: Option<u32>) -> Option<u32> {
         let (mut chunk, mut word) = offset.map_or((0, 1), |offset| {
             let (chunk, word) = split_offset(offset);
@@ -239,7 +244,7 @@ impl Arena {
             let words = self.chunks.get(chunk)?.words().len();
             let taken = if chunk + 1 == self.chunks.len() { self.used } else { words };
             let offset = join_offset(chunk, word);
-            // What a chunk's end was too small for is zeros.
+            // The unused tail of a chunk is zeroed, so its `kind` reads as 0.
             if word + record_words(0, 0) <= taken && self.at(offset).header.kind != 0 {
                 return Some(offset);
             }
@@ -247,7 +252,7 @@ impl Arena {
         }
     }
 
-    /// Gives the chunks away, to be freed one by one, and the pool they came from.
+    /// Returns the chunks and their pool, so that the caller can free them one at a time.
     pub fn into_chunks(self) -> (Vec<Pages>, Rc<PagePool>) {
         (self.chunks, self.pool)
     }
@@ -257,12 +262,12 @@ impl Arena {
         &mut self.chunks[chunk].bytes_mut()[word * 8..]
     }
 
-    /// Takes words in the last chunk, or in another one.
+    /// Allocates `words` in the last chunk, or in a new chunk if they do not fit. Returns their offset.
     fn allocate(&mut self, words: usize) -> u32 {
-        assert!(words < 1 << CHUNK_BITS, "a record of {words} words");
+        assert!(words < 1 << CHUNK_BITS, "record of {words} words does not fit in a chunk");
         if self.chunks.is_empty() {
             self.chunks.push(Pages::zeroed(INITIAL_WORDS.max((words + 1).next_power_of_two())));
-            // Place 0 is nobody's.
+            // Offset 0 is reserved.
             self.used = 1;
         }
         let last = self.chunks.len() - 1;
@@ -270,13 +275,14 @@ impl Arena {
         if self.used + words > size {
             let wanted = (self.used + words).next_power_of_two().max(2 * size);
             let first_words = (1 << CHUNK_BITS) - self.stagger_words;
+            // Only the first chunk grows by copying. Offsets are relative to the chunk, so they stay valid.
             if last == 0 && size < first_words && self.used + words <= first_words {
                 let wanted = wanted.min(first_words);
                 let mut grown = self.pool.take(wanted);
                 grown.words_mut()[..self.used].copy_from_slice(&self.chunks[0].words()[..self.used]);
                 self.chunks[0] = grown;
             } else {
-                assert!(last + 1 < 1 << (32 - CHUNK_BITS), "a memtable of {last} chunks");
+                assert!(last + 1 < 1 << (32 - CHUNK_BITS), "memtable of {last} chunks exceeds 32-bit offsets");
                 self.chunks.push(self.pool.take(1 << CHUNK_BITS));
                 self.used = 0;
             }

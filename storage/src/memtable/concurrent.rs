@@ -1,9 +1,11 @@
-//! The newest writes of a database: one thread writes, any number read at the same time, nobody waits.
+//! Single-writer, multi-reader memtable with multi-version concurrency control, for the embedded database.
 //!
-//! Records stand one behind the other in one piece of memory and never change once the index names them; a newer record of a key
-//! points at the one it replaces, so that a reader finds the version that its snapshot may see. The engine's own memtable is another
-//! one (`super`): it is its thread's alone, writes over what is replaced, and begins small, because a store has
-//! thousands.
+//! Writes and point lookups take no lock. Records are appended to one fixed-size arena, and never change once the hash
+//! index points to them. Each record links to the previous record of its key, so a reader can find the version that its
+//! snapshot sees. An *offset* is a word index into the arena, and 0 means "no record".
+//!
+//! A store uses the memtable in `super` instead. That one is single-threaded, overwrites in place and starts small,
+//! because a store can have thousands of memtables.
 
 mod iter;
 
@@ -19,81 +21,82 @@ use ringkv_wire::prefetch::prefetch;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Words in front of a record: version; keyspace and the place of the record before; lengths and kind.
+/// Words in a record header: the version; the keyspace and the previous record's offset; the lengths and the kind.
 const HEADER_WORDS: usize = 3;
-/// Bytes of an expiry, in front of the key.
+/// Size of the optional expiry, which precedes the key.
 const EXPIRY_BYTES: usize = size_of::<u64>();
-/// Bytes of memory for which the index has one slot.
+/// Arena bytes per index slot.
 const BYTES_PER_SLOT: usize = 64;
-/// Of 8 slots so many are taken at most.
+/// Maximum load factor of the index, in eighths.
 const MAX_LOAD_EIGHTHS: usize = 5;
-/// Cache lines of a record that are fetched ahead of its reading.
+/// Number of cache lines prefetched per record.
 const PREFETCH_LINES: usize = 3;
 
-/// Words of the system's smallest page.
+/// Words in the smallest memory page.
 const PAGE_WORDS: usize = 4096 / size_of::<u64>();
-/// An index gets its memory when more words than this are written or soon will be.
+/// The index is prefaulted once the prefaulted part of the arena exceeds this number of words.
 const INDEX_PREFAULT_WORDS: usize = 1 << 16;
-/// The fewest slots.
+/// Minimum number of index slots.
 const SLOTS_MIN: usize = 1 << 10;
 
 const VALUE: u64 = 1;
 const TOMBSTONE: u64 = 2;
 const EXPIRING: u64 = 3;
 
-/// Writes not yet in a table.
+/// A memtable that any number of threads can read while one [`MemtableWriter`] appends to it.
 pub(crate) struct ConcurrentMemtable {
     arena: AtomicWords,
-    /// Words of the arena that hold whole records.
+    /// Arena words that hold complete records.
     used: AtomicUsize,
-    /// Tag and place of each key's newest record; 0: free.
+    /// Hash index with linear probing. A slot holds the tag and the offset of a key's newest record, or 0 if it is
+    /// free.
     slots: AtomicWords,
-    /// log2 of the slots.
+    /// Base-2 logarithm of the number of slots.
     bits: u32,
-    /// Turns hashes into tags: a secret, and odd.
+    /// Secret odd multiplier that turns hashes into tags.
     factor: u64,
     entries: AtomicUsize,
-    /// Words that are known to have memory.
+    /// Arena words that are known to be prefaulted.
     populated: AtomicUsize,
-    /// The order of its keys, as far as somebody walked.
+    /// Sort order of the records that existed when the last iterator was created.
     order: Mutex<SortedRuns>,
 }
 
-/// The right to write to a memtable: there is one.
+/// Exclusive write access to a memtable. Each memtable has exactly one writer.
 pub(crate) struct MemtableWriter {
     memtable: Arc<ConcurrentMemtable>,
     used: usize,
     entries: usize,
 }
 
-/// Memory of a memtable, before or after its life.
+/// The memory of a memtable, newly allocated or recycled.
 pub(crate) struct MemtableMemory {
     arena: Pages,
-    /// Zeros.
+    /// All zero.
     slots: Pages,
-    /// Whether the system has given all of it.
+    /// Whether all pages have been faulted in.
     is_prefaulted: bool,
 }
 
 impl MemtableMemory {
-    /// For records of so many bytes together, heads included.
+    /// Allocates memory for `bytes` of records, headers included.
     pub fn new(bytes: usize) -> MemtableMemory {
-        assert!(arena_words(bytes) < 1 << 32, "a memtable of {bytes} bytes");
+        assert!(arena_words(bytes) < 1 << 32, "memtable of {bytes} bytes exceeds 32-bit offsets");
         let slots = (bytes / BYTES_PER_SLOT).next_power_of_two().max(SLOTS_MIN);
         MemtableMemory { arena: Pages::zeroed(arena_words(bytes)), slots: Pages::zeroed(slots), is_prefaulted: false }
     }
 
-    /// What [`Blank::new`] is to be told for so many records of so many bytes together.
+    /// Returns the size to pass to [`MemtableMemory::new`] so that `records` records totaling `bytes` fit.
     pub fn size_for(records: usize, bytes: usize) -> usize {
         bytes.max((records + 1).div_ceil(MAX_LOAD_EIGHTHS) * 8 * BYTES_PER_SLOT)
     }
 
-    /// Whether [`Blank::new`] made it for so many bytes.
+    /// Whether [`MemtableMemory::new`] would allocate an arena of this size for `bytes`.
     pub fn is_sized_for(&self, bytes: usize) -> bool {
         self.arena.words().len() == arena_words(bytes)
     }
 
-    /// With all its memory given by the system, which clears it at the first touch.
+    /// Faults in all pages now, so that the writer does not wait for the kernel to zero them.
     pub fn prefaulted(mut self) -> MemtableMemory {
         for pages in [&mut self.arena, &mut self.slots] {
             pages.words_mut().iter_mut().step_by(PAGE_WORDS).for_each(|word| *word = 0);
@@ -101,18 +104,18 @@ impl MemtableMemory {
         MemtableMemory { is_prefaulted: true, ..self }
     }
 
-    /// All its memory, bytes.
+    /// Returns the size of the arena and the index, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.arena.bytes().len() + self.slots.bytes().len()
     }
 }
 
-/// Words of an arena; nobody's place is 0.
+/// Returns the arena size in words, including the reserved offset 0.
 fn arena_words(bytes: usize) -> usize {
     bytes.div_ceil(size_of::<u64>()) + 1
 }
 
-/// What a record takes, bytes.
+/// Returns the size of a record in bytes, including header and padding.
 pub(crate) fn record_bytes(key_bytes: usize, value_bytes: usize, expires: bool) -> usize {
     record_words(key_bytes + value_bytes + if expires { EXPIRY_BYTES } else { 0 }) * size_of::<u64>()
 }
@@ -121,7 +124,7 @@ fn record_words(bytes: usize) -> usize {
     HEADER_WORDS + bytes.div_ceil(size_of::<u64>())
 }
 
-/// A record where it stands.
+/// A view of a record in the arena.
 #[derive(Clone, Copy)]
 struct StoredRecord<'m> {
     version: u64,
@@ -132,7 +135,8 @@ struct StoredRecord<'m> {
 }
 
 impl ConcurrentMemtable {
-    /// Empty, in this memory, with the only pen for it. `seed` is a secret: nobody can choose keys that share a tag.
+    /// Creates an empty memtable in `memory`, and its only writer. `seed` must be secret, so that an attacker cannot
+    /// choose keys with colliding tags.
     pub fn new(memory: MemtableMemory, seed: u64) -> (Arc<ConcurrentMemtable>, MemtableWriter) {
         let bits = memory.slots.words().len().trailing_zeros();
         let memtable = Arc::new(ConcurrentMemtable {
@@ -148,15 +152,15 @@ impl ConcurrentMemtable {
         (memtable.clone(), MemtableWriter { memtable, used: 1, entries: 0 })
     }
 
-    /// Its memory, for the next one.
+    /// Clears the index and returns the memory for reuse.
     pub fn into_memory(self) -> MemtableMemory {
         let mut slots = self.slots.into_pages();
         slots.words_mut().fill(0);
         MemtableMemory { arena: self.arena.into_pages(), slots, is_prefaulted: true }
     }
 
-    /// Has the system give memory up to so many bytes behind what is written, which may go on meanwhile: it clears what it gives, and
-    /// whoever writes there first waits for it.
+    /// Prefaults the arena up to `bytes` past the write position, so that the writer does not wait for the kernel to
+    /// zero pages. The writer may run concurrently.
     pub fn populate_ahead(&self, bytes: usize) {
         let (from, all) = (self.populated.load(Ordering::Relaxed), self.arena.words().len());
         let end = (self.used.load(Ordering::Relaxed) + bytes / size_of::<u64>()).min(all);
@@ -169,12 +173,12 @@ impl ConcurrentMemtable {
         }
     }
 
-    /// Number of keys.
+    /// Returns the number of distinct keys.
     pub fn entries(&self) -> usize {
         self.entries.load(Ordering::Relaxed)
     }
 
-    /// Bytes of its records.
+    /// Returns the total size of the records, in bytes.
     pub fn bytes(&self) -> usize {
         (self.used.load(Ordering::Relaxed) - 1) * size_of::<u64>()
     }
@@ -189,13 +193,13 @@ impl ConcurrentMemtable {
         (tag >> (32 - self.bits)) as usize
     }
 
-    /// Begins a search: the index will be at hand.
+    /// First step of a pipelined lookup: prefetches the index slot.
     #[inline]
     pub fn prefetch_slot(&self, hash: u64) {
         prefetch(self.slots.words().get(self.home_slot(self.tag(hash))));
     }
 
-    /// Goes on: the record will be at hand, when there is one.
+    /// Second step of a pipelined lookup: prefetches the record, if the home slot has the key's tag.
     #[inline]
     pub fn prefetch_record(&self, hash: u64) {
         let tag = self.tag(hash);
@@ -205,7 +209,6 @@ impl ConcurrentMemtable {
         }
     }
 
-    /// Asks for the memory of a record.
     #[inline]
     fn prefetch_at(&self, offset: u32) {
         for line in 0..PREFETCH_LINES {
@@ -213,30 +216,31 @@ impl ConcurrentMemtable {
         }
     }
 
-    /// Its keys, in the order of the index: the first ones are any of them.
+    /// Returns the keys in index order. That order is pseudo-random, so any prefix is a sample of the keys.
     pub fn unordered_keys(&self) -> impl Iterator<Item = TreeKey<'_>> {
         let offsets = self.slots.words().iter().map(|word| word.load(Ordering::Acquire) as u32);
         offsets.filter(|offset| *offset != 0).map(|offset| self.at(offset).key)
     }
 
-    /// The newest write of a key with a version up to `version`, if it is here. `hash` is the key's.
+    /// Returns the newest record of `key` whose version is at most `version`. `hash` is the key's hash.
     #[inline]
     pub fn get(&self, key: TreeKey<'_>, hash: u64, version: u64) -> Option<Record<'_>> {
         if self.entries() == 0 {
-            // Its index is large, and each look into it would wait for memory.
+            // Skip the index: it is large, so a probe would probably miss the CPU cache.
             return None;
         }
         let (_, offset) = self.find(key, hash)?;
         self.visible_record(offset, version).map(|(_, record)| record)
     }
 
-    /// The version of a key's newest write, if it is here.
+    /// Returns the version of the newest record of `key`, if there is one.
     pub fn newest_version(&self, key: TreeKey<'_>, hash: u64) -> Option<u64> {
         let (_, offset) = self.find(key, hash)?;
         Some(self.at(offset).version)
     }
 
-    /// The slot that names a key's newest record, and that record's place; none with the slot where it would be.
+    /// Returns the slot of `key` and the offset of its newest record. For an absent key, returns the free slot where it
+    /// belongs and `None`.
     #[inline]
     fn search(&self, key: TreeKey<'_>, tag: u32) -> (usize, Option<u32>) {
         let slots = self.slots.words();
@@ -259,7 +263,8 @@ impl ConcurrentMemtable {
         offset.map(|offset| (slot, offset))
     }
 
-    /// Of a record and those it replaced the first with a version up to `version`, and its place.
+    /// Follows the version chain from `offset`. Returns the first record whose version is at most `version`, and its
+    /// offset.
     #[inline]
     fn visible_record(&self, mut offset: u32, version: u64) -> Option<(u32, Record<'_>)> {
         loop {
@@ -271,7 +276,7 @@ impl ConcurrentMemtable {
         }
     }
 
-    /// The record at a place that a slot or `used` told of.
+    /// Decodes the record at `offset`, which must have been published through a slot or through `used`.
     #[inline]
     fn at(&self, offset: u32) -> StoredRecord<'_> {
         let offset = offset as usize;
@@ -283,8 +288,8 @@ impl ConcurrentMemtable {
             EXPIRING => (1, self.arena.words()[offset + HEADER_WORDS].load(Ordering::Relaxed)),
             _ => (0, NEVER_MS),
         };
-        // SAFETY: the record was written whole before its place was published with `Release`, which whoever knows the place has
-        // acquired, and is never written again.
+        // SAFETY: the record was completely written before its offset was published with `Release`, the caller learned
+        // the offset through an `Acquire` load, and the record is never written again.
         let bytes = unsafe { self.arena.bytes(offset + HEADER_WORDS + expiry_words, key_bytes + value_bytes) };
         let (key, rest) = bytes.split_at(key_bytes);
         let value = (kind != TOMBSTONE).then_some(rest);
@@ -299,12 +304,12 @@ impl ConcurrentMemtable {
 }
 
 impl MemtableWriter {
-    /// What is written to.
+    /// Returns the memtable that this writer appends to.
     pub fn memtable(&self) -> &Arc<ConcurrentMemtable> {
         &self.memtable
     }
 
-    /// Whether so many more records of so many bytes together have room.
+    /// Whether `records` more records totaling `bytes` fit in the arena and the index.
     #[inline]
     pub fn has_capacity(&self, records: usize, bytes: usize) -> bool {
         let slots = self.memtable.slots.words().len();
@@ -312,10 +317,12 @@ impl MemtableWriter {
             && self.entries + records <= slots / 8 * MAX_LOAD_EIGHTHS
     }
 
-    /// Writes a value that is gone from `expiry_ms` on, or a tombstone. `version` is above all written before; `hash` is the key's.
+    /// Appends a value that expires at `expiry_ms`, or a tombstone if `value` is `None`.
+    ///
+    /// `version` must be greater than all earlier versions. `hash` is the key's hash.
     ///
     /// # Panics
-    /// When there is no room: see [`Pen::has_room`].
+    /// If the record does not fit. Check [`MemtableWriter::has_capacity`] first.
     #[inline]
     pub fn write(&mut self, version: u64, key: TreeKey<'_>, hash: u64, value: Option<&[u8]>, expiry_ms: u64) {
         let memtable = &*self.memtable;
@@ -338,13 +345,13 @@ impl MemtableWriter {
         if expiry_words > 0 {
             header[HEADER_WORDS].store(expiry_ms, Ordering::Relaxed);
         }
-        // SAFETY: these words lie behind `used`: no place in them was ever told to anybody, and this is the only pen.
+        // SAFETY: these words are past `used`, so no reader has an offset into them, and this is the only writer.
         let bytes = unsafe { memtable.arena.bytes_mut(offset + HEADER_WORDS + expiry_words, key_bytes + value_bytes) };
         let (key_to, value_to) = bytes.split_at_mut(key_bytes);
         key_to.copy_from_slice(key.1);
         value_to.copy_from_slice(value.unwrap_or(&[]));
         self.used = offset + words;
-        // What was written comes before the places that tell of it: readers load both with `Acquire`.
+        // Publish the record only after writing it. Readers load both words with `Acquire`.
         memtable.used.store(self.used, Ordering::Release);
         memtable.slots.words()[slot].store(u64::from(tag) << 32 | offset as u64, Ordering::Release);
         if before.is_none() {

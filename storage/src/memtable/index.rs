@@ -1,25 +1,25 @@
-//! From a key's tag to its record's place: open addressing with linear probing, no deletions.
+//! Hash index from a key's tag to its record's offset: open addressing with linear probing, without deletion.
 //!
-//! A slot is one word, tag and place. A tag's upper bits are its home, so that a table twice as large has its entries in the
-//! same order, and growing is one pass over both.
+//! A slot is one word that holds a 32-bit tag and a 32-bit offset. The upper bits of the tag select the home slot.
+//! Doubling the table therefore keeps the entries in order, and growing is one sequential pass over both tables.
 
 use crate::util::hash::mix;
 use crate::util::pages::{PagePool, Pages};
 use ringkv_wire::prefetch::prefetch;
 
-/// log2 of the slots that a table begins with.
+/// Base-2 logarithm of the initial number of slots.
 const INITIAL_BITS: u32 = 5;
 
-/// Room for more keys than fit into so many slots is not made beforehand.
+/// Base-2 logarithm of the maximum number of slots that `reserve` allocates.
 const RESERVE_BITS_MAX: u32 = 24;
 
-/// Tags and places. At most half of the slots are taken.
+/// Maps tags to record offsets. The load factor is at most 50%.
 #[derive(Clone, Debug)]
 pub(super) struct HashIndex {
-    /// Turns hashes into tags: a secret, and odd.
+    /// Secret odd multiplier that turns hashes into tags.
     factor: u64,
     slots: Pages,
-    /// log2 of the slots; 0: there are none.
+    /// Base-2 logarithm of the number of slots, or 0 if none are allocated.
     bits: u32,
     occupied: usize,
 }
@@ -35,14 +35,16 @@ impl Default for HashIndex {
 }
 
 impl HashIndex {
-    /// Empty. Without `seed` nobody can tell which keys share a tag: the ring's hash has no secret, and who chose keys that do
-    /// would make every search walk over all of them.
+    /// Creates an empty index.
+    ///
+    /// The secret `seed` prevents hash flooding. The hash ring's key hash is not keyed, so without the seed an attacker
+    /// could choose keys with colliding tags and make every search linear.
     pub fn new(seed: u64) -> HashIndex {
         HashIndex { factor: mix(seed) | 1, slots: Pages::default(), bits: 0, occupied: 0 }
     }
 
-    /// A key's tag, from its hash (multiply and shift: Dietzfelbinger and others, "A Reliable Randomized Algorithm for the
-    /// Closest-Pair Problem", 1997).
+    /// Returns the tag for a key hash, by multiply-shift hashing (Dietzfelbinger et al., "A Reliable Randomized
+    /// Algorithm for the Closest-Pair Problem", 1997).
     #[inline]
     pub fn tag(&self, hash: u64) -> u32 {
         (hash.wrapping_mul(self.factor) >> 32) as u32
@@ -52,14 +54,14 @@ impl HashIndex {
         (tag >> (32 - self.bits)) as usize
     }
 
-    /// Fetches the line where a search for this tag begins.
+    /// Prefetches the home slot of `tag`.
     pub fn prefetch(&self, tag: u32) {
         if self.bits > 0 {
             prefetch(self.slots.words().get(self.home_slot(tag)));
         }
     }
 
-    /// The first slot from the tag's home with this tag and a place that `is`, and that place.
+    /// Returns the slot number and the offset of the first entry that has `tag` and whose offset satisfies `is_match`.
     #[inline]
     pub fn find(&self, tag: u32, mut is_match: impl FnMut(u32) -> bool) -> Option<(usize, u32)> {
         if self.bits == 0 {
@@ -79,15 +81,15 @@ impl HashIndex {
         }
     }
 
-    /// Names another place for what [`Index::find`] found.
+    /// Replaces the offset in slot `at`, which [`HashIndex::find`] returned.
     pub fn replace(&mut self, at: usize, offset: u32) {
         let word = &mut self.slots.words_mut()[at];
         *word = pack_slot((*word >> 32) as u32, offset);
     }
 
-    /// Takes in a tag that is not there, or is there for other keys.
+    /// Inserts an entry for a new key. Other keys may have the same tag.
     pub fn insert(&mut self, tag: u32, offset: u32) {
-        assert_ne!(offset, 0, "no record stands there");
+        assert_ne!(offset, 0, "offset 0 is reserved");
         if (self.occupied + 1) * 2 > self.slots.words().len() {
             self.grow();
         }
@@ -96,21 +98,21 @@ impl HashIndex {
         self.occupied += 1;
     }
 
-    /// Makes room for so many keys, while there are none.
+    /// Allocates slots for `keys` entries. The index must be empty.
     pub fn reserve(&mut self, keys: usize, pool: &PagePool) {
-        assert_eq!(self.occupied, 0, "room is made before keys come");
+        assert_eq!(self.occupied, 0, "reserve requires an empty index");
         self.bits = (2 * keys).next_power_of_two().trailing_zeros().clamp(INITIAL_BITS, RESERVE_BITS_MAX);
         self.slots = pool.take(1 << self.bits);
     }
 
-    /// Gives its memory away.
+    /// Returns the slot memory for reuse.
     pub fn into_pages(self) -> Pages {
         self.slots
     }
 
     fn grow(&mut self) {
         let bits = if self.bits == 0 { INITIAL_BITS } else { self.bits + 1 };
-        assert!(bits < 32, "2^31 keys in one memtable");
+        assert!(bits < 32, "memtable index exceeds 2^31 slots");
         let old = std::mem::replace(&mut self.slots, Pages::zeroed(1 << bits));
         self.bits = bits;
         for &word in old.words().iter().filter(|&&word| word != 0) {
@@ -133,7 +135,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// Found by the shard's bench: a seed beside a constant of ours made the factor small, and a shard's keys shared their homes.
+    /// No seed may yield a small multiplier. The hashes of one shard have equal upper bits, so they would share few
+    /// home slots.
     #[test]
     fn keys_of_one_shard_spread_under_any_seed() {
         for seed in [0, 1, u64::MAX, 0x9e37_79b9_7f4a_7c15, 0x9e37_79b9_7f4a_7c16, 0x9e37_79b9_7f4a_7c17] {
@@ -141,7 +144,7 @@ mod tests {
             let mut homes: Vec<u32> = (0..4096).map(|n| index.tag(mix(n) >> 4) >> 20).collect();
             homes.sort_unstable();
             homes.dedup();
-            assert!(homes.len() > 2048, "seed {seed:x}: {} homes of 4,096", homes.len());
+            assert!(homes.len() > 2048, "seed {seed:x}: {} distinct home slots of 4,096", homes.len());
         }
     }
 
@@ -150,18 +153,18 @@ mod tests {
         let (one, other) = (HashIndex::new(1), HashIndex::new(0xfeed_5eed_0dd5_eed1));
         let colliding: Vec<u64> =
             (0..1 << 20).map(|n: u64| (n << 32) + 7 * n).filter(|&hash| one.tag(hash) >> 20 == 0).collect();
-        assert!(colliding.len() > 100, "{} share a home in a table of 4,096", colliding.len());
+        assert!(colliding.len() > 100, "only {} keys share a home slot in a table of 4,096", colliding.len());
         let mut homes: Vec<u32> = colliding.iter().map(|&hash| other.tag(hash) >> 20).collect();
         homes.sort_unstable();
         homes.dedup();
-        assert!(homes.len() * 4 > colliding.len(), "{} homes for {} keys", homes.len(), colliding.len());
+        assert!(homes.len() * 4 > colliding.len(), "{} home slots for {} keys", homes.len(), colliding.len());
     }
 
     #[test]
     fn finds_entries_despite_collisions_and_wraparound() {
         let (mut index, mut model) = (HashIndex::default(), BTreeMap::<u32, Vec<u32>>::new());
         for offset in 1..=3000u32 {
-            // A few tags near the end of the range, each many times; the rest spread.
+            // A third of the entries repeat a few tags near the end of the range. The others are spread evenly.
             let tag = if offset % 3 == 0 { u32::MAX - offset % 7 } else { offset.wrapping_mul(0x9e37_79b9) };
             index.insert(tag, offset);
             model.entry(tag).or_default().push(offset);

@@ -1,4 +1,7 @@
-//! A memtable in the order of its keys. The order is made when somebody walks, in slices, and kept.
+//! Ordered iteration over a frozen memtable.
+//!
+//! The first iterator sorts the records with a merge sort that yields regularly. The result is cached for later
+//! iterators.
 
 use super::Memtable;
 use super::arena::RecordKind;
@@ -9,21 +12,21 @@ use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-/// Records whose memory is asked for before they are walked.
+/// Number of records by which prefetching runs ahead of the iterator.
 const PREFETCH_DISTANCE: usize = 8;
-/// Records sorted at once; the runs are merged after that.
+/// Number of records sorted without yielding. The resulting runs are then merged.
 const SORT_RUN_RECORDS: usize = 2048;
 
-/// Walks a memtable that takes no more writes.
+/// Iterator over a memtable that accepts no more writes.
 pub(crate) struct MemtableIter {
     memtable: Rc<Memtable>,
     key_range: KeyRange,
     direction: Direction,
-    /// All places by key, and where among them the walk stands; none before the first step.
+    /// Record offsets in key order, and the current position (`None` at the end). Unset before the first step.
     order: Option<(Rc<[u32]>, Option<usize>)>,
 }
 
-/// A record's keyspace, what tells its key apart there, and its place.
+/// A record's keyspace, sort prefix and offset.
 #[derive(Clone, Copy)]
 struct SortKey {
     prefix: u64,
@@ -32,12 +35,13 @@ struct SortKey {
 }
 
 impl MemtableIter {
-    /// Before the first record of a span, seen in this direction; the walk does not end with the span.
+    /// Creates an iterator positioned before the first record of `key_range` in `direction`. It does not stop at the
+    /// end of the range: the caller checks that.
     pub fn new(memtable: Rc<Memtable>, key_range: KeyRange, direction: Direction) -> MemtableIter {
         MemtableIter { memtable, key_range, direction, order: None }
     }
 
-    /// Goes one record on; false at the end.
+    /// Advances to the next record. Returns false at the end.
     pub async fn next(&mut self) -> bool {
         let (order, at) = match self.order.take() {
             Some((order, at)) => {
@@ -50,7 +54,7 @@ impl MemtableIter {
                 (order, at)
             }
         };
-        // The order of keys is not that of memory: what comes soon is asked for now.
+        // Key order differs from memory order, so prefetch an upcoming record explicitly.
         if let Some(offset) = at.and_then(|at| order.get(self.prefetch_index(at))) {
             self.memtable.arena.prefetch(*offset);
         }
@@ -83,7 +87,7 @@ impl MemtableIter {
         .filter(|at| *at < order.len())
     }
 
-    /// The record it stands at; none before the first step and at the end.
+    /// Returns the current entry, or `None` before the first step and at the end.
     #[inline]
     pub fn current(&self) -> Option<CurrentEntry<'_>> {
         let (order, at) = self.order.as_ref()?;
@@ -93,7 +97,7 @@ impl MemtableIter {
 }
 
 impl Memtable {
-    /// The places of all records, by key. Made once: the memtable takes no more writes.
+    /// Returns the record offsets in key order. The result is cached, because the memtable no longer changes.
     async fn sorted_offsets(&self) -> Rc<[u32]> {
         if let Some(order) = self.sorted.get() {
             return order.clone();
@@ -114,9 +118,10 @@ impl Memtable {
     }
 }
 
-/// Places of all records, by key.
+/// Sorts the offsets of all records that are not superseded by key.
 async fn order(memtable: &Memtable) -> Vec<u32> {
     let mut budget = YieldBudget::default();
+    // The first pass finds the common prefix of each keyspace. The second pass builds the sort keys.
     let (mut prefixes, mut at) = (SortPrefixes::default(), None);
     while let Some(offset) = memtable.arena.next_offset(at) {
         prefixes.add(memtable.arena.at(offset).key());
@@ -138,7 +143,7 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
         run.sort_unstable_by(|a, b| memtable.compare(*a, *b));
         budget.yield_now().await;
     }
-    // Two lists by turns: fresh memory for each pass would cost a page fault for each 256 records.
+    // Alternate between two buffers. A new buffer per pass would cost one page fault per 256 records.
     let (mut from, mut merged, mut run) = (sort_keys, Vec::new(), SORT_RUN_RECORDS);
     while run < from.len() {
         merge_pairs(memtable, &from, run, &mut merged, &mut budget).await;
@@ -148,7 +153,7 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
     from.into_iter().map(|sort_key| sort_key.offset).collect()
 }
 
-/// Merges each two neighbouring sorted runs of this length.
+/// Merges each pair of adjacent sorted runs of length `run` into `merged`.
 async fn merge_pairs(
     memtable: &Memtable,
     from: &[SortKey],

@@ -1,23 +1,27 @@
-//! What tells keys apart: eight bytes behind what all keys of their keyspace share. Sorts compare these numbers, and look at whole keys
-//! only where they are the same.
+//! Abbreviated keys for sorting a memtable.
+//!
+//! A key's sort prefix is the 8 bytes that follow the common prefix of its keyspace, read as an integer. A sort
+//! compares these integers, and compares full keys only on a tie.
 
 use crate::key::TreeKey;
 use crate::sst::index;
 use crate::util::short_bytes;
 use ringkv_wire::ids::KeyspaceId;
 
-/// What keys begin with, for each keyspace by itself: each shard of a cluster, and each database, has a few records of its own in
-/// another one than its users, and those share nothing with theirs.
+/// Tracks the common key prefix of each keyspace.
+///
+/// Keyspaces are tracked separately because every shard and every embedded database has a few internal records in
+/// another keyspace. Those keys share no prefix with user keys.
 #[derive(Default)]
 pub(super) struct SortPrefixes<'m> {
-    /// By keyspace: one of its keys, and how many leading bytes of that all others have.
+    /// Sorted by keyspace: one key of the keyspace, and the length of the prefix that all its keys share.
     common: Vec<(KeyspaceId, &'m [u8], usize)>,
-    /// Where the last one was found: mostly the next one is there too.
+    /// Position in `common` of the previous key's keyspace, which the next key usually shares.
     last: usize,
 }
 
 impl<'m> SortPrefixes<'m> {
-    /// Learns of a key.
+    /// Updates the common prefix of the key's keyspace.
     #[inline]
     pub fn add(&mut self, (keyspace, key): TreeKey<'m>) {
         self.last = self.find(keyspace).unwrap_or_else(|at| {
@@ -25,12 +29,12 @@ impl<'m> SortPrefixes<'m> {
             at
         });
         let (_, first, common_len) = &mut self.common[self.last];
-        if !key.get(..*common_len).is_some_and(|front| short_bytes::equal(front, &first[..*common_len])) {
+        if !key.get(..*common_len).is_some_and(|start| short_bytes::equal(start, &first[..*common_len])) {
             *common_len = first.iter().zip(key).take_while(|(a, b)| a == b).count();
         }
     }
 
-    /// Of a key that it has learnt of: a number that compares as the keys of its keyspace do, up to equality.
+    /// Returns the sort prefix of a key that was added. Within a keyspace, unequal sort prefixes order like their keys.
     #[inline]
     pub fn sort_prefix(&mut self, (keyspace, key): TreeKey<'_>) -> u64 {
         self.last = self.find(keyspace).unwrap_or_else(|at| at);
@@ -52,7 +56,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Were a few records of another keyspace to count, numbers would say next to nothing of keys that begin alike.
+        /// A common prefix across keyspaces could be empty, and similar keys would then all get the same sort prefix.
         #[test]
         fn sort_prefixes_are_independent_of_other_keyspaces(
             keys in prop::collection::vec((0..3_u32, prop::collection::vec(any::<u8>(), 0..9)), 1..60),
@@ -63,7 +67,7 @@ mod tests {
             keys.iter().for_each(|(keyspace, key)| prefixes.add((*keyspace, key)));
             for (a, b) in keys.iter().flat_map(|a| keys.iter().map(move |b| (a, b))).filter(|(a, b)| a.0 == b.0) {
                 let order = prefixes.sort_prefix((a.0, &a.1)).cmp(&prefixes.sort_prefix((b.0, &b.1)));
-                // Zeros stand for what a shorter one does not have.
+                // A short key is padded with zeros, so different keys can tie.
                 let alike = a.1.iter().zip(&b.1).take(28).all(|(a, b)| a == b);
                 prop_assert!(order == a.1.cmp(&b.1) || (order.is_eq() && alike), "{:?} {:?}: {:?}", a, b, order);
             }

@@ -1,4 +1,4 @@
-use super::{Record as Held, *};
+use super::{Record as RecordRef, *};
 use crate::key::{Direction, KeyRange};
 use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
@@ -18,7 +18,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// A record, kept.
+/// An owned copy of a record.
 #[derive(Debug, PartialEq)]
 struct Record {
     keyspace: KeyspaceId,
@@ -38,9 +38,9 @@ fn scan_range(memtable: &Memtable, key_range: KeyRange, direction: Direction) ->
     let mut iter = MemtableIter::new(Rc::new(memtable.clone()), key_range, direction);
     std::iter::from_fn(|| {
         block_on(iter.next()).then(|| {
-            let entry = iter.current().expect("it stands at a record");
+            let entry = iter.current().expect("the iterator is at a record");
             let (keyspace, key) = (entry.key.0, entry.key.1.to_vec());
-            let Held { version, value, expiry_ms } = entry.record;
+            let RecordRef { version, value, expiry_ms } = entry.record;
             Record { keyspace, key, version, value: value.map(<[u8]>::to_vec), expiry_ms }
         })
     })
@@ -51,12 +51,12 @@ fn scan_all(memtable: &Memtable) -> Vec<Record> {
     scan_range(memtable, KeyRange::all(), Direction::Forward)
 }
 
-fn get<'m>(memtable: &'m Memtable, key: TreeKey<'_>) -> Option<Held<'m>> {
+fn get<'m>(memtable: &'m Memtable, key: TreeKey<'_>) -> Option<RecordRef<'m>> {
     let hash = key_hash(key.0, key.1);
     memtable.prefetch_slot(hash);
     let probe = memtable.probe(hash);
     let probed = memtable.get_probed(key, probe);
-    assert_eq!(probed, memtable.get(key, hash), "both ways lead to the same record");
+    assert_eq!(probed, memtable.get(key, hash), "get_probed and get must agree");
     probed
 }
 
@@ -66,14 +66,14 @@ fn newest_write_wins_and_bytes_are_counted() {
     let key = (KeyspaceId(1), b"k".as_slice());
     let grown = memtable.write(5, key, Some(Bytes::from_static(b"12345")));
     assert_eq!(grown as usize, record_bytes(1, 5) + ENTRY_OVERHEAD_BYTES);
-    assert_eq!(memtable.write(6, key, None), 0, "a deletion takes the room of what it deletes");
-    assert_eq!(memtable.write(7, key, Some(Bytes::from_static(b"1234"))), 0, "so does a value that fits");
-    assert_eq!(get(&memtable, key), Some(Held::new(7, Some(b"1234"))));
+    assert_eq!(memtable.write(6, key, None), 0, "a tombstone overwrites the value in place");
+    assert_eq!(memtable.write(7, key, Some(Bytes::from_static(b"1234"))), 0, "a value that fits reuses the record");
+    assert_eq!(get(&memtable, key), Some(RecordRef::new(7, Some(b"1234"))));
     assert_eq!(memtable.write(8, key, Some(Bytes::from_static(b"123456"))) as usize, record_bytes(1, 6));
     assert_eq!((memtable.entries(), memtable.version_max()), (1, 8));
-    assert_eq!(get(&memtable, key), Some(Held::new(8, Some(b"123456"))));
+    assert_eq!(get(&memtable, key), Some(RecordRef::new(8, Some(b"123456"))));
     assert_eq!(get(&memtable, (KeyspaceId(2), b"k")), None);
-    assert_eq!(scan_all(&memtable).len(), 1, "the replaced record is not walked");
+    assert_eq!(scan_all(&memtable).len(), 1, "iteration skips the superseded record");
 }
 
 #[test]
@@ -100,8 +100,8 @@ fn small_values_are_copied_and_large_ones_released_on_overwrite() {
     assert_eq!(get(&memtable, large).unwrap().value.unwrap().len(), 100_000);
     assert_eq!(scan_all(&memtable)[1].value.as_ref().unwrap().len(), 100_000);
     assert_eq!(memtable.write(2, large, None), -100_000);
-    assert!(message.is_unique(), "grown by {grown}");
-    assert_eq!(get(&memtable, large), Some(Held::new(2, None)));
+    assert!(message.is_unique(), "the buffer is still referenced; the write added {grown} bytes");
+    assert_eq!(get(&memtable, large), Some(RecordRef::new(2, None)));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn many_chunks_and_long_records() {
     assert!(records.is_sorted_by(|a, b| a.tree_key() < b.tree_key()));
 }
 
-/// A few keys that share beginnings, so that they are often written again.
+/// Generates keys from a small set with shared prefixes, so that overwrites are frequent.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![prop::collection::vec(0u8..3, 0..4), prop::collection::vec(0u8..2, 10..14)]
 }
@@ -147,13 +147,13 @@ proptest! {
         prop_assert_eq!((memtable.entries(), memtable.bytes() as isize), (model.len(), bytes));
         for ((keyspace, key), (version, value, expiry_ms)) in &model {
             let slot = get(&memtable, (*keyspace, key)).expect("written");
-            prop_assert_eq!(slot, Held { version: *version, value: value.as_deref(), expiry_ms: *expiry_ms });
+            prop_assert_eq!(slot, RecordRef { version: *version, value: value.as_deref(), expiry_ms: *expiry_ms });
         }
         let kept = |r: Record| ((r.keyspace, r.key), (r.version, r.value.map(Bytes::from), r.expiry_ms));
         let iter = |key_range, direction| scan_range(&memtable, key_range, direction).into_iter().map(kept).collect::<Vec<_>>();
         prop_assert_eq!(iter(KeyRange::all(), Direction::Forward), model.clone().into_iter().collect::<Vec<_>>());
         prop_assert_eq!(iter(KeyRange::all(), Direction::Reverse), model.clone().into_iter().rev().collect::<Vec<_>>());
-        // Where a walk begins is the span's; where it ends is for others to see.
+        // The iterator uses the range only for its start position. The caller checks the end.
         let from = (KeyspaceId(1), probe);
         let key_range = KeyRange::of(from.0, Bound::Included(&from.1), Bound::Excluded(&from.1));
         prop_assert_eq!(iter(key_range.clone(), Direction::Forward), model.range(from.clone()..).map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>());

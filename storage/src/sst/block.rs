@@ -1,4 +1,14 @@
-//! A block: entries in order, an offset and a tag for each, a trailer (FORMAT.md §2.1).
+//! SSTable data blocks: encoding and verification (`FORMAT.md` §2.1).
+//!
+//! A block holds entries in key order. The prefix that all of its keys share is stored once. Each entry has a 16-bit
+//! offset for binary search, and a tag (1 byte of the key's hash) for point lookups:
+//!
+//! ```text
+//! key prefix | offsets | tags | entries | trailer
+//! ```
+//!
+//! The bytes before the trailer are the *raw* block, which may be stored compressed. [`BlockBuilder`] encodes a block,
+//! [`Block`] owns a verified one, and [`BlockView`] searches it.
 
 pub mod compression;
 pub mod view;
@@ -18,13 +28,13 @@ use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a block's trailer.
+/// Size of a block's trailer in bytes.
 pub const TRAILER_BYTES: usize = size_of::<Trailer>();
-/// Largest target size of a block: offsets are 16 bits.
+/// Maximum target size of a block in bytes. The limit keeps entry offsets within 16 bits.
 pub const BLOCK_TARGET_MAX: usize = 32_768;
-/// Longest beginning that the keys of a block share without repeating it.
+/// Maximum length in bytes of the shared key prefix that a block stores only once.
 pub const PREFIX_BYTES_MAX: usize = 1024;
-/// No block is larger, as it is: one entry, and what goes with it.
+/// Maximum uncompressed size of a block: one entry of maximum size, plus its metadata.
 const RAW_BYTES_MAX: usize = KEY_BYTES_MAX + VALUE_BYTES_MAX + 64;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -42,24 +52,28 @@ struct Trailer {
 const _: () = assert!(size_of::<Trailer>() == 24);
 const _: () = assert!(std::mem::offset_of!(Trailer, compression) == 16);
 
-/// Bytes of a value's length and of its expiry.
+/// Returns the encoded size in bytes of a record's value length and expiry time.
 fn value_header_bytes(record: &Record<'_>) -> usize {
     let expiry = if record.expires() { varint::encoded_len(record.expiry_ms) } else { 0 };
     record.value.map_or(0, |value| varint::encoded_len(value.len() as u64)) + expiry
 }
 
-/// Nor is one longer as it is stored.
+/// Maximum size of a block on disk, including its trailer.
 pub(super) const STORED_BYTES_MAX: usize = RAW_BYTES_MAX + TRAILER_BYTES;
 
-/// How long the block is with which these bytes begin, which stand at `offset` of table `id`; none: no sound block ends in them.
+/// Finds the length of the block at the start of `bytes` without using the index.
+///
+/// `bytes` starts at `offset` of table `id`. Every position is tried as the end of a trailer until the checksum
+/// matches. Returns `None` if no valid block ends within `bytes`.
 pub(super) fn find_block_len(bytes: &[u8], id: &TableId, offset: u64) -> Option<usize> {
     let (mut crc, mut summed) = (id.seed(offset), 0);
     let ends = |end: &usize| {
         let Ok((_, trailer)) = Trailer::read_from_suffix(&bytes[..*end]) else { return false };
-        // Hardly any other place looks like one; a run of zeros is without entries.
+        // Few positions pass these cheap checks. The count check rules out runs of zeros.
         if trailer.count.get() == 0 || trailer.zero != [0; 3] || Compression::from_kind(trailer.compression).is_none() {
             return false;
         }
+        // Extend the running checksum, so that each byte is summed only once.
         let upto = end - size_of::<U32>();
         crc = crc32c::crc32c_append(crc, &bytes[summed..upto]);
         summed = upto;
@@ -68,16 +82,16 @@ pub(super) fn find_block_len(bytes: &[u8], id: &TableId, offset: u64) -> Option<
     (TRAILER_BYTES..=bytes.len().min(STORED_BYTES_MAX)).find(ends)
 }
 
-/// How a block was made smaller, by the trailer that ends its bytes; nothing is verified.
+/// Returns the codec named in the trailer of the stored block `bytes`, without verifying the block.
 pub(crate) fn compression_of(bytes: &[u8]) -> Option<Compression> {
     let (_, trailer) = Trailer::read_from_suffix(bytes).ok()?;
     Compression::from_kind(trailer.compression)
 }
 
-/// An entry that waits for its block to be closed.
+/// Metadata of an entry that was added to a [`BlockBuilder`] and is not encoded yet.
 #[derive(Debug)]
 struct PendingEntry {
-    /// Bytes of the laid key; they and the value stand in the builder's bytes.
+    /// Length of the encoded key. The key and the value are stored in `BlockBuilder::bytes`.
     key_bytes: usize,
     value_bytes: Option<usize>,
     version: u64,
@@ -95,33 +109,35 @@ impl PendingEntry {
     }
 }
 
-/// What a block comes to with one more entry.
+/// The size that a block would have with one more entry. See [`BlockBuilder::estimate_with`].
 #[derive(Clone, Copy, Debug)]
 pub struct SizeEstimate {
-    /// At most its length when it is finished and nothing is compressed.
+    /// Estimated length in bytes of the finished, uncompressed block, including its trailer.
+    ///
+    /// This is normally an upper bound. It can be slightly low if earlier keys need longer length varints.
     pub bytes: usize,
     shared_prefix_bytes: usize,
     header_bytes: usize,
 }
 
-/// Collects the entries of one block.
+/// Buffers the entries of one block and encodes them. A builder is reusable after [`BlockBuilder::finish`].
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
     entries: Vec<PendingEntry>,
-    /// Laid keys, each with its value behind it, in the first `used` bytes.
+    /// The encoded keys, each followed by its value. Only the first `used` bytes are valid.
     bytes: Vec<u8>,
     used: usize,
-    /// Where the last of them begins.
+    /// Offset in `bytes` of the last key.
     last_offset: usize,
-    /// Bytes that all keys share so far.
+    /// Length of the prefix that all encoded keys share so far.
     shared_prefix_bytes: usize,
-    /// Bytes of the lengths of all values, and of their expiries.
+    /// Total encoded size of all value lengths and expiry times.
     header_bytes: usize,
     version_range: Option<(u64, u64)>,
 }
 
 impl BlockBuilder {
-    /// Whether it has no entry.
+    /// Returns whether the block has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -131,14 +147,14 @@ impl BlockBuilder {
         decode_key(&self.bytes[..self.entries.first()?.key_bytes])
     }
 
-    /// The key of its last entry.
+    /// Returns the key of the last entry.
     #[inline]
     pub(super) fn last_key(&self) -> Option<TreeKey<'_>> {
         let key_bytes = self.entries.last()?.key_bytes;
         decode_key(&self.bytes[self.last_offset..self.last_offset + key_bytes])
     }
 
-    /// Bytes that all keys share, this one added.
+    /// Returns the length of the prefix that all encoded keys would share after adding `key`.
     #[inline]
     fn shared_prefix_with(&self, key: TreeKey<'_>) -> usize {
         let Some((keyspace, first)) = self.first_key() else { return KEYSPACE_BYTES + key.1.len() };
@@ -153,35 +169,40 @@ impl BlockBuilder {
         KEYSPACE_BYTES + shared.iter().zip(key.1).take_while(|(a, b)| a == b).count()
     }
 
-    /// What it comes to with this entry.
+    /// Estimates the size of the block with this entry added. The builder is not changed.
     #[inline]
     pub fn estimate_with(&self, key: TreeKey<'_>, record: &Record<'_>) -> SizeEstimate {
         let Record { version, value, .. } = *record;
         let (min, max) = self.version_range.unwrap_or((version, version));
         let shared_prefix_bytes = self.shared_prefix_with(key);
+        // Charge every entry for this key's length varint and for the widest version delta.
         let head = varint::encoded_len((key.1.len() as u64) << KIND_BITS | KIND_VALUE);
         let per_entry = head + varint::encoded_len(max.max(version) - min.min(version)) + ENTRY_OVERHEAD_BYTES;
         let before = self.entries.len();
         let header_bytes = self.header_bytes + value_header_bytes(record);
         let entries = self.used + KEYSPACE_BYTES + key.1.len() + value.map_or(0, <[u8]>::len);
+        // The shared prefix is stored once, so all entries but one omit it.
         let bytes = entries + header_bytes + (before + 1) * per_entry
             - before * shared_prefix_bytes.min(PREFIX_BYTES_MAX)
             + TRAILER_BYTES;
         SizeEstimate { bytes, shared_prefix_bytes, header_bytes }
     }
 
-    /// Appends an entry; keys must come in the tree's order. `hash` is the key's.
+    /// Appends an entry. The caller must add keys in ascending order, and `hash` must be the hash of `key`.
+    ///
+    /// # Panics
+    /// If the key exceeds [`KEY_BYTES_MAX`], the value exceeds [`VALUE_BYTES_MAX`], or a tombstone has an expiry time.
     pub fn add(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>) {
         self.add_estimated(key, hash, record, self.estimate_with(key, record));
     }
 
-    /// The same, when what it comes to with this entry is known.
+    /// Like [`BlockBuilder::add`], but reuses the result of [`BlockBuilder::estimate_with`] for this entry.
     #[inline]
     pub(super) fn add_estimated(&mut self, key: TreeKey<'_>, hash: u64, record: &Record<'_>, estimate: SizeEstimate) {
         let Record { version, value, expiry_ms } = *record;
-        assert!(value.is_some() || !record.expires(), "a deletion stays");
-        assert!(key.1.len() <= KEY_BYTES_MAX, "keys are limited");
-        assert!(value.is_none_or(|value| value.len() <= VALUE_BYTES_MAX), "values are limited");
+        assert!(value.is_some() || !record.expires(), "a tombstone cannot have an expiry time");
+        assert!(key.1.len() <= KEY_BYTES_MAX, "key exceeds KEY_BYTES_MAX");
+        assert!(value.is_none_or(|value| value.len() <= VALUE_BYTES_MAX), "value exceeds VALUE_BYTES_MAX");
         (self.shared_prefix_bytes, self.header_bytes) = (estimate.shared_prefix_bytes, estimate.header_bytes);
         let (min, max) = self.version_range.unwrap_or((version, version));
         self.version_range = Some((min.min(version), max.max(version)));
@@ -199,9 +220,14 @@ impl BlockBuilder {
         self.entries.push(PendingEntry { key_bytes, value_bytes, version, expiry_ms, tag: tag(hash) });
     }
 
-    /// Appends the finished block, which will stand at `offset` of table `id`, to `out` and starts anew. Answers its length.
+    /// Appends the finished block to `out`, resets the builder, and returns the block's stored length in bytes.
+    ///
+    /// `id` and `offset`, the block's future position in the file, seed the checksum.
+    ///
+    /// # Panics
+    /// If the block is empty.
     pub fn finish(&mut self, id: &TableId, offset: u64, compressor: &mut Compressor, out: &mut Vec<u8>) -> usize {
-        assert!(!self.is_empty(), "a block has at least one entry");
+        assert!(!self.is_empty(), "cannot finish an empty block");
         let prefix_bytes = self.shared_prefix_bytes.min(PREFIX_BYTES_MAX);
         let base = self.version_range.map_or(0, |(min, _)| min);
         let start = out.len();
@@ -215,8 +241,8 @@ impl BlockBuilder {
         }
         let mut trailer = Trailer {
             base_version: U64::new(base),
-            raw_bytes: U32::new(u32::try_from(raw_bytes).expect("a block is below 17 MiB")),
-            count: U16::new(u16::try_from(self.entries.len()).expect("entries of 5 bytes in at most 32,768")),
+            raw_bytes: U32::new(u32::try_from(raw_bytes).expect("a block is smaller than 17 MiB")),
+            count: U16::new(u16::try_from(self.entries.len()).expect("a 32 KiB block has under 2^16 entries")),
             prefix_bytes: U16::new(prefix_bytes as u16),
             compression: compression.kind(),
             zero: [0; 3],
@@ -231,7 +257,10 @@ impl BlockBuilder {
         out.len() - start
     }
 
-    /// Appends the raw block: prefix, offsets, tags, entries. What a search reads first stands together.
+    /// Appends the raw block: prefix, offsets, tags, entries.
+    ///
+    /// The prefix, offsets and tags are adjacent because a search reads them first. `base` is the block's lowest
+    /// version, and each entry stores its version as a delta from it.
     fn encode(&self, prefix_bytes: usize, base: u64, out: &mut Vec<u8>) {
         let offsets = out.len() + prefix_bytes;
         out.extend_from_slice(&self.bytes[..prefix_bytes]);
@@ -239,7 +268,7 @@ impl BlockBuilder {
         out.extend(self.entries.iter().map(|entry| entry.tag));
         let (start, mut from) = (out.len(), 0);
         for (number, entry) in self.entries.iter().enumerate() {
-            let offset = u16::try_from(out.len() - start).expect("a block is closed before its target");
+            let offset = u16::try_from(out.len() - start).expect("entry offsets fit in 16 bits");
             let at = offsets + number * size_of::<u16>();
             out[at..at + size_of::<u16>()].copy_from_slice(&offset.to_le_bytes());
             let suffix_bytes = entry.key_bytes - prefix_bytes;
@@ -251,7 +280,7 @@ impl BlockBuilder {
             if entry.kind() == KIND_EXPIRING {
                 varint::encode(entry.expiry_ms, out);
             }
-            // Suffix and value stand side by side.
+            // The key suffix and the value are adjacent in `self.bytes`, so one copy moves both.
             let end = from + entry.key_bytes + entry.value_bytes.unwrap_or(0);
             out.extend_from_slice(&self.bytes[from + prefix_bytes..end]);
             from = end;
@@ -259,7 +288,7 @@ impl BlockBuilder {
     }
 }
 
-/// A block whose checksum and structure were verified: all its offsets lie inside.
+/// An uncompressed block whose checksum and structure have been verified. All its offsets are in bounds.
 #[derive(Clone, Debug)]
 pub struct Block {
     raw: Bytes,
@@ -269,7 +298,10 @@ pub struct Block {
 }
 
 impl Block {
-    /// Verifies the bytes of the block at `offset` of table `id`, stored in `path`, and undoes their compression.
+    /// Verifies and decompresses the stored block at `offset` of table `id`. `path` is used only in errors.
+    ///
+    /// # Errors
+    /// [`StorageError::Corruption`] if the checksum does not match, decompression fails, or the entries are malformed.
     pub fn verify(bytes: Bytes, id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
         let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
         let Some(stored_bytes) = bytes.len().checked_sub(TRAILER_BYTES) else {
@@ -285,6 +317,7 @@ impl Block {
             return Err(corrupt("compression 0, 1 or 2", trailer.compression.to_string()));
         };
         let raw_bytes = trailer.raw_bytes.get() as usize;
+        // Bound the length from the trailer before it is used to allocate memory.
         let max_bytes = RAW_BYTES_MAX.min(compression.max_raw_bytes(stored_bytes));
         if raw_bytes > max_bytes {
             return Err(corrupt(&format!("a block of at most {max_bytes} bytes"), raw_bytes.to_string()));
@@ -294,79 +327,79 @@ impl Block {
             codec => codec.decompress(&bytes[..stored_bytes], raw_bytes).map(Bytes::from),
         };
         let Some(raw) = raw else {
-            return Err(corrupt(&format!("{raw_bytes} bytes stored by {compression:?}"), "others".into()));
+            return Err(corrupt(&format!("{raw_bytes} bytes after decoding ({compression:?})"), "invalid data".into()));
         };
         let (count, prefix_bytes) = (usize::from(trailer.count.get()), usize::from(trailer.prefix_bytes.get()));
         let block = Block { raw, base_version: trailer.base_version.get(), prefix_bytes, count };
         match block.view().map(|view| view.first_gap()) {
             Some(None) => Ok(block),
-            Some(Some(entry)) => Err(corrupt("entries without gaps", format!("entry {entry} out of place"))),
+            Some(Some(entry)) => Err(corrupt("contiguous entries", format!("a malformed entry {entry}"))),
             None => Err(corrupt("entries", format!("{count} in {raw_bytes} bytes"))),
         }
     }
 
-    /// Bytes that are kept as a block is, and have no entries.
+    /// Wraps arbitrary bytes, such as an index page, so that the block cache can hold them. The result has no entries.
     pub(crate) fn from_raw(raw: Bytes) -> Block {
         Block { raw, base_version: 0, prefix_bytes: 0, count: 0 }
     }
 
-    /// To look into it.
+    /// Returns a view for reading entries, or `None` if the block has no entries.
     #[inline]
     pub fn view(&self) -> Option<BlockView<'_>> {
         BlockView::new(&self.raw, self.base_version, self.prefix_bytes, self.count)
     }
 
-    /// The block that a view looks at, copied.
+    /// Copies the block behind `view` into a new allocation.
     pub(crate) fn from_view(view: BlockView<'_>) -> Block {
         let (raw, base_version, prefix_bytes, count) = view.to_parts();
         Block { raw, base_version, prefix_bytes, count }
     }
 
-    /// Number of entries, at least 1.
+    /// Returns the number of entries, which is at least 1 for a data block.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Prefix, offsets, tags, entries.
+    /// Returns the uncompressed bytes: prefix, offsets, tags, entries.
     pub(crate) fn raw(&self) -> &[u8] {
         &self.raw
     }
 
-    /// What all its keys begin with, laid.
+    /// Returns the prefix that all encoded keys of the block share.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.raw[..self.prefix_bytes]
     }
 
-    /// What [`View::new`] takes besides.
+    /// Returns the base version, prefix length and entry count, as [`BlockView::new`] takes them.
     pub(crate) fn layout(&self) -> (u64, usize, usize) {
         (self.base_version, self.prefix_bytes, self.count)
     }
 
-    /// Entry number `at`; none behind the last.
+    /// Returns the entry at position `at`, or `None` if `at` is out of range.
     #[inline]
     pub fn entry(&self, at: usize) -> Option<Entry<'_>> {
         self.view()?.entry(at)
     }
 
-    /// Where in [`Block::raw`] bytes of it stand.
+    /// Returns the position of `part`, which must be a subslice of [`Block::raw`].
     #[inline]
     pub(crate) fn range_of(&self, part: &[u8]) -> Range<usize> {
         let from = part.as_ptr().addr().saturating_sub(self.raw.as_ptr().addr());
         from..from + part.len()
     }
 
-    /// Bytes of [`Block::raw`] from a place on, as many as a front has; none when it ends before.
+    /// Returns the [`KEY_PREFIX_BYTES`] bytes at offset `at` of [`Block::raw`], or `None` if the block ends earlier.
     #[inline]
     pub(crate) fn prefix_chunk_at(&self, at: usize) -> Option<&[u8; KEY_PREFIX_BYTES]> {
         self.raw.get(at..)?.first_chunk()
     }
 
-    /// Some of its bytes, sharing their memory.
+    /// Returns a range of the raw block without copying.
     pub(crate) fn slice(&self, range: Range<usize>) -> Bytes {
         self.raw.slice(range)
     }
 
-    /// The value of an entry of this block, sharing its memory; none when deleted.
+    /// Returns the value of `entry` without copying, or `None` for a tombstone. `entry` must come from this block.
     pub fn value(&self, entry: &Entry<'_>) -> Option<Bytes> {
         entry.record.value.map(|value| self.raw.slice_ref(value))
     }

@@ -1,4 +1,4 @@
-//! Makes the bytes of a table in memory, from records in order.
+//! SSTable builder: encodes sorted records into the bytes of a table, without doing I/O.
 
 use crate::disk::ALIGN;
 use crate::key::{Record, TreeKey, compare_keys};
@@ -13,19 +13,23 @@ use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 use std::cmp::Ordering;
 
-/// Makes a table. What it has made is taken from the front while more is added.
+/// Builds one table in memory.
+///
+/// Call [`add`](Self::add) for each record, then [`finish`](Self::finish). [`take`](Self::take) drains the output at
+/// any time, so the whole table never has to be in memory.
 pub struct TableBuilder {
     id: TableId,
     block_target_bytes: usize,
     block: BlockBuilder,
     compressor: Compressor,
-    /// First key of the open block.
+    /// First key of the block being built.
     block_first_key: (KeyspaceId, Vec<u8>),
-    /// Last key of the block before the open one.
+    /// Last key of the previous block.
     prev_block_last_key: Option<(KeyspaceId, Vec<u8>)>,
     out: Vec<u8>,
-    /// Bytes of `out` already taken, and bytes taken in all but those.
+    /// Number of bytes at the start of `out` that the caller has already taken.
     taken_bytes: usize,
+    /// File offset of `out[0]`: the number of bytes taken and then removed from `out`.
     drained_bytes: u64,
     index: IndexBuilder,
     filter: FilterBuilder,
@@ -33,9 +37,12 @@ pub struct TableBuilder {
 }
 
 impl TableBuilder {
-    /// A table `id` in blocks of about `block_target` bytes before their compression.
+    /// Creates a builder for table `id`, with blocks of about `block_target_bytes` bytes before compression.
+    ///
+    /// # Panics
+    /// If `block_target_bytes` is not between 512 and [`BLOCK_TARGET_MAX`].
     pub fn new(id: TableId, block_target_bytes: usize, compression: Compression) -> TableBuilder {
-        assert!((512..=BLOCK_TARGET_MAX).contains(&block_target_bytes), "a block's target is 512 to 32,768 bytes");
+        assert!((512..=BLOCK_TARGET_MAX).contains(&block_target_bytes), "block target must be 512 to 32,768 bytes");
         TableBuilder {
             id,
             block_target_bytes,
@@ -52,10 +59,16 @@ impl TableBuilder {
         }
     }
 
-    /// Adds a record; its key is greater than the one before.
+    /// Adds a record. A record larger than the block target gets its own block.
+    ///
+    /// # Panics
+    /// If `key` is not greater than the previous key, or if [`BlockBuilder::add`] rejects the record.
     pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         let last = self.block.last_key().unwrap_or_else(|| self.properties.largest());
-        assert!(self.is_empty() || compare_keys(last, key) == Ordering::Less, "keys come in order, each once");
+        assert!(
+            self.is_empty() || compare_keys(last, key) == Ordering::Less,
+            "keys must be added in strictly ascending order"
+        );
         let hash = key_hash(key.0, key.1);
         let mut estimate = self.block.estimate_with(key, record);
         if !self.block.is_empty() && estimate.bytes > self.block_target_bytes {
@@ -75,7 +88,7 @@ impl TableBuilder {
         }
     }
 
-    /// Whether nothing was added.
+    /// Returns whether no record has been added.
     pub fn is_empty(&self) -> bool {
         self.properties.entries == 0
     }
@@ -88,6 +101,8 @@ impl TableBuilder {
         if let Some(last) = self.block.last_key() {
             self.properties.set_largest(last);
         }
+        // Start the block on a page boundary, so that reading it touches fewer pages, unless the padding would
+        // exceed 12.5% of the block target.
         let padding = self.offset().next_multiple_of(ALIGN as u64) - self.offset();
         if padding as usize <= self.block_target_bytes / 8 {
             self.out.resize(self.out.len() + padding as usize, 0);
@@ -100,22 +115,22 @@ impl TableBuilder {
         self.prev_block_last_key = Some((keyspace, key.to_vec()));
     }
 
-    /// Bytes of the blocks so far.
+    /// Returns the number of bytes produced so far, excluding the block being built.
     pub fn bytes(&self) -> u64 {
         self.offset()
     }
 
-    /// Bytes made and not yet taken.
+    /// Returns the number of bytes produced and not yet taken.
     pub fn pending_bytes(&self) -> usize {
         self.out.len() - self.taken_bytes
     }
 
-    /// Takes from the front into `to`, whole pages of 4,096 bytes only; answers how many bytes.
+    /// Moves pending output into `to`, and returns the number of bytes moved, which is a multiple of 4,096.
     pub fn take(&mut self, to: &mut [u8]) -> usize {
         let bytes = to.len().min(self.pending_bytes()) / ALIGN * ALIGN;
         to[..bytes].copy_from_slice(&self.out[self.taken_bytes..self.taken_bytes + bytes]);
         self.taken_bytes += bytes;
-        // Moving the rest is paid for by what was taken.
+        // Shift the buffer only once half of it is taken, which amortizes the cost of moving the rest.
         if self.taken_bytes >= self.out.len() / 2 {
             self.out.drain(..self.taken_bytes);
             self.drained_bytes += std::mem::take(&mut self.taken_bytes) as u64;
@@ -123,18 +138,25 @@ impl TableBuilder {
         bytes
     }
 
-    /// A slice of the work left after the last record; false when [`TableBuilder::finish`] may be called.
+    /// Does one bounded step of the work that follows the last record: closing the block and building the filter.
+    ///
+    /// Returns `false` when no work remains. The caller can yield between steps to keep [`TableBuilder::finish`] short.
     pub fn step(&mut self) -> bool {
         if !self.block.is_empty() {
             self.close_block();
         }
-        // One block: a filter would save the read of that block only, and costs as much memory as the block.
+        // A table with one block gets no filter: it would save only that read, and cost as much memory as the block.
         self.index.blocks() > 1 && self.filter.step()
     }
 
-    /// Ends the table; the rest of its bytes is there to be taken. Answers its footer.
+    /// Appends the index, filter, properties and footer, and returns the footer.
+    ///
+    /// The caller must then drain the remaining output with [`TableBuilder::take`].
+    ///
+    /// # Panics
+    /// If no record was added.
     pub fn finish(&mut self) -> Footer {
-        assert!(!self.is_empty(), "a table has at least one entry");
+        assert!(!self.is_empty(), "cannot finish an empty table");
         while self.step() {}
         let blocks_bytes = self.offset();
         let blocks = self.index.blocks() as u32;
@@ -149,7 +171,7 @@ impl TableBuilder {
         let properties = self.append_section(|builder, out| builder.properties.encode(out));
         let end = (self.offset() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
         let (id, file_bytes) = (self.id, end);
-        // Who knows nothing of expiry can read what does not expire.
+        // Use the older format version unless an entry expires, so that builds without TTL support can read the table.
         let version = if self.properties.expiring.is_some() { TABLE_VERSION } else { TABLE_VERSION_NO_TTL };
         let footer = Footer {
             id,
@@ -165,7 +187,7 @@ impl TableBuilder {
         };
         self.out.resize((end - self.drained_bytes) as usize - FOOTER_BYTES, 0);
         self.out.extend_from_slice(&footer.encode());
-        assert_eq!(self.offset(), end, "the footer ends the file");
+        assert_eq!(self.offset(), end, "the footer must end the file");
         footer
     }
 

@@ -1,44 +1,44 @@
-//! What the tables of one store have in common: where files go that nobody names, and memory for indexes and filters.
+//! State that all tables of a store share: the queue of obsolete files, and the memory budget for indexes and filters.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What every table of a store is opened with. Clones are the same one.
+/// The shared state that a store opens each of its tables with. Clones refer to the same state.
 #[derive(Clone, Debug, Default)]
 pub struct TableContext {
-    /// Takes the names of tables that are doomed and dropped.
+    /// Receives the path of an obsolete table when the table's last reference is dropped.
     pub obsolete: ObsoleteFiles,
-    /// Where indexes and filters have to fit.
+    /// Memory budget for pinned indexes and filters.
     pub budget: MemoryBudget,
 }
 
-/// Files to be removed once nobody reads them.
+/// A queue of paths of files that are no longer in use and can be deleted. Clones refer to the same queue.
 #[derive(Clone, Debug, Default)]
 pub struct ObsoleteFiles(Arc<Mutex<Vec<String>>>);
 
 impl ObsoleteFiles {
-    /// One more.
+    /// Queues one path for deletion.
     pub fn push(&self, path: String) {
         self.locked().push(path);
     }
 
-    /// Several more.
+    /// Queues several paths for deletion.
     pub fn extend(&self, paths: impl Iterator<Item = String>) {
         self.locked().extend(paths);
     }
 
-    /// Takes all.
+    /// Removes and returns all queued paths.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.locked())
     }
 
-    /// How many there are.
+    /// Returns the number of queued paths.
     pub fn len(&self) -> usize {
         self.locked().len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.locked().is_empty()
     }
@@ -48,7 +48,7 @@ impl ObsoleteFiles {
     }
 }
 
-/// A table's file, until the last who reads it has gone: then its name is trash, if the table was doomed.
+/// A reference-counted guard for a table's file. If marked obsolete, it queues the file for deletion when dropped.
 #[derive(Debug)]
 pub(crate) struct FileRef {
     path: String,
@@ -74,7 +74,9 @@ impl Drop for FileRef {
     }
 }
 
-/// Memory for indexes and filters: how much there is, and how much is taken. Clones are the same one.
+/// Accounts for the memory of pinned indexes and filters against a limit. Clones refer to the same budget.
+///
+/// The budget does not enforce its limit: callers check [`MemoryBudget::has_capacity`] first.
 #[derive(Clone)]
 pub struct MemoryBudget(Arc<BudgetState>);
 
@@ -84,7 +86,7 @@ struct BudgetState {
 }
 
 impl Default for MemoryBudget {
-    /// Without an end.
+    /// Returns an unlimited budget.
     fn default() -> MemoryBudget {
         MemoryBudget::new(usize::MAX)
     }
@@ -92,39 +94,39 @@ impl Default for MemoryBudget {
 
 impl fmt::Debug for MemoryBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Room({} of {} bytes taken)", self.used_bytes(), self.0.max_bytes)
+        write!(f, "MemoryBudget({} of {} bytes used)", self.used_bytes(), self.0.max_bytes)
     }
 }
 
 impl MemoryBudget {
-    /// So many bytes.
+    /// Creates a budget with a limit of `max_bytes` bytes.
     pub fn new(max_bytes: usize) -> MemoryBudget {
         MemoryBudget(Arc::new(BudgetState { max_bytes, used_bytes: AtomicUsize::new(0) }))
     }
 
-    /// How many there are.
+    /// Returns the limit in bytes.
     pub fn max_bytes(&self) -> usize {
         self.0.max_bytes
     }
 
-    /// How many are taken: by tables that are open, also those that only a snapshot or a walk still has.
+    /// Returns the bytes reserved by all open tables, including tables that only a snapshot or an iterator keeps open.
     pub fn used_bytes(&self) -> usize {
         self.0.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether so many are left.
+    /// Returns whether `bytes` more bytes fit within the limit.
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.used_bytes().saturating_add(bytes) <= self.0.max_bytes
     }
 
-    /// Takes so many, whether they are left or not, until all clones of the answer are dropped.
+    /// Reserves `bytes` bytes, even beyond the limit, until the last clone of the result is dropped.
     pub(crate) fn reserve(&self, bytes: usize) -> Arc<Reservation> {
         self.0.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         Arc::new(Reservation { budget: self.clone(), bytes })
     }
 }
 
-/// A part of a [`Room`].
+/// Bytes reserved from a [`MemoryBudget`]. Dropping the reservation releases them.
 pub(crate) struct Reservation {
     budget: MemoryBudget,
     bytes: usize,

@@ -1,15 +1,21 @@
-//! The filter: binary fuse with 8-bit fingerprints, in pieces, used where it is mapped (FORMAT.md §2.3; Graf, Lemire 2022).
+//! Partitioned binary fuse filter, the SSTable's equivalent of a Bloom filter (`FORMAT.md` §2.3).
+//!
+//! The filter has 8-bit fingerprints (Graf and Lemire, "Binary Fuse Filters: Fast and Smaller Than Xor Filters", 2022).
+//! Key hashes are split into partitions, each an independent filter, so that construction proceeds in short steps.
+//! Lookups use the mapped section in place.
 
 use std::collections::VecDeque;
 use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef as _};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Keys of a piece. A small piece takes more bits a key (10.4 at 4,096 keys, 9.8 at this many), a large one longer to make.
+/// Target number of keys per partition.
+///
+/// Smaller partitions need more bits per key (10.4 at 4,096 keys, 9.8 at this size). Larger ones take longer to build.
 pub const PARTITION_KEYS: u64 = 32_768;
-/// Hashes sent to their pieces at once.
+/// Number of hashes that one build step distributes to the partitions.
 const CHUNK_KEYS: usize = 16_384;
-/// Bytes of a piece's descriptor.
+/// Size of a partition's descriptor in bytes.
 pub const DESCRIPTOR_BYTES: usize = size_of::<Partition>();
 
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -26,19 +32,23 @@ struct Partition {
 const _: () = assert!(size_of::<Partition>() == 32);
 const _: () = assert!(BinaryFuse8::DESCRIPTOR_LEN == std::mem::offset_of!(Partition, bytes));
 
-/// The piece a hash belongs to. Low bits: the high ones are the same all over a shard, which is an arc of the ring.
+/// Maps a hash to its partition by its low 32 bits.
+///
+/// A shard is a hash range, so all its keys have nearly the same high bits.
 fn partition_of(hash: u64, partitions: u32) -> usize {
     (((hash & 0xffff_ffff) * u64::from(partitions)) >> 32) as usize
 }
 
-/// Whether two of these hashes are the same, which hardly ever happens: telling so takes a fifth of the time of sorting them. Of
-/// others it may say so too.
+/// Checks for duplicate hashes with a small open-addressing table, which is much faster than sorting.
+///
+/// False positives are possible, but false negatives are not.
 fn may_have_duplicates(hashes: &[u64]) -> bool {
     let bits = (3 * hashes.len()).max(2).next_power_of_two().trailing_zeros();
     let mut slots = vec![0_u32; 1 << bits];
     hashes.iter().any(|hash| {
-        // By an odd number: low bits move all others, and no two become the same.
+        // Multiplying by an odd constant is a bijection, and it spreads the low bits into the high bits.
         let spread = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        // A tag is never 0, which marks an empty slot.
         let tag = spread as u32 | 1;
         let mut at = (spread >> (u64::BITS - bits)) as usize;
         while slots[at] != 0 && slots[at] != tag {
@@ -48,10 +58,10 @@ fn may_have_duplicates(hashes: &[u64]) -> bool {
     })
 }
 
-/// Collects hashes, then makes the filter slice by slice.
+/// Collects key hashes, then builds the filter incrementally.
 #[derive(Debug, Default)]
 pub struct FilterBuilder {
-    /// As they came, in chunks: each gives its memory back when it went to the pieces, and none is moved when there are more.
+    /// Hashes in insertion order. Chunks avoid reallocation, and each chunk is freed once it is distributed.
     hashes: VecDeque<Vec<u64>>,
     partitions: Vec<Vec<u64>>,
     built: Vec<Partition>,
@@ -60,18 +70,18 @@ pub struct FilterBuilder {
 }
 
 impl FilterBuilder {
-    /// One that will fail: no hashes are known for which it would.
+    /// Returns a builder whose construction fails. No real input is known to cause a failure.
     #[cfg(test)]
     pub fn failing() -> FilterBuilder {
         FilterBuilder { failed: true, ..FilterBuilder::default() }
     }
 
-    /// Adds the hash of a key.
+    /// Adds the hash of a key. All hashes must be added before the first [`FilterBuilder::step`].
     pub fn add(&mut self, hash: u64) {
         match self.hashes.back_mut() {
             Some(chunk) if chunk.len() < CHUNK_KEYS => chunk.push(hash),
             last => {
-                // Small tables are many.
+                // Grow the first chunk on demand, because many tables are small.
                 let mut chunk = Vec::with_capacity(if last.is_some() { CHUNK_KEYS } else { 0 });
                 chunk.push(hash);
                 self.hashes.push_back(chunk);
@@ -79,8 +89,9 @@ impl FilterBuilder {
         }
     }
 
-    /// A slice of the work: sends hashes to their pieces, then makes the next piece; false when all are made. A failure makes the
-    /// whole filter fail.
+    /// Does one bounded step: distributes one chunk of hashes or, once all are distributed, builds one partition.
+    ///
+    /// Returns `false` when no work remains. If any partition fails to build, the table gets no filter.
     pub fn step(&mut self) -> bool {
         if self.partitions.is_empty() {
             let count: usize = self.hashes.iter().map(Vec::len).sum();
@@ -108,7 +119,7 @@ impl FilterBuilder {
         let mut partition = Partition { start: U64::new(self.fingerprints.len() as u64), ..Partition::default() };
         if !hashes.is_empty() {
             let fuse = BinaryFuse8::try_from(&hashes).ok();
-            // A filter that denies one of its keys would make that key vanish.
+            // Check every key, because a false negative would hide that key from reads.
             let Some(fuse) = fuse.filter(|fuse| hashes.iter().all(|hash| fuse.contains(hash))) else {
                 self.failed = true;
                 return false;
@@ -123,12 +134,15 @@ impl FilterBuilder {
         true
     }
 
-    /// Appends the section; answers the number of pieces, 0 when there is no filter. All steps must be done.
+    /// Appends the filter section to `out`, and returns the number of partitions, or 0 if construction failed.
+    ///
+    /// # Panics
+    /// If a partition is still unbuilt. Call [`FilterBuilder::step`] until it returns `false`.
     pub fn finish(self, out: &mut Vec<u8>) -> u32 {
         if self.failed {
             return 0;
         }
-        assert_eq!(self.built.len(), self.partitions.len(), "every piece is made before the section is written");
+        assert_eq!(self.built.len(), self.partitions.len(), "all partitions must be built before finish");
         let directory = (self.built.len() * DESCRIPTOR_BYTES) as u64;
         for mut partition in self.built.iter().copied() {
             partition.start = U64::new(partition.start.get() + directory);
@@ -139,7 +153,7 @@ impl FilterBuilder {
     }
 }
 
-/// A filter in place. Cheap to make over a section that [`Filter::verify`] accepted.
+/// A zero-copy view of a filter section. It is cheap to create. Run [`Filter::verify`] once before any lookup.
 #[derive(Clone, Copy, Debug)]
 pub struct Filter<'m> {
     partitions: &'m [Partition],
@@ -147,7 +161,8 @@ pub struct Filter<'m> {
 }
 
 impl<'m> Filter<'m> {
-    /// The filter of `pieces` pieces in `section`; none when it cannot hold them.
+    /// Creates a view of `section`. Returns `None` if `partitions` is 0 or the section is too short for the
+    /// descriptors.
     pub fn new(section: &'m [u8], partitions: u32) -> Option<Filter<'m>> {
         let directory = section.get(..(partitions as usize).checked_mul(DESCRIPTOR_BYTES)?)?;
         let partitions = <[Partition]>::ref_from_bytes(directory).ok()?;
@@ -159,7 +174,7 @@ impl<'m> Filter<'m> {
         self.section.get(start..start.checked_add(partition.bytes.get() as usize)?)
     }
 
-    /// Whether every piece's numbers keep every possible lookup inside its fingerprints: xorf does not look itself.
+    /// Returns whether every possible lookup stays within its partition's fingerprints. `xorf` does not check this.
     pub fn verify(&self) -> bool {
         self.partitions.iter().all(|partition| {
             let Some(fingerprints) = self.fingerprints(partition) else { return false };
@@ -174,7 +189,9 @@ impl<'m> Filter<'m> {
         })
     }
 
-    /// Whether the table may hold a key of this hash. False is sure; true is wrong for about one absent key in 256.
+    /// Returns whether the table may contain a key with this hash.
+    ///
+    /// `false` is always correct. About 1 in 256 absent keys is a false positive.
     pub fn may_contain(&self, hash: u64) -> bool {
         let Some(partition) = self.partitions.get(partition_of(hash, self.partitions.len() as u32)) else {
             return true;

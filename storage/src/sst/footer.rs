@@ -1,4 +1,4 @@
-//! The footer: the last 128 bytes of a table say where everything is (FORMAT.md §2.5).
+//! SSTable footer: the last 128 bytes of the file, which locate and checksum each section (`FORMAT.md` §2.5).
 
 use crate::disk::ALIGN;
 use crate::error::{StorageError, corruption};
@@ -7,11 +7,11 @@ use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of the footer.
+/// Size of the footer in bytes.
 pub const FOOTER_BYTES: usize = size_of::<Layout>();
-/// Newest version of a table that this build reads: one with entries that expire.
+/// Newest table format version that this build reads. It is written for tables with expiring entries.
 pub const TABLE_VERSION: u16 = 3;
-/// The version of a table without.
+/// Format version written for tables without expiring entries.
 pub const TABLE_VERSION_NO_TTL: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKST";
 
@@ -47,49 +47,49 @@ const _: () = assert!(std::mem::offset_of!(Layout, properties_offset) == 88);
 const _: () = assert!(std::mem::offset_of!(Layout, shared_prefix_bytes) == 104);
 const _: () = assert!(std::mem::offset_of!(Layout, crc) == 124);
 
-/// A section behind the blocks.
+/// Location and checksum of the index, filter or properties section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Section {
-    /// Its bytes in the file.
+    /// Byte range in the file.
     pub range: Range<u64>,
-    /// Its checksum, from the seed of its offset.
+    /// CRC-32C of the section, as computed by [`TableId::checksum`].
     pub crc: u32,
 }
 
 impl Section {
-    /// The section that `bytes` make at `offset` of table `id`.
+    /// Describes the section with the contents `bytes` at `offset` of table `id`.
     pub fn of(id: &TableId, offset: u64, bytes: &[u8]) -> Section {
         Section { range: offset..offset + bytes.len() as u64, crc: id.checksum(offset, bytes) }
     }
 }
 
-/// What the footer says.
+/// A decoded table footer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footer {
-    /// The table.
+    /// The table's ID.
     pub id: TableId,
-    /// Length of the file.
+    /// Length of the file in bytes.
     pub file_bytes: u64,
-    /// Length of the blocks section, which starts at 0.
+    /// Length in bytes of the data block area, which starts at offset 0.
     pub blocks_bytes: u64,
-    /// The index.
+    /// The index section.
     pub index: Section,
-    /// Blocks it lists.
+    /// Number of data blocks.
     pub blocks: u32,
-    /// The filter; empty when there is none.
+    /// The filter section. Its range is empty if the table has no filter.
     pub filter: Section,
-    /// Pieces of the filter.
+    /// Number of filter partitions, or 0 if the table has no filter.
     pub filter_partitions: u32,
-    /// The properties.
+    /// The properties section.
     pub properties: Section,
-    /// Bytes that all keys share and the index leaves out.
+    /// Length of the prefix that all keys share. The index omits this prefix from its separators.
     pub shared_prefix_bytes: u16,
-    /// The format of blocks and index.
+    /// Table format version.
     pub version: u16,
 }
 
 impl Footer {
-    /// The bytes that end the file.
+    /// Encodes the footer, including its checksum.
     pub fn encode(&self) -> [u8; FOOTER_BYTES] {
         let bytes_of = |range: &Range<u64>| range.end - range.start;
         let mut layout = Layout {
@@ -119,7 +119,12 @@ impl Footer {
         zerocopy::transmute!(layout)
     }
 
-    /// Reads the footer of a file of `file_bytes`, named `path`, from its last bytes.
+    /// Decodes `bytes`, the last [`FOOTER_BYTES`] bytes of a file of length `file_bytes`. `path` is used only in
+    /// errors.
+    ///
+    /// # Errors
+    /// - [`StorageError::Corruption`] if the length, magic number, checksum or section layout is invalid.
+    /// - [`StorageError::UnsupportedVersion`] if the format version is newer than [`TABLE_VERSION`].
     pub fn decode(bytes: &[u8], file_bytes: u64, path: &str) -> Result<Footer, StorageError> {
         let offset = file_bytes.saturating_sub(FOOTER_BYTES as u64);
         let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
@@ -133,6 +138,7 @@ impl Footer {
         if crc != layout.crc.get() {
             return Err(corrupt(&format!("crc {:#010x}", layout.crc.get()), format!("{crc:#010x}")));
         }
+        // Check the version after the checksum, so that a corrupt footer is not mistaken for a newer format.
         let version = layout.version.get();
         if version > TABLE_VERSION {
             let path = path.to_owned();
@@ -160,7 +166,7 @@ impl Footer {
         Ok(footer)
     }
 
-    /// Whether the sections stand in order, one behind the other, in a file of this length.
+    /// Returns whether the sections are adjacent, in order, and consistent with a file of length `file_bytes`.
     fn sections_in_order(&self, file_bytes: u64) -> bool {
         let sections_end = file_bytes.saturating_sub(FOOTER_BYTES as u64);
         self.file_bytes == file_bytes

@@ -1,5 +1,7 @@
-//! Version 1 tables: their indexes are made into those of today when they are opened, their blocks when they are read
-//! (FORMAT.md §2.7).
+//! Read support for version 1 tables (`FORMAT.md` §2.7).
+//!
+//! The index is converted to the current layout when it is loaded, and each block when it is read. Lookups and
+//! iterators therefore handle only one layout.
 
 use crate::error::{StorageError, corruption};
 use crate::key::Record;
@@ -39,7 +41,7 @@ struct EntryHeader {
 const _: () = assert!(size_of::<Trailer>() == 8);
 const _: () = assert!(size_of::<EntryHeader>() == 20);
 
-/// An entry of the index.
+/// A version 1 index entry. Without `prefix`, the fields form a current index entry.
 #[derive(Clone, Copy, FromBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct IndexEntry {
@@ -50,7 +52,7 @@ struct IndexEntry {
 
 const _: () = assert!(size_of::<IndexEntry>() == 32);
 
-/// The index of so many blocks as it is laid today; none when the section cannot hold them.
+/// Converts a version 1 index section to the current layout. Returns `None` if it is too short for `blocks` entries.
 pub(super) fn convert_index(section: &[u8], blocks: usize) -> Option<Vec<u8>> {
     let (entries, keys) = section.split_at_checked(blocks.checked_mul(size_of::<IndexEntry>())?)?;
     let entries = <[IndexEntry]>::ref_from_bytes(entries).ok()?;
@@ -61,7 +63,7 @@ pub(super) fn convert_index(section: &[u8], blocks: usize) -> Option<Vec<u8>> {
     Some(converted)
 }
 
-/// Verifies the block at `offset` of table `id`, stored in `path`.
+/// Verifies the version 1 block at `offset` of table `id` and re-encodes it. `path` is used only in errors.
 pub(super) fn convert_block(bytes: &[u8], id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
     let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
     let body_end = bytes.len().saturating_sub(size_of::<Trailer>());
@@ -71,7 +73,7 @@ pub(super) fn convert_block(bytes: &[u8], id: &TableId, offset: u64, path: &str)
         return Err(corrupt(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
     }
     let count = usize::from(trailer.count.get());
-    // Only an entry of its own made a block longer than the largest target.
+    // Only a block with a single entry can exceed the maximum block target.
     let plausible = trailer.kind == 0 && (count == 1 || (count > 1 && body_end <= BLOCK_TARGET_MAX));
     let entries_end = body_end.checked_sub(count * size_of::<U16>()).filter(|_| plausible);
     let entries = entries_end.map(|end| bytes.split_at(end));
@@ -85,19 +87,19 @@ pub(super) fn convert_block(bytes: &[u8], id: &TableId, offset: u64, path: &str)
             .filter(|(offset, _)| usize::from(offset.get()) == at)
             .and_then(|_| convert_entry(entries, &mut block));
         let Some(taken) = taken else {
-            return Err(corrupt("entries without gaps", format!("entry {number} out of place")));
+            return Err(corrupt("contiguous entries", format!("a malformed entry {number}")));
         };
         (entries, at) = (&entries[taken..], at + taken);
     }
     if !entries.is_empty() {
-        return Err(corrupt("entries without gaps", format!("{} bytes behind them", entries.len())));
+        return Err(corrupt("contiguous entries", format!("{} trailing bytes", entries.len())));
     }
     let mut converted = Vec::new();
     block.finish(id, offset, &mut Compressor::default(), &mut converted);
     Block::verify(Bytes::from(converted), id, offset, path)
 }
 
-/// Adds the first entry; answers its bytes.
+/// Adds the first entry of `entries` to `block`, and returns its version 1 length, or `None` if it is malformed.
 fn convert_entry(entries: &[u8], block: &mut BlockBuilder) -> Option<usize> {
     let (head, rest) = EntryHeader::read_from_prefix(entries).ok()?;
     let (key, rest) = rest.split_at_checked(usize::from(head.key_bytes.get()))?;

@@ -1,4 +1,15 @@
-//! The sparse index: one fixed-size entry per block, searched where it is mapped (FORMAT.md §2.2).
+//! Sparse SSTable index, with one fixed-size entry per block (`FORMAT.md` §2.2).
+//!
+//! Each block has a *separator*: a short key that is greater than all keys of the previous block, and not greater than
+//! the block's first key. A key can only be in the last block whose separator is not greater than that key. The section
+//! is searched in place, and has three arrays:
+//!
+//! ```text
+//! prefixes | entries | separator bytes
+//! ```
+//!
+//! A *prefix* is the first 8 bytes of a separator as an integer, after the bytes that all keys of the table share. A
+//! search compares prefixes, and reads whole separators only to break a tie.
 
 pub(super) mod interpolation;
 pub(super) mod keyspace_prefixes;
@@ -14,17 +25,17 @@ use std::ops::Range;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// So many prefixes are not searched but counted through: nobody can guess where a search turns.
+/// Up to this many prefixes are counted linearly and without branches, instead of by binary search.
 const LINEAR_SEARCH_MAX: usize = 8;
 
-/// Bytes of a block's prefix in the index.
+/// Size of one prefix in bytes.
 pub(super) const PREFIX_BYTES: usize = size_of::<U64>();
-/// Bytes of its entry.
+/// Size of one [`IndexEntry`] in bytes.
 pub(super) const ENTRY_BYTES: usize = size_of::<IndexEntry>();
-/// Bytes of a block in the index: its prefix and its entry.
+/// Index bytes per block, excluding the separator: one prefix and one entry.
 pub const INDEX_ENTRY_BYTES: usize = PREFIX_BYTES + ENTRY_BYTES;
 
-/// One block and the separator before it.
+/// On-disk index entry, which locates one block and its separator.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct IndexEntry {
@@ -45,31 +56,34 @@ impl IndexEntry {
 const _: () = assert!(size_of::<IndexEntry>() == 24);
 const _: () = assert!(std::mem::offset_of!(IndexEntry, key_start) == 16);
 
-/// Where a block stands in its file.
+/// Location of a block in its table file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHandle {
-    /// Its number in the table, from 0.
+    /// Block number within the table, starting at 0.
     pub number: usize,
-    /// Where it starts.
+    /// File offset of the block.
     pub offset: u64,
-    /// Its length, trailer included.
+    /// Stored length in bytes, including the trailer.
     pub bytes: u32,
 }
 
 impl BlockHandle {
-    /// Where it ends.
+    /// Returns the file offset just past the block.
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.bytes)
     }
 }
 
-/// The 8 bytes behind the first `skip` as a number that compares as the keys do, up to equality, when they share what is skipped.
+/// Returns the 8 bytes of `key` after the first `skip` as a big-endian integer, padded with zeros.
+///
+/// For keys that share the skipped bytes, different integers are ordered like the keys. Equal integers decide nothing.
 #[inline]
 pub(crate) fn prefix(key: &[u8], skip: usize) -> u64 {
     let rest = key.get(skip..).unwrap_or_default();
     match (rest.first_chunk::<8>(), key.last_chunk::<8>()) {
         (Some(first), _) => u64::from_be_bytes(*first),
-        // Those in front pushed out: bytes that are copied to be read at once are waited for.
+        // Load the last 8 bytes and shift out the skipped ones. Copying to a padded buffer would stall store
+        // forwarding.
         (None, Some(last)) if !rest.is_empty() => u64::from_be_bytes(*last) << (u64::BITS as usize - 8 * rest.len()),
         _ => {
             rest.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)).unbounded_shl(64 - 8 * rest.len() as u32)
@@ -77,7 +91,7 @@ pub(crate) fn prefix(key: &[u8], skip: usize) -> u64 {
     }
 }
 
-/// How many leading bytes all keys from `least` to `greatest` share: none when there are several keyspaces.
+/// Returns the length of the prefix shared by all keys from `smallest` to `largest`, or 0 if their keyspaces differ.
 pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
     if smallest.0 != largest.0 {
         return 0;
@@ -86,7 +100,7 @@ pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
     u16::try_from(shared).expect("keys are limited to 65,535 bytes")
 }
 
-/// The shortest prefix of `first` that is greater than `before`.
+/// Returns the shortest prefix of `first` that is greater than `before`.
 fn separator<'k>(before: Option<TreeKey<'_>>, first: TreeKey<'k>) -> TreeKey<'k> {
     match before {
         Some((keyspace, key)) if keyspace == first.0 => {
@@ -97,7 +111,7 @@ fn separator<'k>(before: Option<TreeKey<'_>>, first: TreeKey<'k>) -> TreeKey<'k>
     }
 }
 
-/// Collects the index while blocks are made.
+/// Accumulates index entries while a table's blocks are built.
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
     entries: Vec<IndexEntry>,
@@ -105,26 +119,28 @@ pub struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Adds a block; `before` is the last key of the block before it, `first` its own first.
+    /// Adds the next block, which occupies `bytes` bytes at `offset`.
+    ///
+    /// `first` is the block's first key. `before` is the last key of the previous block, or `None` for the first block.
     pub fn add(&mut self, before: Option<TreeKey<'_>>, first: TreeKey<'_>, offset: u64, bytes: usize) {
         let (keyspace, key) = separator(before, first);
         self.entries.push(IndexEntry {
             block_offset: U64::new(offset),
-            block_bytes: U32::new(u32::try_from(bytes).expect("a block is below 17 MiB")),
+            block_bytes: U32::new(u32::try_from(bytes).expect("a block is smaller than 17 MiB")),
             keyspace: U32::new(keyspace.0),
-            key_start: U32::new(u32::try_from(self.keys.len()).expect("separators of one table are below 4 GiB")),
+            key_start: U32::new(u32::try_from(self.keys.len()).expect("a table's separators total under 4 GiB")),
             key_bytes: U16::new(u16::try_from(key.len()).expect("keys are limited to 65,535 bytes")),
             zero: U16::new(0),
         });
         self.keys.extend_from_slice(key);
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks added.
     pub fn blocks(&self) -> usize {
         self.entries.len()
     }
 
-    /// Appends the section; all keys of the table share `skip` bytes, which separators are kept without.
+    /// Appends the index section to `out`. Separators omit their first `skip` bytes, which all keys of the table share.
     pub fn finish(self, skip: u16, out: &mut Vec<u8>) {
         let skip = usize::from(skip);
         let (mut entries, mut keys) = (self.entries, Vec::with_capacity(self.keys.len()));
@@ -132,7 +148,7 @@ impl IndexBuilder {
         for entry in &mut entries {
             let start = entry.key_start.get() as usize;
             let key = &self.keys[start..start + usize::from(entry.key_bytes.get())];
-            // The first separator is empty.
+            // The first separator is empty, so it can be shorter than `skip`.
             let kept = key.get(skip..).unwrap_or_default();
             prefixes.push(U64::new(prefix(kept, 0)));
             entry.key_start = U32::new(keys.len() as u32);
@@ -145,10 +161,10 @@ impl IndexBuilder {
     }
 }
 
-/// An index in place. Cheap to make over a section that [`Index::verify`] accepted.
+/// A zero-copy view of an index section. It is cheap to create. Run [`Index::verify`] once before trusting results.
 #[derive(Clone, Copy, Debug)]
 pub struct Index<'m> {
-    /// Side by side, so that a search stays in few cache lines.
+    /// The prefixes have their own array, so that a search touches few cache lines.
     prefixes: &'m [U64],
     entries: &'m [IndexEntry],
     keys: &'m [u8],
@@ -157,7 +173,9 @@ pub struct Index<'m> {
 }
 
 impl<'m> Index<'m> {
-    /// The index of `blocks` entries in `section`, all of whose keys share `skip` bytes; none when it cannot hold them.
+    /// Creates a view of `section`, or returns `None` if the section is too short for `blocks` entries.
+    ///
+    /// `skip` is the length of the prefix that all keys of the table share.
     #[inline]
     pub fn new(section: &'m [u8], blocks: usize, skip: u16) -> Option<Index<'m>> {
         let (prefixes, rest) = section.split_at_checked(blocks.checked_mul(size_of::<U64>())?)?;
@@ -171,18 +189,18 @@ impl<'m> Index<'m> {
         })
     }
 
-    /// The same, searched with its guides.
+    /// Attaches the in-memory structures that speed up searches. `aids` must have been built from this index.
     #[inline]
     pub(crate) fn with_aids(self, aids: &'m SearchAids) -> Index<'m> {
         Index { aids: Some(aids), ..self }
     }
 
-    /// The first bytes of all separators, as numbers: in order where these are of one keyspace.
+    /// Returns the prefixes of all separators. They are sorted within each keyspace.
     pub(super) fn prefixes(&self) -> &'m [U64] {
         self.prefixes
     }
 
-    /// The blocks whose separators are of one keyspace, for each.
+    /// Returns the range of block numbers for each keyspace that has a separator.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = Range<usize>> {
         let mut end = 0;
         self.entries.chunk_by(|a, b| a.keyspace == b.keyspace).map(move |entries| {
@@ -192,7 +210,7 @@ impl<'m> Index<'m> {
         })
     }
 
-    /// The keyspace of all separators; none when there are several, or less than two separators.
+    /// Returns the keyspace of all separators, or `None` if there are several keyspaces or fewer than 2 separators.
     pub(super) fn keyspace(&self) -> Option<KeyspaceId> {
         match self.entries {
             [first, .., last] if first.keyspace == last.keyspace => Some(KeyspaceId(first.keyspace.get())),
@@ -200,12 +218,15 @@ impl<'m> Index<'m> {
         }
     }
 
-    /// The first bytes of the separator before a block, as a number.
+    /// Returns the prefix of the separator of block `number`.
     pub(super) fn prefix(&self, number: usize) -> Option<u64> {
         self.prefixes.get(number).map(|prefix| prefix.get())
     }
 
-    /// Whether every separator lies inside and ascends, and every block lies below `blocks_end`, in order.
+    /// Returns whether the index is well-formed.
+    ///
+    /// The index must not be empty. Separators must be in bounds, strictly ascending, and consistent with their
+    /// prefixes. Blocks must be nonempty, in file order without overlap, and end at or before `blocks_end`.
     pub fn verify(&self, blocks_end: u64) -> bool {
         let (mut end, mut before) = (0, None);
         for (number, (entry, first)) in self.entries.iter().zip(self.prefixes).enumerate() {
@@ -223,29 +244,29 @@ impl<'m> Index<'m> {
         !self.entries.is_empty()
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks.
     pub fn blocks(&self) -> usize {
         self.entries.len()
     }
 
-    /// Where block `number` stands.
+    /// Returns the location of block `number`, or `None` if there is no such block.
     pub fn handle(&self, number: usize) -> Option<BlockHandle> {
         self.entries.get(number).map(|entry| entry.handle(number))
     }
 
-    /// Asks for the memory that tells it.
+    /// Prefetches the index entry of block `number`.
     pub(crate) fn prefetch_handle(&self, number: usize) {
         prefetch(self.entries.get(number));
     }
 
-    /// The number of the first block that ends behind `offset`.
+    /// Returns the number of the first block that ends after file offset `offset`, or the block count if none does.
     pub fn first_block_after(&self, offset: u64) -> usize {
         self.entries.partition_point(|entry| {
             entry.block_offset.get().saturating_add(u64::from(entry.block_bytes.get())) <= offset
         })
     }
 
-    /// The separator before block `number`, without what all keys share.
+    /// Returns the separator of block `number`, without the prefix that all keys of the table share.
     pub fn separator(&self, number: usize) -> Option<TreeKey<'m>> {
         self.key_of(self.entries.get(number)?)
     }
@@ -256,28 +277,31 @@ impl<'m> Index<'m> {
         Some((KeyspaceId(entry.keyspace.get()), key))
     }
 
-    /// A search for the block that [`Index::find`] finds, by the first bytes that decide; none when they cannot.
+    /// Starts a staged prefix search for the block that [`Index::find`] would return.
+    ///
+    /// Returns `None` if prefixes cannot be used for `key`.
     #[inline]
     pub(crate) fn seek(&self, key: TreeKey<'_>) -> Option<Seek<'m>> {
         let [first, .., last] = self.entries else { return None };
         if first.keyspace != last.keyspace {
             return self.aids?.seek(key);
         }
-        // The last block may go on into another keyspace than it begins with.
+        // The last block may continue into a keyspace that has no separator. Prefixes do not apply to such keys.
         (first.keyspace.get() == key.0.0).then(|| {
             let target = prefix(key.1, self.shared_prefix_bytes);
             Seek::new(self.prefixes, self.aids.map(|aids| &aids.interpolation), target, 0)
         })
     }
 
-    /// The number of the block that holds `key` if any does: the last one whose separator is not greater. `key` lies between the
-    /// table's least and greatest.
+    /// Returns the number of the only block that can contain `key`: the last one whose separator is not greater.
+    ///
+    /// `key` must lie between the table's smallest and largest key.
     #[inline]
     pub fn find(&self, key: TreeKey<'_>) -> Option<usize> {
         let rest = key.1.get(self.shared_prefix_bytes..).unwrap_or_default();
         let Some(mut seek) = self.seek(key) else {
             let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
-            // The first separator is less than every key of the table.
+            // Fall back to comparing whole separators. Skip the first one, which is not greater than any key.
             let after = self.entries.get(1..).map_or(0, |entries| entries.partition_point(before));
             return (!self.entries.is_empty()).then_some(after);
         };
@@ -286,30 +310,32 @@ impl<'m> Index<'m> {
         if seek.prefixes[at].get() != seek.target {
             return Some(seek.first_block + at);
         }
-        // Separators that begin like the key: the rest decides.
+        // One or more separators have the same prefix as the key. Compare them in full.
         let same = seek.first_block + seek.prefixes[..=at].partition_point(|prefix| prefix.get() < seek.target);
         let before = |entry: &IndexEntry| self.key_of(entry).is_none_or(|separator| separator <= (key.0, rest));
         (same + self.entries[same..=seek.first_block + at].partition_point(before)).checked_sub(1)
     }
 }
 
-/// A search for a key that others go along with: each step is made in all before the next one, so that what they wait for comes
-/// together.
+/// An index search split into stages: [`Index::seek`], [`Seek::narrow`], then [`Seek::block_number`].
+///
+/// Each stage prefetches the memory that the next one needs. A multi-get runs each stage for all its keys before the
+/// next stage, so that their cache misses overlap.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seek<'m> {
     prefixes: &'m [U64],
     interpolation: Option<&'m InterpolationTable>,
-    /// Number of the block that the first prefix belongs to.
+    /// Number of the block that `prefixes[0]` belongs to.
     first_block: usize,
     target: u64,
-    /// The guide's step; then where the search begins.
+    /// Before `narrow`, the interpolation bucket. Afterwards, the position of the first candidate prefix.
     at: usize,
-    /// Among how many.
+    /// Number of candidate prefixes, set by `narrow`.
     len: usize,
 }
 
 impl<'m> Seek<'m> {
-    /// Among these prefixes, the first of which belongs to block `first`.
+    /// Starts a search for `target` in `prefixes`, whose first element belongs to block `first_block`.
     #[inline]
     pub(super) fn new(
         prefixes: &'m [U64],
@@ -321,7 +347,7 @@ impl<'m> Seek<'m> {
         Seek { prefixes, interpolation, first_block, target, at: bucket, len: 0 }
     }
 
-    /// Learns where to look, and asks for the memory there.
+    /// Reads the candidate range from the interpolation table, and prefetches the first candidates.
     #[inline]
     pub(crate) fn narrow(&mut self) {
         let count = self.prefixes.len();
@@ -332,19 +358,19 @@ impl<'m> Seek<'m> {
         prefetch(self.prefixes.get(from + LINEAR_SEARCH_MAX - 1));
     }
 
-    /// The last prefix that is not above what is wanted; the first when all are.
+    /// Returns the position of the last prefix not greater than the target, or of the first prefix if all are greater.
     #[inline]
     fn last_at_most(&self) -> usize {
         let here = &self.prefixes[self.at..];
         let below = match here.first_chunk::<LINEAR_SEARCH_MAX>() {
-            // Those behind the ones in question are all above.
+            // Prefixes after the candidate range are all greater than the target, so they do not affect the count.
             Some(few) if self.len <= LINEAR_SEARCH_MAX => count_at_most(few, self.target).saturating_sub(1),
             _ => last_at_most(&here[..self.len], self.target),
         };
         self.at + below
     }
 
-    /// The block it comes to; none when whole keys must decide.
+    /// Returns the block number, or `None` if the prefixes tie and whole separators must be compared.
     #[inline]
     pub(crate) fn block_number(&self) -> Option<usize> {
         let at = self.last_at_most();
@@ -352,16 +378,21 @@ impl<'m> Seek<'m> {
     }
 }
 
-/// Of prefixes as they stand in the section: which is the last one that is not above `wanted` (the first when all are), and whether it
-/// is that number; none when they are no prefixes.
+/// Searches one page of raw prefixes for the last one that is not greater than `target`.
+///
+/// Returns its position (0 if all are greater) and whether it equals `target`, or `None` if the page is empty or
+/// malformed.
 pub(super) fn search_prefix_page(prefixes: &[u8], target: u64) -> Option<(usize, bool)> {
     let prefixes = <[U64]>::ref_from_bytes(prefixes).ok()?;
     let at = last_at_most(prefixes, target);
     prefixes.get(at).map(|prefix| (at, prefix.get() == target))
 }
 
-/// What entry `at` says of block `number`, of entries as they stand in the section; none when it is not there. `alike`: its prefix is
-/// that of a key which has so many bytes behind what all share; then none, too, unless the separator is surely not above that key.
+/// Returns the handle of block `number` from entry `at` of one page of raw entries, or `None` if `at` is out of range.
+///
+/// If the block's prefix ties with the lookup key, `tie_key_bytes` is the key's length without the table's shared
+/// prefix. The result is then also `None` unless the lengths alone prove that the separator is not greater than the
+/// key.
 pub(super) fn handle_in_page(
     entries: &[u8],
     at: usize,
@@ -369,22 +400,22 @@ pub(super) fn handle_in_page(
     tie_key_bytes: Option<usize>,
 ) -> Option<BlockHandle> {
     let entry = <[IndexEntry]>::ref_from_bytes(entries).ok()?.get(at)?;
-    // All of it stands in the prefix then, so the key begins with it.
+    // A separator that fits in the 8-byte prefix and is no longer than the key is a prefix of the key.
     let is_up_to = |bytes: usize| usize::from(entry.key_bytes.get()) <= bytes.min(PREFIX_BYTES);
     tie_key_bytes.is_none_or(is_up_to).then(|| entry.handle(number))
 }
 
-/// How many of these numbers are not above `wanted`.
+/// Counts the prefixes that are not greater than `target`.
 #[inline]
 fn count_at_most(prefixes: &[U64; LINEAR_SEARCH_MAX], target: u64) -> usize {
     prefixes.iter().map(|prefix| usize::from(prefix.get() <= target)).sum()
 }
 
-/// The last of these numbers, in order, that is not above `wanted`; the first when all are.
+/// Returns the position of the last of the sorted `prefixes` that is not greater than `target`, or 0 if there is none.
 #[inline]
 fn last_at_most(prefixes: &[U64], target: u64) -> usize {
     let (mut at, mut left) = (0, prefixes.len());
-    // Without a branch on what is compared: nobody can guess it, and searches of several keys overlap.
+    // Branchless binary search: the comparison is unpredictable, and the CPU can overlap searches for several keys.
     while left > 1 {
         let half = left / 2;
         at = if prefixes[at + half].get() <= target { at + half } else { at };

@@ -1,5 +1,8 @@
-//! Reading a table in the order of its keys, either way: many blocks at a time past the block cache, or, for the first blocks of a walk
-//! that is probably short, a few at a time through it.
+//! Forward and reverse iteration over one SSTable, with readahead.
+//!
+//! An iterator reads 128 KiB chunks and bypasses the block cache, so that long scans do not evict hot blocks. Most user
+//! scans are short, however. An iterator that is given a cache therefore starts with 16 KiB chunks and uses the cache,
+//! until it has fetched 8 blocks that were not cached.
 
 pub(crate) mod readahead;
 
@@ -18,54 +21,62 @@ use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes read at once.
+/// Maximum size of one read during a long scan.
 const READAHEAD_BYTES: u64 = 128 << 10;
-/// The same while a walk is probably short: takes a disk hardly longer than one block.
+/// Maximum size of one read while the scan may still be short. Such a read takes barely longer than one block.
 const SHORT_READAHEAD_BYTES: u64 = 16 << 10;
-/// So many blocks of a walk are looked for in the cache, and kept there.
+/// Number of cache misses after which an iterator stops using the block cache.
 const CACHED_BLOCKS_MAX: usize = 8;
 
-/// A scan over the records of a table, in order.
+/// An iterator over the records of one table, in ascending or descending key order.
+///
+/// The iterator yields every record, including tombstones and expired values. `A` selects the readahead strategy.
 pub struct TableIter<D: Disk, A = Infallible> {
     table: Arc<Table<D>>,
     direction: Direction,
-    /// The number of the block that comes next.
+    /// Number of the next block to load, or `None` after the last one.
     next_block: Option<usize>,
-    /// The last block that the walk can need.
+    /// Last block, in iteration order, that can overlap the requested range.
     last_block: usize,
-    /// Where the first blocks are looked for and kept, and how many more of them.
+    /// The block cache, and the number of misses left before the iterator stops using it.
     cache: Option<(Arc<dyn IterCache>, usize)>,
-    /// Bytes read ahead and where they start.
+    /// File offset and bytes of the most recently read chunk.
     buffer: (u64, Bytes),
-    /// The piece behind it: where it starts, its last block, and its read.
+    /// The in-flight read of the next chunk: its file offset, its last block number, and the read itself.
     readahead: Option<(u64, usize, A)>,
     block: Option<Block>,
-    /// The entry in that block, what it says, and its key as it is laid.
+    /// Position of the current entry in `block`. `entry` and `key` hold the decoded entry and its encoded key.
     position: usize,
     entry: DecodedEntry,
     key: KeyBuf,
-    /// Where in the block stands what that key has behind the block's prefix; the prefix's front.
+    /// Range of the current key's suffix in the raw block.
     suffix: Range<usize>,
+    /// The [`KeyPrefix`] of the bytes that all keys of `block` share.
     block_key_prefix: KeyPrefix,
 }
 
-/// What the entry says that a scan stands at.
+/// The decoded fields of the current entry.
 #[derive(Default)]
 struct DecodedEntry {
     version: u64,
-    /// Where in the block the value stands.
+    /// Range of the value in the raw block, or `None` for a tombstone.
     value: Option<Range<usize>>,
     expiry_ms: u64,
 }
 
 impl<D: Disk> TableIter<D> {
-    /// A scan over all records, before the first one.
+    /// Creates a forward iterator over the whole table, positioned before the first record.
     pub fn new(table: Arc<Table<D>>) -> TableIter<D> {
         TableIter::starting_at(table, 0)
     }
 
-    /// A scan at the first record of a span, seen in this direction; it ends with a block, behind the
-    /// span's end.
+    /// Creates an iterator positioned at the first record of `range` in `direction`.
+    ///
+    /// The iterator stops only at a block boundary, so it can yield keys past the far end of `range`. The caller must
+    /// check that bound.
+    ///
+    /// # Errors
+    /// Fails if the index or a block cannot be read or is corrupt.
     pub async fn seek(
         table: Arc<Table<D>>,
         range: &KeyRange,
@@ -74,14 +85,14 @@ impl<D: Disk> TableIter<D> {
         TableIter::seek_with_cache(table, range, direction, None).await
     }
 
-    /// A scan from a block on.
+    /// Creates a forward iterator positioned before the first record of block `next_block`.
     pub fn starting_at(table: Arc<Table<D>>, next_block: usize) -> TableIter<D> {
         TableIter::from_block(table, next_block)
     }
 }
 
 impl<D: Disk, A: Readahead> TableIter<D, A> {
-    /// As [`TableScan::starting_at`].
+    /// Like [`TableIter::starting_at`], but for any readahead strategy.
     pub(crate) fn from_block(table: Arc<Table<D>>, next_block: usize) -> TableIter<D, A> {
         let last_block = last_block_of(&table);
         TableIter {
@@ -101,7 +112,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
     }
 
-    /// As [`TableScan::within`], looking for the first blocks in `near`.
+    /// Like [`TableIter::seek`], but reads the first blocks through `cache`.
     pub(crate) async fn seek_with_cache(
         table: Arc<Table<D>>,
         range: &KeyRange,
@@ -112,6 +123,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));
         let mut iter = TableIter { direction, cache, ..TableIter::from_block(table, 0) };
         let (start, end) = (Some(range.start.as_slice()), range.end.as_deref());
+        // Iteration starts at `bound`. The `opposite` bound limits readahead to the blocks that the range needs.
         let ((bound, opposite), back) = match direction {
             Direction::Forward => ((start, end), Direction::Reverse),
             Direction::Reverse => ((end, start), Direction::Forward),
@@ -120,6 +132,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         iter.last_block = block_at(&iter.table, opposite, back);
         iter.load_block().await?;
         if let (Some(block), Some(bound)) = (iter.block.as_ref().and_then(Block::view), bound) {
+            // The start bound is inclusive and the end bound is exclusive, so a reverse scan starts one entry
+            // earlier. If this block has no such entry, the scan starts in the following block.
             let first_from = block.lower_bound(bound);
             match direction {
                 Direction::Forward if first_from == block.count() => return iter.into_next_block().await,
@@ -137,18 +151,20 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(self)
     }
 
-    /// The table scanned.
+    /// Returns the table being iterated.
     pub fn table(&self) -> &Arc<Table<D>> {
         &self.table
     }
 
-    /// The key it stands at; none before the first step and at the end.
+    /// Returns the current key, or `None` before the first record and after the last.
     #[inline]
     pub(crate) fn key(&self) -> Option<TreeKey<'_>> {
         self.block.as_ref().and_then(|_| decode_key(self.key.bytes()))
     }
 
-    /// Its front, from the block: what was laid is waited for when it is read again.
+    /// Returns the [`KeyPrefix`] of the current key.
+    ///
+    /// It is computed from the block, because reloading the freshly written key buffer would stall store forwarding.
     #[inline]
     pub(crate) fn key_prefix(&self) -> Option<KeyPrefix> {
         let block = self.block.as_ref()?;
@@ -158,7 +174,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
     }
 
-    /// The record it stands at; none before the first step and at the end.
+    /// Returns the current record, or `None` before the first record and after the last.
     #[inline]
     pub fn current(&self) -> Option<CurrentEntry<'_>> {
         let block = self.block.as_ref()?;
@@ -167,18 +183,23 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Some(CurrentEntry { key: decode_key(self.key.bytes())?, record: Record { version, value, expiry_ms } })
     }
 
-    /// Whether what it stands at is a value, at a log time.
+    /// Returns whether the current record is a value that has not expired at `log_time_ms`.
     #[inline]
     pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
         self.block.is_some() && self.entry.value.is_some() && self.entry.expiry_ms > log_time_ms
     }
 
-    /// The value it stands at, sharing the memory of what was read ahead.
+    /// Returns the current value without copying, or `None` for a tombstone or if there is no current record.
+    ///
+    /// The result can keep the whole readahead chunk in memory.
     pub fn value(&self) -> Option<Bytes> {
         Some(self.block.as_ref()?.slice(self.entry.value.clone()?))
     }
 
-    /// Goes one record on; false at the end.
+    /// Advances by one record. Returns `false` at the end.
+    ///
+    /// # Errors
+    /// See [`TableIter::next_block`].
     pub async fn next(&mut self) -> Result<bool, StorageError> {
         if self.next_in_block() {
             return Ok(true);
@@ -186,7 +207,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.load_block().await
     }
 
-    /// Goes on inside the block; false at its end.
+    /// Advances by one record without I/O. Returns `false`, and does not move, if the current block is exhausted.
     #[inline]
     pub fn next_in_block(&mut self) -> bool {
         let Some(block) = &self.block else { return false };
@@ -199,7 +220,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         true
     }
 
-    /// Looks at the entry it came to.
+    /// Decodes the entry at `position` into `entry`, `key` and `suffix`.
     #[inline]
     fn decode_entry(&mut self) {
         if let Some(block) = &self.block
@@ -213,7 +234,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
     }
 
-    /// Goes to the next block's first record.
+    /// Moves to the first record, in iteration order, of the next block. Returns `false` at the end.
     async fn load_block(&mut self) -> Result<bool, StorageError> {
         self.block = self.next_block().await?.map(|(_, block)| block);
         self.position = match (&self.block, self.direction) {
@@ -227,7 +248,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(self.block.is_some())
     }
 
-    /// The next block, verified; none at the end. As [`Table::read_block`] it believes in damage only after a second try.
+    /// Returns the next verified block, or `None` at the end. The current record does not change.
+    ///
+    /// # Errors
+    /// Fails if the index or the block cannot be read or is corrupt. As in [`Table::read_block`], a failed read is
+    /// retried once before the table is marked corrupt.
     pub async fn next_block(&mut self) -> Result<Option<(BlockHandle, Block)>, StorageError> {
         let Some(number) = self.next_block else { return Ok(None) };
         if self.table.index().is_none() {
@@ -242,7 +267,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(Some((handle, block)))
     }
 
-    /// A block that somebody keeps.
+    /// Looks the block up in the cache, if the iterator still uses one.
     fn cached_block(&self, handle: BlockHandle) -> Option<Block> {
         let (cache, _) = self.cache.as_ref()?;
         cache.get_block(self.table.cache_ref(), handle.number)
@@ -253,7 +278,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         let block = match self.read(handle, max_bytes).await {
             Ok(block) => block,
             Err(_) => {
-                // By itself: it may be a neighbour that cannot be read.
+                // Retry with this block alone, because the unreadable sector may belong to a neighbor.
                 (self.buffer, self.readahead) = ((0, Bytes::new()), None);
                 let retry = self.read(handle, 0).await;
                 retry.inspect_err(|error| self.table.record_corruption(error))?
@@ -267,14 +292,16 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(block)
     }
 
-    /// The block that was just read, as it may be kept: what is kept must not hold the memory of its neighbours.
+    /// Prepares a block that was just read for caching, by copying it if it would keep the whole chunk in memory.
+    ///
+    /// A block that fits in a cache slot needs no copy here, because the cache copies it.
     pub(crate) fn detach_block(&self, handle: BlockHandle, block: Block) -> Block {
-        let shares = self.buffer.1.len() > handle.bytes as usize && !fits_in_slot(&block);
-        let alone = if shares { block.view().map(Block::from_view) } else { None };
-        alone.unwrap_or(block)
+        let shares_chunk = self.buffer.1.len() > handle.bytes as usize && !fits_in_slot(&block);
+        let copy = if shares_chunk { block.view().map(Block::from_view) } else { None };
+        copy.unwrap_or(block)
     }
 
-    /// A block, read with neighbours that come next, up to so many bytes in all, unless it was so read before.
+    /// Returns a verified block from the buffered chunk. If necessary, first reads a new chunk of up to `max_bytes`.
     async fn read(&mut self, handle: BlockHandle, max_bytes: u64) -> Result<Block, StorageError> {
         let (start, bytes) = &self.buffer;
         if handle.offset < *start || handle.end() > start + bytes.len() as u64 {
@@ -283,7 +310,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         let from = (handle.offset - self.buffer.0) as usize;
         let range = from..from + handle.bytes as usize;
         if self.buffer.1.len() < range.end {
-            return Err(corruption(self.table.path(), handle.offset, "a block", "the end"));
+            return Err(corruption(self.table.path(), handle.offset, "a block", "a truncated read"));
         }
         self.table.verify_block(self.buffer.1.slice(range), handle)
     }
@@ -292,7 +319,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         self.table.index()?.handle(number)
     }
 
-    /// Reads a piece that begins with a block, unless that is on its way; once pieces follow each other, begins to read the next.
+    /// Fills the buffer with the chunk that starts at block `first`, reusing a matching in-flight read.
+    ///
+    /// From the second chunk of a long scan on, this also starts to read the following chunk.
     async fn fill_buffer(&mut self, first: BlockHandle, max_bytes: u64) -> Result<(), StorageError> {
         let is_sequential = !self.buffer.1.is_empty() && max_bytes == READAHEAD_BYTES;
         let (range, last) = self.chunk_from(first, max_bytes);
@@ -310,7 +339,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         Ok(())
     }
 
-    /// The block that comes after this one, if the walk needs it.
+    /// Returns the block after `number` in iteration order, or `None` if `number` is the last one needed.
     fn block_after(&self, number: usize) -> Option<usize> {
         match self.direction {
             _ if number == self.last_block => None,
@@ -319,7 +348,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         }
     }
 
-    /// Bytes of the file from a block on, in the walk's way, that are read at once; the last block that they reach.
+    /// Plans one read that starts at block `first` and extends in iteration order to at most `max_bytes`.
+    ///
+    /// Returns the byte range and the number of its last block. The range always includes `first`.
     fn chunk_from(&self, first: BlockHandle, max_bytes: u64) -> (Range<u64>, usize) {
         let (mut range, mut number, mut last) = (first.offset..first.end(), first.number, first.number);
         while let Some(handle) = self.block_after(number).and_then(|next| self.handle(next)) {
@@ -328,7 +359,7 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             if both.end - both.start > max_bytes {
                 break;
             }
-            // What the cache has is read only where it stands between others.
+            // Do not end the range with a cached block. Such a block is read only if an uncached one follows it.
             if self.cache.is_none() || !self.table.cache_ref().1.is_cached(number) {
                 (range, last) = (both, number);
             }
@@ -337,14 +368,14 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     }
 }
 
-/// Memory for a key that is made at first: room for most, without a second allocation.
+/// Initial size of a [`KeyBuf`] in bytes. Most keys fit without a second allocation.
 const KEY_BUF_INITIAL_BYTES: usize = 64;
 
-/// A key as it is laid.
+/// A reusable buffer for the current encoded key.
 #[derive(Default)]
 struct KeyBuf {
     buf: Vec<u8>,
-    /// So many of them are the key.
+    /// Length of the key. Later bytes of `buf` are meaningless.
     len: usize,
 }
 
@@ -354,7 +385,9 @@ impl KeyBuf {
         &self.buf[..self.len]
     }
 
-    /// Keeps the first `kept` bytes, and lays a part behind them; `from` begins with it, and goes on.
+    /// Keeps the first `kept` bytes of the key and replaces the rest with `part`.
+    ///
+    /// `from`, if given, holds 16 readable bytes that start with `part`, which allows a fixed-size copy.
     #[inline]
     fn set_suffix(&mut self, kept: usize, part: &[u8], from: Option<&[u8; KEY_PREFIX_BYTES]>) {
         self.len = kept + part.len();
@@ -363,7 +396,7 @@ impl KeyBuf {
         }
         let to = &mut self.buf[kept..];
         match (from, to.first_chunk_mut()) {
-            // Whatever its length: nobody looks at what lies behind it.
+            // Copy all 16 bytes regardless of the length of `part`. The excess lies past `len` and is ignored.
             (Some(from), Some(to)) if part.len() <= KEY_PREFIX_BYTES => *to = *from,
             _ => short_bytes::copy(part, to),
         }
@@ -374,12 +407,12 @@ fn last_block_of(table: &Table<impl Disk>) -> usize {
     (table.footer().blocks as usize).saturating_sub(1)
 }
 
-/// A table as a walk over it needs it.
+/// Returns `table` with its index in memory, loading the index temporarily if it is not pinned.
 async fn with_index<D: Disk>(table: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
     if table.index().is_some() { Ok(table) } else { Ok(Arc::new(table.with_index().await?)) }
 }
 
-/// The block where a walk this way begins that has this edge; where one the other way ends.
+/// Returns the block where a scan from `bound` in `direction` starts, and so where the opposite scan ends.
 fn block_at(table: &Table<impl Disk>, bound: Option<&[u8]>, direction: Direction) -> usize {
     match (bound.and_then(decode_key), direction) {
         (Some(key), _) if key < table.properties().smallest() => 0,

@@ -1,4 +1,4 @@
-//! What a table holds, in numbers (FORMAT.md §2.4).
+//! SSTable properties: the key range and summary statistics of a table (`FORMAT.md` §2.4).
 
 use crate::key::{NEVER_MS, Record, TreeKey};
 use ringkv_wire::ids::KeyspaceId;
@@ -23,7 +23,7 @@ struct Layout {
 
 const _: () = assert!(size_of::<Layout>() == 64);
 
-/// Behind the keys, of a table with values that expire.
+/// On-disk expiry statistics. They follow the two boundary keys, and are present only if some entry expires.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct ExpiryLayout {
@@ -34,33 +34,33 @@ struct ExpiryLayout {
 
 const _: () = assert!(size_of::<ExpiryLayout>() == 24);
 
-/// Of a table's entries those that expire.
+/// Statistics about the entries of a table that have an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiryStats {
-    /// How many.
+    /// Number of expiring entries.
     pub entries: u64,
-    /// When the first does, log time, ms.
+    /// Earliest expiry time, in milliseconds of log time (see [`crate::key`]).
     pub first_ms: u64,
-    /// When the last does.
+    /// Latest expiry time, in milliseconds of log time.
     pub last_ms: u64,
 }
 
-/// What a table holds.
+/// The key range and summary statistics of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// Entries, tombstones included.
+    /// Number of entries, including tombstones.
     pub entries: u64,
-    /// Tombstones.
+    /// Number of tombstones.
     pub tombstones: u64,
-    /// Lowest version.
+    /// Lowest version of any entry.
     pub version_min: u64,
-    /// Highest version.
+    /// Highest version of any entry.
     pub version_max: u64,
-    /// Bytes of all keys.
+    /// Total length of all keys in bytes.
     pub key_bytes: u64,
-    /// Bytes of all values.
+    /// Total length of all values in bytes, before compression.
     pub value_bytes: u64,
-    /// Entries that expire, if any does.
+    /// Expiry statistics, or `None` if no entry expires.
     pub expiring: Option<ExpiryStats>,
     smallest: (KeyspaceId, Vec<u8>),
     largest: (KeyspaceId, Vec<u8>),
@@ -73,18 +73,22 @@ impl ExpiryLayout {
 }
 
 impl Properties {
-    /// Tombstones that are more than the entries with values: what replaces as much as it deletes frees nothing.
+    /// Returns the number of tombstones minus the number of values, or 0 if that is negative.
+    ///
+    /// This estimates how many entries a compaction frees: a table that adds as many keys as it deletes frees nothing.
     pub fn surplus_tombstones(&self) -> u64 {
         (2 * self.tombstones).saturating_sub(self.entries)
     }
 
-    /// Counts an entry; keys come in order.
+    /// Accounts for one entry. The caller must add keys in ascending order.
     pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         self.add_deferring_largest(key, record);
         self.set_largest(key);
     }
 
-    /// The same, but [`Properties::end_with`] is to be told of the last key before anybody asks for the greatest.
+    /// Like [`Properties::add`], but does not copy the key as the new largest key.
+    ///
+    /// The caller must pass the last key to [`Properties::set_largest`] before the largest key is read.
     #[inline]
     pub(super) fn add_deferring_largest(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
         let Record { version, value, expiry_ms } = *record;
@@ -106,24 +110,26 @@ impl Properties {
         }
     }
 
-    /// The greatest key so far.
+    /// Records `key` as the largest key so far.
     pub(super) fn set_largest(&mut self, key: TreeKey<'_>) {
         self.largest.0 = key.0;
         self.largest.1.clear();
         self.largest.1.extend_from_slice(key.1);
     }
 
-    /// The least key.
+    /// Returns the smallest key.
     pub fn smallest(&self) -> TreeKey<'_> {
         (self.smallest.0, &self.smallest.1)
     }
 
-    /// The greatest key.
+    /// Returns the largest key.
     pub fn largest(&self) -> TreeKey<'_> {
         (self.largest.0, &self.largest.1)
     }
 
-    /// When about half of the entries have expired, log time, ms, if they are spread evenly; [`NEVER_MS`]: never.
+    /// Estimates the log time, in milliseconds, at which half of all entries have expired.
+    ///
+    /// The estimate assumes evenly spread expiry times. Returns [`NEVER_MS`] if fewer than half of the entries expire.
     pub fn half_expired_ms(&self) -> u64 {
         let half = self.entries.div_ceil(2);
         let Some(all) = self.expiring.filter(|all| all.entries >= half) else { return NEVER_MS };
@@ -131,12 +137,12 @@ impl Properties {
         all.first_ms + (span_ms * u128::from(half) / u128::from(all.entries)) as u64
     }
 
-    /// Whether `key` lies between the least and the greatest.
+    /// Returns whether `key` lies between the smallest and the largest key, inclusive.
     pub fn covers(&self, key: TreeKey<'_>) -> bool {
         self.smallest() <= key && key <= self.largest()
     }
 
-    /// Appends the section.
+    /// Appends the properties section to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let layout = Layout {
             entries: U64::new(self.entries),
@@ -160,7 +166,8 @@ impl Properties {
         }
     }
 
-    /// Reads the section; none when it makes no sense.
+    /// Decodes a properties section. Returns `None` if it is malformed or inconsistent. The caller verifies the
+    /// checksum.
     pub fn decode(section: &[u8]) -> Option<Properties> {
         let (layout, keys) = Layout::read_from_prefix(section).ok()?;
         let (smallest, rest) = keys.split_at_checked(usize::from(layout.smallest_bytes.get()))?;

@@ -1,4 +1,14 @@
-//! An open table: point lookups over its mapped index and filter, blocks read when needed.
+//! SSTable reader: opens a table, locates keys with its filter and index, and reads blocks on demand.
+//!
+//! The footer and properties of an open table are always in memory. The index and filter are *pinned* in memory if the
+//! store's [`MemoryBudget`] allows it. Otherwise lookups read index pages through the block cache.
+//!
+//! A failed read of a block or section is retried once, because a disk can return wrong bytes for an intact file.
+//! Corruption that persists puts the table into one of two states:
+//!
+//! - *Degraded*: the filter is corrupt, or the index is corrupt but was recovered. All keys remain readable, and
+//!   compaction rewrites the table.
+//! - *Corrupt*: any other part is corrupt. Reads of that part fail, and compaction skips the table.
 
 pub(super) mod export;
 pub(crate) mod pinned;
@@ -22,29 +32,29 @@ use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-/// What the manifest knows of a table.
+/// The identity of a table file, as recorded in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableRef {
-    /// Its id.
+    /// The table's ID, which must match its footer.
     pub id: TableId,
-    /// The number in its file's name.
+    /// The file number. See [`table_name`].
     pub number: u64,
-    /// The file's length.
+    /// Length of the file in bytes.
     pub bytes: u64,
 }
 
-/// The name of table file `number`, in its directory.
+/// Returns the file name of table file `number`: 16 hexadecimal digits followed by `.sst`.
 pub fn table_name(number: u64) -> String {
     format!("{number:016x}.sst")
 }
 
-/// The number in a table file's name.
+/// Parses the file number from a table's file name. Returns `None` for any other name.
 pub fn table_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".sst").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// An open table, shared by its readers.
+/// An open table: a file handle plus a [`TableState`], to which it dereferences.
 pub struct Table<D: Disk> {
     disk: D,
     file: D::File,
@@ -52,38 +62,41 @@ pub struct Table<D: Disk> {
     file_ref: Arc<FileRef>,
 }
 
-/// What is known of an open table without its disk: the same for readers on other threads, each with a file of their own.
+/// The in-memory state of an open table. Threads can share it, each with its own file handle.
 pub struct TableState {
     path: String,
     table_ref: TableRef,
-    /// Tells it from every other table of this process in the block cache.
+    /// Identifies this table in the block cache. Unique among the tables that share a cache.
     cache_id: u64,
-    /// Where its blocks are there; of no blocks when its index is not in memory.
+    /// Cache location of each block. Empty if the index is not pinned.
     slots: Arc<BlockSlots>,
     footer: Footer,
     properties: Properties,
     budget: MemoryBudget,
     index: Option<PinnedIndex>,
     filter: Option<PinnedFilter>,
-    /// What the table has in common with itself as it was opened before.
+    /// State that survives a change of pinning, which creates a new `TableState`.
     shared: Arc<SharedState>,
 }
 
 #[derive(Default)]
 struct SharedState {
-    /// What lookups go by when its index is not in memory, once it was read.
+    /// Directory for paged index lookups. It is built from the full index when that is unpinned or loaded temporarily.
     page_directory: OnceLock<PageDirectory>,
-    /// The table with its index in memory, while somebody needs all of that: they share it.
+    /// The state with a temporarily loaded index. Concurrent users share it, and it is freed after the last one.
     temp_pinned: Mutex<Weak<TableState>>,
-    /// The first thing found wrong with its bytes.
+    /// The first confirmed corruption that the table cannot work around.
     corruption: OnceLock<StorageError>,
-    /// The first thing found wrong with its filter: it has none any more, and lookups of keys that are not there read a block.
+    /// The first confirmed corruption of the filter. The filter is then disabled, so lookups of absent keys read a
+    /// block.
     filter_corruption: OnceLock<StorageError>,
-    /// The first thing found wrong with its index, and what it was, from memory or made again from its blocks: that stays, beside the room.
+    /// The first confirmed corruption of the index, and an intact copy, taken from memory or rebuilt from the blocks.
+    ///
+    /// The copy stays in memory while the table is open, even when the index is unpinned and not charged to the budget.
     recovered_index: OnceLock<(StorageError, Mapped)>,
 }
 
-/// An open table on its way to another disk, where it has a file of its own.
+/// An open table without a file handle, which can be sent to another thread.
 #[derive(Clone)]
 pub(crate) struct DetachedTable {
     state: Arc<TableState>,
@@ -91,8 +104,10 @@ pub(crate) struct DetachedTable {
 }
 
 impl DetachedTable {
-    /// The table through a file that this disk opened at its path. All files have to go before the name does: whoever closes one last
-    /// that has no name any more frees its blocks, and waits for that.
+    /// Combines the table with `file`, which `disk` opened at the table's path.
+    ///
+    /// The file closes before `file_ref` can queue the path for deletion. This order matters: the last close of an
+    /// unlinked file blocks while the kernel frees its space.
     pub(crate) fn attach<D: Disk>(self, disk: D, file: D::File) -> Arc<Table<D>> {
         Arc::new(Table { disk, file, state: self.state, file_ref: self.file_ref })
     }
@@ -112,19 +127,19 @@ impl<D: Disk> Deref for Table<D> {
     }
 }
 
-/// What a block says of a key.
+/// Result of looking up a key in one block.
 #[derive(Clone, Debug)]
 pub enum GetResult {
-    /// This version.
+    /// The block holds this value, which may have expired.
     Value(Value),
-    /// Deleted here.
+    /// The block holds a tombstone for the key.
     Deleted,
-    /// Not in it.
+    /// The block has no entry for the key.
     NotFound,
 }
 
 impl GetResult {
-    /// The value, if there is one.
+    /// Returns the value, or `None` if the key is deleted or absent.
     pub fn value(self) -> Option<Value> {
         match self {
             GetResult::Value(value) => Some(value),
@@ -134,8 +149,16 @@ impl GetResult {
 }
 
 impl<D: Disk> Table<D> {
-    /// Opens the table at `path`, checking footer and properties, and index and filter as far as there is room for them: what is not
-    /// in memory is checked when it is read. `handle` is its number in the block cache.
+    /// Opens the table at `path` and verifies its footer and properties.
+    ///
+    /// The index and filter are verified and pinned if they fit in the budget of `context`, and are otherwise verified
+    /// when first read. `cache_id` must be unique among the tables that share a block cache.
+    ///
+    /// # Errors
+    /// - [`StorageError::Corruption`] if the file is missing, does not match `table_ref`, or fails verification. A
+    ///   degraded table is rejected too.
+    /// - [`StorageError::UnsupportedVersion`] if the table has a newer format.
+    /// - [`StorageError::Disk`] if a read fails.
     pub async fn open(
         disk: D,
         path: String,
@@ -146,12 +169,12 @@ impl<D: Disk> Table<D> {
         Table::open_lenient(disk, path, table_ref, cache_id, context).await?.reject_degraded()
     }
 
-    /// This one, unless it is worn.
+    /// Returns the table unchanged, or the underlying error if it is degraded.
     pub(crate) fn reject_degraded(self: Arc<Table<D>>) -> Result<Arc<Table<D>>, StorageError> {
         self.degradation().map_or(Ok(self), Err)
     }
 
-    /// The same where it may be worn: it has all its keys then, and no filter, or an index that is not the file's.
+    /// Like [`Table::open`], but accepts a degraded table. See [`TableState::degradation`].
     pub async fn open_lenient(
         disk: D,
         path: String,
@@ -197,7 +220,9 @@ impl<D: Disk> Table<D> {
         table.with_pinning(table.state.pinning_within_budget()).await
     }
 
-    /// The same table with so much of it in memory, whether there is room or not. What fails its check twice is remembered as damage.
+    /// Returns a new handle to this table that pins exactly `pinning`, even if that exceeds the memory budget.
+    ///
+    /// A section that fails verification twice is recorded as corrupt.
     pub(crate) async fn with_pinning(&self, pinning: Pinning) -> Result<Arc<Table<D>>, StorageError> {
         let state = &self.state;
         let index = match &state.index {
@@ -221,13 +246,14 @@ impl<D: Disk> Table<D> {
         Ok(Arc::new(self.with_sections(index, filter, slots)))
     }
 
-    /// The same table with its index in memory while this is kept, blocks being cached as they are by now. It takes nothing of the room:
-    /// what comes and goes would have others let go what they need.
+    /// Returns a handle that has the index in memory for as long as the handle lives. Block caching is unaffected.
+    ///
+    /// A temporarily loaded index is not charged to the budget, because that would force other tables to unpin theirs.
     pub(crate) async fn with_index(&self) -> Result<Table<D>, StorageError> {
         if self.state.index.is_some() {
             return Ok(self.with_state(self.state.clone()));
         }
-        // Nothing is left half changed by a panic under this lock.
+        // Poisoning is harmless: a panic under this lock cannot leave a partial update.
         let temp_pinned = || self.state.shared.temp_pinned.lock().unwrap_or_else(PoisonError::into_inner);
         let state = temp_pinned().upgrade();
         if let Some(state) = state {
@@ -240,7 +266,7 @@ impl<D: Disk> Table<D> {
         Ok(table)
     }
 
-    /// This file, with so much known of it.
+    /// Returns a handle to the same file with a different `state`.
     fn with_state(&self, state: Arc<TableState>) -> Table<D> {
         Table { disk: self.disk.clone(), file: self.file.clone(), state, file_ref: self.file_ref.clone() }
     }
@@ -272,6 +298,7 @@ impl<D: Disk> Table<D> {
         SectionLoader { disk: &self.disk, file: &self.file, path: &self.path, footer: &self.footer, is_multi_keyspace }
     }
 
+    /// Loads the index and charges it to `budget`. Retries once, then tries to rebuild it from the blocks.
     pub(super) async fn load_index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         if let Some((_, bytes)) = self.shared.recovered_index.get() {
             return Ok(self.loader().pin_index(bytes.clone(), budget));
@@ -290,9 +317,9 @@ impl<D: Disk> Table<D> {
         }
     }
 
-    /// The index from the blocks, where it is damaged and they are not.
+    /// Rebuilds a corrupt index from the blocks and keeps the result. Returns `None` if that is not possible.
     async fn rebuild_index(&self, error: &StorageError) -> Option<Mapped> {
-        // Looked for once: where a block is damaged too, all of them would be read again for each who asks.
+        // A failed rebuild marks the table corrupt. Do not try again, or every lookup would reread all blocks.
         if !error.is_corruption() || self.is_corrupt() || self.footer.version == 1 {
             return None;
         }
@@ -300,7 +327,7 @@ impl<D: Disk> Table<D> {
         Some(self.keep_recovered_index(Mapped::new(section), error))
     }
 
-    /// None when it has none, or none any more.
+    /// Loads the filter, with one retry. Returns `None` if the table has no filter or the filter is corrupt.
     async fn load_filter(&self) -> Result<Option<PinnedFilter>, StorageError> {
         if !self.has_filter() {
             return Ok(None);
@@ -315,28 +342,29 @@ impl<D: Disk> Table<D> {
         })
     }
 
-    /// The same table without its disk, for another thread.
+    /// Returns the table without its file handle, for use on another thread.
     pub(crate) fn detach(&self) -> DetachedTable {
         DetachedTable { state: self.state.clone(), file_ref: self.file_ref.clone() }
     }
 
-    /// Whether another open table is this one with the same of it in memory.
+    /// Returns whether `other` has the same [`TableState`], which implies the same table and the same pinning.
     pub(crate) fn shares_state_with<E: Disk>(&self, other: &Table<E>) -> bool {
         Arc::ptr_eq(&self.state, &other.state)
     }
 
-    /// This file, with as much in memory as another open table of the same has.
+    /// Returns a handle that combines this file handle with the state of `other`, which must be the same table.
     pub(crate) fn with_state_of<E: Disk>(&self, other: &Table<E>) -> Arc<Table<D>> {
         Arc::new(self.with_state(other.state.clone()))
     }
 
-    /// The manifest no longer names it: its file goes when its last reader has gone.
+    /// Marks the table as removed from the manifest. Its file is queued for deletion when the last handle is dropped.
     pub fn mark_obsolete(&self) {
         self.file_ref.mark_obsolete();
     }
 
-    /// Index, filter or properties as they stand in the file: from memory, else read and verified. What fails twice is remembered as
-    /// damage.
+    /// Returns the on-disk bytes of the index, filter or properties, from memory if pinned, or else read and verified.
+    ///
+    /// A section that fails verification twice is recorded as corrupt.
     pub(super) async fn section_bytes(&self, section: &Section) -> Result<Mapped, StorageError> {
         if let Some(bytes) = self.pinned_section(section) {
             return Ok(bytes.clone());
@@ -354,8 +382,11 @@ impl<D: Disk> Table<D> {
         }
     }
 
-    /// Reads a block, verifies it, and keeps it in `cache`. One that fails is read once more: the disk may have given the
-    /// wrong bytes of a sound file. What fails twice is remembered as damage.
+    /// Reads and verifies a block, and offers it to `cache`. This does not first look the block up in the cache.
+    ///
+    /// # Errors
+    /// Fails if the block cannot be read or verified in 2 attempts. If the cause is corruption, the table is marked
+    /// corrupt.
     pub async fn read_block(&self, handle: BlockHandle, cache: &impl BlockSource) -> Result<Block, StorageError> {
         let read = async {
             let block = match self.read_once(handle).await {
@@ -373,35 +404,41 @@ impl<D: Disk> Table<D> {
         self.verify_block(bytes, handle)
     }
 
-    /// How a block was made smaller. It is read and verified past the block cache, once: a failure is told and forgotten.
+    /// Reads and verifies a block, bypassing the cache, and returns the codec that it is stored with.
+    ///
+    /// # Errors
+    /// Fails if the block cannot be read or verified. There is no retry, and the table is not marked corrupt.
     pub async fn compression_of(&self, handle: BlockHandle) -> Result<Compression, StorageError> {
         let bytes = self.read_raw(handle.offset, handle.bytes as usize).await?;
         self.verify_block(bytes.clone(), handle)?;
-        // Version 1 stored blocks as they were.
+        // Version 1 has no compression.
         let stored = (self.footer.version > 1).then(|| compression_of(&bytes));
         Ok(stored.flatten().unwrap_or_default())
     }
 
-    /// Bytes of the file, unverified. A range behind the file's end is damage.
+    /// Reads `bytes` bytes at `offset` of the file without verifying them. No alignment is required.
+    ///
+    /// # Errors
+    /// [`StorageError::Corruption`] if the file ends too early, and [`StorageError::Disk`] if the read fails.
     pub async fn read_raw(&self, offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
         read_span(&self.disk, &self.file, &self.path, offset, bytes).await
     }
 }
 
 impl TableState {
-    /// Id, file number, length.
+    /// Returns the table's ID, file number and length.
     pub fn table_ref(&self) -> TableRef {
         self.table_ref
     }
-    /// The file's path.
+    /// Returns the path of the file.
     pub fn path(&self) -> &str {
         &self.path
     }
-    /// What it holds, in numbers.
+    /// Returns the table's key range and statistics.
     pub fn properties(&self) -> &Properties {
         &self.properties
     }
-    /// What of it is in memory.
+    /// Returns which sections are pinned. A table without a filter counts as fully pinned once its index is.
     pub(crate) fn pinning(&self) -> Pinning {
         match (&self.index, &self.filter) {
             (None, _) => Pinning::Nothing,
@@ -409,18 +446,18 @@ impl TableState {
             (Some(_), _) => Pinning::All,
         }
     }
-    /// What index and filter take in memory when they are there, bytes.
+    /// Returns the memory in bytes needed to pin the index, and to pin the filter.
     pub(crate) fn pinnable_bytes(&self) -> (usize, usize) {
         (
             index_bytes(&self.footer, self.is_multi_keyspace()),
             if self.has_filter() { filter_bytes(&self.footer) } else { 0 },
         )
     }
-    /// Whether it has keys of several keyspaces.
+    /// Returns whether the table has keys of several keyspaces.
     fn is_multi_keyspace(&self) -> bool {
         self.properties.smallest().0 != self.properties.largest().0
     }
-    /// As much of it as there is room for.
+    /// Returns the highest pinning level that fits in the remaining budget.
     fn pinning_within_budget(&self) -> Pinning {
         let (index, filter) = self.pinnable_bytes();
         match () {
@@ -429,12 +466,12 @@ impl TableState {
             () => Pinning::Nothing,
         }
     }
-    /// Index, filter or properties, where a byte of the file belongs to one.
+    /// Returns the index, filter or properties section that contains file offset `offset`, if any.
     pub(super) fn section_at(&self, offset: u64) -> Option<&Section> {
         let Footer { index, filter, properties, .. } = &self.footer;
         [index, filter, properties].into_iter().find(|section| section.range.contains(&offset))
     }
-    /// A section as it stands in the file, if it is in memory.
+    /// Returns the on-disk bytes of `section` if it is pinned. A converted version 1 index does not qualify.
     pub(super) fn pinned_section(&self, section: &Section) -> Option<&Mapped> {
         match (&self.index, &self.filter) {
             (Some(index), _) if *section == self.footer.index && self.footer.version > 1 => Some(&index.bytes),
@@ -442,48 +479,53 @@ impl TableState {
             _ => None,
         }
     }
-    /// Whether it was made with a filter, and that is sound as far as is known.
+    /// Returns whether the table was written with a filter that is not known to be corrupt.
     pub fn has_filter(&self) -> bool {
         self.footer.filter_partitions > 0 && self.shared.filter_corruption.get().is_none()
     }
-    /// Whether its filter could not be made, or is damaged: one of a single block needs none.
+    /// Returns whether the filter failed to build or is corrupt. A table with one block needs no filter and lacks none.
     pub(crate) fn lacks_filter(&self) -> bool {
         !self.has_filter() && self.footer.blocks > 1
     }
-    /// What was found wrong with its filter or its index, if anything was: it goes on without them, and is to be written again.
+    /// Returns the error that made the table degraded, if any.
+    ///
+    /// A degraded table has a corrupt filter or index on disk. It serves all its keys, but should be rewritten.
     pub fn degradation(&self) -> Option<StorageError> {
         let of_index = || self.shared.recovered_index.get().map(|(error, _)| error);
         self.shared.filter_corruption.get().or_else(of_index).cloned()
     }
-    /// Whether its filter or its index was found damaged.
+    /// Returns whether [`TableState::degradation`] would return an error.
     pub(crate) fn is_degraded(&self) -> bool {
         self.shared.filter_corruption.get().is_some() || self.shared.recovered_index.get().is_some()
     }
-    /// The index as it was written, where the file's is damaged.
+    /// Returns the intact copy of the index, if the index on disk is corrupt and was recovered.
     pub(super) fn recovered_index(&self) -> Option<&Mapped> {
         self.shared.recovered_index.get().map(|(_, bytes)| bytes)
     }
-    /// Where the blocks end and the index starts.
+    /// Returns the decoded footer.
     pub(crate) fn footer(&self) -> &Footer {
         &self.footer
     }
-    /// What was found wrong with its bytes, if anything was: merges leave it alone.
+    /// Returns the error that marked the table corrupt, if any. Compaction skips corrupt tables.
     pub fn corruption(&self) -> Option<StorageError> {
         self.shared.corruption.get().cloned()
     }
-    /// Whether something was found wrong with its bytes.
+    /// Returns whether the table has been marked corrupt.
     pub fn is_corrupt(&self) -> bool {
         self.shared.corruption.get().is_some()
     }
-    /// Remembers an error that a second try gave again, if it is damage and the first one.
+    /// Marks the table corrupt if `error` is corruption. Call this only after a retry has failed. The first error is
+    /// kept.
     pub(crate) fn record_corruption(&self, error: &StorageError) {
         if error.is_corruption() {
             self.shared.corruption.get_or_init(|| error.clone());
         }
     }
 
-    /// The same of what was found in a section. Without its filter a table has all its keys, and an index that is in memory, and sound
-    /// there, does without the file's: a merge makes new ones.
+    /// Like [`TableState::record_corruption`], but for an error in `section`, which may only degrade the table.
+    ///
+    /// A table works without its filter, and without the index on disk if an intact copy is pinned. Compaction later
+    /// writes both again.
     pub(super) fn record_corruption_in(&self, section: Option<&Section>, error: &StorageError) {
         let index = &self.footer.index;
         let is_valid = |bytes: &&Mapped| self.footer.id.checksum(index.range.start, bytes) == index.crc;
@@ -496,7 +538,7 @@ impl TableState {
             Some(bytes) => drop(self.keep_recovered_index(bytes.clone(), error)),
             None if section == Some(&self.footer.filter) => {
                 self.shared.filter_corruption.get_or_init(|| {
-                    tracing::warn!(path = self.path, %error, "a table goes on without its filter");
+                    tracing::warn!(path = self.path, %error, "SSTable filter is corrupt; continuing without it");
                     error.clone()
                 });
             }
@@ -504,16 +546,16 @@ impl TableState {
         }
     }
 
-    /// Keeps the index, whose bytes these are, because the file's is damaged.
+    /// Keeps the intact index `bytes` in place of the corrupt index on disk, and returns the kept copy.
     fn keep_recovered_index(&self, bytes: Mapped, error: &StorageError) -> Mapped {
         let (_, bytes) = self.shared.recovered_index.get_or_init(|| {
-            tracing::warn!(path = self.path, %error, "a table goes on without the index in its file");
+            tracing::warn!(path = self.path, %error, "SSTable index is corrupt; continuing with an in-memory copy");
             (error.clone(), bytes)
         });
         bytes.clone()
     }
 
-    /// The index; none when it is not in memory.
+    /// Returns the index, or `None` if it is not in memory.
     #[inline]
     pub fn index(&self) -> Option<Index<'_>> {
         let pinned = self.index.as_ref()?;
@@ -522,7 +564,9 @@ impl TableState {
                 .with_aids(&pinned.aids),
         )
     }
-    /// Up to so many keys as they are laid, about as many bytes between each two; none when its index is not in memory.
+    /// Returns up to `max` encoded keys that split the table into parts of about equal size.
+    ///
+    /// Returns `None` if the index is not in memory.
     pub(crate) fn separators(&self, max: usize) -> Option<Vec<Vec<u8>>> {
         let (index, smallest) = (self.index()?, self.properties.smallest().1);
         let shared = smallest.get(..usize::from(self.footer.shared_prefix_bytes))?;
@@ -535,12 +579,12 @@ impl TableState {
         (1..parts).map(|part| index.separator(part * blocks / parts).map(whole)).collect()
     }
 
-    /// The filter; none when it has none, or it is not in memory.
+    /// Returns the filter, or `None` if the table has none or it is not pinned.
     pub fn filter(&self) -> Option<Filter<'_>> {
         Filter::new(&self.filter.as_ref()?.bytes, self.footer.filter_partitions)
     }
 
-    /// What lookups go by when the index is not in memory; none when it was not read yet, or has to be read wholly each time.
+    /// Returns the directory for paged lookups, or `None` if it is not built yet or the table has format version 1.
     pub(super) fn page_directory(&self) -> Option<&PageDirectory> {
         self.shared.page_directory.get()
     }
@@ -549,47 +593,49 @@ impl TableState {
             self.shared.page_directory.get_or_init(|| PageDirectory::new(&index, &pinned.bytes));
         }
     }
-    /// A key as the index compares it at first.
+    /// Returns the 8-byte prefix of `key` that the index compares first.
     pub(super) fn prefix_of(&self, key: TreeKey<'_>) -> u64 {
         prefix(key.1, usize::from(self.footer.shared_prefix_bytes))
     }
 
-    /// Asks for the memory that tells where a block stands.
+    /// Prefetches the index entry of block `number`, if the index is in memory.
     pub(crate) fn prefetch_handle(&self, number: usize) {
         self.index().into_iter().for_each(|index| index.prefetch_handle(number));
     }
 
-    /// Where a block stands.
+    /// Returns the location of block `number`. The index must be in memory.
     pub(crate) fn block_handle(&self, number: usize) -> Result<BlockHandle, StorageError> {
         let handle = self.index().and_then(|index| index.handle(number));
         handle.ok_or_else(|| corruption(&self.path, self.footer.index.range.start, format!("block {number}"), "none"))
     }
 
-    /// The number of the block that may hold `key`, whose hash is `hash`, when index and filter are in memory; none when the table
-    /// surely has no such key.
+    /// Returns the number of the only block that can contain `key`, whose hash is `hash`.
+    ///
+    /// Returns `None` if the key range or the filter rules the key out. The index must be in memory, or the result is
+    /// always `None`.
     pub fn locate(&self, key: TreeKey<'_>, hash: u64) -> Option<usize> {
         let may_be = self.properties.covers(key) && self.may_contain(hash);
         if may_be { self.index()?.find(key) } else { None }
     }
 
-    /// How whoever keeps its blocks knows it.
+    /// Like [`TableState::cache_ref`], but in the form that cache insertion needs.
     pub(crate) fn cache_ref_shared(&self) -> (u64, &Arc<BlockSlots>) {
         (self.cache_id, &self.slots)
     }
 
-    /// How the block cache knows it.
+    /// Returns the cache ID and slot array that identify this table in block cache lookups.
     #[inline]
     pub(crate) fn cache_ref(&self) -> (u64, &BlockSlots) {
         (self.cache_id, &self.slots)
     }
 
-    /// Whether it may hold a key of this hash.
+    /// Returns whether the table may contain a key with this hash. Without a pinned filter, the result is `true`.
     #[inline]
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         self.filter().is_none_or(|filter| filter.may_contain(self.table_ref.id.filter_hash(hash)))
     }
 
-    /// The block whose bytes these are.
+    /// Verifies and decodes the stored `bytes` of a block, according to the table's format version.
     pub(crate) fn verify_block(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, StorageError> {
         match self.footer.version {
             1 => format_v1::convert_block(&bytes, &self.table_ref.id, handle.offset, &self.path),
@@ -598,7 +644,7 @@ impl TableState {
     }
 }
 
-/// Looks `key` up in the block that holds it if any does.
+/// Looks up `key`, whose hash is `hash`, in `block`. A value is copied out of the block, and expiry is not checked.
 pub fn find_in(block: BlockView<'_>, key: TreeKey<'_>, hash: u64) -> GetResult {
     let Some(entry) = block.find(key, hash) else { return GetResult::NotFound };
     entry.record.to_value().map_or(GetResult::Deleted, GetResult::Value)
@@ -631,7 +677,7 @@ impl AsRef<[u8]> for BufOwner {
     }
 }
 
-/// Reads `bytes` at `offset`, neither aligned; the answer shares the memory of the pages read.
+/// Reads `bytes` bytes at `offset` with one page-aligned read. The result is a slice of the whole read buffer.
 pub(crate) async fn read_span<D: Disk>(
     disk: &D,
     file: &D::File,

@@ -1,4 +1,4 @@
-//! Reading a whole table and believing nothing: for tables that came from elsewhere, and for scrubbing.
+//! Full verification of an SSTable, for files received from elsewhere. [`scrub`] checks a live table incrementally.
 
 pub mod scrub;
 
@@ -13,25 +13,31 @@ use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ring::hash::key_hash;
 use std::sync::Arc;
 
-/// Checks every block of an open table, the order of all keys, their place by index and filter, and the properties.
+/// Reads a whole table and checks its consistency.
+///
+/// The check covers every block's checksum, the order of all keys, and the properties. It also confirms that the
+/// filter, index and tags lead to every key.
+///
+/// # Errors
+/// [`StorageError::Corruption`] if a check fails or the table is degraded, and [`StorageError::Disk`] if a read fails.
 pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageError> {
     let table = &table.with_pinning(Pinning::All).await?.reject_degraded()?;
     let (mut iter, mut counted, mut yielder) =
         (TableIter::new(table.clone()), Properties::default(), YieldBudget::default());
     let mut encoded = Vec::new();
     while let Some((handle, block)) = iter.next_block().await? {
-        let corrupt = |expected: &str| corruption(table.path(), handle.offset, expected, "something else");
+        let corrupt = |expected: &str| corruption(table.path(), handle.offset, expected, "inconsistent data");
         let block = block.view().ok_or_else(|| corrupt("entries"))?;
         for at in 0..block.count() {
             let entry = block.entry(at).ok_or_else(|| corrupt("an entry"))?;
             block.encode_key_of(&entry, &mut encoded);
             let key = decode_key(&encoded).ok_or_else(|| corrupt("a key with its keyspace"))?;
             if counted.entries > 0 && counted.largest() >= key {
-                return Err(corrupt("keys in order"));
+                return Err(corrupt("keys in ascending order"));
             }
             let hash = key_hash(key.0, key.1);
             if table.locate(key, hash) != Some(handle.number) || block.position(key, hash) != Some(at) {
-                return Err(corrupt("keys that index, filter and tags lead to"));
+                return Err(corrupt("keys reachable through the filter, index and tags"));
             }
             counted.add(key, &entry.record);
         }

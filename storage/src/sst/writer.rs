@@ -1,4 +1,7 @@
-//! Writes a table to the disk: slice by slice, each while the next one is made; synced before anybody names it.
+//! SSTable writer: streams the output of a [`TableBuilder`] to a file.
+//!
+//! One write is in flight while the next chunk is built. The file must be synced before the manifest refers to it, so
+//! the writer yields a [`TableRef`] only after the fsync.
 
 use crate::disk::eager_future::EagerFuture;
 use crate::disk::{Disk, DiskBuf, HUGE_BUF_BYTES, OpenMode};
@@ -10,21 +13,21 @@ use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::TableRef;
 use crate::throttle::yield_budget::YieldBudget;
 
-/// Bytes written at once.
+/// Maximum size of one write in bytes.
 const WRITE_BYTES: usize = HUGE_BUF_BYTES;
 
-/// A file being made: unless kept, its name goes to the trash.
+/// A guard for a new file. Dropping it queues the file for deletion, unless [`TempFile::keep`] was called.
 pub struct TempFile {
     path: Option<String>,
     obsolete: ObsoleteFiles,
 }
 
 impl TempFile {
-    /// Guards `path`.
+    /// Creates a guard that pushes `path` to `obsolete` when dropped.
     pub fn new(path: String, obsolete: ObsoleteFiles) -> TempFile {
         TempFile { path: Some(path), obsolete }
     }
-    /// The file stays.
+    /// Disarms the guard, so that the file is not deleted.
     pub fn keep(mut self) {
         self.path = None;
     }
@@ -38,14 +41,14 @@ impl Drop for TempFile {
     }
 }
 
-/// A table on its way to the disk.
+/// Writes one table to disk. Dropping an unfinished writer queues its file for deletion.
 pub struct TableWriter<D: Disk> {
     disk: D,
     file: D::File,
     id: TableId,
     number: u64,
     builder: TableBuilder,
-    /// The last write.
+    /// The most recent write, which may still be in flight. It returns its buffer for reuse.
     pending_write: EagerFuture<(Result<(), DiskError>, DiskBuf)>,
     written_bytes: u64,
     yielder: YieldBudget,
@@ -53,7 +56,13 @@ pub struct TableWriter<D: Disk> {
 }
 
 impl<D: Disk> TableWriter<D> {
-    /// Makes the file at `path`; its work is cut into slices by `pace`.
+    /// Creates the file at `path` for the table with file number `number`.
+    ///
+    /// `builder` must have been created with the same `id`. `obsolete` receives the path if the table is abandoned.
+    /// `yielder` limits how long the writer runs before it yields to other tasks.
+    ///
+    /// # Errors
+    /// [`StorageError::Disk`] if the file cannot be created.
     pub async fn create(
         disk: D,
         path: String,
@@ -68,7 +77,13 @@ impl<D: Disk> TableWriter<D> {
         Ok(TableWriter { disk, file, id, number, builder, pending_write, written_bytes: 0, yielder, temp_file })
     }
 
-    /// Adds a record; its key is greater than the one before.
+    /// Adds a record, then writes full chunks and yields as needed.
+    ///
+    /// # Errors
+    /// [`StorageError::Disk`] if an earlier write failed.
+    ///
+    /// # Panics
+    /// If `key` is not greater than the previous key.
     pub async fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) -> Result<(), StorageError> {
         if self.add_buffered(key, record) {
             self.write_and_yield().await?;
@@ -76,7 +91,7 @@ impl<D: Disk> TableWriter<D> {
         Ok(())
     }
 
-    /// The same where nothing is waited for; true when [`TableWriter::care`] comes next.
+    /// Adds a record without awaiting. Returns `true` if the caller must call [`TableWriter::write_and_yield`] next.
     #[inline]
     pub(crate) fn add_buffered(&mut self, key: TreeKey<'_>, record: &Record<'_>) -> bool {
         self.builder.add(key, record);
@@ -84,7 +99,7 @@ impl<D: Disk> TableWriter<D> {
         is_spent || self.builder.pending_bytes() >= WRITE_BYTES
     }
 
-    /// Writes what there is to write, and gives way to others when it is their turn.
+    /// Submits all full chunks, then yields if the yield budget is spent.
     pub(crate) async fn write_and_yield(&mut self) -> Result<(), StorageError> {
         while self.builder.pending_bytes() >= WRITE_BYTES {
             self.start_write().await?;
@@ -93,25 +108,25 @@ impl<D: Disk> TableWriter<D> {
         Ok(())
     }
 
-    /// Bytes of its blocks so far, without those still open.
+    /// Returns the size in bytes of the finished blocks so far, whether or not they have reached the disk.
     pub fn bytes(&self) -> u64 {
         self.builder.bytes()
     }
 
-    /// Begins the next write, when the one before is done.
+    /// Waits for the previous write, then starts the next one.
     async fn start_write(&mut self) -> Result<(), StorageError> {
         let buf = self.wait_for_write().await?;
         let bytes = self.builder.pending_bytes().min(WRITE_BYTES);
         let mut buf = if buf.len() <= bytes { buf } else { DiskBuf::for_writing(bytes) };
         let taken = self.builder.take(&mut buf);
-        assert_eq!(taken, buf.len(), "whole pages are left to write");
+        assert_eq!(taken, buf.len(), "pending output must fill the write buffer");
         let (disk, file, at) = (self.disk.clone(), self.file.clone(), self.written_bytes);
         self.pending_write = EagerFuture::start(async move { disk.write_at(&file, at, buf).await }).await;
         self.written_bytes += taken as u64;
         Ok(())
     }
 
-    /// The last write is done; its buffer.
+    /// Waits for the previous write and returns its buffer.
     async fn wait_for_write(&mut self) -> Result<DiskBuf, StorageError> {
         let nothing = EagerFuture::Done((Ok(()), DiskBuf::zeroed(0)));
         let (written, buf) = std::mem::replace(&mut self.pending_write, nothing).finish().await;
@@ -119,7 +134,13 @@ impl<D: Disk> TableWriter<D> {
         Ok(buf)
     }
 
-    /// Writes the rest and begins to sync the file.
+    /// Builds the filter, writes the rest of the table, and starts the fsync.
+    ///
+    /// # Errors
+    /// [`StorageError::Disk`] if a write fails.
+    ///
+    /// # Panics
+    /// If no record was added.
     pub async fn finish(mut self) -> Result<SyncingTable, StorageError> {
         while self.builder.step() {
             self.yielder.yield_now().await;
@@ -129,7 +150,7 @@ impl<D: Disk> TableWriter<D> {
             self.start_write().await?;
         }
         self.wait_for_write().await?;
-        assert_eq!(self.written_bytes, footer.file_bytes, "the file ends with its footer");
+        assert_eq!(self.written_bytes, footer.file_bytes, "bytes written must match the length in the footer");
         let (disk, file) = (self.disk, self.file);
         let syncing = EagerFuture::start(async move { disk.sync(&file).await }).await;
         let table_ref = TableRef { id: self.id, number: self.number, bytes: footer.file_bytes };
@@ -137,7 +158,7 @@ impl<D: Disk> TableWriter<D> {
     }
 }
 
-/// A table that is written, and being synced.
+/// A completely written table whose fsync is in flight.
 pub struct SyncingTable {
     table_ref: TableRef,
     syncing: EagerFuture<Result<(), DiskError>>,
@@ -145,7 +166,12 @@ pub struct SyncingTable {
 }
 
 impl SyncingTable {
-    /// Waits until the file is synced. Its name is not yet durable: the guard says what becomes of it.
+    /// Waits for the fsync, and returns the table's identity and the guard of its file.
+    ///
+    /// The directory entry is not durable yet. The caller must call [`TempFile::keep`], or the file is deleted.
+    ///
+    /// # Errors
+    /// [`StorageError::Disk`] if the fsync fails.
     pub async fn wait_synced(self) -> Result<(TableRef, TempFile), StorageError> {
         self.syncing.finish().await?;
         Ok((self.table_ref, self.temp_file))

@@ -1,11 +1,15 @@
-//! HEADER NEEDED.
+//! Cooperative yielding for background jobs, similar to tokio's coop budget.
+//!
+//! A job charges its work to a [`YieldBudget`] and yields after about 64 KiB, so that requests on the same thread wait
+//! only briefly. While a flush and a compaction both run, [`JobShares`] makes one of them yield extra times. That
+//! enforces the throttle's [`yield_ratio`](super::yield_ratio).
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-/// Pending once, so that others on this thread run.
+/// Yields to the executor once, so that other tasks on this thread can run.
 pub async fn yield_now() {
     let mut yielded = false;
     poll_fn(|cx| {
@@ -18,24 +22,24 @@ pub async fn yield_now() {
     .await;
 }
 
-/// Cuts a long job into slices of a fraction of a millisecond.
+/// Divides a long job into time slices of a fraction of a millisecond, by counting the bytes processed.
 #[derive(Debug, Default)]
 pub struct YieldBudget {
     spent_bytes: usize,
-    /// What it shares the time with.
+    /// The yield ratio that applies to the job, if it is a flush or a compaction.
     job: Option<(Rc<JobShares>, JobKind)>,
 }
 
-/// What shares the time that writers leave.
+/// The kinds of background job that compete for the CPU time that writers leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
-    /// Writers wait for its memory.
+    /// A memtable flush, which frees memory for writers.
     Flush,
-    /// Space and reads wait for it.
+    /// A compaction, which reduces space and read amplification.
     Compaction,
 }
 
-/// How flushes and merges share the time.
+/// The yield ratio between the flushes and compactions of one thread, and the number of each that are running.
 #[derive(Debug, Default)]
 pub struct JobShares {
     flushes: JobShare,
@@ -44,24 +48,24 @@ pub struct JobShares {
 
 #[derive(Debug, Default)]
 struct JobShare {
-    /// Jobs that run.
+    /// Number of running jobs of this kind.
     running: Cell<usize>,
-    /// Turns that each leaves to the other side after each of its own.
+    /// Extra yields after each time slice while a job of the other kind is running.
     extra_yields: Cell<usize>,
 }
 
-/// A job that runs until this is dropped.
+/// Counts a job as running until it is dropped.
 #[derive(Debug)]
 pub struct JobGuard(Rc<JobShares>, JobKind);
 
 impl JobShares {
-    /// Of so many turns that flushes and merges leave each other.
+    /// Sets the number of extra yields that a flush and a compaction make after each time slice.
     pub fn set(&self, flush_yields: usize, compaction_yields: usize) {
         self.flushes.extra_yields.set(flush_yields);
         self.compactions.extra_yields.set(compaction_yields);
     }
 
-    /// Says that a job runs.
+    /// Counts a job of `kind` as running until the returned guard is dropped.
     pub fn begin(self: &Rc<JobShares>, kind: JobKind) -> JobGuard {
         let running = &self.share_of(kind).running;
         running.set(running.get() + 1);
@@ -93,36 +97,37 @@ impl Drop for JobGuard {
 impl YieldBudget {
     /// Bytes of work between two yields.
     const SLICE_BYTES: usize = 64 << 10;
-    /// What a step costs besides its bytes.
+    /// Fixed cost of a step, in bytes.
     const STEP_BYTES: usize = 128;
 
-    /// For a job that gives way to the other kind.
+    /// Creates a budget for a job that also yields to jobs of the other kind, as `shares` specifies.
     pub fn for_job(shares: &Rc<JobShares>, kind: JobKind) -> YieldBudget {
         YieldBudget { spent_bytes: 0, job: Some((shares.clone(), kind)) }
     }
 
-    /// Counts a step that moved `bytes`; yields when the slice is used up.
+    /// Charges a step that processed `bytes`, and yields if the time slice is used up.
     pub async fn consume(&mut self, bytes: usize) {
         if self.spend(bytes) {
             self.yield_now().await;
         }
     }
 
-    /// Counts a step; true when the slice is used up, and [`Pace::rest`] comes next.
+    /// Charges a step without yielding. Returns true if the time slice is used up, and the caller should then call
+    /// [`YieldBudget::yield_now`].
     #[inline]
     pub fn spend(&mut self, bytes: usize) -> bool {
         self.spent_bytes += bytes + YieldBudget::STEP_BYTES;
         self.spent_bytes >= YieldBudget::SLICE_BYTES
     }
 
-    /// Yields if the slice is used up.
+    /// Yields if the time slice is used up.
     pub async fn yield_if_spent(&mut self) {
         if self.spent_bytes >= YieldBudget::SLICE_BYTES {
             self.yield_now().await;
         }
     }
 
-    /// Yields now.
+    /// Yields and starts a new time slice. Makes the extra yields only while a job of the other kind is running.
     pub async fn yield_now(&mut self) {
         self.spent_bytes = 0;
         yield_now().await;

@@ -1,4 +1,4 @@
-//! Many keys at once: a block is read once for all of them that lie in it.
+//! Block fetchers, which let several lookups share one disk read after a block cache miss.
 
 use crate::cache::{BlockSlots, BlockSource};
 use crate::error::StorageError;
@@ -8,12 +8,12 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Blocks that are remembered: keys that come in their order need the last one of each run.
+/// Number of blocks that [`RecentBlocks`] keeps. Lookups in key order need only the latest block of each run.
 const RECENT_BLOCKS_MAX: usize = 16;
 
-/// Brings blocks that are not in the cache.
+/// Strategy for loading a block that is not in the cache.
 pub(crate) trait FetchBlock {
-    /// As [`Blocks::bring`].
+    /// Returns the block, and awaits `read` only if no other lookup supplies it. See [`BlockSource::fetch`].
     fn fetch(
         &self,
         block_key: (u64, usize),
@@ -21,7 +21,7 @@ pub(crate) trait FetchBlock {
     ) -> impl Future<Output = Result<Block, StorageError>>;
 }
 
-/// A cache, and who brings what is not there.
+/// A block cache combined with a fetcher for its misses.
 pub(crate) struct CachedFetcher<'c, C, B> {
     pub cache: &'c C,
     pub fetcher: B,
@@ -54,8 +54,8 @@ impl<C: BlockSource, B: FetchBlock> BlockSource for CachedFetcher<'_, C, B> {
     }
 }
 
-/// For keys that are read one after the other: the last blocks, the one that was needed last in front. A full cache keeps none that is
-/// read for the first time.
+/// Small LRU list of blocks for a batch of sequential lookups, most recent first. It is needed because a full block
+/// cache does not admit a block on its first read.
 #[derive(Default)]
 pub(crate) struct RecentBlocks(RefCell<VecDeque<((u64, usize), Block)>>);
 
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn batch_reads_each_block_once() {
         let (disk, keyspace) = (FaultDisk::new(9), KeyspaceId(1));
-        // No block stays in the cache; eight entries or so are in one.
+        // No block cache, and about 8 entries per block.
         let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
         let tree = engine.tree(ShardId(1));
@@ -105,20 +105,20 @@ mod tests {
         let keys: Vec<[u8; 8]> = (0..400u64).map(|n| (n * 7 % 400).to_be_bytes()).collect();
         let mut unread: Vec<_> = keys
             .iter()
-            .map(|key| match version.get_cached(0, cache, LookupKey::new(keyspace, key)).expect("sound") {
+            .map(|key| match version.get_cached(0, cache, LookupKey::new(keyspace, key)).expect("no corruption") {
                 LookupStep::NeedsIo(at) => (at, key),
-                LookupStep::Done(found) => panic!("{found:?} without a read"),
+                LookupStep::Done(found) => panic!("got {found:?} without a disk read"),
             })
             .collect();
         unread.sort_by_key(|(_, key)| *key);
         let fetcher = CachedFetcher { cache, fetcher: RecentBlocks::default() };
         for (at, key) in unread {
             let found = block_on(version.resume_get(at, &fetcher, LookupKey::new(keyspace, key)))
-                .expect("a sound disk")
+                .expect("no disk error")
                 .value();
             let newest = u64::from_be_bytes(*key).is_multiple_of(50);
             assert_eq!(found.map(|value| value.value[0]), Some(u8::from(newest)), "{key:?}");
         }
-        assert_eq!(disk.pending_injections(), 1, "as many reads as there are blocks");
+        assert_eq!(disk.pending_injections(), 1, "each block is read only once");
     }
 }

@@ -1,5 +1,7 @@
-//! New tables come into the block cache before reads go there. Until then memory answered, or the blocks that they replace: each of theirs
-//! would be read from the disk by itself, just when the disk has the most to write.
+//! Block cache warm-up: loads new tables into the cache before they become visible to reads.
+//!
+//! Until then, reads are served by the memtable or by the cached blocks that the new tables replace. Without warm-up,
+//! each new block would cost a separate disk read just when the disk is busiest with writes.
 
 use crate::cache::BlockSource;
 use crate::disk::Disk;
@@ -12,8 +14,8 @@ use crate::tree::table_output::OpenedTables;
 use std::sync::Arc;
 
 impl<D: Disk> Tree<D> {
-    /// Brings the blocks of tables that no version has yet into the cache, as many as there is room for. What cannot be read is left to
-    /// whoever needs it.
+    /// Loads the blocks of tables that are not yet installed into the cache, while it has free space. A read error only
+    /// ends the warm-up of that table.
     pub(super) async fn warm_cache(&self, opened: &OpenedTables<D>, kind: JobKind) {
         let (cache, mut yielder) = (&self.engine.cache, YieldBudget::for_job(&self.engine.shares, kind));
         for table in opened.live_tables().into_iter().filter_map(|live| live.table.ok()) {
@@ -27,7 +29,7 @@ impl<D: Disk> Tree<D> {
     }
 }
 
-/// Whether most blocks of these runs are in the cache: what is made of them belongs there too.
+/// Whether more than half of the blocks of `runs` are cached. If so, their compaction output is worth caching too.
 pub(super) fn are_mostly_cached<D: Disk>(runs: &[Arc<Run<D>>]) -> bool {
     let (mut cached, mut all) = (0, 0);
     for table in runs.iter().flat_map(|run| run.live_tables()).filter_map(|live| live.table.as_ref().ok()) {
@@ -53,7 +55,7 @@ mod tests {
         (0..2_000u64).map(u64::to_be_bytes).collect()
     }
 
-    /// How many of the keys need the disk.
+    /// Returns the number of keys whose lookup needs a disk read.
     fn uncached_keys(tree: &Tree<FaultDisk>) -> usize {
         let (keys, mut uncached) = (keys(), 0);
         tree.multi_get_cached(keys.iter().map(|key| LookupKey::new(KEYSPACE, key)), |found| {
@@ -78,7 +80,7 @@ mod tests {
         write_and_flush(&cold, 1);
         assert_eq!((uncached_keys(&read), uncached_keys(&cold)), (0, 2_000));
         write_and_flush(&read, 2);
-        block_on(read.compact_fully()).expect("compactions");
+        block_on(read.compact_fully()).expect("compacts");
         assert!(engine.stats().compactions > 0);
         assert_eq!(uncached_keys(&read), 0);
     }
@@ -95,9 +97,9 @@ mod tests {
             keys().iter().for_each(|key| tree.put(1, KEYSPACE, key, Bytes::from(vec![1; 50])));
             let flushed = block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new()));
             harmless += usize::from(flushed.is_ok() && disk.pending_injections() == 0);
-            let found = block_on(tree.get(KEYSPACE, &keys()[7])).expect("memory or a sound disk has it");
+            let found = block_on(tree.get(KEYSPACE, &keys()[7])).expect("the memtable or a table has the key");
             assert_eq!(found.map(|value| value.version), Some(1));
         }
-        assert!(harmless > 0, "some were reads for the cache");
+        assert!(harmless > 0, "some injected errors must hit warm-up reads");
     }
 }

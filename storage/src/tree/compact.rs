@@ -1,4 +1,4 @@
-//! Running the merge that compaction chose.
+//! Compaction job: runs the compaction that the picker chose, and installs its output.
 
 use crate::compaction::picker::{Compaction, CompactionOptions};
 use crate::disk::Disk;
@@ -17,10 +17,10 @@ use crate::tree::version::Version;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// What may lie above the last levels of a tree that is left alone, as a part of what lies in them.
+/// Ratio of upper-level bytes to last-level bytes above which an idle tree needs a full compaction.
 const FULL_COMPACTION_RATIO: f64 = 1.0 / 16.0;
 
-/// Who writes the tables of merges: of these runs, newest first, in this shape.
+/// Writes the output of a compaction, given the input runs (newest first) and the output options.
 pub(crate) trait CompactionWriter<D: Disk>:
     AsyncFn(Vec<Arc<Run<D>>>, OutputOptions) -> Result<UninstalledTables, StorageError> + 'static
 {
@@ -32,15 +32,23 @@ impl<D: Disk, W> CompactionWriter<D> for W where
 }
 
 impl<D: Disk> Tree<D> {
-    /// Does the most urgent merge, if one is wanted. Flushes and reads go on meanwhile. The old files go when the manifest has
-    /// dropped them and their last reader is gone. A table that cannot be read is an error, changes nothing, and is left alone
-    /// by later merges; any other failure changes nothing either.
+    /// Runs the most urgent compaction, if one is due.
+    ///
+    /// Reads and flushes continue meanwhile. The input files are deleted once the manifest no longer lists them and
+    /// their last reader has finished.
+    ///
+    /// # Errors
+    /// Fails on a disk error or a corrupt input table, and leaves the tree unchanged. Later compactions skip a corrupt
+    /// table.
     pub fn compact(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
         self.compact_with(false, self.local_writer())
     }
 
-    /// Merges until nothing is left to merge: each key is in one table then, and no tombstone is, as far as tables can be read.
-    /// While others write that has no end: they call [`Tree::settle_once`], and look around.
+    /// Runs a full compaction. Afterward each key is in one table and no tombstones remain, unless a table is
+    /// unreadable.
+    ///
+    /// This may never finish under concurrent writes. In that case, call [`Tree::compact_fully_step`] in a loop with a
+    /// stop condition.
     pub fn compact_fully(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let tree = self.clone();
         async move {
@@ -49,12 +57,13 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Does one of the merges that [`Tree::settle`] does; answers whether there was one.
+    /// Runs one of the compactions of [`Tree::compact_fully`]. Returns false if none was left.
     pub fn compact_fully_step(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
         self.pick_and_compact(self.engine.compaction_options().for_full_compaction(), Rc::new(self.local_writer()))
     }
 
-    /// [`Tree::merge`], of which somebody else writes the tables; `settles`: one of those that [`Tree::settle`] does.
+    /// Like [`Tree::compact`], but `write` produces the output tables. If `is_full` is set, runs one step of
+    /// [`Tree::compact_fully`].
     pub(crate) fn compact_with(
         &self,
         is_full: bool,
@@ -66,7 +75,7 @@ impl<D: Disk> Tree<D> {
         async move { compacting.await.map(drop) }
     }
 
-    /// Writes tables on this thread, one after the other.
+    /// Returns a writer that writes the output tables sequentially on this thread.
     pub(super) fn local_writer(&self) -> impl CompactionWriter<D> {
         let engine = self.engine.clone();
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
@@ -79,23 +88,25 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Whether there is much above the last levels, or much that it frees in them, that [`Tree::settle`] would merge: for little it would write the last levels again.
+    /// Whether [`Tree::compact_fully`] is worth the cost of rewriting the last level.
+    ///
+    /// It is if the upper levels, plus the bytes that their tombstones free, exceed 1/16 of the last level.
     pub fn needs_full_compaction(&self) -> bool {
         let LevelSizes { total, upper, reclaimable, .. } = self.state.level_sizes.get();
         (upper + reclaimable) as f64 > (total - upper) as f64 * FULL_COMPACTION_RATIO && self.can_compact_fully()
     }
 
-    /// Whether [`Tree::settle`] would merge anything.
+    /// Whether [`Tree::compact_fully`] has any work to do.
     pub(crate) fn can_compact_fully(&self) -> bool {
         self.state.version().pick_compaction(&self.engine.compaction_options().for_full_compaction()).is_some()
     }
 
-    /// Tables above the last level.
+    /// Returns the number of tables above the last level.
     pub(crate) fn upper_table_count(&self) -> usize {
         self.state.version().live_tables().filter(|live| live.entry.level < LAST_LEVEL).count()
     }
 
-    /// Answers whether anything was merged.
+    /// Picks and runs one compaction. Returns false if none was due.
     fn pick_and_compact(
         &self,
         options: CompactionOptions,
@@ -109,6 +120,7 @@ impl<D: Disk> Tree<D> {
             let running = tree.engine.shares.begin(JobKind::Compaction);
             let result = tree.run_compaction(&version, compaction, &*write).await;
             drop(running);
+            // Release the input tables, so that the purge below can delete their files.
             drop(version);
             let counter = if result.is_ok() { &tree.engine.compactions } else { &tree.engine.failures };
             counter.set(counter.get() + 1);
@@ -117,6 +129,7 @@ impl<D: Disk> Tree<D> {
         }
     }
 
+    /// Runs `compaction`, which was picked from `before`, and installs the result with one manifest edit.
     pub(super) async fn run_compaction(
         &self,
         before: &Version<D>,
@@ -127,6 +140,7 @@ impl<D: Disk> Tree<D> {
             before.runs.iter().filter_map(|run| run.subset(&compaction.inputs).map(Arc::new)).collect();
         let removed: Vec<u64> = compaction.inputs.iter().copied().collect();
         let options = &self.engine.options;
+        // A trivial move becomes a rewrite if the table is degraded or the output level uses another compression.
         let can_move = |live: &LiveTable<D>| {
             !live.is_degraded() && options.compression_of(live.entry.level) == options.compression_of(compaction.level)
         };
@@ -152,7 +166,7 @@ impl<D: Disk> Tree<D> {
         };
         let edit = self.engine.manifest.edit().await;
         let current = self.state.version();
-        // An install may have replaced the tables meanwhile; flushes only put new ones in front.
+        // A snapshot install may have replaced the inputs meanwhile. Flushes are harmless: they only add newer tables.
         if !removed.iter().all(|number| current.live_tables().any(|live| live.entry.file.number == *number)) {
             return Ok(());
         }
@@ -174,7 +188,7 @@ impl<D: Disk> Tree<D> {
     }
 }
 
-/// The same table in another place of the tree.
+/// Returns the same table, assigned to the output level and run of `compaction`.
 fn trivially_moved<D: Disk>(live: &LiveTable<D>, compaction: &Compaction) -> LiveTable<D> {
     let entry = TableEntry { level: compaction.level, run: compaction.run, ..live.entry.as_ref().clone() };
     LiveTable { entry: Arc::new(entry), table: live.table.clone() }

@@ -1,4 +1,4 @@
-//! Ridding tables of whole keyspaces.
+//! Removes whole keyspaces from the tables of a tree.
 
 use crate::compaction::picker::Compaction;
 use crate::disk::Disk;
@@ -12,8 +12,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl<D: Disk> Tree<D> {
-    /// Drops the tables of these keyspaces alone, damaged ones too, and writes those again that hold some of them beside others. They must
-    /// be the tree's no more ([`Tree::narrow`]), durably: what is dropped does not come back. A damaged table that may hold others stays.
+    /// Deletes the tables that hold only `dropped` keyspaces, even corrupt ones, and rewrites tables that also hold
+    /// others.
+    ///
+    /// The caller must already have excluded the keyspaces with [`Tree::restrict_keys`] and recorded that durably,
+    /// because the data cannot be restored. A corrupt table that may hold other keyspaces is kept.
     pub(crate) async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
         let _guard = self.state.compaction_lock.lock().await;
         let running = self.engine.shares.begin(JobKind::Compaction);
@@ -56,7 +59,7 @@ impl<D: Disk> Tree<D> {
         Ok(())
     }
 
-    /// The same table in the same place, without what is the tree's no more.
+    /// Rewrites a table within its level and run, without the keys that the tree no longer owns.
     async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
         let entry = &live.entry;
         let compaction = Compaction {
@@ -73,25 +76,27 @@ impl<D: Disk> Tree<D> {
     }
 }
 
-/// Whether a table has no other keys.
+/// Whether all keyspaces within the table's bounds are dropped.
 fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
     let (least, greatest) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
     (least.0..=greatest.0).all(|keyspace| dropped.contains(&KeyspaceId(keyspace)))
 }
 
-/// Whether a table may have such keys.
+/// Whether any keyspace within the table's bounds is dropped.
 fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> bool {
     dropped.range(live.entry.bounds.smallest().0..=live.entry.bounds.largest().0).next().is_some()
 }
 
-/// Whether it does. The table itself tells which keyspace comes next: most of those that are gone it never had.
+/// Whether the table has a key of a dropped keyspace.
+///
+/// Each seek finds the next keyspace that the table really has. That skips most dropped keyspaces, which it never held.
 async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
     let run = Arc::new(Run::new(vec![live.clone()]));
     let (mut from, last) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
     while let Some(&next) = dropped.range(from..=last).next() {
-        let span = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
-        let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(span), Direction::Forward);
-        let found = if iter.next().await? { iter.current().map(|head| head.key.0) } else { None };
+        let range = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
+        let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(range), Direction::Forward);
+        let found = if iter.next().await? { iter.current().map(|entry| entry.key.0) } else { None };
         match found {
             Some(found) if found == next => return Ok(true),
             Some(found) => from = found,

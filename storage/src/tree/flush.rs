@@ -1,4 +1,4 @@
-//! From memtable to table.
+//! Memtable flush: writes the frozen memtables as a new level-0 run.
 
 use crate::compaction::picker::{TableMeta, base_level};
 use crate::disk::Disk;
@@ -16,17 +16,28 @@ use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::rc::Rc;
 
-/// A flushed table is not cut before it has this part of the smallest table that merges aim at.
+/// A flush splits its output at a boundary only if the current table has at least `table_bytes / MIN_TABLE_DIVISOR`.
 const MIN_TABLE_DIVISOR: u64 = 32;
-/// Below so many places where a flush may be cut, those of the next level are taken too.
+/// While a flush has fewer split boundaries than this, it adds those of the next level.
 const BOUNDARIES_MIN: usize = 8;
 
 impl<D: Disk> Tree<D> {
-    /// Freezes the memtable now and writes it, and whatever earlier flushes failed to write, as a run of tables that reflects
-    /// `at`; `sealed` are records of (keyspace, key, value) written into the same run at version `at.index`. Done when the
-    /// tables are synced and the manifest says so. Until then reads see the frozen memtable; after an error it stays, and
-    /// the next flush takes it along. Flushes of one tree take effect in the order of the calls; one that is at or
-    /// below what is already flushed does nothing.
+    /// Freezes the memtable immediately, and returns a future that writes it as a level-0 run with the flush point
+    /// `at`.
+    ///
+    /// `extra_records` are `(keyspace, key, value)` records that are written into the same run at version `at.index`.
+    /// The future completes when the tables and the manifest edit are durable. Until then, reads use the frozen
+    /// memtable.
+    ///
+    /// Flushes of one tree take effect in call order. A flush does nothing if `at.index` is below the flushed index, or
+    /// equals it with no memtable to write.
+    ///
+    /// # Errors
+    /// Fails on a disk error, or if a new table fails verification. The frozen memtable then stays readable, and the
+    /// next flush includes it.
+    ///
+    /// # Panics
+    /// If a flushed memtable has a write above `at.index`.
     pub fn flush(
         &self,
         at: FlushPoint,
@@ -59,7 +70,7 @@ impl<D: Disk> Tree<D> {
             return Ok(());
         }
         let highest = memtables.iter().map(|memtable| memtable.version_max()).max().unwrap_or(0);
-        assert!(highest <= at.index, "a flush reflects all that was written before it");
+        assert!(highest <= at.index, "the flush point must cover every write in the flushed memtables");
         let mut extra = Memtable::default();
         for (keyspace, key, value) in extra_records {
             extra.write(at.index, (keyspace, &key), Some(value));
@@ -74,8 +85,10 @@ impl<D: Disk> Tree<D> {
         Ok(())
     }
 
-    /// Takes the tables that somebody else writes, in the shape that they are to have, of all that was written since the last flush, up to
-    /// `at`. Calls are in the order of what they hold, one after the other.
+    /// Flushes a memtable that the caller owns. `write` must produce tables, as its options specify, with all writes
+    /// from the previous flush up to `at`.
+    ///
+    /// Calls must be sequential, oldest memtable first.
     pub(crate) async fn flush_with(
         &self,
         at: FlushPoint,
@@ -85,7 +98,7 @@ impl<D: Disk> Tree<D> {
         let flushed = self.write_and_install(at, write).await;
         let counter = if flushed.is_ok() { &self.engine.flushes } else { &self.engine.failures };
         counter.set(counter.get() + 1);
-        // Files are removed when somebody has the time: writers wait for this.
+        // Writers may be waiting for this flush, so leave the deletion of obsolete files for later.
         self.engine.repin().await;
         flushed
     }
@@ -98,7 +111,7 @@ impl<D: Disk> Tree<D> {
         let run = self.state.version().next_run();
         let written = write(self.flush_output_options(run, at.log_time_ms)).await?;
         let opened = OpenedTables::open(&self.engine, written).await?;
-        // Reads that are fewer than the blocks leave most of them where they are.
+        // Warm the cache only for a tree that is being read: with fewer lookups than blocks, most blocks go unused.
         if self.state.lookups_since_flush.take() >= opened.blocks() {
             self.warm_cache(&opened, JobKind::Flush).await;
         }
@@ -111,8 +124,8 @@ impl<D: Disk> Tree<D> {
         Ok(())
     }
 
-    /// Drops frozen memtables up to a number: they are in tables, or void. Nobody sees them from the call on; their memory
-    /// goes slice by slice.
+    /// Drops the frozen memtables numbered up to `newest`, after a flush or a snapshot install. They become invisible
+    /// at once, and their memory is freed incrementally.
     pub(super) async fn drop_frozen(&self, newest: u64) {
         let (dropped, kept): (Vec<FrozenMemtable>, _) =
             self.state.frozen.take().into_iter().partition(|frozen| frozen.number <= newest);
@@ -126,7 +139,7 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Cut where the tables begin that this flush will be merged with.
+    /// Returns output options that split the flush at the first keys of the tables that it will be compacted with.
     fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
         let version = self.state.version();
         let metas = version.table_metas();
@@ -136,7 +149,8 @@ impl<D: Disk> Tree<D> {
             encode_key(meta.smallest, &mut encoded);
             encoded
         };
-        // A level that has just come into use has hardly any tables yet: uncut, this flush would lie above all of the next one.
+        // A new base level has few tables, so add boundaries from deeper levels. An unsplit flush would overlap all of
+        // the next level.
         let mut boundaries = Vec::new();
         for level in base..=LAST_LEVEL {
             if boundaries.len() < BOUNDARIES_MIN {

@@ -1,4 +1,7 @@
-//! Walking several sources of records together, newest version of each key first.
+//! Merging iterators over memtables and sorted runs.
+//!
+//! [`MergeIter`] is a k-way merge that yields the newest record of each key, tombstones included. Flushes and
+//! compactions use it directly. [`TreeIter`] wraps it for scans, and hides deleted, expired and foreign keys.
 
 use crate::disk::Disk;
 use crate::error::StorageError;
@@ -15,14 +18,15 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A walk over a memtable that is one thread's alone: the engine's. [`Infallible`]: there is none, and the iterator may go to another
-/// thread.
+/// Iterator over a single-threaded memtable.
+///
+/// A merge without such memtables uses [`Infallible`] for this parameter, which lets it move to another thread.
 pub trait LocalIter {
-    /// How walks over tables beside it read ahead.
+    /// Readahead strategy of the table iterators in the same merge.
     type Readahead: Readahead;
-    /// The record it stands at.
+    /// Returns the current entry.
     fn current(&self) -> Option<CurrentEntry<'_>>;
-    /// Goes one record on; false at the end.
+    /// Advances to the next record. Returns false at the end.
     fn next(&mut self) -> impl Future<Output = bool>;
 }
 
@@ -51,10 +55,10 @@ impl LocalIter for Infallible {
     }
 }
 
-/// Where records come from, in order, each key once.
+/// One input of a merge. It yields records in key order, with each key at most once.
 pub(crate) enum Source<D: Disk, M: LocalIter = MemtableIter> {
     Memtable(M),
-    /// A memtable that others write to meanwhile.
+    /// A memtable that another thread may be writing to.
     Concurrent(concurrent::ConcurrentMemtableIter),
     Run(Box<RunIter<D, M::Readahead>>),
 }
@@ -95,33 +99,33 @@ impl<D: Disk, M: LocalIter> Source<D, M> {
     }
 }
 
-/// A source that has a record, in a line of them.
+/// Queue entry for a source that has a current record.
 #[derive(Clone, Copy)]
 struct QueuedSource {
     source: usize,
-    /// Of its key.
+    /// Prefix of the source's current key.
     prefix: KeyPrefix,
-    /// Whether its key is that of the one in front of it.
+    /// Whether the current key equals that of the previous queue entry.
     same_key: bool,
 }
 
-/// Merges sources: each key once, from the newest source that has it, tombstones too.
+/// K-way merge that yields each key once, from the newest source that has it. Tombstones are included.
 pub struct MergeIter<D: Disk, M: LocalIter = MemtableIter> {
     /// Newest first.
     sources: Vec<Source<D, M>>,
     direction: Direction,
     range: Arc<KeyRange>,
-    /// Those that have a record, by its key, of one key the newest first.
+    /// Sources that have a current record, sorted by key and then newest first.
     queue: Vec<QueuedSource>,
     started: bool,
-    /// Whether the span has no end this way.
+    /// Whether the range has no bound in the direction of iteration.
     is_unbounded: bool,
-    /// Whether the first of the line is inside the span.
+    /// Whether the queue has a head whose key is in the range.
     valid: bool,
 }
 
 impl<D: Disk> MergeIter<D> {
-    /// Over memtables, then runs of tables, each list newest first. Nothing in a memtable is older than anything in a run.
+    /// Creates a merge of `memtables` and `runs`, each ordered newest first. All memtables must be newer than all runs.
     pub fn new(
         memtables: &[Rc<Memtable>],
         runs: &[Arc<Run<D>>],
@@ -137,7 +141,7 @@ impl<D: Disk> MergeIter<D> {
 }
 
 impl<D: Disk, M: LocalIter> MergeIter<D, M> {
-    /// Over sources, newest first, each before its first record of the span.
+    /// Creates a merge of `sources`, ordered newest first. Each must be positioned before its first record in `range`.
     pub(crate) fn from_sources(
         sources: Vec<Source<D, M>>,
         range: Arc<KeyRange>,
@@ -151,7 +155,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         MergeIter { sources, direction, range, queue, started: false, is_unbounded, valid: false }
     }
 
-    /// Goes to the next key; false at the end. After an error the iterator is of no use.
+    /// Advances to the next key. Returns false at the end. The iterator must not be used after an error.
     pub async fn next(&mut self) -> Result<bool, StorageError> {
         if !std::mem::replace(&mut self.started, true) {
             for (number, source) in self.sources.iter_mut().enumerate() {
@@ -160,7 +164,8 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             }
             (0..self.queue.len()).rev().for_each(|position| self.sift_down(position, self.prefix_at(position)));
         } else if self.valid {
-            // Whoever has the same key goes on with it, the last first: those behind are in order.
+            // Advance every source that is at the current key. Go from back to front, because `sift_down` needs the
+            // later entries sorted.
             let same = self.queue.iter().skip(1).take_while(|queued| queued.same_key).count();
             for position in (0..=same).rev() {
                 let number = self.queue[position].source;
@@ -171,7 +176,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         Ok(self.update_valid())
     }
 
-    /// [`MergeIter::next`] where nothing is to be waited for; none when something may be, and nothing has changed.
+    /// Synchronous fast path of [`MergeIter::next`]. Returns `None`, without advancing, if the step may have to wait.
     #[inline]
     pub(crate) fn try_next(&mut self) -> Option<bool> {
         if !self.valid || self.queue.get(1).is_some_and(|second| second.same_key) {
@@ -188,19 +193,19 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         moved.then(|| self.is_sole_source_valid() || self.reposition_first())
     }
 
-    /// Whether there is only one, which went on, and is still inside the span.
+    /// Whether the queue has a single source, and that source is at a key in the range.
     #[inline]
     fn is_sole_source_valid(&self) -> bool {
         self.queue.len() == 1 && self.key_at(0).is_some() && self.is_in_range()
     }
 
-    /// Whether the first of the line, if there is one, is inside the span.
+    /// Whether the key at the head of the queue has not passed the end of the range.
     #[inline]
     fn is_in_range(&self) -> bool {
         self.is_unbounded || self.key_at(0).is_some_and(|key| self.range.continues_at(key, self.direction))
     }
 
-    /// Puts the first of the line, that went on by itself, where it belongs.
+    /// Restores the queue order after only the head has advanced. Returns whether there is a current entry.
     #[inline]
     fn reposition_first(&mut self) -> bool {
         let prefix = self.prefix_at(0);
@@ -230,7 +235,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         self.queue.get(position).and_then(|queued| self.sources[queued.source].key())
     }
 
-    /// The order of two sources that have a record, by its key, whose front is known.
+    /// Compares the current keys of two sources in iteration order, by prefix first.
     #[inline]
     fn compare(&self, one: QueuedSource, other: QueuedSource) -> Ordering {
         let order = match one.prefix.cmp(&other.prefix) {
@@ -248,7 +253,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         let key = |queued: QueuedSource| self.sources[queued.source].key();
         match (key(one), key(other)) {
             (Some(one), Some(other)) => compare_keys(one, other),
-            // One that has none is never in the line.
+            // Unreachable: an exhausted source is never in the queue.
             _ => Ordering::Equal,
         }
     }
@@ -258,13 +263,13 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         self.queue.first().filter(|_| self.valid).map(|first| &self.sources[first.source])
     }
 
-    /// The record it stands at.
+    /// Returns the current entry.
     #[inline]
     pub fn current(&self) -> Option<CurrentEntry<'_>> {
         self.current_source()?.current()
     }
 
-    /// Whether what it stands at is a value, at a log time.
+    /// Whether the current entry is a value that has not expired at `log_time_ms`.
     #[inline]
     pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
         match self.current_source() {
@@ -274,7 +279,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         }
     }
 
-    /// The value it stands at, to be kept.
+    /// Returns the current value as owned bytes: a copy from a memtable, or a shared slice of a table's read buffer.
     pub(crate) fn value(&self) -> Option<Bytes> {
         match self.current_source()? {
             Source::Memtable(iter) => iter.current()?.record.value.map(Bytes::copy_from_slice),
@@ -283,8 +288,10 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         }
     }
 
-    /// Puts who went on at a place of the line, to a key of this front, among those behind, who are in order; out of it, when nothing
-    /// is left.
+    /// Moves the source at `position`, which has just advanced, to its sorted position among the later entries.
+    ///
+    /// Those entries must be sorted. `prefix` belongs to the source's new key. If it is `None`, the source is exhausted
+    /// and leaves the queue.
     fn sift_down(&mut self, mut position: usize, prefix: Option<KeyPrefix>) {
         let source = self.queue[position].source;
         let Some(prefix) = prefix else {
@@ -305,7 +312,7 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         self.queue[position] = moved;
     }
 
-    /// Whether the first of the line is a record of the span.
+    /// Updates and returns `valid`.
     #[inline]
     fn update_valid(&mut self) -> bool {
         self.valid = !self.queue.is_empty() && self.is_in_range();
@@ -313,13 +320,14 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
     }
 }
 
-/// A consistent walk over a tree as it was when the walk began.
+/// Iterator over a consistent view of a tree, as of the iterator's creation.
 pub struct TreeIter<D: Disk> {
     merge: MergeIter<D>,
-    /// A table of these keys could not be opened: nobody knows all of them.
+    /// Set if a table that overlaps the range could not be opened, so that the result would be incomplete.
     open_error: Option<StorageError>,
-    /// Which keys are told, and when it began: what had expired then is not.
+    /// Selects the keys that the tree owns.
     key_filter: Option<KeyFilter>,
+    /// Log time at creation. Values that had expired by then are hidden.
     log_time_ms: u64,
     yielder: YieldBudget,
 }
@@ -334,8 +342,13 @@ impl<D: Disk> TreeIter<D> {
         TreeIter { merge, open_error, key_filter, log_time_ms, yielder: YieldBudget::default() }
     }
 
-    /// The next key with its newest value, ordered by (keyspace, key); none at the end. Keyspace 0 is walked too. The value's
-    /// bytes may share the memory of what was read ahead: copy what is kept.
+    /// Returns the next key and its newest value, or `None` at the end.
+    ///
+    /// Keys are ordered by `(keyspace, key)`, and the internal keyspace 0 is included. The value may share a readahead
+    /// buffer, so copy it before keeping it for long.
+    ///
+    /// # Errors
+    /// Fails on a disk error, or if a table in the range is corrupt or missing.
     pub async fn next(&mut self) -> Result<Option<(KeyspaceId, Bytes, Value)>, StorageError> {
         if let Some(error) = &self.open_error {
             return Err(error.clone());

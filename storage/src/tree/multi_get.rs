@@ -1,15 +1,18 @@
-//! Lookups of many keys that the memtable mostly has: memory is asked for the keys ahead while the answers to others are written.
+//! Software-pipelined multi-get: the fast path for batches whose keys are all in the active memtable.
+//!
+//! Groups of keys pass through three stages: prefetch the index slots, probe the index and prefetch the records, and
+//! read the records. The cache misses of later groups overlap with delivering the results of an earlier group.
 
 use super::version::LOOKUP_BATCH_KEYS;
 use super::{Lookup, LookupKey, Tree};
 use crate::disk::Disk;
 use crate::memtable::{Memtable, Probe};
 
-/// Keys that take a step together: their slots in the index are asked for, then their records, then they are read. What is asked for
-/// one right behind the other has its addresses looked up side by side; more at once would only wait for memory.
+/// Keys per group. The CPU overlaps the address translations of consecutive prefetches, but a larger group would only
+/// wait for memory.
 const GROUP_KEYS: usize = 8;
 
-/// Keys that are at the same step.
+/// Keys that are in the same pipeline stage.
 #[derive(Clone, Copy, Default)]
 struct Group<'k> {
     keys: [LookupKey<'k>; GROUP_KEYS],
@@ -41,14 +44,17 @@ impl<'k> Group<'k> {
 }
 
 impl<D: Disk> Tree<D> {
-    /// As [`Tree::look`]. From the first key on that the memtable lacks it goes the way of those that are in tables.
+    /// Pipelined form of [`Tree::multi_get_cached`]. At the first key that is not in the active memtable, it hands all
+    /// remaining keys to the batched path.
+    ///
+    /// The tree must have no key filter, because this path does not check it.
     pub(super) fn multi_get_pipelined<'k>(
         &self,
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
     ) {
         let (active, log_time_ms) = (self.state.active.borrow(), self.state.log_time_ms());
-        // At the first, second and last step by turns.
+        // The three groups rotate through the three stages.
         let mut groups = [Group::default(); 3];
         for round in 0.. {
             let [first, second, last] = [0, 2, 1].map(|step| (round + step) % 3);
@@ -92,9 +98,9 @@ mod tests {
             tree.state.all_hit_memtable.get()
         };
         assert!(all_hit(&keys));
-        assert!(!all_hit(&[[1], [99]]), "one is not there");
+        assert!(!all_hit(&[[1], [99]]), "one key is absent");
         let absent: Vec<[u8; 1]> = (100..132).map(|n| [n]).collect();
-        assert!(!all_hit(&absent), "a full pass, behind which no key is left");
+        assert!(!all_hit(&absent), "exactly one full batch of absent keys");
         assert!(all_hit(&keys[..32]));
     }
 }

@@ -1,4 +1,7 @@
-//! A sorted run: tables whose keys do not overlap, in their order.
+//! Sorted runs: sequences of tables with disjoint key ranges, in key order.
+//!
+//! To find the table for a key, a run compares abbreviated keys: integers made of the keyspace and the 8 bytes after
+//! the run's shared prefix. It compares full keys only on a tie, or if the key lacks the shared prefix.
 
 use crate::cache::IterCache;
 use crate::disk::Disk;
@@ -16,10 +19,10 @@ use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A table that the manifest names, open or not.
+/// A table that the manifest lists, whether or not it could be opened.
 pub(crate) struct LiveTable<D: Disk> {
     pub(crate) entry: Arc<TableEntry>,
-    /// Why it is not open: it is damaged, or gone.
+    /// The open table, or the error if its file is corrupt or missing.
     pub(crate) table: Result<Arc<Table<D>>, Arc<StorageError>>,
 }
 
@@ -30,17 +33,17 @@ impl<D: Disk> Clone for LiveTable<D> {
 }
 
 impl<D: Disk> LiveTable<D> {
-    /// Whether it is open and nothing was found wrong with it.
+    /// Whether the table is open and has no known corruption.
     pub(crate) fn is_readable(&self) -> bool {
         self.table.as_ref().is_ok_and(|table| !table.is_corrupt())
     }
 
-    /// Whether it lacks its filter, which was damaged.
+    /// Whether the table is open but its filter or index is corrupt.
     pub(crate) fn is_degraded(&self) -> bool {
         self.table.as_ref().is_ok_and(|table| table.is_degraded())
     }
 
-    /// What was found wrong with it.
+    /// Returns the table's known corruption, or the error that prevented opening it.
     pub(crate) fn corruption(&self) -> Option<StorageError> {
         match &self.table {
             Ok(table) => table.corruption(),
@@ -49,29 +52,34 @@ impl<D: Disk> LiveTable<D> {
     }
 }
 
-/// Tables of one level, or of one flush.
+/// The tables of one level, or of one flush in level 0.
 pub(crate) struct Run<D: Disk> {
-    /// By key.
+    /// Sorted by key.
     live_tables: Vec<LiveTable<D>>,
-    /// Keyspace and first bytes that first keys have in common, of a single table its first key and its last one: but for the first table
-    /// when that begins in another keyspace, as in a database, whose least keys are names of trees.
+    /// Keyspace and prefix that the smallest keys of all tables share. For a single table, the prefix that its smallest
+    /// and largest key share.
+    ///
+    /// The first table is ignored if it starts in another keyspace. That happens in an embedded database, whose
+    /// smallest keys are tree names.
     shared_prefix: (KeyspaceId, Box<[u8]>),
-    /// What first and last keys have behind that.
+    /// Abbreviated smallest key of each table.
     min_prefixes: Vec<u128>,
+    /// Abbreviated largest key of each table.
     max_prefixes: Vec<u128>,
 }
 
-/// Runs of so many tables are not searched but counted through: nobody can guess where a search turns.
+/// Runs with at most this number of tables use a branchless linear search, because the branches of a binary search are
+/// unpredictable.
 const LINEAR_SEARCH_MAX: usize = 16;
 
-/// A number that compares as keys do that share `skip` bytes, up to equality.
+/// Returns the abbreviated key. For keys that share their first `skip` bytes, unequal results order like the keys.
 #[inline]
 fn abbreviate(key: TreeKey<'_>, skip: usize) -> u128 {
     u128::from(key.0.0) << u64::BITS | u128::from(prefix(key.1, skip))
 }
 
 impl<D: Disk> Run<D> {
-    /// These tables, in any order.
+    /// Creates a run from non-overlapping tables in any order.
     pub(crate) fn new(mut live_tables: Vec<LiveTable<D>>) -> Run<D> {
         live_tables.sort_by(|a, b| a.entry.bounds.smallest().cmp(&b.entry.bounds.smallest()));
         let smallest = |at: usize| live_tables.get(at).map(|live| live.entry.bounds.smallest());
@@ -94,16 +102,16 @@ impl<D: Disk> Run<D> {
         run
     }
 
-    /// Whether a key's number tells where it stands.
+    /// Whether `key` starts with the shared prefix, so that its abbreviation is meaningful.
     #[inline]
     fn has_shared_prefix(&self, key: TreeKey<'_>) -> bool {
         let (keyspace, shared_prefix) = &self.shared_prefix;
         shared_prefix.is_empty()
             || (key.0 == *keyspace
-                && key.1.get(..shared_prefix.len()).is_some_and(|begin| short_bytes::equal(begin, shared_prefix)))
+                && key.1.get(..shared_prefix.len()).is_some_and(|start| short_bytes::equal(start, shared_prefix)))
     }
 
-    /// The number of a first or last key; of one without what is shared one before or behind all that have it.
+    /// Abbreviates a table bound. A bound without the shared prefix maps to 0 or `u128::MAX`, according to its side.
     fn abbreviate_bound(&self, key: TreeKey<'_>) -> u128 {
         match key {
             key if self.has_shared_prefix(key) => abbreviate(key, self.shared_prefix.1.len()),
@@ -112,7 +120,7 @@ impl<D: Disk> Run<D> {
         }
     }
 
-    /// Those of its tables that are among these; none when none is.
+    /// Returns a run of the tables whose file numbers are in `numbers`, or `None` if there are none.
     pub(crate) fn subset(&self, numbers: &BTreeSet<u64>) -> Option<Run<D>> {
         let chosen = self.live_tables.iter().filter(|live| numbers.contains(&live.entry.file.number));
         let chosen: Vec<_> = chosen.cloned().collect();
@@ -123,10 +131,10 @@ impl<D: Disk> Run<D> {
         &self.live_tables
     }
 
-    /// The table that holds `key` if any does.
+    /// Returns the table whose key range contains `key`.
     #[inline]
     pub(crate) fn table_for(&self, key: TreeKey<'_>) -> Option<&LiveTable<D>> {
-        // Only of keys that share what is skipped does the rest tell the order.
+        // Abbreviations give the right order only for keys with the shared prefix.
         if !self.has_shared_prefix(key) {
             return self.table_by_full_key(key, &self.live_tables);
         }
@@ -141,11 +149,11 @@ impl<D: Disk> Run<D> {
             return Some(&self.live_tables[at]);
         }
         let equal = self.min_prefixes[..end].iter().rev().take_while(|first| **first == target).count();
-        // The one before those that begin alike may go on into them.
+        // Compare full keys among the tables that tie and the table before them, whose range may reach the key.
         self.table_by_full_key(key, &self.live_tables[(end - equal).saturating_sub(1)..end])
     }
 
-    /// The same among some of its tables, by whole keys.
+    /// Returns the table among `live_tables` whose key range contains `key`, by comparing full keys.
     fn table_by_full_key<'r>(&'r self, key: TreeKey<'_>, live_tables: &'r [LiveTable<D>]) -> Option<&'r LiveTable<D>> {
         let end = live_tables.partition_point(|live| live.entry.bounds.smallest() <= key);
         let live = &live_tables[end.checked_sub(1)?];
@@ -153,25 +161,26 @@ impl<D: Disk> Run<D> {
     }
 }
 
-/// Walks a run.
+/// Iterator over the records of a run.
 pub(crate) struct RunIter<D: Disk, A = AsyncReadahead> {
     run: Arc<Run<D>>,
     range: Arc<KeyRange>,
     direction: Direction,
-    /// Where the first blocks of each table are looked for.
+    /// Cache in which to look for the first blocks of each table.
     cache: Option<Arc<dyn IterCache>>,
-    /// Members already walked.
+    /// Number of tables already entered or skipped.
     tables_done: usize,
     iter: Option<TableIter<D, A>>,
 }
 
 impl<D: Disk, A: Readahead> RunIter<D, A> {
-    /// Before the first record of a span, seen in this direction; it ends in the last table that has any of it.
+    /// Creates an iterator positioned before the first record of `range` in `direction`. It ends with the last table
+    /// that overlaps the range, so it may yield keys past the range.
     pub(crate) fn new(run: Arc<Run<D>>, range: Arc<KeyRange>, direction: Direction) -> RunIter<D, A> {
         RunIter { run, range, direction, cache: None, tables_done: 0, iter: None }
     }
 
-    /// The same, looking for the first blocks of each table in `near`.
+    /// Makes the iterator look for the first blocks of each table in `cache`.
     pub(crate) fn with_cache(self, cache: Arc<dyn IterCache>) -> RunIter<D, A> {
         RunIter { cache: Some(cache), ..self }
     }
@@ -191,24 +200,24 @@ impl<D: Disk, A: Readahead> RunIter<D, A> {
         self.iter.as_ref()?.key_prefix()
     }
 
-    /// Whether what it stands at is a value, at a log time.
+    /// Whether the current entry is a value that has not expired at `log_time_ms`.
     #[inline]
     pub(crate) fn has_value(&self, log_time_ms: u64) -> bool {
         self.iter.as_ref().is_some_and(|iter| iter.has_value(log_time_ms))
     }
 
-    /// The value it stands at, sharing the memory of what was read.
+    /// Returns the current value, which shares the read buffer.
     pub(crate) fn value(&self) -> Option<Bytes> {
         self.iter.as_ref()?.value()
     }
 
-    /// Goes on inside the block; false at its end, where it stays.
+    /// Advances within the current block. Returns false, without moving, at the end of the block.
     #[inline]
     pub(crate) fn next_in_block(&mut self) -> bool {
         self.iter.as_mut().is_some_and(TableIter::next_in_block)
     }
 
-    /// Goes one record on; false at the end.
+    /// Advances to the next record. Returns false at the end.
     pub(crate) async fn next(&mut self) -> Result<bool, StorageError> {
         if let Some(iter) = &mut self.iter
             && (iter.next_in_block() || iter.next().await?)
@@ -250,7 +259,7 @@ mod tests {
 
     type Key = (KeyspaceId, Vec<u8>);
 
-    /// Of few letters and lengths, mostly behind a common beginning longer than what is looked at first.
+    /// Generates short keys over a small alphabet, most with a common prefix longer than an abbreviation.
     fn key() -> impl Strategy<Value = Key> {
         let letters = prop::collection::vec(prop_oneof![Just(0_u8), Just(b'a'), Just(b'b'), Just(255)], 0..4);
         let shared_prefix = prop_oneof![Just(&b""[..]), Just(&b"common-front-"[..]), Just(&b"common-fronz-"[..])];
@@ -267,7 +276,7 @@ mod tests {
         let live = |(number, edge): (usize, &[Key])| {
             let bounds = Bounds::new(tree_key(&edge[0]), tree_key(&edge[edge.len() - 1]));
             let file = TableRef { id: TableId([0; 16]), number: number as u64, bytes: 0 };
-            let error = StorageError::Interrupted { what: "a table of this test" };
+            let error = StorageError::Interrupted { what: "opening a test table" };
             LiveTable { entry: Arc::new(TableEntry { file, level: 1, run: 1, bounds }), table: Err(Arc::new(error)) }
         };
         Run::new(edges.chunks(2).enumerate().map(live).collect())
@@ -283,7 +292,7 @@ mod tests {
         ) {
             let one = |key: &Key| keyspace || key.0 == KeyspaceId(1);
             let mut edges: Vec<Key> = edges.into_iter().filter(one).collect();
-            // The first ones in a keyspace of their own.
+            // Move the first bounds into a separate keyspace, like the tree names of an embedded database.
             let all = edges.len();
             edges.iter_mut().take(names.min(all)).for_each(|edge| edge.0 = KeyspaceId(0));
             edges.sort();

@@ -1,22 +1,25 @@
-//! A slow walk over all tables of a tree, to find rot that nobody reads.
+//! Scrubbing: verifies the tables of a tree incrementally, to find corruption in data that is rarely read.
 
 use crate::disk::Disk;
 use crate::sst::verify::scrub::scrub_table;
 use crate::tree::Tree;
 
-/// Where a walk over a tree's tables goes on: by file number, and by offset in that file; the default: where one begins.
+/// Position of a scrub pass: a file number and an offset in that file. The default value starts a new pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScrubCursor {
     table: u64,
     offset: u64,
-    /// The highest number when the walk began: what is written meanwhile is the next one's, else a busy tree's walk would have no end.
+    /// Highest file number at the start of the pass. Newer tables wait for the next pass, or a pass over a busy tree
+    /// would never end.
     last_table: u64,
 }
 
 impl<D: Disk> Tree<D> {
-    /// Checks the next `bytes` bytes or so, at most to the end of a table. Answers where to go on and how many bytes were
-    /// read; no place when all tables have been walked. What is wrong is found in [`Tree::damage`] afterwards, and that table
-    /// is left alone.
+    /// Verifies about `bytes` bytes starting at `from`, and stops early at the end of a table.
+    ///
+    /// Returns the next cursor (`None` when the pass is complete) and the number of bytes read. After an error, the
+    /// pass continues with the next table. [`Tree::corruption`] reports any corruption found, and later passes skip
+    /// that table.
     pub fn scrub(&self, from: ScrubCursor, bytes: u64) -> impl Future<Output = (Option<ScrubCursor>, u64)> + 'static {
         let version = self.state.version();
         async move {
@@ -31,7 +34,7 @@ impl<D: Disk> Tree<D> {
             let number = table.table_ref().number;
             let offset = if number == from.table { from.offset } else { 0 };
             let next_table = Some(ScrubCursor { table: number + 1, offset: 0, last_table });
-            // An index that is not in memory is read for each piece of the blocks.
+            // An unpinned index is read again for each step over the blocks, so count its bytes too.
             let reads_index = table.index().is_none() && offset < table.footer().blocks_bytes;
             let index_bytes = if reads_index { table.pinnable_bytes().0 as u64 } else { 0 };
             match scrub_table(table, offset, bytes).await {

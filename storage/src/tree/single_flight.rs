@@ -1,4 +1,4 @@
-//! Keys that are read at once: who needs a block that is on its way from the disk waits for it, and reads it no second time.
+//! Single-flight block reads: concurrent lookups that need the same block share one disk read.
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
@@ -9,20 +9,22 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Blocks that are being read, by table and number.
+/// Block reads in flight, keyed by the table's cache id and the block number.
 #[derive(Default)]
 pub(crate) struct InflightReads(RefCell<BTreeMap<(u64, usize), Rc<InflightRead>>>);
 
 #[derive(Default)]
 struct InflightRead {
-    /// Somebody reads it.
+    /// Whether a lookup is performing the read.
     has_owner: Cell<bool>,
-    /// What came of it. An error too is told to all who waited: each would wait for the disk as long to hear the same.
+    /// Result of the read. Waiters share an error too, because each retry would wait for the disk and fail the same
+    /// way.
     result: RefCell<Option<Result<Block, StorageError>>>,
     wakers: RefCell<Vec<Waker>>,
 }
 
-/// Reads for all, until this is dropped: perhaps before the end, then another one does.
+/// Held by the lookup that performs the read. Dropping it wakes the waiters, and one of them takes over if the read was
+/// canceled.
 struct ReadOwner<'f>(&'f InflightRead);
 
 impl Drop for ReadOwner<'_> {
@@ -32,7 +34,7 @@ impl Drop for ReadOwner<'_> {
     }
 }
 
-/// One of those who need a block.
+/// Registration of one lookup that needs a block.
 struct ReadWaiter<'f> {
     reads: &'f InflightReads,
     block_key: (u64, usize),
@@ -48,7 +50,7 @@ impl InflightReads {
 
 impl Drop for ReadWaiter<'_> {
     fn drop(&mut self) {
-        // Itself and the map: nobody else needs it.
+        // Only this waiter and the map hold the entry, so this is the last waiter.
         if Rc::strong_count(&self.in_flight) == 2 {
             self.reads.0.borrow_mut().remove(&self.block_key);
         }
@@ -63,6 +65,7 @@ impl FetchBlock for &InflightReads {
     ) -> Result<Block, StorageError> {
         let waiter = self.join(block_key);
         let in_flight = waiter.in_flight.as_ref();
+        // Wait for the result, or become the owner (`None`) if there is no owner.
         let result = poll_fn(|cx| {
             let result = in_flight.result.borrow().clone();
             if result.is_some() || !in_flight.has_owner.replace(true) {
@@ -94,7 +97,7 @@ mod tests {
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
     const KEYS: u64 = 400;
 
-    /// No block stays in its cache; eight entries or so are in one.
+    /// Opens an engine without a block cache, and flushes a table with about 8 entries per block.
     fn engine(disk: &FaultDisk) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
         let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
@@ -105,7 +108,7 @@ mod tests {
         (engine, tree)
     }
 
-    /// A read of each key, begun.
+    /// Starts a get for each key.
     fn gets<'k>(tree: &'k Tree<FaultDisk>, keys: &'k [[u8; 8]]) -> Vec<LocalBoxFuture<'k, Option<u8>>> {
         let get = |key: &'k [u8; 8]| {
             let get = tree.get(KEYSPACE, key);
@@ -122,8 +125,8 @@ mod tests {
         let keys: Vec<_> = (0..KEYS).map(u64::to_be_bytes).collect();
         let found = block_on(join_all(gets(&tree, &keys)));
         assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
-        assert_eq!(disk.pending_injections(), 1, "as many reads as there are blocks");
-        assert!(engine.0.reads_in_flight.0.borrow().is_empty(), "nothing of them stays");
+        assert_eq!(disk.pending_injections(), 1, "each block is read only once");
+        assert!(engine.0.reads_in_flight.0.borrow().is_empty(), "finished reads are removed");
     }
 
     #[test]
@@ -133,23 +136,23 @@ mod tests {
         let options = EngineOptions { cache_bytes: 0, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
         let (tree, keys) = (engine.tree(ShardId(1)), (0..KEYS).map(u64::to_be_bytes).collect::<Vec<_>>());
-        // The index, two pages of it, and the blocks.
+        // Allow reads of the whole index, two index pages, and the blocks.
         disk.inject(Injection { path: ".sst".into(), skip: KEYS / 5 + 3, fault: Fault::Eio });
         let found = block_on(join_all(gets(&tree, &keys)));
         assert!(found.iter().zip(0..).all(|(found, key)| *found == Some(key as u8)), "{found:?}");
-        assert_eq!(disk.pending_injections(), 1, "each is read once");
+        assert_eq!(disk.pending_injections(), 1, "nothing is read twice");
     }
 
     #[test]
     fn waiter_sees_owner_error_and_takes_over_on_cancel() {
         let disk = FaultDisk::new(9);
         let (engine, tree) = engine(&disk);
-        // The read and its second try.
+        // Fail the read and its retry.
         (0..2).for_each(|_| disk.inject(Injection { path: ".sst".into(), skip: 0, fault: Fault::Eio }));
         let keys = [0, 1, 2].map(u64::to_be_bytes);
         let found = block_on(join_all(gets(&tree, &keys)));
         assert_eq!((found, disk.pending_injections()), (vec![None; 3], 0));
-        assert_eq!(block_on(join_all(gets(&tree, &keys))), [Some(0), Some(1), Some(2)], "it is not remembered");
+        assert_eq!(block_on(join_all(gets(&tree, &keys))), [Some(0), Some(1), Some(2)], "errors are not cached");
 
         let mut gets = gets(&tree, &keys).into_iter();
         let (mut first, mut second) = (gets.next().expect("a key"), gets.next().expect("a key"));

@@ -1,4 +1,7 @@
-//! Shipping a tree as its tables, and installing one (Raft §7).
+//! Snapshot transfer: exports a tree as its table files, and installs received files as a tree (Raft paper §7).
+//!
+//! The sender reads from a [`TableSet`], and the receiver writes to a [`SnapshotReceiver`]. Both sides verify
+//! checksums, so corruption does not spread between replicas.
 
 use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
@@ -18,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The durable tables of a tree at one moment; their files stay as long as this lives.
+/// The durable tables of a tree at one point in time. Their files are not deleted while this value exists.
 pub struct TableSet<D: Disk> {
     version: Rc<Version<D>>,
 }
@@ -30,28 +33,30 @@ impl<D: Disk> Clone for TableSet<D> {
 }
 
 impl<D: Disk> TableSet<D> {
-    /// What the tables reflect; all zero for a tree never flushed.
+    /// Returns the flush point of the tables. It is all zero if the tree was never flushed.
     pub fn flush_point(&self) -> FlushPoint {
         self.version.flush_point.clone().unwrap_or_default()
     }
 
-    /// The tables: those of one sorted run side by side, by key, newest run first.
+    /// Lists the tables, newest run first and in key order within a run.
     pub fn list(&self) -> Vec<OfferedTable> {
         let offered =
             |table: &Arc<Table<D>>| OfferedTable { id: table.table_ref().id.0, bytes: table.table_ref().bytes };
         self.version.tables().map(offered).collect()
     }
 
-    /// What is known to be wrong with the tables: then they are not for others.
+    /// Returns the first known corruption in the tables. A corrupt set must not be offered to a peer.
     pub fn corruption(&self) -> Option<StorageError> {
         self.version.corruption()
     }
 
-    /// Up to `bytes` bytes of a table's file from `offset`, verified; fewer only at its end. Who receives them verifies them
-    /// again.
+    /// Reads and verifies `bytes` bytes of a table file at `offset`. The result is shorter only at the end of the file.
+    ///
+    /// # Errors
+    /// [`StorageError::Transfer`] if `table` is not in this set. Also fails on corruption or a disk error.
     pub async fn read(&self, table: [u8; 16], offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
-        let found = self.version.tables().find(|held| held.table_ref().id.0 == table);
-        let Some(found) = found else { return Err(transfer_error(table, "a table of this snapshot", "none")) };
+        let found = self.version.tables().find(|local| local.table_ref().id.0 == table);
+        let Some(found) = found else { return Err(transfer_error(table, "a table in this snapshot", "none")) };
         let left = found.table_ref().bytes.saturating_sub(offset);
         found.read_verified(offset, left.min(bytes as u64) as usize).await
     }
@@ -61,9 +66,11 @@ fn transfer_error(table: [u8; 16], expected: impl ToString, got: impl ToString) 
     StorageError::Transfer { table: TableId(table).to_string(), expected: expected.to_string(), got: got.to_string() }
 }
 
-/// Tables in the order of [`TableSet::list`] as members of a tree: tables that follow each other by key make a run, whatever the
-/// sender had them in. What is oldest goes to the last level, the rest counts as flushed. The order itself is believed: between
-/// levels versions do not tell it.
+/// Assigns levels and runs to tables that are in the order of [`TableSet::list`].
+///
+/// Consecutive tables with ascending, disjoint key ranges form one run, whatever their levels on the sender. The oldest
+/// run goes to the last level, and the others go to level 0. The order is trusted, because version numbers cannot
+/// confirm the order of levels.
 fn assign_levels<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<LiveTable<D>> {
     let follows = |a: &Arc<Table<D>>, b: &Arc<Table<D>>| a.properties().largest() < b.properties().smallest();
     let runs: Vec<_> = tables.chunk_by(follows).collect();
@@ -79,40 +86,45 @@ fn assign_levels<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<LiveTable<D>> {
     live_tables
 }
 
-/// A table on its way here.
+/// A table that is being received.
 struct IncomingTable<D: Disk> {
     file: D::File,
     table_ref: TableRef,
     received: u64,
-    /// Bytes behind the last whole page.
+    /// Received bytes after the last complete page, which are not written yet.
     tail: Vec<u8>,
     temp_file: TempFile,
 }
 
-/// Takes a snapshot of a tree, table by table. Dropped before it is installed, it leaves nothing.
+/// Receives a snapshot of a tree, table by table. Dropping it before the install discards the received files.
 pub struct SnapshotReceiver<D: Disk> {
     tree: Tree<D>,
     incoming: RefCell<BTreeMap<[u8; 16], IncomingTable<D>>>,
 }
 
 impl<D: Disk> Tree<D> {
-    /// The durable tables, pinned, for shipping.
+    /// Returns the current durable tables, retained for snapshot transfer.
     pub fn tables(&self) -> TableSet<D> {
         TableSet { version: self.state.version() }
     }
 
-    /// For an incoming snapshot of this tree.
+    /// Starts receiving a snapshot that will replace this tree.
     pub fn receive(&self) -> SnapshotReceiver<D> {
         SnapshotReceiver { tree: self.clone(), incoming: RefCell::default() }
     }
 }
 
 impl<D: Disk> SnapshotReceiver<D> {
-    /// Takes bytes of a table of `total` bytes. The pieces of one table come in order; what was already received is
-    /// ignored, a gap is an error. After an error of the disk the table starts again from 0. One write of a table at a
-    /// time.
+    /// Writes a chunk at `offset` of a table whose file has `total` bytes.
+    ///
+    /// The chunks of a table must arrive in order, and only one write per table may be in flight. Bytes that were
+    /// already received are ignored.
+    ///
+    /// # Errors
+    /// [`StorageError::Transfer`] if the chunk leaves a gap or exceeds `total`, or if `total` is invalid or has
+    /// changed. After a disk error, the table restarts from offset 0.
     pub async fn write(&self, table: [u8; 16], total: u64, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        // Taken out while it is written: a failed or dropped write forgets the table.
+        // Remove the entry during the write, so that a disk error or a cancellation discards the partial table.
         let taken = self.incoming.borrow_mut().remove(&table);
         let mut incoming = match taken {
             Some(incoming) => incoming,
@@ -125,13 +137,15 @@ impl<D: Disk> SnapshotReceiver<D> {
         received
     }
 
-    /// Bytes received of a table, from its start.
+    /// Returns the number of bytes received of `table`, which is the offset of its next chunk.
     pub fn received(&self, table: [u8; 16]) -> u64 {
         self.incoming.borrow().get(&table).map_or(0, |incoming| incoming.received)
     }
 
-    /// Whether the tree has this table already, from a snapshot before: it need not come again. (Each opening of an engine draws ids of
-    /// its own, by its seed.) Of a tree with damage none counts.
+    /// Whether the tree already has `table` from an earlier snapshot, so that it need not be transferred again.
+    ///
+    /// Equal ids imply equal files, because each opening of an engine draws ids from its own seed. The result is always
+    /// false if the tree has known corruption.
     pub fn has(&self, table: [u8; 16]) -> bool {
         self.local_table(table).is_some()
     }
@@ -144,10 +158,14 @@ impl<D: Disk> SnapshotReceiver<D> {
 
     async fn begin(&self, table: [u8; 16], total: u64) -> Result<IncomingTable<D>, StorageError> {
         if total < ALIGN as u64 || total > TABLE_BYTES_MAX || !total.is_multiple_of(ALIGN as u64) {
-            return Err(transfer_error(table, "whole pages, at least one", format!("{total} bytes")));
+            return Err(transfer_error(
+                table,
+                "a valid table size (a positive multiple of 4,096)",
+                format!("{total} bytes"),
+            ));
         }
         let engine = &self.tree.engine;
-        // What a snapshot that was given up has left takes room that this one needs.
+        // Files left by an abandoned snapshot may occupy the disk space that this one needs.
         engine.purge_obsolete_files().await;
         let number = engine.ids.next_file_number();
         let path = engine.table_path(number);
@@ -174,7 +192,7 @@ impl<D: Disk> SnapshotReceiver<D> {
             ));
         };
         if offset > have {
-            return Err(transfer_error(id, format!("the bytes from {have}"), format!("those from {offset}")));
+            return Err(transfer_error(id, format!("a chunk at offset {have}"), format!("offset {offset}")));
         }
         let fresh = bytes.get((have - offset) as usize..).unwrap_or_default();
         if fresh.is_empty() {
@@ -182,6 +200,7 @@ impl<D: Disk> SnapshotReceiver<D> {
         }
         incoming.tail.extend_from_slice(fresh);
         incoming.received = end;
+        // Disk writes must be page-aligned, so keep a partial page for the next chunk.
         let pages = incoming.tail.len() / ALIGN * ALIGN;
         if pages > 0 {
             let at = end - incoming.tail.len() as u64;
@@ -193,8 +212,15 @@ impl<D: Disk> SnapshotReceiver<D> {
         Ok(())
     }
 
-    /// Verifies the received tables wholly and makes them, with those that it [has](Receiver::has), in the order of [`TableSet::list`], all
-    /// that the tree is: the memtables go too. A table not wholly received, or damaged, is an error and changes nothing; so does a failure of the disk.
+    /// Verifies the received tables completely, and atomically replaces the tree's tables and memtables with the
+    /// snapshot.
+    ///
+    /// `tables` lists the table ids in the order of [`TableSet::list`]. It may include tables that the tree already
+    /// [has](SnapshotReceiver::has).
+    ///
+    /// # Errors
+    /// Fails if a table is incomplete, is corrupt or has a version above `at.index`, or on a disk error. The tree is
+    /// then unchanged.
     pub async fn install(self, at: FlushPoint, tables: &[[u8; 16]]) -> Result<(), StorageError> {
         let (tree, engine) = (&self.tree, &self.tree.engine);
         let _guard = tree.state.flush_lock.lock().await;
@@ -228,6 +254,7 @@ impl<D: Disk> SnapshotReceiver<D> {
         }
         engine.disk.sync_dir(&engine.tables_dir).await?;
 
+        // All files and their names are durable now, so one manifest edit can switch the tree to them.
         let edit = engine.manifest.edit().await;
         let before = tree.state.version();
         let version = Version::of(Some(at), assign_levels(tables));
@@ -239,13 +266,14 @@ impl<D: Disk> SnapshotReceiver<D> {
         }
         tree.install_version(version);
         before.mark_obsolete(engine, |number| !kept.contains(&number));
+        // The snapshot supersedes all unflushed writes.
         let newest = tree.state.freeze();
         drop(edit);
         tree.drop_frozen(newest).await;
         Ok(())
     }
 
-    /// The place of a table that was wholly received, its file synced.
+    /// Checks that a table was received completely, syncs its file and returns its reference.
     async fn sync_table(&self, id: [u8; 16]) -> Result<TableRef, StorageError> {
         let found = self
             .incoming

@@ -1,4 +1,7 @@
-//! Writing records in order as tables, slice by slice.
+//! Output stage of flushes and compactions: writes a sorted record stream as table files.
+//!
+//! New tables pass through `UninstalledTables` (durable) and `OpenedTables` (verified) before a manifest edit installs
+//! them. Dropping either type discards the files.
 
 use crate::disk::Disk;
 use crate::engine::EngineState;
@@ -18,30 +21,30 @@ use std::iter::Peekable;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Where tables are cut, and what is left out.
+/// Specifies where the output is split into tables, and which records are dropped.
 #[derive(Clone)]
 pub(crate) struct OutputOptions {
-    /// From memtables: not from tables.
+    /// Whether the job is a flush rather than a compaction.
     pub(crate) is_flush: bool,
-    /// The level of the result.
+    /// Output level.
     pub(crate) level: u8,
-    /// Its run.
+    /// Output run.
     pub(crate) run: u64,
-    /// Nothing is older: tombstones are left out.
+    /// Whether no older table overlaps the output, so that tombstones are dropped.
     pub(crate) bottommost: bool,
-    /// What of it is the tree's, when not all is.
+    /// Selects the keys that the tree owns. Other keys are dropped. `None` keeps all keys.
     pub(crate) key_filter: Option<KeyFilter>,
-    /// What has expired by then is a tombstone, ms.
+    /// Values that have expired by this log time, in milliseconds, become tombstones.
     pub(crate) log_time_ms: u64,
-    /// Cut before a table gets longer.
+    /// Size at which a new table starts, in bytes.
     pub(crate) table_bytes: u64,
-    /// Cut before each of these keys, as they are laid, unless the table is still shorter than `piece_bytes`.
+    /// Encoded keys, in ascending order, at which a new table starts if the current one has at least `min_table_bytes`.
     pub(crate) boundaries: Vec<Vec<u8>>,
-    /// See `guards`.
+    /// Minimum table size for a split at one of the `boundaries`, in bytes.
     pub(crate) min_table_bytes: u64,
 }
 
-/// Tables that are durable with their names, and that nobody knows yet. Dropped, they go.
+/// Durable table files that the manifest does not list yet. Dropping this value discards the files.
 pub(crate) struct UninstalledTables {
     level: u8,
     run: u64,
@@ -49,20 +52,20 @@ pub(crate) struct UninstalledTables {
 }
 
 impl UninstalledTables {
-    /// These, and those of the same run that lie behind them.
+    /// Appends `other`, whose tables belong to the same run and have greater keys.
     pub(crate) fn concat(mut self, other: UninstalledTables) -> UninstalledTables {
         self.tables.extend(other.tables);
         self
     }
 }
 
-/// The same, open. Dropped, they go.
+/// Open tables that the manifest does not list yet. Dropping this value discards the files.
 pub(crate) struct OpenedTables<D: Disk> {
     tables: Vec<(LiveTable<D>, TempFile)>,
 }
 
 impl<D: Disk> OpenedTables<D> {
-    /// Opens what was written.
+    /// Opens the written tables, which reads back and verifies their metadata.
     pub(crate) async fn open(
         engine: &Rc<EngineState<D>>,
         written: UninstalledTables,
@@ -72,7 +75,7 @@ impl<D: Disk> OpenedTables<D> {
         for (file, temp_file) in tables {
             let table = engine.open_table(file).await?;
             if table.pinning() < Pinning::All {
-                // What it is made of goes when the manifest names it: until then all of it was read back.
+                // The install discards the inputs, so verify the index and filter now, even if they cannot stay pinned.
                 table.with_pinning(Pinning::All).await?.reject_degraded()?;
             }
             let bounds = Bounds::new(table.properties().smallest(), table.properties().largest());
@@ -82,32 +85,32 @@ impl<D: Disk> OpenedTables<D> {
         Ok(opened)
     }
 
-    /// As members of a version.
+    /// Returns the tables in the form that a version holds.
     pub(crate) fn live_tables(&self) -> Vec<LiveTable<D>> {
         self.tables.iter().map(|(live, _)| live.clone()).collect()
     }
 
-    /// Bytes of their files.
+    /// Returns the total file size, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.tables.iter().map(|(live, _)| live.entry.file.bytes).sum()
     }
 
-    /// Their blocks.
+    /// Returns the total number of blocks.
     pub(crate) fn blocks(&self) -> usize {
         let tables = self.tables.iter().filter_map(|(live, _)| live.table.as_ref().ok());
         tables.map(|table| table.footer().blocks as usize).sum()
     }
 
-    /// The manifest names them now.
+    /// Keeps the files. Call this once the manifest lists them.
     pub(crate) fn keep(self) {
         self.tables.into_iter().for_each(|(_, temp_file)| temp_file.keep());
     }
 }
 
-/// Tables whose files are synced at once: what the file system writes for one sync serves others that wait.
+/// Maximum number of concurrent table fsyncs. Concurrent fsyncs can share the file system's journal writes.
 const SYNCS_MAX: usize = 8;
 
-/// Tables that are written; the last ones are synced while the next one is made.
+/// Finished tables, whose fsyncs run while the next table is being built.
 #[derive(Default)]
 struct SyncQueue {
     synced: Vec<(TableRef, TempFile)>,
@@ -120,7 +123,7 @@ impl SyncQueue {
         self.drain_to(SYNCS_MAX).await
     }
 
-    /// Until so many are not synced yet.
+    /// Waits until at most `left` fsyncs are in flight.
     async fn drain_to(&mut self, left: usize) -> Result<(), StorageError> {
         while self.syncing.len() > left {
             if let Some(first) = self.syncing.pop_front() {
@@ -130,15 +133,14 @@ impl SyncQueue {
         Ok(())
     }
 
-    /// All of them, synced.
+    /// Waits for all fsyncs, and returns the tables.
     async fn finish(mut self) -> Result<Vec<(TableRef, TempFile)>, StorageError> {
         self.drain_to(0).await?;
         Ok(self.synced)
     }
 }
 
-/// Writes the newest version of each key into new tables, durable with their names. The guards remove the files unless they are
-/// kept.
+/// Writes the newest version of each key into new tables, and syncs the files and their directory.
 pub(crate) async fn write_tables<D: Disk>(
     factory: &TableFactory<D>,
     mut records: MergeIter<D>,
@@ -180,19 +182,19 @@ pub(crate) async fn write_tables<D: Disk>(
     Ok(UninstalledTables { level: output.level, run: output.run, tables })
 }
 
-/// What became of a record.
+/// Result of [`OutputSplitter::put`].
 enum PutOutcome {
-    /// It is where it belongs, or left out.
+    /// The record was added or dropped.
     Done,
-    /// The same, and the slice of time is used up.
+    /// The record was dropped, and the time slice is used up.
     NeedsYield,
-    /// The same, and the writer wants [`TableWriter::care`].
+    /// The record was added, and the caller must call [`TableWriter::write_and_yield`].
     NeedsWrite,
-    /// Nothing yet: it begins a table.
+    /// The record was not added. The caller must start a new table and retry.
     NeedsNewTable,
 }
 
-/// Says what comes into which table.
+/// Decides which records are kept, and where each output table ends.
 struct OutputSplitter<'s> {
     output: &'s OutputOptions,
     boundaries: Peekable<std::slice::Iter<'s, Vec<u8>>>,
@@ -204,8 +206,10 @@ impl<'s> OutputSplitter<'s> {
         OutputSplitter { output, boundaries: output.boundaries.iter().peekable(), yielder }
     }
 
-    /// Puts a record where it belongs. Not async: what a future keeps while something is waited for stands in memory, and a record
-    /// that is stored and read again field by field is waited for longer than anything else is done for it.
+    /// Adds a record to the current table, or drops it.
+    ///
+    /// This function is deliberately not async. A future keeps its locals in memory across an await, and storing and
+    /// reloading the record field by field would cost more than all other work on it.
     #[inline]
     fn put<D: Disk>(&mut self, current: CurrentEntry<'_>, writer: &mut Option<TableWriter<D>>) -> PutOutcome {
         let output = self.output;
@@ -224,7 +228,7 @@ impl<'s> OutputSplitter<'s> {
         }
     }
 
-    /// Goes on to a key; answers how many guards it passed.
+    /// Skips the boundaries at or before `key`, and returns their number.
     #[inline]
     fn skip_boundaries(&mut self, key: TreeKey<'_>) -> usize {
         let mut passed = 0;
@@ -234,11 +238,12 @@ impl<'s> OutputSplitter<'s> {
         passed
     }
 
-    /// Whether a table ends in front of a record that passed so many guards.
+    /// Whether the current table must end before a record that crossed `passed` boundaries.
     #[inline]
     fn is_full<D: Disk>(&self, writer: &TableWriter<D>, passed: usize) -> bool {
         let output = self.output;
-        // Keys far from each other, as those of sessions and of sequences: one table would lie above all between them.
+        // Split at a large key gap, such as between the session table and sequential user keys, even if the table is
+        // small. A single table would overlap everything in between.
         let is_large_gap = passed > 1 && passed >= output.boundaries.len() / 2;
         writer.bytes() >= output.table_bytes || is_large_gap || (passed > 0 && writer.bytes() >= output.min_table_bytes)
     }

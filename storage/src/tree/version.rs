@@ -1,4 +1,7 @@
-//! The durable side of a tree, swapped whole.
+//! Versions: immutable sets of a tree's durable tables, and point lookups in them.
+//!
+//! As in RocksDB, each flush, compaction or snapshot install replaces the tree's current [`Version`] as a whole. A
+//! reader keeps the version that it started with, which also keeps the table files alive.
 
 use crate::cache::{BlockSource, CacheReader, SlotRef};
 use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, debt_bytes, pick_compaction};
@@ -18,47 +21,49 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Keys looked up side by side, most.
+/// Maximum number of keys in one batch of a multi-get.
 pub(crate) const LOOKUP_BATCH_KEYS: usize = 32;
 
-/// What the manifest says of a tree, opened.
+/// The opened form of a tree's manifest record.
 pub(crate) struct Version<D: Disk> {
     pub(crate) flush_point: Option<FlushPoint>,
-    /// Newest first: those of flushes, then the levels downwards.
+    /// Newest first: the level-0 runs, then the levels in ascending order.
     pub(crate) runs: Vec<Arc<Run<D>>>,
-    /// What became of the last lookups: [`UNASKED`], [`FOUND`] or [`VAIN`]. Of the last run a block in the cache says as much as the filter,
-    /// and has the record too: the filter is asked first only of keys that seem to be nowhere.
+    /// Outcome of the latest lookup: [`LOOKUP_NONE`], [`LOOKUP_HIT`] or [`LOOKUP_MISS`].
+    ///
+    /// In the oldest run, a cached block answers the filter's question and also has the record. That run's filter is
+    /// therefore checked first only while lookups are missing.
     last_lookup: AtomicU8,
 }
 
-/// Nobody has looked for anything here, something was found, or nothing.
+/// Values of `Version::last_lookup`: no lookup yet, key found, key not found.
 const LOOKUP_NONE: u8 = 0;
 const LOOKUP_HIT: u8 = 1;
 const LOOKUP_MISS: u8 = 2;
 
-/// How far the search for a key has come.
+/// Progress of one key in a batched lookup.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum SearchState<'c> {
-    /// In none of the runs so far.
+    /// Not found in the runs searched so far.
     #[default]
     Pending,
-    /// This record of a block.
+    /// Found in a cached block.
     Found(Record<'c>),
-    /// A block must be read, or an error told.
+    /// The lookup needs a disk read, or must report an error.
     NeedsIo,
-    /// Found before runs were looked at.
+    /// Already found in a memtable, so the runs are not searched.
     InMemtable,
 }
 
-/// What a look at memory comes to.
+/// Result of a lookup that uses only memory.
 pub(crate) enum LookupStep {
-    /// All is told.
+    /// The lookup is complete.
     Done(GetResult),
-    /// A block must be read.
+    /// The lookup needs a disk read.
     NeedsIo(ResumePoint),
 }
 
-/// Where a look ended: a block that is not in the cache, or that nobody knows before more of an index is read.
+/// The run and block at which a lookup stopped for a disk read. `block` is `None` if index pages must be read first.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResumePoint {
     run: usize,
@@ -66,17 +71,19 @@ pub(crate) struct ResumePoint {
 }
 
 impl<D: Disk> Version<D> {
-    /// Nothing was ever flushed.
+    /// Returns the version of a tree that was never flushed.
     pub(crate) fn empty() -> Version<D> {
         Version { flush_point: None, runs: Vec::new(), last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
-    /// Opens the tables of a record. One that is damaged stays closed: keys in its range that nothing newer answers are errors.
+    /// Opens the tables of a manifest record.
+    ///
+    /// A corrupt or missing table stays closed. A lookup in its key range fails, unless a newer run has the key.
     pub(crate) async fn open(engine: &EngineState<D>, record: TreeRecord) -> Result<Version<D>, StorageError> {
         let mut live_tables = Vec::with_capacity(record.tables.len());
         for entry in record.tables {
             let opened = match engine.open_table_lenient(entry.file).await {
-                // As a block, it is believed to be damaged when it is so twice.
+                // Retry once, as for a block, so that a transient read error does not count as corruption.
                 Err(error) if error.is_corruption() => engine.open_table_lenient(entry.file).await,
                 opened => opened,
             };
@@ -90,13 +97,14 @@ impl<D: Disk> Version<D> {
         Ok(Version::of(Some(record.flush_point), live_tables))
     }
 
-    /// These tables, those of one run side by side, newest run first.
+    /// Creates a version from tables that are grouped by run, newest run first.
     pub(crate) fn of(flush_point: Option<FlushPoint>, live_tables: Vec<LiveTable<D>>) -> Version<D> {
         let same = |a: &LiveTable<D>, b: &LiveTable<D>| (a.entry.level, a.entry.run) == (b.entry.level, b.entry.run);
         let mut runs = Vec::new();
         for run in live_tables.chunk_by(same) {
             let (open, closed): (Vec<_>, Vec<_>) = run.iter().cloned().partition(|live| live.table.is_ok());
-            // What is known of a closed one's keys may be cut: it must not stand in the way of its neighbours.
+            // The manifest may hold only truncated bounds of a closed table, which can overlap its neighbors. Give it a
+            // run of its own, so that it does not hide them.
             runs.extend(closed.into_iter().map(|live| Arc::new(Run::new(vec![live]))));
             if !open.is_empty() {
                 runs.push(Arc::new(Run::new(open)));
@@ -105,17 +113,17 @@ impl<D: Disk> Version<D> {
         Version { flush_point, runs, last_lookup: AtomicU8::new(LOOKUP_NONE) }
     }
 
-    /// All tables, newest run first.
+    /// Returns all tables, newest run first.
     pub(crate) fn live_tables(&self) -> impl Iterator<Item = &LiveTable<D>> {
         self.runs.iter().flat_map(|run| run.live_tables())
     }
 
-    /// The tables that are open.
+    /// Returns the open tables.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table<D>>> {
         self.live_tables().filter_map(|live| live.table.as_ref().ok())
     }
 
-    /// The same without some tables, with others.
+    /// Returns a version with the flush point `at`, without the `removed` file numbers, and with the `added` tables.
     pub(crate) fn with_edit(&self, at: Option<FlushPoint>, removed: &[u64], added: Vec<LiveTable<D>>) -> Version<D> {
         let kept = self.live_tables().filter(|live| !removed.contains(&live.entry.file.number)).cloned();
         let mut live_tables: Vec<_> = added.into_iter().chain(kept).collect();
@@ -123,7 +131,8 @@ impl<D: Disk> Version<D> {
         Version::of(at, live_tables)
     }
 
-    /// The same with these tables as they are open here: those of them that are its own.
+    /// Returns a version in which `tables` replace the handles with the same file numbers. Tables that are not in this
+    /// version are ignored.
     pub(crate) fn with_tables(&self, tables: &[Arc<Table<D>>]) -> Version<D> {
         let open: BTreeMap<u64, &Arc<Table<D>>> =
             tables.iter().map(|table| (table.table_ref().number, table)).collect();
@@ -134,12 +143,12 @@ impl<D: Disk> Version<D> {
         Version::of(self.flush_point.clone(), self.live_tables().map(opened).collect())
     }
 
-    /// A run number above all.
+    /// Returns a run number greater than all current ones.
     pub(crate) fn next_run(&self) -> u64 {
         self.live_tables().map(|live| live.entry.run).max().unwrap_or(0) + 1
     }
 
-    /// What compaction needs to know.
+    /// Returns the table metadata for the compaction picker.
     pub(crate) fn table_metas(&self) -> Vec<TableMeta<'_>> {
         let entry_bytes = self.avg_entry_bytes();
         self.live_tables()
@@ -162,7 +171,7 @@ impl<D: Disk> Version<D> {
             .collect()
     }
 
-    /// Bytes that an entry with a value takes in tables, about.
+    /// Returns the estimated table bytes per entry, not counting tombstones as entries.
     fn avg_entry_bytes(&self) -> u64 {
         let of = |table: &Arc<Table<D>>| {
             (table.table_ref().bytes, table.properties().entries - table.properties().tombstones)
@@ -171,7 +180,7 @@ impl<D: Disk> Version<D> {
         bytes.checked_div(entries).unwrap_or(0)
     }
 
-    /// What the tables weigh.
+    /// Returns the table sizes and the compaction debt.
     pub(crate) fn level_sizes(&self, options: &CompactionOptions) -> LevelSizes {
         let bytes = |last: bool| {
             let these = self.live_tables().filter(|live| !last || live.entry.level == LAST_LEVEL);
@@ -182,23 +191,24 @@ impl<D: Disk> Version<D> {
         LevelSizes { total, upper: total - last, reclaimable, debt: debt_bytes(&metas, options) }
     }
 
-    /// The log time that the tables reflect, ms: what has expired by then has no place in them.
+    /// Returns the log time of the flush point, in milliseconds. Compaction may drop values that have expired by then.
     pub(crate) fn log_time_ms(&self) -> u64 {
         self.flush_point.as_ref().map_or(0, |at| at.log_time_ms)
     }
 
-    /// The most urgent merge, if any is wanted.
+    /// Returns the most urgent compaction, if one is due.
     pub(crate) fn pick_compaction(&self, options: &CompactionOptions) -> Option<Compaction> {
         pick_compaction(&self.table_metas(), &CompactionOptions { log_time_ms: self.log_time_ms(), ..*options })
     }
 
-    /// How many tables can be read, and how many of them have their filter: fewer, the more is found wrong with them.
+    /// Returns a number that decreases whenever a table is found corrupt or degraded.
     pub(crate) fn health_score(&self) -> usize {
         self.live_tables().map(|live| usize::from(live.is_readable()) + usize::from(!live.is_degraded())).sum()
     }
 
-    /// Looks keys up in filters and the block cache, side by side; those that are not `Open` are left alone. Each step is made for
-    /// all keys before the next one: their memory comes together.
+    /// Looks up the `Pending` keys using only pinned metadata and the block cache, and updates `found`.
+    ///
+    /// Each step runs for all keys before the next step starts, so that their CPU cache misses overlap.
     pub(crate) fn multi_get_cached<'c, const N: usize>(
         &'c self,
         cache: &'c CacheReader<'_>,
@@ -207,6 +217,7 @@ impl<D: Disk> Version<D> {
     ) {
         for (number, run) in self.runs.iter().enumerate() {
             let filtered = self.checks_filter_first(number);
+            // Step 1: find each key's table in this run, and check its filter.
             let mut tables = [None; N];
             for ((key, found), table) in keys.iter().zip(found.iter_mut()).zip(&mut tables) {
                 if matches!(found, SearchState::Pending) {
@@ -221,6 +232,7 @@ impl<D: Disk> Version<D> {
                     *table = table.filter(|hit| hit.may_contain(key.hash));
                 }
             }
+            // Step 2: search the indexes, and prefetch the cached blocks.
             let seeks = start_index_seeks(keys, &tables);
             let mut slots = [None; N];
             let lookups = tables.into_iter().zip(&seeks);
@@ -228,7 +240,7 @@ impl<D: Disk> Version<D> {
             {
                 let Some(table) = table else { continue };
                 let full_search = || table.index().and_then(|index| index.find(key.tree_key()));
-                // No block: its index is not in memory.
+                // `block` is `None` if the index is not pinned.
                 let block = seek.as_ref().and_then(Seek::block_number).or_else(full_search);
                 match block.and_then(|block| cache.get(table.cache_ref(), block)) {
                     Some(hit) => *slot = Some(hit.prefetched()),
@@ -236,6 +248,7 @@ impl<D: Disk> Version<D> {
                     None => *found = SearchState::NeedsIo,
                 }
             }
+            // Step 3: find a candidate entry in each block by its hash tag.
             let mut entries = [None; N];
             for (((key, found), slot), entry) in keys.iter().zip(found.iter_mut()).zip(slots).zip(&mut entries) {
                 match slot.map(SlotRef::view) {
@@ -244,6 +257,7 @@ impl<D: Disk> Version<D> {
                     None => {}
                 }
             }
+            // Step 4: compare the full keys.
             for ((key, found), entry) in keys.iter().zip(found.iter_mut()).zip(&entries) {
                 let Some((view, at)) = entry else { continue };
                 if let Some((_, entry)) = view.find_from(*at, key.tree_key(), key.hash) {
@@ -260,7 +274,7 @@ impl<D: Disk> Version<D> {
         run + 1 < self.runs.len() || self.last_lookup.load(Relaxed) == LOOKUP_MISS
     }
 
-    /// Writes only what is new: other threads may be looking.
+    /// Records the outcome of a lookup. Stores only on a change, because other threads share the cache line.
     #[inline]
     fn record_lookup(&self, missed: bool) {
         let last = if missed { LOOKUP_MISS } else { LOOKUP_HIT };
@@ -273,19 +287,19 @@ impl<D: Disk> Version<D> {
         self.last_lookup.load(Relaxed) != LOOKUP_NONE
     }
 
-    /// Whether anybody has looked for anything here since this was last asked.
+    /// Returns whether this version was read since the previous call, and clears that state.
     pub(crate) fn take_was_read(&self) -> bool {
         self.was_read() && self.last_lookup.swap(LOOKUP_NONE, Relaxed) != LOOKUP_NONE
     }
 
-    /// Hears that somebody reads here, beside lookups that memory answers.
+    /// Records a read that does not pass through the lookup functions of this version.
     pub(crate) fn mark_read(&self) {
         if !self.was_read() {
             self.record_lookup(false);
         }
     }
 
-    /// Whether there may be a record of a key, as far as filters in memory know.
+    /// Whether any run may have a record of `key`, according to the table bounds and the pinned filters.
     pub(crate) fn may_contain(&self, key: LookupKey<'_>) -> bool {
         let may = |run: &Arc<Run<D>>| match table_for(run, key) {
             Ok(table) => table.is_some_and(|table| table.may_contain(key.hash)),
@@ -294,7 +308,7 @@ impl<D: Disk> Version<D> {
         self.runs.iter().any(may)
     }
 
-    /// Looks a key up, reading blocks where needed.
+    /// Looks up a key, and reads blocks from disk as needed.
     pub(crate) async fn get(&self, cache: &impl BlockSource, key: LookupKey<'_>) -> Result<GetResult, StorageError> {
         match self.get_cached(0, cache, key)? {
             LookupStep::Done(found) => Ok(found),
@@ -302,7 +316,7 @@ impl<D: Disk> Version<D> {
         }
     }
 
-    /// Looks a key up in memory, from a run on, as far as no block must be read.
+    /// Looks up a key in memory, starting at run `from`. Stops at the first run that needs a disk read.
     pub(crate) fn get_cached(
         &self,
         from: usize,
@@ -326,7 +340,7 @@ impl<D: Disk> Version<D> {
                     return Ok(LookupStep::Done(found));
                 }
                 None => {
-                    // Needed as soon as the filter has answered.
+                    // Prefetch the block handle while the filter is checked: the disk read needs it next.
                     block.into_iter().for_each(|block| table.prefetch_handle(block));
                     if filtered || table.may_contain(key.hash) {
                         return Ok(LookupStep::NeedsIo(ResumePoint { run, block }));
@@ -338,7 +352,7 @@ impl<D: Disk> Version<D> {
         Ok(LookupStep::Done(GetResult::NotFound))
     }
 
-    /// Goes on where a look at this key ended, reading blocks.
+    /// Continues a lookup from `resume`, and reads blocks from disk as needed.
     pub(crate) async fn resume_get(
         &self,
         mut resume: ResumePoint,
@@ -360,13 +374,13 @@ impl<D: Disk> Version<D> {
         }
     }
 
-    /// What the manifest is to say.
+    /// Returns the manifest record for this version.
     pub(crate) fn to_record(&self) -> TreeRecord {
         let tables: Vec<TableEntry> = self.live_tables().map(|live| live.entry.as_ref().clone()).collect();
         TreeRecord { flush_point: self.flush_point.clone().unwrap_or_default(), tables }
     }
 
-    /// Why keys of a span cannot all be told.
+    /// Returns the error of a closed table that overlaps `range`, if there is one.
     pub(crate) fn open_error_in(&self, range: &KeyRange) -> Option<StorageError> {
         let overlaps = |live: &&LiveTable<D>| range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
         self.live_tables()
@@ -374,12 +388,13 @@ impl<D: Disk> Version<D> {
             .find_map(|live| live.table.as_ref().err().map(|error| error.as_ref().clone()))
     }
 
-    /// The first thing known to be wrong with any table.
+    /// Returns the first known corruption in any table.
     pub(crate) fn corruption(&self) -> Option<StorageError> {
         self.live_tables().find_map(|live| live.corruption())
     }
 
-    /// The manifest no longer names some tables: their files go, those that are read when their last reader has gone.
+    /// Schedules the deletion of tables that the manifest no longer lists. An open table is deleted after its last
+    /// reader finishes.
     pub(crate) fn mark_obsolete(&self, engine: &EngineState<D>, removed: impl Fn(u64) -> bool) {
         for live in self.live_tables().filter(|live| removed(live.entry.file.number)) {
             match &live.table {
@@ -390,7 +405,7 @@ impl<D: Disk> Version<D> {
     }
 }
 
-/// Looks a key up in a block, if it is in the cache.
+/// Looks up a key in a cached block. Returns `None` if the block is not cached.
 #[inline]
 fn get_from_cached_block<D: Disk>(
     table: &Table<D>,
@@ -401,7 +416,7 @@ fn get_from_cached_block<D: Disk>(
     cache.with_block(table.cache_ref(), block, |view| find_in(view, key.tree_key(), key.hash))
 }
 
-/// The same, reading the block, and before it, where the index is not in memory, what of that is needed.
+/// Looks up a key in a table by reading its block. If the index is not pinned, reads the necessary index pages first.
 async fn get_from_table<D: Disk>(
     table: &Table<D>,
     cache: &impl BlockSource,
@@ -422,14 +437,14 @@ async fn get_from_table<D: Disk>(
     Ok(block.view().map_or(GetResult::NotFound, |view| find_in(view, key.tree_key(), key.hash)))
 }
 
-/// The table of a run that holds a key if any does; why it is closed when it is.
+/// Returns the table of `run` whose key range contains `key`, or its error if that table is closed.
 #[inline]
 fn table_for<'c, D: Disk>(run: &'c Run<D>, key: LookupKey<'_>) -> Result<Option<&'c Table<D>>, &'c StorageError> {
     let Some(live) = run.table_for(key.tree_key()) else { return Ok(None) };
     live.table.as_ref().map(|table| Some(table.as_ref())).map_err(Arc::as_ref)
 }
 
-/// Searches for the blocks of these tables that may hold keys, as far as their memory is asked for.
+/// Starts the index search for each key in its table, up to the point where the remaining memory is prefetched.
 #[inline]
 fn start_index_seeks<'t, D: Disk, const N: usize>(
     keys: &[LookupKey<'_>],
@@ -444,7 +459,7 @@ fn start_index_seeks<'t, D: Disk, const N: usize>(
 }
 
 impl SearchState<'_> {
-    /// What is told of it.
+    /// Converts the final state into the result for the caller.
     #[inline]
     pub(crate) fn lookup(&self, log_time_ms: u64) -> Lookup<'_> {
         match self {

@@ -1,4 +1,4 @@
-//! Taking turns on one thread: a lock to await, and a way to let others run.
+//! A fair (FIFO) async mutex for tasks on one thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// A lock between futures of one thread, first come, first served. Clones are the same lock.
+/// A FIFO lock for futures on one thread. It guards no data, and clones refer to the same lock.
 #[derive(Clone, Debug, Default)]
 pub struct AsyncMutex(Rc<WaitQueue>);
 
@@ -18,12 +18,15 @@ struct WaitQueue {
     waiting: RefCell<VecDeque<(u64, Option<Waker>)>>,
 }
 
-/// Holds a gate until dropped.
+/// Holds an [`AsyncMutex`] until dropped.
 #[derive(Debug)]
 pub struct AsyncMutexGuard(Rc<WaitQueue>);
 
 impl AsyncMutex {
-    /// Waits for the gate. The place in the line is taken now, not when first polled.
+    /// Joins the wait queue, and returns a future that resolves to the guard.
+    ///
+    /// The queue position is taken by this call, not by the first poll. Later callers wait until the future completes
+    /// or is dropped.
     pub fn lock(&self) -> LockFuture {
         let ticket = self.0.next_ticket.get();
         self.0.next_ticket.set(ticket + 1);
@@ -31,7 +34,7 @@ impl AsyncMutex {
         LockFuture { queue: self.0.clone(), ticket, acquired: false }
     }
 
-    /// Whether somebody holds it or waits for it.
+    /// Returns whether the lock is held or has waiters.
     pub fn is_busy(&self) -> bool {
         self.0.locked.get() || !self.0.waiting.borrow().is_empty()
     }
@@ -55,7 +58,7 @@ impl Drop for AsyncMutexGuard {
     }
 }
 
-/// A place in the line for a gate.
+/// A position in the wait queue of an [`AsyncMutex`]. Dropping the future leaves the queue.
 #[derive(Debug)]
 pub struct LockFuture {
     queue: Rc<WaitQueue>,
@@ -111,7 +114,7 @@ mod tests {
                 order.borrow_mut().push(name);
             });
         }
-        assert_eq!(tasks.poll_all(), 4, "nobody passes while the first turn is not given up");
+        assert_eq!(tasks.poll_all(), 4, "all tasks must wait behind the first, unpolled waiter");
         assert!(order.borrow().is_empty());
         drop(abandoned);
         tasks.run();

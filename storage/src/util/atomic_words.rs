@@ -1,75 +1,78 @@
-//! Memory that one thread writes and others read meanwhile, word by word.
+//! A fixed array of atomic 64-bit words, which one thread can write while other threads read it.
 
 use crate::util::pages::Pages;
 use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
-/// Words that may be shared between threads. They stay where they are.
+/// An array of atomic words at a stable address, with unsafe byte access to ranges that are not being raced on.
 pub(crate) struct AtomicWords {
-    /// Owns them; touched by nobody else while this lives.
+    /// Owns the memory. While `self` lives, the contents are accessed only through `start`.
     pages: Pages,
     start: NonNull<AtomicU64>,
     count: usize,
 }
 
-// SAFETY: all access goes through atomics, or through `bytes` and `bytes_mut`, whose callers vouch that nobody else is in the way.
+// SAFETY: All access is atomic, or goes through `bytes` and `bytes_mut`, whose callers guarantee that there is no data
+// race.
 unsafe impl Send for AtomicWords {}
-// SAFETY: as above.
+// SAFETY: The argument for `Send` applies here too.
 unsafe impl Sync for AtomicWords {}
 
 impl AtomicWords {
-    /// Shares these pages, as they are.
+    /// Takes ownership of `pages`, keeping their contents.
     pub fn new(mut pages: Pages) -> AtomicWords {
         let words = pages.words_mut();
         let (start, count) = (NonNull::from(&mut *words).cast(), words.len());
         AtomicWords { pages, start, count }
     }
 
-    /// The words.
+    /// Returns all words.
     #[inline]
     pub fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the pages are this long, aligned for words, initialised, and neither moved nor freed before `self` is; an
-        // `AtomicU64` looks like a `u64` in memory, and nothing reaches these pages but through `self`.
+        // SAFETY: The pages hold `count` aligned, initialized words, and their memory is neither moved nor freed while
+        // `self` lives. `AtomicU64` has the same layout as `u64`, and the pages are reachable only through `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.count) }
     }
 
-    /// Bytes from a word on.
+    /// Returns `bytes` bytes starting at word index `word`.
     ///
     /// # Safety
-    /// While the answer lives, nobody stores to any of these words; what was stored to them before happened before this call.
+    /// No thread may write these words while the result lives. All earlier writes to them must happen before this call.
     ///
     /// # Panics
-    /// When they do not lie in it.
+    /// If the range is out of bounds.
     #[inline]
     pub unsafe fn bytes(&self, word: usize, bytes: usize) -> &[u8] {
         let words = &self.words()[word..word + bytes.div_ceil(size_of::<u64>())];
-        // SAFETY: so many bytes are there, initialised; the caller vouches that they do not change.
+        // SAFETY: `words` covers `bytes` initialized bytes, and the caller guarantees that they do not change.
         unsafe { std::slice::from_raw_parts(words.as_ptr().cast(), bytes) }
     }
 
-    /// Bytes from a word on, to be written.
+    /// Returns `bytes` mutable bytes starting at word index `word`.
     ///
     /// # Safety
-    /// While the answer lives, nobody else reads or writes any of these words.
+    /// No other code may read or write these words while the result lives.
     ///
     /// # Panics
-    /// When they do not lie in it.
+    /// If the range is out of bounds.
     #[inline]
-    #[expect(clippy::mut_from_ref, reason = "the words are shared; the caller vouches that these are nobody else's")]
+    #[expect(clippy::mut_from_ref, reason = "interior mutability; the caller guarantees exclusive access")]
     pub unsafe fn bytes_mut(&self, word: usize, bytes: usize) -> &mut [u8] {
         let words = &self.words()[word..word + bytes.div_ceil(size_of::<u64>())];
-        // SAFETY: so many bytes are there, initialised, inside the words' `UnsafeCell`s; the caller vouches that they are his.
+        // SAFETY: `words` covers `bytes` initialized bytes inside `UnsafeCell`s, and the caller guarantees exclusive
+        // access.
         unsafe { std::slice::from_raw_parts_mut(words.as_ptr().cast_mut().cast(), bytes) }
     }
 
-    /// Has the system give memory for some words now, so that whoever writes them does not wait for it. Others may use the words
-    /// meanwhile. Where the system cannot, it gives memory when they are written.
+    /// Prefaults the range `words`, so that a later write takes no page fault. Other threads may use it meanwhile.
+    ///
+    /// This is best effort. If it fails, the kernel allocates the memory on the first write.
     pub fn populate(&self, words: Range<usize>) {
         self.pages.populate(words);
     }
 
-    /// The pages, to be used again.
+    /// Returns the underlying pages for reuse.
     pub fn into_pages(self) -> Pages {
         self.pages
     }

@@ -1,6 +1,6 @@
-//! Words made to look random.
+//! Integer hashing.
 
-/// Steele, Lea, Flood: the finaliser of SplitMix64. Each bit of the word moves every bit of the result.
+/// Hashes a word with SplitMix64 (Steele, Lea and Flood, 2014). Every input bit affects every output bit.
 pub fn mix(word: u64) -> u64 {
     let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

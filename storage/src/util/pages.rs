@@ -1,4 +1,4 @@
-//! Memory in large pages, and what the processor is told ahead of its use.
+//! Large zeroed allocations backed by huge pages, a pool that reuses them, and a non-temporal copy.
 
 use crate::throttle::yield_budget::YieldBudget;
 use memmap2::{Advice, MmapMut};
@@ -6,13 +6,13 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// From here on memory is mapped by itself: one huge page of the machines we know.
+/// Allocations of at least this size get their own memory mapping. It is the usual huge page size.
 const MAP_BYTES_MIN: usize = 2 << 20;
 
-/// Bytes that are cleared in one slice.
+/// Number of bytes that [`PagePool::recycle`] zeroes between yields.
 const CLEAR_CHUNK_BYTES: usize = 512 << 10;
 
-/// Zeroed memory that keeps its size.
+/// A fixed-size, initially zeroed allocation: on the heap if small, and an anonymous mapping if large.
 #[derive(Debug)]
 pub(crate) enum Pages {
     Heap(Vec<u64>),
@@ -41,7 +41,7 @@ impl Pages {
         }
         match MmapMut::map_anon(bytes) {
             Ok(map) => {
-                // First touches in small pages are what makes the slowest puts slow; refused is only slower.
+                // Page faults on small pages dominate the tail latency of puts. A refusal only costs speed.
                 drop(map.advise(Advice::HugePage));
                 Pages::Mapped(map)
             }
@@ -49,11 +49,11 @@ impl Pages {
         }
     }
 
-    /// Has the system give memory for some words that have none. Nothing is read or written.
+    /// Prefaults the range `words` without changing its contents. Does nothing for a heap allocation.
     pub fn populate(&self, words: Range<usize>) {
         if let Pages::Mapped(map) = self {
             let (from, count) = (words.start * size_of::<u64>(), words.len() * size_of::<u64>());
-            // Where the system cannot, it gives memory when it is written.
+            // Ignore failure: the kernel then allocates the memory on the first write.
             drop(map.advise_range(Advice::PopulateWrite, from, count));
         }
     }
@@ -61,14 +61,14 @@ impl Pages {
     pub fn words(&self) -> &[u64] {
         match self {
             Pages::Heap(words) => words,
-            Pages::Mapped(map) => <[u64]>::ref_from_bytes(map).expect("a mapping is aligned, and whole words long"),
+            Pages::Mapped(map) => <[u64]>::ref_from_bytes(map).expect("mapping is word-aligned and word-sized"),
         }
     }
 
     pub fn words_mut(&mut self) -> &mut [u64] {
         match self {
             Pages::Heap(words) => words,
-            Pages::Mapped(map) => <[u64]>::mut_from_bytes(map).expect("a mapping is aligned, and whole words long"),
+            Pages::Mapped(map) => <[u64]>::mut_from_bytes(map).expect("mapping is word-aligned and word-sized"),
         }
     }
 
@@ -87,8 +87,10 @@ impl Pages {
     }
 }
 
-/// Mapped pages that are used again: what the system gives anew it clears at the first touch, and looks for a huge page meanwhile,
-/// which takes up to milliseconds in the middle of somebody's write.
+/// A pool of memory mappings for reuse.
+///
+/// On the first touch of a new mapping, the kernel must find and zero a huge page, which can stall a write for
+/// milliseconds. A reused mapping avoids that stall.
 #[derive(Debug, Default)]
 pub(crate) struct PagePool {
     spare: RefCell<Vec<Pages>>,
@@ -97,17 +99,17 @@ pub(crate) struct PagePool {
 }
 
 impl PagePool {
-    /// That keeps what nobody uses while it is at most so many bytes with what is used.
+    /// Creates a pool that retains mappings only while spare plus in-use memory is at most `max_bytes`.
     pub fn new(max_bytes: usize) -> PagePool {
         PagePool { max_bytes, ..PagePool::default() }
     }
 
-    /// Bytes that nobody uses.
+    /// Returns the size in bytes of the mappings that the pool holds.
     pub fn spare_bytes(&self) -> usize {
         self.spare_bytes.get()
     }
 
-    /// Zeroed pages of so many words.
+    /// Returns `words` zeroed words, from the pool if it has a mapping of exactly that size.
     pub fn take(&self, words: usize) -> Pages {
         let mut spare = self.spare.borrow_mut();
         let Some(at) = spare.iter().position(|pages| pages.words().len() == words) else { return Pages::zeroed(words) };
@@ -116,8 +118,9 @@ impl PagePool {
         pages
     }
 
-    /// Takes pages that nobody needs any more, and clears them slice by slice; those beyond the limit go back to the system.
-    /// `used_bytes` are in use elsewhere.
+    /// Zeroes `pages` incrementally and adds them to the pool. `used_bytes` is the memory in use outside the pool.
+    ///
+    /// Heap allocations, and mappings that would exceed the limit, are freed instead.
     pub async fn recycle(&self, mut pages: Pages, used_bytes: usize, yielder: &mut YieldBudget) {
         let all = used_bytes + self.spare_bytes.get() + pages.bytes().len();
         if matches!(pages, Pages::Heap(_)) || all > self.max_bytes {
@@ -133,11 +136,13 @@ impl PagePool {
     }
 }
 
-/// Bytes that the processor stores past its caches at once.
+/// Size of one non-temporal store in bytes.
 const STREAMED_BYTES: usize = 16;
 
-/// Copies to the front of memory that is not looked at soon, past the caches, which would have to read what is there first. Up to 15 bytes
-/// behind the copy become zeros.
+/// Copies `from` to the start of `to` with non-temporal stores, for data that is not read again soon.
+///
+/// Bypassing the CPU caches avoids loading the old contents of `to`. The copy is padded with zeros to a multiple of 16
+/// bytes, and `to` must be long enough for that padding.
 pub(crate) fn copy_non_temporal(from: &[u8], to: &mut [u8]) {
     let (words, rest) = from.as_chunks::<STREAMED_BYTES>();
     let (targets, _) = to.as_chunks_mut::<STREAMED_BYTES>();
@@ -149,7 +154,8 @@ pub(crate) fn copy_non_temporal(from: &[u8], to: &mut [u8]) {
         store_non_temporal(word, target);
     }
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: every x86-64 has it. Who hears of these bytes from this thread finds them so.
+    // SAFETY: Every x86-64 CPU has SSE. The fence orders the non-temporal stores before any later store that publishes
+    // the bytes to another thread.
     unsafe {
         std::arch::x86_64::_mm_sfence();
     }
@@ -160,7 +166,7 @@ fn store_non_temporal(word: &[u8; STREAMED_BYTES], target: &mut [u8; STREAMED_BY
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     if target.as_ptr().addr().is_multiple_of(STREAMED_BYTES) {
         use std::arch::x86_64::{_mm_loadu_si128, _mm_stream_si128};
-        // SAFETY: both references vouch for their 16 bytes, and the place is aligned.
+        // SAFETY: Both references are valid for 16 bytes, and `target` is 16-byte aligned.
         return unsafe { _mm_stream_si128(target.as_mut_ptr().cast(), _mm_loadu_si128(word.as_ptr().cast())) };
     }
     *target = *word;

@@ -1,11 +1,13 @@
-//! Short strings of bytes, as most keys are: compared and copied in words, since a call would cost more than what it does.
+//! Inline comparison and copying of short byte strings.
+//!
+//! Most keys are short. For them, a call to `memcmp` or `memcpy` costs more than a few word-sized loads and stores.
 
 use std::cmp::Ordering;
 
-/// Bytes that are compared in words. Strings that are alike for longer are compared faster by a call.
+/// Number of leading bytes that are compared word by word. `memcmp` is faster for longer common prefixes.
 const WORDWISE_BYTES_MAX: usize = 32;
 
-/// The order of two strings.
+/// Compares two byte strings lexicographically.
 #[inline]
 pub(crate) fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
     for _ in 0..WORDWISE_BYTES_MAX / size_of::<u64>() {
@@ -18,10 +20,10 @@ pub(crate) fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
     a.cmp(b)
 }
 
-/// Whether two strings of the same length are the same.
+/// Returns whether `a` and `b` are equal. Panics if their lengths differ.
 #[inline]
 pub(crate) fn equal(a: &[u8], b: &[u8]) -> bool {
-    assert_eq!(a.len(), b.len(), "two strings of one length");
+    assert_eq!(a.len(), b.len(), "slices must have the same length");
     match a.len() {
         0 => true,
         len @ 1..4 => [0, len / 2, len - 1].into_iter().all(|at| a[at] == b[at]),
@@ -32,12 +34,12 @@ pub(crate) fn equal(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
-/// Copies a string to where it has room.
+/// Copies `from` to the start of `to`. Panics if `to` is shorter.
 #[inline]
 pub(crate) fn copy(from: &[u8], to: &mut [u8]) {
     let to = &mut to[..from.len()];
     match from.len() {
-        // Two words that meet, or overlap.
+        // Two fixed-size copies, one from each end, cover the string. They may overlap.
         8..16 => copy_ends::<8>(from, to),
         16..=32 => copy_ends::<16>(from, to),
         _ => to.copy_from_slice(from),

@@ -1,9 +1,9 @@
-//! Numbers of as many bytes as they need: seven bits a byte, the lowest first, bit 7 set while more follow.
+//! Unsigned LEB128 varints: 7 bits per byte, least significant group first, with bit 7 set on all bytes but the last.
 
-/// Most bytes a number takes.
+/// Maximum encoded length of a `u64` in bytes.
 pub(crate) const VARINT_BYTES_MAX: usize = 10;
 
-/// Appends a number.
+/// Appends the encoding of `number` to `out`.
 pub(crate) fn encode(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -12,14 +12,15 @@ pub(crate) fn encode(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// Bytes that a number takes.
+/// Returns the encoded length of `number` in bytes.
 pub(crate) fn encoded_len(number: u64) -> usize {
     let bits = u64::BITS - (number | 1).leading_zeros();
-    // A seventh of them, rounded up: so for all of 1 to 64, without a division.
+    // This equals `bits.div_ceil(7)` for 1 to 64 bits, and needs only a multiplication and a shift.
     (bits * 9 + 64) as usize / 64
 }
 
-/// Takes a number from the front; none when it does not end, or passes 64 bits.
+/// Decodes a varint from the start of `bytes` and advances past it. Returns `None` if it is truncated or exceeds 64
+/// bits.
 #[inline]
 pub(crate) fn decode(bytes: &mut &[u8]) -> Option<u64> {
     let (&first, rest) = bytes.split_first()?;
@@ -28,11 +29,12 @@ pub(crate) fn decode(bytes: &mut &[u8]) -> Option<u64> {
         return Some(u64::from(first));
     }
     if let Some(word) = bytes.first_chunk::<8>() {
-        // As most versions are: all seven bits of eight bytes at once, and then those that follow each other.
+        // Fast path for up to 8 bytes, which covers most versions: load one word and decode it without a loop.
         let word = u64::from_le_bytes(*word);
         let ends = !word & 0x8080_8080_8080_8080;
         if ends != 0 {
-            // Up to the end's bit 7, which is clear.
+            // Keep the payload bits up to the last byte, the first one whose bit 7 is clear. Then pack the 7-bit groups
+            // into groups of 14, 28 and 56 bits.
             let parts = word & (ends ^ (ends - 1)) & 0x7f7f_7f7f_7f7f_7f7f;
             let pairs = (parts & 0x007f_007f_007f_007f) | (parts & 0x7f00_7f00_7f00_7f00) >> 1;
             let fours = (pairs & 0x0000_3fff_0000_3fff) | (pairs & 0x3fff_0000_3fff_0000) >> 2;
@@ -50,7 +52,7 @@ fn decode_slow(bytes: &mut &[u8]) -> Option<u64> {
         number |= part << (7 * at);
         if byte < 0x80 {
             *bytes = &bytes[at + 1..];
-            // The tenth byte holds one bit.
+            // The 10th byte may hold only bit 63.
             return (at + 1 < VARINT_BYTES_MAX || part <= 1).then_some(number);
         }
     }
@@ -76,11 +78,11 @@ mod tests {
                 assert_eq!(
                     (decode(&mut left), left),
                     (Some(number), &[trailing; 9][..]),
-                    "{number} in front of {trailing:#x}"
+                    "{number} followed by {trailing:#x}"
                 );
             }
             for cut in 0..out.len() {
-                assert_eq!(decode(&mut &out[..cut]), None, "{number} cut to {cut}");
+                assert_eq!(decode(&mut &out[..cut]), None, "{number} truncated to {cut} bytes");
             }
         }
         assert_eq!(decode(&mut [0x80; 11].as_slice()), None, "too long");

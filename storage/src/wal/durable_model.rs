@@ -1,8 +1,8 @@
-//! What a log holds durably, told by its writes alone: an onlooker's second opinion, for tools and the simulator.
+//! An independent model of a WAL's durable contents, for tools and the simulator.
 //!
-//! A [`Shadow`] hears of every write that has reached the platter, in whatever order. It takes batches only as a recovery
-//! would: whole, in the order of their numbers, each chained to the one before. So it knows what a crash at this moment could
-//! not take away, without asking the log.
+//! A [`DurableModel`] observes every write that reaches stable storage, in any order. It accepts batches under the same
+//! rules as recovery: complete, in numerical order, and each chained to its predecessor. It therefore knows which state
+//! would survive a crash at any moment, without relying on the WAL's own bookkeeping.
 
 use super::HardState;
 use super::record::{Assembler, DiskRecord, RecordPart, decode_parts};
@@ -13,33 +13,33 @@ use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// One shard, as the log holds it durably.
+/// The durable Raft state of one shard: its hard state and the term of each log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableLog {
-    /// Term and vote.
+    /// The term and vote.
     pub hard: HardState,
-    /// Index and term behind which the entries begin.
+    /// `(index, term)` of the last compacted entry. The log starts at the next index.
     pub compacted: (u64, u64),
     terms: VecDeque<u64>,
 }
 
 impl DurableLog {
-    /// A shard with entries of these terms behind its floor.
+    /// Creates a log whose entries after `compacted` have the given `terms`.
     pub fn new(hard: HardState, compacted: (u64, u64), terms: impl IntoIterator<Item = u64>) -> DurableLog {
         DurableLog { hard, compacted, terms: terms.into_iter().collect() }
     }
 
-    /// Index of the last entry.
+    /// Returns the index of the last entry, or the compacted index if the log is empty.
     pub fn last_index(&self) -> u64 {
         self.compacted.0 + self.terms.len() as u64
     }
 
-    /// Term of the last entry.
+    /// Returns the term at [`DurableLog::last_index`].
     pub fn last_term(&self) -> u64 {
         self.terms.back().copied().unwrap_or(self.compacted.1)
     }
 
-    /// The term at `index`, from the floor to the last entry.
+    /// Returns the term at `index`, or `None` if `index` is below the compacted index or above the last index.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.compacted.0)? {
             0 => Some(self.compacted.1),
@@ -47,26 +47,27 @@ impl DurableLog {
         }
     }
 
-    /// Drops the entries above `index`.
+    /// Removes the entries after `index`.
     pub fn truncate_after(&mut self, index: u64) {
         self.terms.truncate(usize::try_from(index.saturating_sub(self.compacted.0)).unwrap_or(usize::MAX));
     }
 
     fn append(&mut self, entry: &Entry) {
         if entry.index <= self.compacted.0 || entry.index > self.last_index() + 1 {
-            return; // Below the floor it says nothing; behind a gap no recovery would take it.
+            return; // The entry is already compacted, or follows a gap, which recovery would reject.
         }
         self.truncate_after(entry.index - 1);
         self.push(entry.term);
     }
 
-    /// Appends an entry of this term.
+    /// Appends an entry with the given term.
     pub fn push(&mut self, term: u64) {
         self.terms.push_back(term);
     }
 
-    /// Drops the entries up to `floor` (index, term), all of them when the floor is above the last. A lower floor changes
-    /// nothing.
+    /// Removes the entries up to `compacted`, an `(index, term)` pair that may be past the last entry.
+    ///
+    /// Does nothing unless the index is above the current compacted index.
     pub fn compact_to(&mut self, compacted: (u64, u64)) {
         if compacted.0 > self.compacted.0 {
             let discarded = usize::try_from(compacted.0 - self.compacted.0).unwrap_or(usize::MAX).min(self.terms.len());
@@ -76,19 +77,19 @@ impl DurableLog {
     }
 }
 
-/// See the module.
+/// Reconstructs the durable state of all shards from the disk writes of a WAL.
 pub struct DurableModel {
     seed: Seed,
-    /// Number and chain of the last batch taken.
+    /// Number and chain checksum of the last accepted batch.
     last: Option<(u64, u32)>,
-    /// Durable, but not what comes before them.
+    /// Durable batches whose predecessors are not yet durable, by number.
     out_of_order: BTreeMap<u64, Batch>,
     assembler: Assembler<()>,
     shards: BTreeMap<ShardId, DurableLog>,
 }
 
 impl DurableModel {
-    /// Of a log that was opened with this identity (see [`super::LogOptions`]); nothing is written yet.
+    /// Creates a model of an empty WAL with the given [`super::WalOptions::store_identity`].
     pub fn new(store_identity: [u8; 16]) -> DurableModel {
         DurableModel {
             seed: Seed::new(&store_identity),
@@ -99,12 +100,12 @@ impl DurableModel {
         }
     }
 
-    /// `bytes` are durable at `offset` of the segment file `name` (other files say nothing).
+    /// Reports that `bytes` are durable at `offset` of the file `name`. Files other than segments are ignored.
     pub fn on_durable_write(&mut self, name: &str, offset: u64, bytes: &[u8]) {
         let Some(sequence) = parse_sequence(name) else { return };
         let Decoded::Batch(batch) = batch::decode(bytes, offset, sequence, self.seed) else { return };
         if self.last.is_none() || (batch.flags & FLAG_FIRST != 0 && starts_with_recovery_point(&batch)) {
-            // A recovery has judged what stood before, and goes on from a cut of its own.
+            // The first observed batch, or a segment written by recovery, starts a new run of batch numbers.
             self.last = Some((batch.number - 1, batch.prev_chain));
             self.out_of_order.clear();
             self.assembler = Assembler::new();
@@ -116,7 +117,7 @@ impl DurableModel {
             && let Some(batch) = self.out_of_order.remove(&(last + 1))
         {
             if batch.prev_chain != chain {
-                return; // Not what a recovery would take; nor anything behind it.
+                return; // The chain is broken, so recovery would accept neither this batch nor a later one.
             }
             self.last = Some((batch.number, batch.chain));
             self.apply_batch(&batch);
@@ -131,7 +132,8 @@ impl DurableModel {
                     if let Ok(Some((entry, ()))) = self.assembler.feed(first, last, bytes, ())
                         && let Some(durable) = self.shards.get_mut(&entry.shard)
                     {
-                        // What a head only writes again stays where it was until all of the head is there.
+                        // A rewritten entry in a segment header must not truncate the log: the originals remain valid
+                        // until the whole header is durable.
                         let is_known = durable.term_at(entry.index) == Some(entry.term);
                         if batch.flags & FLAG_HEADER == 0 || !is_known {
                             durable.append(&entry);
@@ -166,17 +168,18 @@ impl DurableModel {
         }
     }
 
-    /// A shard, as it is durable now.
+    /// Returns the durable state of `shard`.
     pub fn shard(&self, shard: ShardId) -> Option<&DurableLog> {
         self.shards.get(&shard)
     }
 
-    /// All shards.
+    /// Returns the durable state of all shards.
     pub fn shards(&self) -> &BTreeMap<ShardId, DurableLog> {
         &self.shards
     }
 
-    /// A recovery has returned this state, and what it returns is durable: also what no sync was seen for.
+    /// Sets a shard's state to the result of a recovery. Recovered state is durable even if the model observed no sync
+    /// for it.
     pub fn set_recovered(&mut self, shard: ShardId, durable: DurableLog) {
         self.shards.insert(shard, durable);
     }
@@ -191,7 +194,7 @@ fn starts_with_recovery_point(batch: &Batch) -> bool {
 mod tests {
     use super::*;
     use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
-    use crate::wal::{Record, ReplicaState, ShardState, Wal, WalOptions};
+    use crate::wal::{Record, ShardState, Wal, WalOptions};
     use bytes::Bytes;
     use ringkv_wire::entry::EntryKind;
     use ringkv_wire::ids::Generation;
@@ -212,18 +215,7 @@ mod tests {
     }
 
     fn state() -> Record {
-        Record::ShardState(ShardState {
-            shard: SHARD,
-            generation: Generation(1),
-            state: ReplicaState::Voter,
-            hard: HardState::default(),
-            compacted_index: 0,
-            compacted_term: 0,
-            flushed_index: 0,
-            acknowledged_index: 0,
-            config_index: 0,
-            config: Bytes::new(),
-        })
+        Record::ShardState(ShardState::new_voter(SHARD, Generation(1)))
     }
 
     fn observed_disk() -> (FaultDisk, Rc<RefCell<DurableModel>>) {
@@ -250,7 +242,7 @@ mod tests {
                 wal.maintain().await.unwrap();
                 wal.append(vec![entry(index, 1)]).await.unwrap();
             }
-            // More than a segment by now. A new leader replaces the tail.
+            // The WAL now spans more than one segment. A new leader replaces the end of the log.
             let hard = HardState { term: 4, vote: None };
             wal.append(vec![Record::HardState { shard: SHARD, generation: Generation(1), hard }, entry(18, 4)])
                 .await
@@ -273,7 +265,7 @@ mod tests {
             wal.append(vec![state(), entry(1, 1)]).await.unwrap();
             disk.inject(Injection { path: "log".into(), skip: 0, fault: Fault::LostWrite });
             wal.append(vec![entry(2, 1)]).await.unwrap();
-            // The disk lied: nor is anything held that is chained to the lost batch.
+            // The disk acknowledged a write that it lost, so batches chained to the lost one are not durable either.
             wal.append(vec![entry(3, 1)]).await.unwrap();
             assert_eq!(terms(&model), [1]);
         });

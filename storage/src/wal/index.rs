@@ -1,5 +1,6 @@
-//! What the log knows in memory: per shard its state and, per batch, which entries stand where. Small: one span per shard
-//! and batch, one run per term.
+//! The in-memory index of the WAL: each shard's state, and the batch that holds each of its entries.
+//!
+//! The index is compact. Each shard stores one span of indexes per batch and one run of indexes per term.
 
 mod spans;
 
@@ -11,24 +12,24 @@ use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
 use spans::Spans;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Where a batch stands.
+/// The location of a batch in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchPosition {
-    /// Sequence of its segment.
+    /// Sequence number of the segment.
     pub segment: u64,
-    /// Where it begins there.
+    /// Byte offset of the batch in the segment.
     pub offset: u64,
-    /// Its number.
+    /// The batch number.
     pub number: u64,
 }
 
-/// One shard's part of the log.
+/// One shard's state and the index of its entries.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardLog {
     pub(crate) state: ShardState,
-    /// By index, without gaps.
+    /// Entry locations, ordered by index and without gaps.
     spans: Spans,
-    /// (first index, term) of each run of one term.
+    /// `(first index, term)` of each run of entries with the same term.
     terms: VecDeque<(u64, u64)>,
 }
 
@@ -37,17 +38,17 @@ impl ShardLog {
         ShardLog { state, spans: Spans::default(), terms: VecDeque::new() }
     }
 
-    /// Index of the last entry; the floor when there is none.
+    /// Returns the index of the last entry, or the compacted index if the log is empty.
     pub(crate) fn last_index(&self) -> u64 {
         self.spans.last().unwrap_or(self.state.compacted_index)
     }
 
-    /// Index of the first entry, when there is one.
+    /// Returns the index of the first entry, or `None` if the log is empty.
     pub(crate) fn first_index(&self) -> Option<u64> {
         self.spans.first()
     }
 
-    /// The term of an entry, or of the floor.
+    /// Returns the term at `index`, which may be the compacted index.
     pub(crate) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.state.compacted_index {
             return Some(self.state.compacted_term);
@@ -57,7 +58,7 @@ impl ShardLog {
         self.terms.get(run).filter(|_| present).map(|(_, term)| *term)
     }
 
-    /// Adds an entry that begins at `at` and ends in batch `done`; cuts what stands at its index and above first.
+    /// Adds an entry that starts in the batch `at` and ends in `end_batch`, replacing the entries at `index` and above.
     pub(crate) fn append(&mut self, index: u64, term: u64, at: BatchPosition, end_batch: u64) {
         self.truncate_from(index);
         self.spans.push(index, at, end_batch);
@@ -74,7 +75,7 @@ impl ShardLog {
         }
     }
 
-    /// The log now begins behind `index`, unless it already begins later.
+    /// Discards the entries up to `index`. Does nothing if the compacted index is already higher.
     pub(crate) fn compact_to(&mut self, index: u64, term: u64) {
         if index < self.state.compacted_index {
             return;
@@ -89,7 +90,8 @@ impl ShardLog {
         }
     }
 
-    /// Replaces the state; entries above `kept` go. Floor and flushed index never go back.
+    /// Replaces the state and discards the entries above `kept_index`. The compacted and flushed indexes never
+    /// decrease.
     fn replace_state(&mut self, state: ShardState, kept_index: u64) {
         self.truncate_from(kept_index.saturating_add(1));
         let old = std::mem::replace(&mut self.state, state);
@@ -99,36 +101,38 @@ impl ShardLog {
         self.state.flushed_index = self.state.flushed_index.max(old.flushed_index);
     }
 
-    /// What the floor becomes when every segment below `segment` goes; `None` when none of its entries is there.
+    /// Returns `(index, term)` of the last entry that starts in a segment below `segment`.
+    ///
+    /// That entry becomes the compaction point when those segments are retired.
     pub(crate) fn last_entry_below(&self, segment: u64) -> Option<(u64, u64)> {
         let index = self.spans.last_below(segment)?;
         Some((index, self.term_of(index)?))
     }
 
-    /// The last of the entries that begin below `segment`, when it is not flushed yet.
+    /// Returns the index of the last entry that starts in a segment below `segment`, if that entry is unflushed.
     pub(crate) fn unflushed_below(&self, segment: u64) -> Option<u64> {
         let (index, _) = self.last_entry_below(segment)?;
         (index > self.state.flushed_index).then_some(index)
     }
 
-    /// The oldest segment that holds an unflushed entry.
+    /// Returns the oldest segment that holds an unflushed entry.
     pub(crate) fn pinned_segment(&self) -> Option<u64> {
         self.first_unflushed().map(|span| span.start.segment)
     }
 
-    /// The oldest span that holds an unflushed entry.
+    /// Returns the oldest span that holds an unflushed entry.
     pub(crate) fn first_unflushed(&self) -> Option<Span> {
         self.spans.iter_from(self.state.flushed_index.checked_add(1)?).next()
     }
 
-    /// Spans with entries at `from` and above, in order, when the log holds `from`.
+    /// Iterates over the spans with entries at `from` and above. Yields nothing if the log does not hold `from`.
     pub(crate) fn spans_from(&self, from: u64) -> impl Iterator<Item = Span> {
         let present = self.first_index().is_some_and(|first| first <= from);
         self.spans.iter_from(from).take_while(move |_| present)
     }
 }
 
-/// All that a segment's head restates.
+/// The state of all shards, peers and the store. Every segment header repeats this state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogMetadata {
     pub(crate) shards: BTreeMap<ShardId, ShardLog>,
@@ -137,7 +141,7 @@ pub(crate) struct LogMetadata {
 }
 
 impl LogMetadata {
-    /// A record other than an entry passes. `false`: it names a shard that is not here.
+    /// Applies a record other than an entry. Returns `false` if the record updates an unknown shard.
     pub(crate) fn apply(&mut self, record: &DiskRecord) -> bool {
         match record {
             DiskRecord::HardState { shard, generation, hard } => {
@@ -201,7 +205,7 @@ mod tests {
         log.compact_to(54, 1);
         assert_eq!((log.first_index(), log.term_of(54), log.term_of(55)), (Some(55), Some(1), Some(3)));
         log.compact_to(10, 1);
-        assert_eq!(log.state.compacted_index, 54, "a floor never goes back");
+        assert_eq!(log.state.compacted_index, 54, "the compacted index must not decrease");
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! Reading entries back while the log runs: for followers that are behind.
+//! Reads entries from an open WAL, so that a leader can send them to lagging followers.
+//!
+//! The in-memory index gives the batches to read. They are read through a readahead window and fully verified.
 
 use super::Wal;
 use super::index::{BatchPosition, Span};
@@ -12,10 +14,10 @@ use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::rc::Rc;
 
-/// Read at once, so that small batches in a row cost one operation.
+/// Readahead size, which lets one read cover several small batches.
 const WINDOW_BYTES: u64 = 128 << 10;
 
-/// A part of one segment, in memory. Holding it keeps the segment from being recycled.
+/// A buffered range of one segment. Its handle keeps the segment from being recycled.
 struct Window<F> {
     handle: Rc<SegmentFile<F>>,
     offset: u64,
@@ -40,7 +42,7 @@ pub(crate) async fn read_entries<D: Disk>(
         let state = wal.shared.state.borrow();
         let Some(shard) = state.metadata.shards.get(&shard) else { return Ok(Vec::new()) };
         let durable = state.durable;
-        // Bounded work: small entries in many batches are answered in several calls.
+        // Limit the number of spans to bound the work per call. Many small batches then take several calls.
         shard.spans_from(from).take_while(|span| span.end_batch <= durable).take(max_bytes / PAGE_BYTES + 64).collect()
     };
     let seed = wal.shared.state.borrow().stream.seed;
@@ -66,7 +68,7 @@ struct Reader<D: Disk> {
 }
 
 impl<D: Disk> Reader<D> {
-    /// The entries of one span; `None` when its segment was recycled meanwhile.
+    /// Reads the entries of one span. Returns `None` if the span's segment was retired in the meantime.
     async fn read_span(&mut self, shard: ShardId, span: Span) -> Result<Option<Vec<Entry>>, StorageError> {
         let mut assembler = Assembler::new();
         let mut out: Vec<Entry> = Vec::new();
@@ -82,7 +84,7 @@ impl<D: Disk> Reader<D> {
                     assembler.feed(first, last, bytes, ()).map_err(|e| self.corruption(position, e.to_string()))?;
                 let ours = entry.map(|(entry, ())| entry).filter(|entry| entry.shard == shard);
                 if let Some(entry) = ours.filter(|entry| (span.first..=span.last).contains(&entry.index)) {
-                    // The same batch may hold an entry and the one that replaced it.
+                    // A batch may hold both an entry and its replacement.
                     out.retain(|earlier| earlier.index < entry.index);
                     out.push(entry);
                 }
@@ -98,7 +100,7 @@ impl<D: Disk> Reader<D> {
         Err(self.corruption(span.start, format!("{} entries", out.len())))
     }
 
-    /// Where the batch behind the one that ends at `offset` stands.
+    /// Returns the position of batch `number`, whose predecessor ends at `offset` of `segment`.
     fn next_position(&self, segment: u64, offset: u64, number: u64) -> BatchPosition {
         let ended = self.wal.shared.state.borrow().segments.get(&segment).is_some_and(|s| offset >= s.end);
         if ended {
@@ -108,8 +110,9 @@ impl<D: Disk> Reader<D> {
         }
     }
 
-    /// Reads and verifies one batch; `None` when its segment was recycled.
+    /// Reads and verifies one batch. Returns `None` if its segment was retired.
     async fn read_batch(&mut self, position: BatchPosition) -> Result<Option<Batch>, StorageError> {
+        // Try the readahead window first. If the batch extends past it, read again with the maximum batch size.
         for bytes in [WINDOW_BYTES, BATCH_BYTES_MAX as u64] {
             let buffered =
                 self.window.as_ref().is_some_and(|w| w.bytes_at(position.segment, position.offset).is_some());
@@ -123,9 +126,9 @@ impl<D: Disk> Reader<D> {
                 Decoded::NeedMore if bytes == WINDOW_BYTES => continue,
                 Decoded::Batch(batch) => Err(self.corruption(position, format!("batch {}", batch.number))),
                 Decoded::ChecksumMismatch { expected, got } => {
-                    Err(self.corruption(position, format!("chain {got:#010x} instead of {expected:#010x}")))
+                    Err(self.corruption(position, format!("chain checksum {got:#010x} instead of {expected:#010x}")))
                 }
-                _ => Err(self.corruption(position, "rot, or something else".to_owned())),
+                _ => Err(self.corruption(position, "corrupt or unrelated data".to_owned())),
             };
         }
         Ok(None)

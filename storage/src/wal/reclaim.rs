@@ -1,4 +1,8 @@
-//! Keeping segments coming: what nobody needs becomes the next one.
+//! WAL maintenance: retires old segments, recycles them, and preallocates new ones (FORMAT.md §1.4).
+//!
+//! A segment is pinned while it holds an unflushed entry or the start of a partly written entry. Unpinned segments
+//! outside the retention window are retired oldest first. Once that decision is durable and no reader holds the file,
+//! it is renamed for reuse or removed.
 
 use super::index::{BatchPosition, LogMetadata};
 use super::record::DiskRecord;
@@ -12,10 +16,10 @@ use std::borrow;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// After a failed preparation this many calls pass before the next try, doubling up to the last.
+/// Initial and maximum number of attempts to skip after a failed preallocation. The number doubles with each failure.
 const BACKOFF_CALLS: (u32, u32) = (4, 256);
 
-/// Segments taken out of the log, the one that is being made, and how long to wait before the disk is asked for space again.
+/// Retired segments, the partly preallocated segment, and the backoff state for preallocation.
 pub(crate) struct SegmentPool<F> {
     retired: VecDeque<Rc<SegmentFile<F>>>,
     partial: Option<PartialSegment<F>>,
@@ -30,15 +34,16 @@ impl<F> Default for SegmentPool<F> {
 }
 
 impl<F> SegmentPool<F> {
-    /// Zeros of the segment that is being made.
+    /// Returns the number of bytes preallocated so far for the next segment.
     fn zeroed_bytes(&self) -> u64 {
         self.partial.as_ref().map_or(0, |partial| partial.zeroed_bytes)
     }
 }
 
-/// The first segment that is kept when `keep` bytes are, or takes batches: older ones may go when nothing pins them.
+/// Returns the oldest segment within `retention_bytes` before the current one. Older segments may be retired unless
+/// pinned.
 fn first_retained<D: Disk>(state: &State<D>, retention_bytes: u64) -> u64 {
-    // A full disk has no room for followers' comfort.
+    // On a full disk, retain nothing for lagging followers.
     let retention_bytes = if state.prepare_error.is_some() { 0 } else { retention_bytes };
     let (mut retained, mut bytes) = (state.current_sequence(), 0);
     for (sequence, segment) in state.segments.iter().rev().skip(1) {
@@ -60,14 +65,14 @@ pub(crate) fn unflushed_beyond<D: Disk>(state: &State<D>, retention_bytes: u64) 
     pins.filter_map(|(shard, log)| log.unflushed_below(retained).map(|index| (*shard, index))).collect()
 }
 
-/// The oldest entries of a shard that are in no table.
+/// The location of a shard's oldest unflushed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unflushed {
-    /// Whose they are.
+    /// The shard that the entries belong to.
     pub shard: ShardId,
-    /// One of those that begin in the oldest batch.
+    /// Index of an unflushed entry that starts in the oldest batch with such entries.
     pub index: u64,
-    /// Where that batch begins, as [`Log::position`] counts.
+    /// Position of that batch, on the scale of [`Wal::position`].
     pub position: u64,
 }
 
@@ -98,12 +103,12 @@ pub(crate) fn stats<D: Disk>(state: &State<D>) -> WalStats {
     }
 }
 
-/// Whether no segment is older. Asked before what looks through all that the log holds of every shard.
+/// Returns whether no live segment is older than `segment`. This cheap check often avoids a scan of all shards.
 fn is_oldest<D: Disk>(state: &State<D>, segment: u64) -> bool {
     state.segments.keys().next().is_none_or(|first| *first >= segment)
 }
 
-/// The segment that becomes the oldest, when older ones are not needed.
+/// Returns the oldest segment that is still needed, or `None` if no segment can be retired.
 fn next_oldest<D: Disk>(state: &State<D>) -> Option<u64> {
     let retained = first_retained(state, state.options.retention_bytes);
     if is_oldest(state, retained) {
@@ -126,7 +131,7 @@ pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D:
     !ready || !pool.retired.is_empty() || next_oldest(state).is_some()
 }
 
-/// What the log says before segments below `oldest` go: the floors that rise with them, then the new oldest segment.
+/// Builds the records that retire the segments below `oldest`: the new compacted indexes, then the new oldest segment.
 pub(crate) fn retire_records(metadata: &LogMetadata, oldest: u64) -> VecDeque<QueuedRecord> {
     let compactions = metadata.shards.iter().filter_map(|(&shard, log)| {
         let (index, term) = log.last_entry_below(oldest)?;
@@ -144,14 +149,14 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
         state.prepared.is_empty()
     };
     if none_prepared {
-        // What follows may itself need a segment to be logged in.
+        // The retirement records below may themselves need a new segment.
         prepare_and_wake(&wal).await?;
     }
     let oldest = next_oldest(&wal.shared.state.borrow());
     if let Some(oldest) = oldest {
-        // Durable before any of the files changes: recovery then misses nothing that it needs.
+        // The records must be durable before any file changes, or recovery would report a missing segment.
         match wal.retire_segments(oldest).await {
-            // Not even for that: there may be space by now.
+            // Even the retirement records do not fit. Retry preallocation, since space may have been freed.
             Err(StorageError::DiskFull) => return prepare_and_wake(&wal).await,
             other => other?,
         }
@@ -163,22 +168,24 @@ pub(crate) async fn maintain<D: Disk>(wal: Wal<D>) -> Result<(), StorageError> {
     prepare_and_wake(&wal).await
 }
 
-/// Commits may have waited for a segment, or for the news that there is none.
+/// Prepares segments, then wakes the appends that may be waiting for a segment or for a preallocation error.
 async fn prepare_and_wake<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     let result = prepare_segments(wal).await;
     wal.shared.waiters.wake_all();
     result
 }
 
-/// Segments that stand ready at most.
+/// Maximum number of prepared segments.
 const PREPARED_MAX: usize = 2;
 
-/// A segment that is being made grows by such a part of it.
+/// Number of steps in which a new segment is preallocated.
 const GROWTH_STEPS: u64 = 16;
 
-/// How much of the next segment is to be there. One is always held in reserve; a second one stands ready when the current one is half
-/// full, and grows with it until then: while the zeros of a whole segment are written, commits wait behind them (three logs on one disk:
-/// 100 to 180 ms every three seconds).
+/// Returns the number of bytes of the next new segment that should be preallocated by now.
+///
+/// One prepared segment is always held in reserve. A second one grows at twice the rate of the current segment, so it
+/// is ready when the current segment is half full. Growth is gradual because appends would stall while the disk writes
+/// a whole segment of zeros.
 fn preallocation_target<D: Disk>(state: &State<D>) -> u64 {
     let ((free_bytes, total_bytes), bytes) = (state.segment_space(), state.options.segment_bytes);
     match state.prepared.len() {
@@ -198,7 +205,8 @@ async fn prepare_segments<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
             let state = wal.shared.state.borrow();
             (preallocation_target(&state), state.prepared.len() < PREPARED_MAX)
         };
-        // A segment that is there already is taken early: it costs nothing, a new one is written twice.
+        // Prefer recycling, even ahead of need: a rename is cheap, whereas a new segment is written twice (zeros, then
+        // data).
         if recycle(wal, can_reuse).await? {
             continue;
         }
@@ -220,7 +228,8 @@ fn add_prepared<D: Disk>(wal: &Wal<D>, handle: SegmentFile<D::File>) {
     (pool.skip_calls, pool.backoff_calls) = (0, BACKOFF_CALLS.0);
 }
 
-/// Turns one retired segment into the next prepared one, or removes it. `false`: there was none that no reader holds.
+/// Turns one retired segment into a prepared one, or removes it. Returns `false` if no retired segment is free of
+/// readers.
 async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, StorageError> {
     let (disk, dir) = (&wal.shared.disk, &wal.shared.dir);
     let (old, sequence, bytes) = {
@@ -239,6 +248,7 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
         return Ok(true);
     }
     let path = format!("{dir}/{}", segment::file_name(sequence));
+    // A partly preallocated segment has the same name, and the recycled file replaces it.
     let partial = wal.shared.retired.borrow_mut().partial.take();
     if let Some(partial) = partial {
         remove(disk, partial.handle).await?;
@@ -251,16 +261,19 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
     Ok(true)
 }
 
-/// Closes a segment before its name goes. Else it is closing that frees its blocks, on this thread: tens of milliseconds where the file
-/// system tells the disk of them.
+/// Closes a segment, then removes it.
+///
+/// In the opposite order, the close would free the file's blocks on this thread. That takes tens of milliseconds on a
+/// file system that issues discards.
 async fn remove<D: Disk>(disk: &D, handle: impl borrow::Borrow<SegmentFile<D::File>>) -> Result<(), DiskError> {
     let path = handle.borrow().path.clone();
     drop(handle);
     disk.remove(&path).await
 }
 
-/// Makes a new segment file up to `due` bytes; it stands ready when these are all. `false`: there is no space, or it is too early to ask
-/// again.
+/// Grows the next segment to `target_bytes`, and marks it prepared once it has its full size.
+///
+/// Returns `false` if the disk has no space, an early step failed, or the backoff after a failure is still running.
 async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, StorageError> {
     let (sequence, bytes, partial) = {
         let state = wal.shared.state.borrow();
@@ -281,11 +294,11 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
             wal.shared.state.borrow_mut().stats.created += 1;
             Ok(true)
         }
-        // It is early, and tried again before it matters.
+        // The segment is not needed yet, and a later call retries in time.
         Err(_) if target_bytes < bytes => Ok(false),
         Err(error) => {
             let no_space = matches!(error, DiskError::NoSpace { .. });
-            tracing::warn!(%error, "no further log segment");
+            tracing::warn!(%error, "cannot prepare the next WAL segment; rejecting writes until a retry succeeds");
             wal.shared.state.borrow_mut().prepare_error = Some(error.clone());
             let mut pool = wal.shared.retired.borrow_mut();
             pool.skip_calls = pool.backoff_calls;
@@ -295,13 +308,13 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
     }
 }
 
-/// A segment of which only the first bytes are there, zeros and durable.
+/// A segment file whose first `zeroed_bytes` are zero-filled and durable.
 struct PartialSegment<F> {
     handle: SegmentFile<F>,
     zeroed_bytes: u64,
 }
 
-/// Makes a zero-filled segment, durable with its name.
+/// Creates a zero-filled segment, and makes both its contents and its directory entry durable.
 pub(crate) async fn create_segment<D: Disk>(
     disk: &D,
     dir: &str,
@@ -311,8 +324,10 @@ pub(crate) async fn create_segment<D: Disk>(
     Ok(grow_segment(disk, dir, None, (sequence, bytes), bytes).await?.handle)
 }
 
-/// Writes zeros up to `due`, into a new segment of this sequence and length when there is none; its name is durable with the last of them.
-/// After an error it is gone.
+/// Zero-fills a segment up to `target_bytes`, creating the file if `partial` is `None`.
+///
+/// The directory is synced when the segment reaches its full size of `bytes`. If zero-filling or that sync fails, the
+/// file is removed.
 async fn grow_segment<D: Disk>(
     disk: &D,
     dir: &str,
@@ -329,15 +344,17 @@ async fn grow_segment<D: Disk>(
         result = disk.sync_dir(dir).await;
     }
     if let Err(error) = result {
-        // What was taken of the space goes back to tables and to whoever filled the disk.
+        // Release the allocated space, which SSTables or other users of the disk may need.
         remove(disk, handle).await?;
         return Err(error);
     }
     Ok(PartialSegment { handle, zeroed_bytes: target_bytes })
 }
 
-/// An empty segment file. One of that name goes first: nothing in it is part of the log, and writes of a process that died may still be on
-/// their way to it.
+/// Creates an empty segment file with a new inode.
+///
+/// An existing file of that name is removed first. It holds no live data, and a dead process may still have writes to
+/// it in flight.
 async fn create_empty_segment<D: Disk>(
     disk: &D,
     dir: &str,

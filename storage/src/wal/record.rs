@@ -1,4 +1,4 @@
-//! What stands in a batch: records and fragments of entries (FORMAT.md §1.3).
+//! Encoding of the records in a WAL batch, and reassembly of fragmented entries (FORMAT.md §1.3).
 
 use super::{HardState, ReplicaState, ShardState};
 use bytes::{Bytes, BytesMut};
@@ -8,12 +8,12 @@ use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes in front of every record.
+/// Size of the header before every record.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
 pub(crate) const FIRST_FRAGMENT: u8 = 1;
 pub(crate) const LAST_FRAGMENT: u8 = 2;
 pub(crate) const KIND_ENTRY: u8 = 1;
-/// Longest encoded configuration of a shard: its state must fit into the smallest batch.
+/// Maximum size of a shard's encoded configuration. A shard state record must fit in the smallest batch.
 pub(crate) const CONFIG_BYTES_MAX: usize = 4096;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -93,73 +93,73 @@ struct CompactedLayout {
 }
 const _: () = assert!(size_of::<CompactedLayout>() == 24);
 
-/// Where the log before a recovery ends: batch number, its segment, its chain. All 0: nothing before is needed.
+/// The last batch that a recovery kept in the older segments. All fields are 0 if no older batch is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryPoint {
-    /// Number of the last batch that counts.
+    /// The batch number.
     pub batch: u64,
-    /// Its segment.
+    /// Sequence number of the batch's segment.
     pub segment: u64,
-    /// Its chain.
+    /// The batch's chain checksum.
     pub chain: u32,
 }
 
-/// A record as it stands in the log.
+/// A record as stored in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskRecord {
-    /// An entry; the only kind that may be cut into fragments.
+    /// A Raft log entry. Only this kind of record can be split into fragments.
     Entry(Entry),
     /// A shard's term and vote.
     HardState {
-        /// The shard.
+        /// The shard that the term and vote belong to.
         shard: ShardId,
-        /// Its generation.
+        /// The shard's generation.
         generation: Generation,
-        /// Term and vote.
+        /// The new term and vote.
         hard: HardState,
     },
-    /// All of a shard's state.
+    /// A shard's whole state.
     Shard {
-        /// The state.
+        /// The new state.
         state: ShardState,
-        /// The shard's entries above this index are gone.
+        /// Earlier entries of the shard above this index are discarded. `u64::MAX` keeps all entries.
         kept_index: u64,
     },
-    /// The shard is no longer here.
+    /// Removes the shard's state and entries.
     ShardRemoved(ShardId),
-    /// The incarnation under which another store is known here.
+    /// The incarnation of a peer store.
     Peer {
-        /// The other store.
+        /// The peer store.
         store: StoreId,
-        /// Its incarnation.
+        /// The peer's incarnation.
         incarnation: Incarnation,
     },
-    /// The store's own state.
+    /// The state of this store.
     Store {
-        /// It may vote.
+        /// Whether the store may vote.
         admitted: bool,
     },
-    /// Where the log before this segment ends.
+    /// The point in the older segments from which this segment continues. Written only by recovery.
     RecoveryPoint(RecoveryPoint),
-    /// Ends the head of a segment.
+    /// The last record of a segment header.
     HeaderEnd {
-        /// Shard states in this head.
+        /// Number of shard states in the header.
         states: u64,
-        /// The oldest segment still needed.
+        /// Sequence number of the oldest segment still needed.
         oldest: u64,
-        /// The head's first batch.
+        /// Number of the header's first batch.
         first: u64,
     },
-    /// The shard's log begins behind this index.
+    /// Compacts a shard's log.
     Compacted {
-        /// The shard.
+        /// The shard whose log is compacted.
         shard: ShardId,
-        /// The index.
+        /// The new compacted index. The log starts at the next index.
         index: u64,
         /// The term of the entry at that index.
         term: u64,
     },
-    /// Segments below this one are no longer needed.
+    /// Segments with a lower sequence number are no longer needed.
     OldestSegment(u64),
 }
 
@@ -193,7 +193,7 @@ impl DiskRecord {
         }
     }
 
-    /// Header and bytes of the whole record.
+    /// Encodes the record, with its header, as a single fragment.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; RECORD_HEADER_BYTES];
         self.encode_body(&mut out);
@@ -245,7 +245,7 @@ impl DiskRecord {
         }
     }
 
-    /// Reads the bytes of a record of any kind but entry.
+    /// Decodes the body of any record except an entry.
     fn decode(kind: u8, bytes: Bytes) -> Result<DiskRecord, WireError> {
         let mut r = Reader::new(bytes);
         let record = match kind {
@@ -288,7 +288,7 @@ impl DiskRecord {
 }
 
 fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
-    assert!(state.config.len() <= CONFIG_BYTES_MAX, "{}: configuration too long", state.shard);
+    assert!(state.config.len() <= CONFIG_BYTES_MAX, "{}: configuration exceeds {CONFIG_BYTES_MAX} bytes", state.shard);
     let (term, vote_node, vote_store, voted) = encode_hard_state(&state.hard);
     out.put_layout(&ShardStateLayout {
         shard: U32::new(state.shard.0),
@@ -337,13 +337,13 @@ fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
     Ok(DiskRecord::Shard { state, kept_index: l.kept_index.get() })
 }
 
-/// A record, or a piece of an entry.
+/// A complete record or a fragment of an entry.
 pub(crate) enum RecordPart {
     Complete(DiskRecord),
     Fragment { first: bool, last: bool, bytes: Bytes },
 }
 
-/// Splits a batch's record bytes, verified before, into pieces.
+/// Splits the verified record bytes of a batch into `count` parts.
 pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>, WireError> {
     let mut r = Reader::new(records);
     let mut out = Vec::with_capacity((count as usize).min(r.remaining() / RECORD_HEADER_BYTES));
@@ -354,14 +354,14 @@ pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>
         out.push(match header.kind {
             KIND_ENTRY => RecordPart::Fragment { first, last, bytes },
             kind if first && last => RecordPart::Complete(DiskRecord::decode(kind, bytes)?),
-            kind => return Err(WireError::InvalidValue { what: "kind of a fragment", got: u64::from(kind) }),
+            kind => return Err(WireError::InvalidValue { what: "fragment kind", got: u64::from(kind) }),
         });
     }
     r.finish()?;
     Ok(out)
 }
 
-/// Puts fragments together. `P` says where an entry began.
+/// Reassembles entries from fragments. `P` is the position at which an entry started.
 pub(crate) struct Assembler<P> {
     pending: Option<(BytesMut, P)>,
 }
@@ -371,10 +371,10 @@ impl<P> Assembler<P> {
         Assembler { pending: None }
     }
 
-    /// One fragment, at `here`; the entry and where it began, when this was its last.
+    /// Adds the fragment found at `position`. After the last fragment, returns the entry and its start position.
     ///
-    /// A first fragment drops an entry that never got its last: its commit was cut off. A fragment without a first is
-    /// ignored: the entry began in a segment that is no longer needed.
+    /// A first fragment discards any incomplete entry, whose append was interrupted. A fragment without a preceding
+    /// first fragment is ignored, because its entry started in a retired segment.
     pub(crate) fn feed(
         &mut self,
         first: bool,

@@ -1,4 +1,8 @@
-//! Opening a log: what is durable is kept, an unfinished tail is cut, damage stops (FORMAT.md §1.5).
+//! WAL recovery: keeps the valid batches, discards a torn tail, and fails on corruption (FORMAT.md §1.5).
+//!
+//! The read-only phase is in `analyze`. This module is the write phase. It never modifies an old segment. Instead it
+//! starts a new segment whose header holds a recovery point, the recovered state, and copies of the entries after that
+//! point.
 
 mod analyze;
 pub mod inspect;
@@ -23,10 +27,11 @@ use segment_reader::SegmentDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Numbers skipped at a recovery: more than can have been in flight and left no trace.
+/// Batch numbers skipped by a recovery. The gap exceeds the number of batches that can be in flight without leaving a
+/// trace.
 const BATCH_NUMBER_GAP: u64 = 16;
 
-/// Recovers the log in `dir`; a new one when there is none.
+/// Recovers the WAL in `dir`, or creates an empty one.
 pub(super) async fn recover<D: Disk>(
     disk: &D,
     dir: &str,
@@ -41,7 +46,7 @@ pub(super) async fn recover<D: Disk>(
     start_new_segment(disk, dir, options, &files, analysis, stream).await
 }
 
-/// Makes the directory, durably.
+/// Creates the directory and syncs its ancestors.
 async fn prepare_dir<D: Disk>(disk: &D, dir: &str) -> Result<(), StorageError> {
     disk.create_dir(dir).await?;
     let parents = dir.match_indices('/').map(|(at, _)| &dir[..at]);
@@ -51,8 +56,10 @@ async fn prepare_dir<D: Disk>(disk: &D, dir: &str) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Up to which batch the old segments are kept as they are: the last one proved durable, or, when the newest segment is
-/// nearly empty, the last one before it, so that restarts do not pile up segments.
+/// Chooses the last batch to keep in the old segments.
+///
+/// This is normally the last batch that a later header marks as synced. If the newest segment is at most 25% full, it
+/// is the last batch before that segment, so that repeated restarts do not accumulate segments.
 fn choose_recovery_point<F>(scanner: &Scanner, scanned: &[ScannedSegment<F>], segment_bytes: u64) -> RecoveryPoint {
     let durable = scanner.accepted.iter().rev().find(|batch| batch.number <= scanner.synced);
     let durable = durable.map_or(RecoveryPoint::default(), |t| RecoveryPoint {
@@ -66,7 +73,8 @@ fn choose_recovery_point<F>(scanner: &Scanner, scanned: &[ScannedSegment<F>], se
     }
 }
 
-/// Splits each shard's entries at the cut: up to which index they stay, and those to write again.
+/// Splits the entries at the recovery point. Returns each shard's last index that stays in place, and the entries to
+/// rewrite.
 fn split_entries(scanner: &Scanner, point: RecoveryPoint) -> (BTreeMap<ShardId, u64>, Vec<Entry>) {
     let (mut kept, mut to_rewrite) = (BTreeMap::new(), Vec::new());
     for (shard, log) in &scanner.metadata.shards {
@@ -79,7 +87,7 @@ fn split_entries(scanner: &Scanner, point: RecoveryPoint) -> (BTreeMap<ShardId, 
     (kept, to_rewrite)
 }
 
-/// Opens a fresh segment with the cut, all states and the entries behind the cut, and syncs it. From here on it is the log.
+/// Writes and syncs a new segment that continues from the recovery point, then removes the obsolete segments.
 async fn start_new_segment<D: Disk>(
     disk: &D,
     dir: &str,
@@ -115,12 +123,13 @@ async fn start_new_segment<D: Disk>(
         to_rewrite: &to_rewrite,
     };
     let bufs = new_segment.encode_header(&mut scanner.metadata, &mut stream);
-    // Unborn segments hold nothing, and give their space.
+    // Newer files hold no live data. Remove them first to free space for the new segment.
     report.removed += remove_segments(disk, dir, files.iter().copied().filter(|file| *file > newest)).await?;
     let end: u64 = bufs.iter().map(|buf| buf.len() as u64).sum();
     let bytes = options.segment_bytes.max((end * 2).next_multiple_of(4096));
     let handle = reclaim::create_segment(disk, dir, sequence, bytes).await?;
     write_all(disk, &handle, bufs).await?;
+    // The new header is durable, so the old segments that it does not need can be removed.
     let live: Vec<u64> = segments.keys().copied().collect();
     segments.insert(sequence, Segment { handle: Rc::new(handle), end });
     let removed = files.iter().copied().filter(|file| *file <= newest && !live.contains(file));
@@ -131,26 +140,27 @@ async fn start_new_segment<D: Disk>(
     Ok((state, recovered))
 }
 
-/// What a recovery writes into the segment that it opens.
+/// The contents of the segment header that recovery writes.
 struct RecoverySegment<'a> {
     sequence: u64,
     batch_bytes: usize,
     oldest: u64,
-    /// Where the log before ends; `None`: there was none.
+    /// The last batch kept in the old segments, or `None` for a new WAL.
     recovery_point: Option<RecoveryPoint>,
-    /// Shards that went behind the cut, and may have come back.
+    /// Shards removed after the recovery point. They may have been added again since.
     removed_shards: BTreeSet<ShardId>,
-    /// Up to which index a shard's entries before the cut hold.
+    /// For each shard, the last index that stays valid in the old segments.
     kept_indexes: &'a BTreeMap<ShardId, u64>,
-    /// Entries behind the cut.
+    /// The entries that end after the recovery point.
     to_rewrite: &'a [Entry],
 }
 
 impl RecoverySegment<'_> {
-    /// The batches of its head. The mirror then says where the entries written again stand.
+    /// Encodes the header's batches, and updates `metadata` with the new positions of the rewritten entries.
     fn encode_header(&self, metadata: &mut LogMetadata, stream: &mut BatchStream) -> Vec<DiskBuf> {
         let kept_of = |shard: ShardId| self.kept_indexes.get(&shard).copied().unwrap_or_default();
         let mut header = segment::header_records(metadata, self.recovery_point, kept_of);
+        // Removals go between the recovery point and the shard states, so that a re-added shard starts empty.
         let removed = self.removed_shards.iter().map(|shard| DiskRecord::ShardRemoved(*shard));
         let front = usize::from(self.recovery_point.is_some());
         header.splice(front..front, removed);
@@ -205,7 +215,7 @@ async fn remove_segments<D: Disk>(disk: &D, dir: &str, files: impl Iterator<Item
     Ok(removed)
 }
 
-/// What whoever opens the log is given.
+/// Builds the result that `Wal::open` returns.
 fn build_recovered(
     metadata: &LogMetadata,
     mut entries: BTreeMap<ShardId, Vec<scan::EntryWithBatch>>,

@@ -1,19 +1,24 @@
-//! Entries that go along with the log. Those of a shard without a majority are neither applied nor flushed, for as long as that takes; they
-//! would keep the segment in which they stand, and with it all that other shards write meanwhile. So they are written again in the head of a
-//! later segment, of which all counts or nothing.
+//! Rewriting of unflushable entries into a newer segment, so that old segments can be recycled.
+//!
+//! A shard without a quorum can neither apply nor flush its last entries. Those entries would pin their segment and all
+//! later ones, which other shards keep filling. They are therefore copied into the header of a new segment. A header
+//! takes effect atomically, so a crash cannot leave a partial copy.
 
 use super::index::LogMetadata;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
-/// Of some shards the last entries of their logs, to be written again.
+/// For each registered shard, the suffix of its log to rewrite.
 #[derive(Default)]
 pub(crate) struct PendingRewrites(BTreeMap<ShardId, Vec<Entry>>);
 
 impl PendingRewrites {
-    /// Notes a shard's entries, from one of them to the last, whose index and term are `last`, unless they are noted. The newest ones may
-    /// still be on their way into the log, or cut others off there: then nothing is, and who asks comes again.
+    /// Registers a suffix of a shard's log that ends at `last`, an `(index, term)` pair, unless one is already
+    /// registered.
+    ///
+    /// Does nothing if `last` is not the shard's last entry in the WAL, for example because an append is still queued.
+    /// The caller retries later.
     pub(crate) fn register(
         &mut self,
         metadata: &LogMetadata,
@@ -29,7 +34,7 @@ impl PendingRewrites {
         }
     }
 
-    /// A shard's log is another now: what was noted may be gone, or followed by more.
+    /// Drops a shard's registration because its log changed: the registered entries may no longer be a suffix.
     #[inline]
     pub(crate) fn invalidate(&mut self, shard: ShardId) {
         if !self.0.is_empty() {
@@ -41,8 +46,10 @@ impl PendingRewrites {
         self.0.is_empty()
     }
 
-    /// What is to be written again now, at most so many bytes, and first what keeps the oldest segments: as long as they stay the others
-    /// would be moved in vain. Nothing is noted any more: what is left is told anew.
+    /// Returns up to `max_bytes` of entries to rewrite, and clears all registrations. Callers register the rest again.
+    ///
+    /// Shards that pin the oldest segments come first. Selection stops at the first shard that does not fit, because
+    /// moving later shards would free no segment.
     pub(crate) fn take(&mut self, metadata: &LogMetadata, max_bytes: usize) -> Vec<Entry> {
         let pinned = |shard| metadata.shards.get(&shard)?.pinned_segment();
         let pending = std::mem::take(&mut self.0).into_iter();

@@ -1,4 +1,7 @@
-//! A segment: a file of batches, each of self-proving sectors (FORMAT.md §1.1 to §1.4).
+//! WAL segment files and their headers (FORMAT.md §1.1 to §1.4).
+//!
+//! A segment is a sequence of batches, and a batch is a sequence of checksummed sectors. The first batches form the
+//! segment header, a checkpoint of all state other than entries, so that older segments can be recycled.
 
 pub(crate) mod batch;
 pub(crate) mod sector;
@@ -10,45 +13,47 @@ use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::rc::Rc;
 
-/// Smallest segment: a head and four batches must fit.
+/// Minimum segment size, which must fit a header and 4 batches.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 128 << 10;
 
-/// The largest batch in segments of `segment_bytes`: at most 1 MiB, and at most an eighth, so that what recovery writes
-/// again (up to four batches) leaves room.
+/// Returns the maximum batch size: 1/8 of a segment, rounded down to 4,096 bytes, and at most 1 MiB.
+///
+/// The limit leaves free space in a new segment after recovery has rewritten up to 4 batches.
 pub(crate) fn batch_bytes(segment_bytes: u64) -> usize {
     (segment_bytes / 8 / 4096 * 4096).min(batch::BATCH_BYTES_MAX as u64) as usize
 }
 
-/// Name of a segment's file.
+/// Returns the file name of a segment.
 pub(crate) fn file_name(sequence: u64) -> String {
     format!("segment-{sequence:016x}.log")
 }
 
-/// The sequence in a file's name; `None` when it is no segment's.
+/// Parses the sequence number from a file name. Returns `None` if the name is not a segment's.
 pub(crate) fn parse_sequence(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("segment-")?.strip_suffix(".log")?;
     let lower = digits.len() == 16 && !digits.bytes().any(|b| b.is_ascii_uppercase());
     u64::from_str_radix(digits, 16).ok().filter(|sequence| lower && *sequence > 0)
 }
 
-/// An open segment file. Whoever reads holds it, so that it is not recycled underneath.
+/// An open segment file. Readers hold a reference to it, which keeps the file from being recycled.
 pub(crate) struct SegmentFile<F> {
     pub(crate) file: F,
     pub(crate) sequence: u64,
     pub(crate) path: String,
-    /// Length of the file.
+    /// File size in bytes.
     pub(crate) bytes: u64,
 }
 
 /// A live segment.
 pub(crate) struct Segment<F> {
     pub(crate) handle: Rc<SegmentFile<F>>,
-    /// Where its batches end.
+    /// Byte offset of the end of the last batch.
     pub(crate) end: u64,
 }
 
-/// Everything a segment's head restates, in order, but for the closing record. `kept` says up to which index a shard's
-/// entries in older segments still hold.
+/// Returns the state records of a segment header, in order and without the closing record.
+///
+/// `kept` returns the index up to which a shard's entries in older segments stay valid.
 pub(crate) fn header_records(
     metadata: &LogMetadata,
     recovery_point: Option<RecoveryPoint>,
@@ -66,17 +71,18 @@ pub(crate) fn header_records(
     out
 }
 
-/// What a head's closing record says.
+/// Values for the closing record of a segment header.
 #[derive(Clone, Copy)]
 pub(crate) struct HeaderEnd {
-    /// Number of the head's first batch.
+    /// Number of the header's first batch.
     pub(crate) first_batch: u64,
     /// The oldest segment still needed.
     pub(crate) oldest_segment: u64,
 }
 
-/// Packs a head, entries to carry over, and `head complete` into batches of at most `batch_bytes`. `placed` hears, per entry,
-/// in which batch it begins and in which it ends.
+/// Packs the `header` records, the rewritten `entries` and the closing record into batches of at most `batch_bytes`.
+///
+/// For each entry, `on_placed` receives the positions in the result of its first and last batch.
 pub(crate) fn pack_header(
     header: Vec<DiskRecord>,
     entries: &[Entry],
@@ -103,13 +109,14 @@ pub(crate) fn pack_header(
         if !batches[last].put(record) {
             batches.push(BatchBuilder::new(batch_bytes));
             last += 1;
-            assert!(batches[last].put(record), "a record larger than a batch");
+            assert!(batches[last].put(record), "a header record must fit in an empty batch");
         }
     }
     batches
 }
 
-/// Puts one entry behind the last batch's records; the batch in which it begins.
+/// Appends an entry to `batches`, adding batches as needed. Returns the position of the batch in which the entry
+/// starts.
 fn pack_entry(entry: &Entry, batch_bytes: usize, batches: &mut Vec<BatchBuilder>) -> usize {
     let (mut written, mut start_batch) = (0, None);
     loop {

@@ -1,3 +1,5 @@
+//! Tests of the WAL on the fault-injecting disk.
+
 mod corruption;
 mod crash;
 mod inspect;
@@ -20,7 +22,7 @@ fn wal_survives_many_segments_restarts_and_truncations() {
         }
         block_on(wal.maintain()).unwrap();
     }
-    // Shard 2 is truncated in the middle.
+    // Truncate the log of shard 2 at index 150.
     block_on(wal.append(vec![entry_record(2, 150, 9, 10), entry_record(2, 151, 9, 10)])).unwrap();
     block_on(
         wal.append(vec![Record::Peer { store: StoreId::new(2, 1), incarnation: Incarnation(77) }, Record::Admitted]),

@@ -1,7 +1,8 @@
-//! Who waits for the log, and how a completion reaches them.
+//! Wake-up of the futures that wait for WAL appends.
 //!
-//! The log's own writes are polled by whichever commit future is polled, with the hub as their waker; a completion wakes
-//! every waiting future. So each caller makes progress alone, and a dropped future leaves nobody hanging.
+//! Any append future that is polled also polls the in-flight writes, with `Waiters` as their waker. A completed write
+//! wakes all waiting futures. Each caller therefore makes progress on its own, and a dropped future cannot block the
+//! others.
 
 use crate::error::StorageError;
 use std::cell::RefCell;
@@ -10,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-/// Wakers of all waiting futures.
+/// The wakers of all waiting append futures, by append ID.
 #[derive(Default)]
 pub(crate) struct Waiters {
     woken: AtomicBool,
@@ -30,12 +31,12 @@ impl Waiters {
         self.wakers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    /// Whether a write completed, or may have, since last asked.
+    /// Returns whether a write may have completed since the last call.
     pub(crate) fn take_woken(&self) -> bool {
         self.woken.swap(false, Ordering::AcqRel)
     }
 
-    /// Lets every waiting future look again.
+    /// Wakes every waiting future.
     pub(crate) fn wake_all(&self) {
         let wakers: Vec<Waker> = self.wakers.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
         wakers.into_iter().for_each(Waker::wake);
@@ -53,17 +54,17 @@ impl Wake for Waiters {
     }
 }
 
-/// How far a commit has come.
+/// The progress of an append.
 #[derive(Clone)]
 pub(crate) enum AppendStatus {
-    /// Not all of it is in a batch.
+    /// Some records are not yet in a batch.
     Queued,
-    /// Its last record is in this batch.
+    /// The last record is in the batch with this number.
     Batched(u64),
     Failed(StorageError),
 }
 
-/// One commit, shared by its future and the queue.
+/// The state of one append, shared by its future and the queue.
 pub(crate) struct AppendHandle {
     pub(crate) id: u64,
     pub(crate) status: RefCell<AppendStatus>,

@@ -1,4 +1,4 @@
-//! The asynchronous form: random work beside an ordered map on an executor that is a loop, and many tasks on a runtime of threads.
+//! Tests of the async API: model-based tests against a `BTreeMap` without a runtime, and concurrent tasks on Tokio.
 
 use super::model::{key, value};
 use futures_util::future::{join_all, try_join_all};
@@ -22,7 +22,7 @@ impl Wake for UnparkWaker {
     }
 }
 
-/// All the executor that is needed.
+/// A minimal executor. It shows that the async API needs no runtime.
 fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut future = pin!(future);
@@ -39,7 +39,7 @@ enum Step {
     Put(Vec<u8>, Vec<u8>, bool),
     Delete(Vec<u8>),
     Batch(Vec<(Vec<u8>, Option<Vec<u8>>)>, bool),
-    /// A write that is polled so often and then forgotten.
+    /// A synced put whose future is polled the given number of times and then dropped.
     Abandon(Vec<u8>, Vec<u8>, usize),
     Get(Vec<u8>),
     GetMany(Vec<Vec<u8>>),
@@ -86,14 +86,14 @@ async fn open(dir: &tempfile::TempDir) -> (AsyncDb, AsyncTree) {
     (db, tree)
 }
 
-/// One by one.
+/// Collects a range through `next`, one entry at a time.
 async fn collect_range(mut range: AsyncRange) -> Items {
     let mut items = Items::new();
     while let Some(item) = range.next().await {
         let (key, value) = item.unwrap();
         items.push((key.to_vec(), value.to_vec()));
     }
-    assert!(range.next().await.is_none(), "it goes on behind its end");
+    assert!(range.next().await.is_none(), "an exhausted range must stay exhausted");
     items
 }
 
@@ -176,7 +176,7 @@ impl Harness {
         self.db.write(batch, durability).await.unwrap();
     }
 
-    /// It is made or not; nobody knows which before what came after it is done.
+    /// Drops a put before it completes. The put may or may not be applied; a read after the next flush decides which.
     async fn abandon(&mut self, key: &[u8], value: &[u8], polls: usize) {
         {
             let mut put = Box::pin(self.tree.put_synced(key, value));
@@ -231,7 +231,7 @@ proptest! {
     }
 }
 
-/// On a runtime with threads: no write is lost, counters count each, walks see them in order.
+/// On a multi-threaded runtime, no put and no counter increment is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn tasks_do_not_lose_each_others_writes() {
     let dir = tempfile::tempdir().unwrap();
@@ -265,7 +265,7 @@ async fn tasks_do_not_lose_each_others_writes() {
     }
 }
 
-/// Of a long walk a little is read at first; a step that is given up loses nothing; the stream is the same.
+/// Dropping a pending `next` future loses no entry, and the `Stream` interface yields the same entries.
 #[test]
 fn range_next_is_cancel_safe() {
     let dir = tempfile::tempdir().unwrap();
@@ -276,7 +276,7 @@ fn range_next_is_cancel_safe() {
         db.compact().await.unwrap();
         let mut range = tree.prefix(b"").reverse();
         for key in keys.iter().rev() {
-            // Polled once, then dropped.
+            // Poll the future once and drop it.
             let cancelled = Box::pin(range.next()).as_mut().poll(&mut Context::from_waker(Waker::noop()));
             let item = match cancelled {
                 Poll::Ready(item) => item,

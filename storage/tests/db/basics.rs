@@ -1,4 +1,4 @@
-//! What each call promises.
+//! Tests of the documented behavior of each call in the blocking API.
 
 use ringkv_storage::db::{Compression, Db, Durability, Error};
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 fn open(dir: &TempDir) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path().join("db")).expect("it opens")
+    Db::builder()
+        .memtable_bytes(1 << 20)
+        .cache_bytes(1 << 20)
+        .open(dir.path().join("db"))
+        .expect("cannot open the database")
 }
 
 fn number(n: u32) -> [u8; 4] {
@@ -62,7 +66,7 @@ fn directory_is_locked_until_the_last_handle_is_dropped() {
     assert!(matches!(Db::open(&path), Err(Error::InUse { .. })));
     let tree = db.tree("t").unwrap();
     drop(db);
-    assert!(matches!(Db::open(&path), Err(Error::InUse { .. })), "a tree of it is still there");
+    assert!(matches!(Db::open(&path), Err(Error::InUse { .. })), "a tree handle must keep the lock");
     drop(tree);
     Db::open(&path).unwrap();
 }
@@ -81,7 +85,7 @@ fn invalid_sizes_are_rejected_and_nothing_is_written() {
     assert!(matches!(db.write(batch, Durability::Buffered), Err(Error::InvalidSize { what: "key", .. })));
     assert_eq!(tree.range(..).count(), 0);
     assert!(matches!(Db::builder().memtable_bytes(10).open(dir.path()), Err(Error::InvalidOption { .. })));
-    // The longest that are allowed, longer than a memtable.
+    // The maximum key and value sizes are accepted, even though they exceed the memtable size.
     tree.put(&[1; 65_535], &vec![9; 16 << 20]).unwrap();
     db.flush().unwrap();
     assert_eq!(tree.get(&[1; 65_535]).unwrap().unwrap().len(), 16 << 20);
@@ -166,7 +170,7 @@ fn flushed_values_expire() {
     let tree = db.tree("t").unwrap();
     tree.put_with_ttl(b"going", b"v", Duration::from_millis(700)).unwrap();
     tree.put(b"stays", b"v").unwrap();
-    // Well before, so that the table has it.
+    // Flush well before the expiry, so that the value reaches a table.
     db.flush().unwrap();
     while tree.get(b"going").unwrap().is_some() {
         std::thread::sleep(Duration::from_millis(10));
@@ -212,7 +216,7 @@ fn leases_and_counters_expire() {
     std::thread::sleep(short + Duration::from_millis(100));
     assert_eq!(tree.get(b"lease").unwrap(), None);
     assert!(!tree.compare_and_set_with_ttl(b"other", None, b"theirs", hour).unwrap());
-    assert_eq!(tree.increment(b"hits", 1).unwrap(), 1, "a new one");
+    assert_eq!(tree.increment(b"hits", 1).unwrap(), 1, "an expired counter must restart from 0");
 }
 
 #[test]
@@ -225,10 +229,10 @@ fn checkpoint_is_an_independent_point_in_time_copy() {
     }
     other.put(b"k", b"v").unwrap();
     let copy = dir.path().join("copy");
-    db.checkpoint(copy.join("")).expect("a slash behind it says nothing");
-    assert!(db.checkpoint(&copy).is_err(), "it is there");
+    db.checkpoint(copy.join("")).expect("a trailing slash must be accepted");
+    assert!(db.checkpoint(&copy).is_err(), "an existing target must be rejected");
     let tables: Vec<_> = std::fs::read_dir(copy.join("tables")).unwrap().map(|table| table.unwrap()).collect();
-    assert!(!tables.is_empty() && tables.iter().all(|table| table.metadata().unwrap().nlink() == 2), "copied");
+    assert!(!tables.is_empty() && tables.iter().all(|table| table.metadata().unwrap().nlink() == 2), "not hard-linked");
     for n in 0..3000 {
         tree.put(&number(n), &[2; 200]).unwrap();
     }
@@ -245,7 +249,7 @@ fn checkpoint_is_an_independent_point_in_time_copy() {
     assert_eq!(tree.get(&number(5)).unwrap().as_deref(), Some(&[2; 200][..]));
 }
 
-/// A delete is a few bytes, what it deletes is not.
+/// Tombstones must trigger a compaction, even though they are much smaller than the values that they delete.
 #[test]
 fn deletes_reclaim_space() {
     let dir = tempfile::tempdir().unwrap();
@@ -258,7 +262,7 @@ fn deletes_reclaim_space() {
     (0..2000).for_each(|n| tree.delete(&number(n)).unwrap());
     db.wait_for_compaction().unwrap();
     let left = db.stats().table_bytes;
-    assert!(before > 3_000_000 && left < before * 4 / 10, "{left} of {before} bytes");
+    assert!(before > 3_000_000 && left < before * 4 / 10, "{left} of {before} bytes remain");
     assert_eq!(tree.range(..).count(), 1000);
 }
 
@@ -275,8 +279,10 @@ fn all_operations_work_on_an_empty_database() {
     assert_eq!(Db::open(dir.path().join("copy")).unwrap().tree_names(), Vec::<String>::new());
 }
 
-/// Bytes of tables, and bytes that merges wrote since the first rounds of puts, after the last one, less than a merge is worth while
-/// others write.
+/// Writes and fully compacts each key range in `first`, then writes `last` and waits for compaction.
+///
+/// Returns the total table size and the bytes that compaction wrote after `first`. `last` is too small to trigger a
+/// compaction while writes continue.
 fn table_and_compacted_bytes(first: &[std::ops::Range<u32>], last: std::ops::Range<u32>) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
     let builder = Db::builder().memtable_bytes(8 << 20).compression(Compression::None);
@@ -306,11 +312,11 @@ fn wait_for_compaction_compacts_fully_unless_little_changed() {
     let all = 0..KEYS;
     let (once, _) = table_and_compacted_bytes(&[], all.clone());
     let (again, _) = table_and_compacted_bytes(&[all.clone(), all.clone()], 0..MORE);
-    assert!(again * 100 <= once * 107, "{again} bytes of tables, {once} had nobody overwritten any");
+    assert!(again * 100 <= once * 107, "tables have {again} bytes, but {once} without overwrites");
     let (more, compacted) = table_and_compacted_bytes(std::slice::from_ref(&all), KEYS..KEYS + MORE);
-    assert!(compacted * 100 >= more * 95, "{compacted} bytes merged of {more} when a fifth was new");
+    assert!(compacted * 100 >= more * 95, "only {compacted} of {more} bytes were compacted with 20% new data");
     for little in [0..LITTLE, KEYS..KEYS + LITTLE] {
         let (bytes, compacted) = table_and_compacted_bytes(std::slice::from_ref(&all), little);
-        assert_eq!(compacted, 0, "of {bytes} bytes, a 25th of them new");
+        assert_eq!(compacted, 0, "4% new data in {bytes} bytes must not trigger a compaction");
     }
 }

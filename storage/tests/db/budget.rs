@@ -1,4 +1,4 @@
-//! More indexes and filters than there is memory for.
+//! Tests in which the table indexes and filters exceed their memory budget.
 
 use ringkv_storage::db::{Db, Tree};
 use std::thread::sleep;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 const KEYS: u64 = 600_000;
 const CACHE_BYTES: usize = 1 << 20;
-/// What indexes and filters may take of it.
+/// Indexes and filters may use 87.5% of the cache.
 const METADATA_BUDGET_BYTES: u64 = (CACHE_BYTES - CACHE_BYTES / 8) as u64;
 
 fn open(dir: &tempfile::TempDir, cache_bytes: usize) -> Db {
@@ -17,7 +17,7 @@ fn key(n: u64) -> [u8; 8] {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()
 }
 
-/// One by one, side by side, keys that are not there, walks from somewhere both ways.
+/// Checks single gets, gets of absent keys, batched gets, and seeks in both directions.
 fn check(tree: &Tree, written: u64) {
     let sample = |n: u64| n * 997 % written;
     for n in (0..300).map(sample) {
@@ -48,9 +48,9 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
     }
     db.wait_for_compaction().unwrap();
     check(&tree, KEYS);
-    // Merges and walks hold some indexes while they read; what stays is held to the byte. How much of the room is used hangs on how many
-    // tables there are, but one index at least fits.
-    assert!(peak < 2 * METADATA_BUDGET_BYTES, "{peak} bytes of {METADATA_BUDGET_BYTES} while it was written");
+    // Compactions and iterators hold extra indexes while they read, so the budget is exact only when they are done. The
+    // share of it in use then depends on the number of tables, but at least one index fits.
+    assert!(peak < 2 * METADATA_BUDGET_BYTES, "peak of {peak} bytes, budget {METADATA_BUDGET_BYTES}");
     let started = Instant::now();
     loop {
         let current = db.stats();
@@ -64,10 +64,10 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
     assert_eq!(all, counted);
     drop((tree, db));
 
-    // As much again when there is room; as little again when there is not.
+    // With a large cache, all metadata is loaded. With the small cache, the budget holds again.
     let db = open(&dir, 64 << 20);
     let total = db.stats().mapped_bytes;
-    assert!(total > 5 * METADATA_BUDGET_BYTES / 4, "{total} bytes in all: too few for this test");
+    assert!(total > 5 * METADATA_BUDGET_BYTES / 4, "{total} bytes of metadata are too few for this test");
     check(&db.tree("t").unwrap(), KEYS);
     drop(db);
     let db = open(&dir, CACHE_BYTES);
@@ -80,7 +80,7 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
     check(&db.tree("t").unwrap(), KEYS);
 }
 
-/// Whoever reads while tables are replaced keeps the old ones in memory, and new ones out of it.
+/// A snapshot keeps the metadata of replaced tables in memory, which leaves no budget for the new tables.
 #[test]
 fn new_tables_are_pinned_after_old_readers_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ fn new_tables_are_pinned_after_old_readers_are_dropped() {
     sleep(Duration::from_millis(100));
     drop(reader);
     let started = Instant::now();
-    // They fit wholly.
+    // The metadata of the new tables fits the budget entirely.
     while !(METADATA_BUDGET_BYTES / 2..=METADATA_BUDGET_BYTES).contains(&db.stats().mapped_bytes) {
         assert!(started.elapsed() < Duration::from_secs(20), "{:?}", db.stats());
         sleep(Duration::from_millis(5));

@@ -1,8 +1,9 @@
-//! A process that writes until it dies, and what must be there then.
+//! Child-process workloads for the crash tests, and the checks of their results.
 //!
-//! The test binary runs itself again as the child. What it writes is a function of the write's number alone, and each write leaves a
-//! value that carries its number: of what is found the highest number tells which writes there were, and all of it must be what those
-//! leave. The child tells by memory shared with its parent, which survives it.
+//! The test binary runs itself as the child. Each writer numbers its writes from 1. The content of a write is a
+//! function of the writer and that number, and each write stores at least one value that contains the number. After a
+//! crash, the highest number found therefore determines the exact expected state. The child reports its progress
+//! through shared memory, which survives its death.
 
 use memmap2::MmapRaw;
 use ringkv_storage::db::{Batch, Db, Durability, Tree};
@@ -13,17 +14,17 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Names what a child is to do; without it the test that is the child does nothing.
+/// Environment variable with the child's task and paths. If it is unset, `child_main` does nothing.
 const TASK_ENV: &str = "RINGKV_DB_CHILD";
-/// Keys of a lane in one tree.
+/// Number of keys per writer in each tree.
 const SLOTS: usize = 400;
 pub const TREES: [&str; 2] = ["a", "b"];
 
-/// Numbers that a child and its parent share.
+/// Counters in a memory-mapped file that the child and its parent share.
 pub struct SharedCounters(MmapRaw);
 
 impl SharedCounters {
-    /// Those in this file, made of zeros when it is not there.
+    /// Maps the file at `path`. A new file starts with all counters at 0.
     pub fn open(path: &Path) -> SharedCounters {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).unwrap();
         file.set_len(4096).unwrap();
@@ -32,7 +33,7 @@ impl SharedCounters {
 
     pub fn counter(&self, at: usize) -> &AtomicU64 {
         assert!(at < 4096 / size_of::<u64>());
-        // SAFETY: it lies in the mapping, is aligned as the mapping is, and everybody reaches it by atomics.
+        // SAFETY: The counter lies within the page-aligned mapping, and both processes access it only atomically.
         unsafe { AtomicU64::from_ptr(self.0.as_mut_ptr().cast::<u64>().add(at)) }
     }
 
@@ -45,10 +46,11 @@ impl SharedCounters {
     }
 }
 
-/// Where a lane tells of the last write that began, and of the last one that is promised.
+/// Index of the counter with the number of the last write that `writer` started.
 pub fn started_slot(writer: usize) -> usize {
     2 * writer
 }
+/// Index of the counter with the number of the last write of `writer` that must survive.
 pub fn acked_slot(writer: usize) -> usize {
     2 * writer + 1
 }
@@ -59,10 +61,10 @@ fn mix(mut n: u64) -> u64 {
     n ^ n >> 31
 }
 
-/// One change: tree, slot, whether it puts.
+/// Tree index, key slot, and true for a put or false for a delete.
 type Change = (usize, usize, bool);
 
-/// What write `n` changes, in order; the last one puts.
+/// Returns the changes of write `n` in order, and how many of the 4 are used. The last change is always a put.
 fn changes(writer: usize, n: u64) -> ([Change; 4], usize) {
     let h = mix(n.wrapping_mul(31).wrapping_add(writer as u64));
     let slot = |shift: u32| (h >> shift) as usize % SLOTS;
@@ -80,7 +82,7 @@ fn key(writer: usize, slot: usize) -> [u8; 12] {
     key
 }
 
-/// Its number, and as many bytes as it makes them.
+/// Returns the value of write `n`: the number itself, then padding of a pseudorandom length.
 fn value(n: u64) -> Vec<u8> {
     let h = mix(n);
     let more = if h.is_multiple_of(8) { 30_000 } else { h >> 20 & 1023 } as usize;
@@ -89,7 +91,7 @@ fn value(n: u64) -> Vec<u8> {
     value
 }
 
-/// Does write `n`.
+/// Performs write `n` of `writer`.
 pub fn write(db: &Db, trees: &[Tree; 2], writer: usize, n: u64, durability: Durability) -> Result<(), String> {
     let (changes, count) = changes(writer, n);
     let value = value(n);
@@ -114,18 +116,18 @@ pub fn trees(db: &Db) -> [Tree; 2] {
     TREES.map(|name| db.tree(name).unwrap())
 }
 
-/// The number of the last write of a lane that is there: all before it must be, whole, and nothing else.
+/// Returns the number of the last write of `writer` in `db`, and asserts that `db` reflects exactly writes 1 to it.
 pub fn verify_last_write(db: &Db, writer: usize) -> u64 {
     let trees = trees(db);
     let mut found = vec![[0u64; SLOTS]; 2];
     for (tree, found) in trees.iter().zip(&mut found) {
         for item in tree.prefix(&[writer as u8]) {
-            let (key_found, bytes) = item.expect("readable");
+            let (key_found, bytes) = item.expect("read failed");
             let slot = u64::from_be_bytes(key_found[1..9].try_into().unwrap()) as usize;
-            assert_eq!(key_found[..], key(writer, slot), "an invented key");
+            assert_eq!(key_found[..], key(writer, slot), "this key was never written");
             let n = u64::from_le_bytes(bytes[..8].try_into().unwrap());
-            assert!(bytes[..] == value(n), "not the value that was written");
-            assert_eq!(tree.get(&key_found).expect("readable").as_deref(), Some(&bytes[..]));
+            assert!(bytes[..] == value(n), "this value was never written");
+            assert_eq!(tree.get(&key_found).expect("read failed").as_deref(), Some(&bytes[..]));
             found[slot] = n;
         }
     }
@@ -135,48 +137,48 @@ pub fn verify_last_write(db: &Db, writer: usize) -> u64 {
         let (changes, count) = changes(writer, n);
         changes[..count].iter().for_each(|(tree, slot, puts)| expected[*tree][*slot] = if *puts { n } else { 0 });
     }
-    assert!(found == expected, "lane {writer}: not what {last} writes leave");
+    assert!(found == expected, "writer {writer}: contents do not match writes 1 to {last}");
     last
 }
 
-/// A database whose memtables are small: it flushes and merges often.
+/// Opens a database with small memtables, so that it flushes and compacts often.
 pub fn open(dir: &Path) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir).expect("it opens")
+    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir).expect("cannot open the database")
 }
 
-/// A process that does this task, dead when it is dropped.
+/// A child process that runs one task of `child_main`. It is killed on drop.
 pub struct ChildProcess(Child);
 
 impl ChildProcess {
     pub fn start(task: &str, dir: &Path, counters: &Path) -> ChildProcess {
         let task = format!("{task}\n{}\n{}", dir.display(), counters.display());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["db::child::the_child", "--exact", "--nocapture", "--test-threads=1"]).env(TASK_ENV, task);
+        command.args(["db::child::child_main", "--exact", "--nocapture", "--test-threads=1"]).env(TASK_ENV, task);
         ChildProcess(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap())
     }
 
-    /// Waits until `told` agrees; the child must live as long.
+    /// Waits until `condition` holds. Panics if the child exits first or after 300 s. `what` names the awaited event.
     pub fn wait_until(&mut self, what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(300);
         while !condition() {
-            assert!(self.0.try_wait().unwrap().is_none(), "the child ended before it {what}");
-            assert!(Instant::now() < deadline, "the child has not {what}");
+            assert!(self.0.try_wait().unwrap().is_none(), "the child exited before {what}");
+            assert!(Instant::now() < deadline, "timed out waiting for {what}");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Waits until it ends by itself; it must do so well.
+    /// Waits for the child to exit, and asserts that it succeeded.
     pub fn join(mut self) {
-        assert!(self.0.wait().unwrap().success(), "the child says why");
+        assert!(self.0.wait().unwrap().success(), "the child failed; see its stderr");
     }
 
-    /// Kills it by SIGKILL, and waits for its end.
+    /// Kills the child with `SIGKILL` and waits for it to exit.
     pub fn kill(mut self) {
         self.kill_and_wait();
     }
 
     fn kill_and_wait(&mut self) {
-        // It may have died by itself.
+        // The child may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -188,26 +190,26 @@ impl Drop for ChildProcess {
     }
 }
 
-/// Not a test: the child that other tests start.
+/// Entry point of the child process. It does nothing in a normal test run.
 #[test]
-fn the_child() {
+fn child_main() {
     let Ok(task) = std::env::var(TASK_ENV) else { return };
-    let [task, dir, counters] = task.split('\n').collect::<Vec<_>>().try_into().expect("a task");
+    let [task, dir, counters] = task.split('\n').collect::<Vec<_>>().try_into().expect("expected a task and 2 paths");
     let (dir, counters) = (Path::new(dir), SharedCounters::open(Path::new(counters)));
     match task {
-        "lanes" => run_writers(dir, &counters),
-        "count" => run_sequential_puts(dir, &counters),
-        "synced" => run_synced_writers(dir, &counters),
-        "refused" => run_failing_opens(dir),
-        "opened" => run_recovery(dir, &counters),
-        other => panic!("no task {other}"),
+        "writers" => run_writers(dir, &counters),
+        "sequential-puts" => run_sequential_puts(dir, &counters),
+        "synced-writers" => run_synced_writers(dir, &counters),
+        "failing-opens" => run_failing_opens(dir),
+        "recovery" => run_recovery(dir, &counters),
+        other => panic!("unknown task {other}"),
     }
 }
 
-/// Lanes that [`lanes`] writes.
+/// Number of threads in [`run_writers`].
 pub const WRITERS: usize = 3;
 
-/// A thread for each lane: buffered writes as fast as they go.
+/// Runs one thread per writer, each making buffered writes as fast as it can.
 fn run_writers(dir: &Path, counters: &SharedCounters) {
     let db = open(dir);
     let trees = trees(&db);
@@ -225,7 +227,7 @@ fn run_writers(dir: &Path, counters: &SharedCounters) {
     });
 }
 
-/// So many puts as number 1 says, each told of by number 0, then nothing.
+/// Makes the number of puts given in counter 1, reports progress in counter 0, and then waits to be killed.
 fn run_sequential_puts(dir: &Path, counters: &SharedCounters) {
     let db = Db::builder().memtable_bytes(16 << 20).open(dir).unwrap();
     let tree = db.tree("t").unwrap();
@@ -238,7 +240,7 @@ fn run_sequential_puts(dir: &Path, counters: &SharedCounters) {
     }
 }
 
-/// What is left of [`count`], checked.
+/// Checks that the database holds a gapless prefix of [`run_sequential_puts`], and returns its length.
 pub fn verify_sequential_puts(dir: &Path) -> u64 {
     let db = Db::open(dir).unwrap();
     let tree = db.tree("t").unwrap();
@@ -246,7 +248,7 @@ pub fn verify_sequential_puts(dir: &Path) -> u64 {
     for item in tree.range(..) {
         let (key, value) = item.unwrap();
         last += 1;
-        assert_eq!(key[..], last.to_be_bytes(), "one is missing");
+        assert_eq!(key[..], last.to_be_bytes(), "a key is missing");
         assert_eq!(value[..], mix(last).to_le_bytes().repeat(12));
     }
     for n in (1..=last).step_by(97) {
@@ -255,12 +257,13 @@ pub fn verify_sequential_puts(dir: &Path) -> u64 {
     last
 }
 
-/// Number of the last whole checkpoint, and of a write that is in it.
+/// Index of the counter with the number of the last complete checkpoint.
 pub const CHECKPOINT: usize = 100;
+/// Index of the counter with the number of a write that this checkpoint must contain.
 pub const IN_CHECKPOINT: usize = 101;
 
-/// Three threads write lane 0, one write at a time in the order of their numbers, and promise what they synced; two more flush, merge,
-/// and make checkpoints.
+/// Runs 3 threads that make the writes of writer 0 in order and acknowledge only synced writes. A fourth thread flushes
+/// and compacts, and a fifth creates checkpoints.
 fn run_synced_writers(dir: &Path, counters: &SharedCounters) {
     let db = open(&dir.join("db"));
     let trees = trees(&db);
@@ -301,23 +304,23 @@ fn run_checkpoints(db: &Db, dir: &Path, counters: &SharedCounters) {
     for number in counters.get(CHECKPOINT) + 1.. {
         let min = counters.get(acked_slot(0));
         db.checkpoint(dir.join(format!("checkpoint-{number}"))).unwrap();
-        // In this order: less is promised in between.
+        // Reset the lower bound first, so that the two counters are consistent if the process dies in between.
         counters.set(IN_CHECKPOINT, 0);
         counters.set(CHECKPOINT, number);
         counters.set(IN_CHECKPOINT, min);
-        // It may not be there.
+        // The previous checkpoint may not exist.
         let _ = std::fs::remove_dir_all(dir.join(format!("checkpoint-{}", number - 1)));
         std::thread::sleep(Duration::from_millis(30));
     }
 }
 
-/// Files below a directory that this process has open.
+/// Returns the files under `dir` that this process has open.
 fn open_files_under(dir: &Path) -> Vec<std::path::PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
     open.filter(|file| file.starts_with(dir)).collect()
 }
 
-/// A database that cannot be opened, tried often: nobody is left who works in its directory.
+/// Repeatedly fails to open a corrupt database, and checks that no attempt leaves a file open.
 fn run_failing_opens(dir: &Path) {
     for _ in 0..100 {
         assert!(Db::open(dir).is_err());
@@ -325,7 +328,7 @@ fn run_failing_opens(dir: &Path) {
     }
 }
 
-/// What the opening of `synced`'s database found, which is durable then.
+/// Opens the database of [`run_synced_writers`] and acknowledges all recovered writes, which must now be durable.
 fn run_recovery(dir: &Path, counters: &SharedCounters) {
     let db = open(&dir.join("db"));
     counters.set(acked_slot(0), verify_last_write(&db, 0));

@@ -1,11 +1,11 @@
-//! A disk without room, and then with room again.
+//! Tests that the database reports a full disk and recovers when space is freed.
 
 use ringkv_storage::db::{Db, Durability};
 use ringkv_storage::disk::fault::testing::skipped;
 use std::path::Path;
 use std::process::Command;
 
-/// A small file system in memory; gone when it is dropped.
+/// A size-limited tmpfs that is unmounted on drop.
 struct SmallTmpfs(tempfile::TempDir);
 
 impl SmallTmpfs {
@@ -31,7 +31,7 @@ impl Drop for SmallTmpfs {
     }
 }
 
-/// Takes all room there is.
+/// Writes to `file` until the file system is full.
 fn fill(file: &Path) {
     let ballast = vec![1; 64 << 10];
     let mut file = std::fs::File::create(file).unwrap();
@@ -42,7 +42,7 @@ fn fill(file: &Path) {
 fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
     let disk = match SmallTmpfs::mount("size=200m") {
         Ok(disk) => disk,
-        Err(error) => return skipped("a full disk", format!("no small file system: {error}")),
+        Err(error) => return skipped("full disk", format!("cannot mount a tmpfs: {error}")),
     };
     let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
     let open = || Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(&db_dir).unwrap();
@@ -54,7 +54,7 @@ fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
             fill(&ballast);
             tree.put(&written.to_be_bytes(), &[written as u8; 1000]).unwrap();
             written += 1;
-            assert!(db.flush().is_err(), "there is memory, but no room for tables");
+            assert!(db.flush().is_err(), "a flush must fail on a full disk");
             let error = loop {
                 match tree.put(&written.to_be_bytes(), &[written as u8; 1000]) {
                     Ok(()) => written += 1,
@@ -62,14 +62,14 @@ fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
                 }
             };
             eprintln!("after {written} writes: {error}");
-            assert!(db.flush().is_err(), "there is no room for tables");
+            assert!(db.flush().is_err(), "a flush must fail on a full disk");
             assert!(db.checkpoint(disk.path().join("copy")).is_err());
             assert_eq!(tree.get(&written.to_be_bytes()).unwrap(), None);
             assert!(tree.put(&written.to_be_bytes(), &vec![9; 12 << 20]).is_err());
-            assert_eq!(tree.range(..).count(), written as usize, "what is there is readable");
+            assert_eq!(tree.range(..).count(), written as usize, "existing data must stay readable");
             std::fs::remove_file(&ballast).unwrap();
-            assert!(!disk.path().join("copy.partial").exists(), "what a checkpoint had taken is given back");
-            // Flushes are tried again by themselves.
+            assert!(!disk.path().join("copy.partial").exists(), "a failed checkpoint must be removed");
+            // The failed flush is retried automatically, which unblocks writes.
             while tree.put(&written.to_be_bytes(), &[written as u8; 1000]).is_err() {
                 std::thread::sleep(std::time::Duration::from_millis(10));
             }
@@ -88,7 +88,7 @@ fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
     }
     assert_eq!(tree.range(..).count(), written as usize);
     drop(tree);
-    // There is hardly any room, and none for a segment of the usual length.
+    // The database must open with only 512 KiB free, less than a normal journal segment.
     fill(&ballast);
     let file = std::fs::File::options().write(true).open(&ballast).unwrap();
     file.set_len(file.metadata().unwrap().len() - (512 << 10)).unwrap();

@@ -1,4 +1,4 @@
-//! What is far too large, far too small, or the wrong way round.
+//! Tests of extreme and invalid options, sizes and bounds, and of failed opens.
 
 use super::child::ChildProcess;
 use ringkv_storage::db::{Db, Durability, Error};
@@ -53,7 +53,7 @@ fn reads_accept_any_keys_and_bounds() {
             assert_eq!(tree.prefix(key).count(), usize::from(key.is_empty()));
             assert!(tree.increment(key, 1).is_err());
         }
-        assert_eq!(tree.range(&b"z"[..]..&b"a"[..]).count(), 0, "from behind the end");
+        assert_eq!(tree.range(&b"z"[..]..&b"a"[..]).count(), 0, "an inverted range must be empty");
         assert_eq!(tree.range(&b"z"[..]..&b"a"[..]).reverse().count(), 0);
         let nothing = (Bound::Excluded(&b"k"[..]), Bound::Excluded(&b"k"[..]));
         assert_eq!(tree.range(nothing).count() + tree.range(nothing).reverse().count(), 0);
@@ -75,7 +75,7 @@ fn batch_above_the_journal_limit_is_rejected() {
     tree.put(b"k", b"v").unwrap();
 }
 
-/// The first write behind a flush: the memtable in front of its own is empty, now and when it is read back.
+/// An oversized write directly after a flush leaves the preceding memtable empty, both live and during replay.
 #[test]
 fn oversized_write_gets_its_own_memtable() {
     let dir = tempfile::tempdir().unwrap();
@@ -100,7 +100,7 @@ fn oversized_write_gets_its_own_memtable() {
     }
 }
 
-/// Batches larger than all memtables together wait for each other, as small writes do.
+/// Writes larger than the whole memtable budget are subject to backpressure, like small writes.
 #[test]
 fn large_batches_do_not_pile_up_in_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -114,7 +114,7 @@ fn large_batches_do_not_pile_up_in_memory() {
     assert!(peak < 4 * 4 * MIB, "{peak} bytes");
 }
 
-/// An opening finds more memtables in the log than there may be: their memory goes back when they are flushed.
+/// If replay creates more memtables than the limit allows, their memory is freed after they are flushed.
 #[test]
 fn replaying_a_long_journal_releases_its_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -127,7 +127,7 @@ fn replaying_a_long_journal_releases_its_memory() {
     db.flush().unwrap();
     let stats = db.stats();
     assert!(stats.flushes > 10, "{} flushes", stats.flushes);
-    assert!(stats.spare_bytes < MIB, "{} bytes that nobody uses", stats.spare_bytes);
+    assert!(stats.spare_bytes < MIB, "{} spare bytes were not freed", stats.spare_bytes);
     let tree = db.tree("t").unwrap();
     assert_eq!(tree.range(..).count(), 8000);
     assert_eq!(tree.get(&7u32.to_be_bytes()).unwrap().unwrap()[..], [7; 1000]);
@@ -141,11 +141,11 @@ fn failed_open_leaves_no_files_open() {
         let tree = open_small(&dir).tree("t").unwrap();
         tree.put(b"k", b"v").unwrap();
     }
-    // No power cut's work: all heads are gone, then what tells of the tables.
+    // Corruption that no power loss can cause: first overwrite all journal segment headers, then `CURRENT`.
     for file in std::fs::read_dir(db_dir.join("log")).unwrap() {
         std::fs::write(file.unwrap().path(), [1; 8192]).unwrap();
     }
-    ChildProcess::start("refused", &db_dir, &dir.path().join("told")).join();
+    ChildProcess::start("failing-opens", &db_dir, &dir.path().join("counters")).join();
     std::fs::write(db_dir.join("CURRENT"), [1; 100]).unwrap();
-    ChildProcess::start("refused", &db_dir, &dir.path().join("told")).join();
+    ChildProcess::start("failing-opens", &db_dir, &dir.path().join("counters")).join();
 }

@@ -1,10 +1,10 @@
-//! Random work beside an ordered map, with reopening.
+//! Model-based test: random operations, including reopening, are checked against a `BTreeMap`.
 
 use proptest::prelude::*;
 use ringkv_storage::db::{Db, Durability, Error, Snapshot};
 use std::collections::BTreeMap;
 
-/// A tree, a key, and what is written there; none deletes.
+/// Tree index, key and new value. `None` deletes the key.
 type Change = (usize, Vec<u8>, Option<Vec<u8>>);
 type Map = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 
@@ -65,7 +65,7 @@ struct Harness {
     db: Db,
     trees: Vec<ringkv_storage::db::Tree>,
     model: Map,
-    /// With the trees that there were.
+    /// Each snapshot with the model and the tree handles from the time it was taken.
     snapshots: Vec<(Snapshot, Map, Vec<ringkv_storage::db::Tree>)>,
 }
 
@@ -83,7 +83,7 @@ fn model_items(model: &Map, tree: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-/// Every second entry as bytes of its own, the others where they stand.
+/// Collects a range, alternating between `next_borrowed` and `next`.
 fn collect_range(mut range: ringkv_storage::db::Range) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all = Vec::new();
     while let Some((key, value)) = range.next_borrowed().unwrap() {
@@ -93,7 +93,10 @@ fn collect_range(mut range: ringkv_storage::db::Range) -> Vec<(Vec<u8>, Vec<u8>)
             None => break,
         }
     }
-    assert!(range.next().is_none() && range.next_borrowed().unwrap().is_none(), "an end is one");
+    assert!(
+        range.next().is_none() && range.next_borrowed().unwrap().is_none(),
+        "an exhausted range must stay exhausted"
+    );
     all
 }
 
@@ -192,7 +195,7 @@ impl Harness {
         }
     }
 
-    /// The next one of this name is empty, whatever handles of the last one there are.
+    /// Removes and recreates a tree. The new tree is empty even if handles to the old one still exist.
     fn remove(&mut self, tree: usize) {
         let name = format!("tree {tree}");
         assert!(self.db.remove_tree(&name).unwrap() && !self.db.remove_tree(&name).unwrap());
@@ -206,7 +209,7 @@ impl Harness {
         self.snapshots.clear();
         self.trees.clear();
         let other = tempfile::tempdir().unwrap();
-        // The old one is closed before the same directory is opened.
+        // Replace the handle to close the database before its directory is reopened.
         self.db = Db::open(other.path()).unwrap();
         (self.db, self.trees) = open(&self.dir);
         self.check_all();

@@ -1,7 +1,8 @@
-//! A file system that ends at once, as by a power cut: what its log and page cache had not written is lost.
+//! Power-loss tests on real ext4 and XFS. A shutdown ioctl discards the page cache and the unwritten file system
+//! journal.
 //!
-//! Needs root, loop devices and the file system's tools; says so where it has not got them. The device below is a file, which keeps all
-//! that was ever written to it: a disk that loses its own cache is not tested here.
+//! The tests need root, loop devices and `mkfs`, and report themselves as skipped otherwise. The loop device's backing
+//! file keeps every write, so the loss of a device's own write cache is not tested.
 
 use super::child::{
     CHECKPOINT, ChildProcess, IN_CHECKPOINT, SharedCounters, acked_slot, open, started_slot, verify_last_write,
@@ -18,10 +19,10 @@ const ROUNDS: usize = 6;
 const DISK_BYTES: u64 = 2 << 30;
 /// `EXT4_IOC_SHUTDOWN` and `XFS_IOC_GOINGDOWN`: `_IOR('X', 125, u32)`.
 const SHUTDOWN: libc::Ioctl = 0x8004_587d_u32 as libc::Ioctl;
-/// Nothing is written any more, not even the file system's journal.
+/// Shutdown flag that stops all writes, including those of the file system's journal.
 static NO_LOG_FLUSH: u32 = 2;
 
-/// A file system on a loop device, gone when it is dropped.
+/// A file system on a loop device. It is unmounted and deleted on drop.
 struct LoopDisk {
     image: PathBuf,
     mount_point: PathBuf,
@@ -39,7 +40,7 @@ fn run(program: &str, args: &[&str]) -> Result<(), String> {
 }
 
 fn path_str(path: &Path) -> &str {
-    path.to_str().expect("a plain path")
+    path.to_str().expect("the path is not UTF-8")
 }
 
 impl LoopDisk {
@@ -57,15 +58,15 @@ impl LoopDisk {
         run("mount", &["-o", "loop", path_str(&self.image), path_str(&self.mount_point)])
     }
 
-    /// Writes nothing any more.
+    /// Shuts the file system down, so that nothing more reaches the device.
     fn cut_power(&self) -> Result<(), String> {
         let dir = File::open(&self.mount_point).map_err(|error| error.to_string())?;
-        // SAFETY: the ioctl reads one u32 at the address, which is there.
+        // SAFETY: The ioctl reads one `u32`, and the pointer refers to a static `u32`.
         let done = unsafe { libc::ioctl(dir.as_raw_fd(), SHUTDOWN, &raw const NO_LOG_FLUSH) };
         if done == 0 { Ok(()) } else { Err(std::io::Error::last_os_error().to_string()) }
     }
 
-    /// Takes it off; what its last user had in flight may hold it for a moment.
+    /// Unmounts the file system. Retries for 5 s, because I/O of the killed process may keep it busy.
     fn unmount(&self) {
         for _ in 0..200 {
             match run("umount", &[path_str(&self.mount_point)]) {
@@ -73,59 +74,60 @@ impl LoopDisk {
                 Err(_) => std::thread::sleep(Duration::from_millis(25)),
             }
         }
-        panic!("{} cannot be unmounted", self.mount_point.display());
+        panic!("cannot unmount {}", self.mount_point.display());
     }
 }
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        // Not mounted any more when a test went well up to its last cut; lazily, so that nothing is left behind when it did not.
+        // A successful test has already unmounted. A lazy unmount cleans up after a failed one.
         let _ = run("umount", &["-l", path_str(&self.mount_point)]);
         let _ = std::fs::remove_file(&self.image);
     }
 }
 
-/// Every write that a sync covered is there; batches whole or not; no write without all before it; the last checkpoint is whole.
+/// Checks that after each power loss the database holds a prefix of the writes that includes all synced ones. Batches
+/// must be atomic, and the last checkpoint must be complete.
 fn check_synced_writes_survive(mkfs: &[&str]) {
     let disk = match LoopDisk::create(mkfs) {
         Ok(disk) => disk,
-        Err(error) => return skipped("power cut", format!("no file system: {error}")),
+        Err(error) => return skipped("power loss", format!("cannot create the file system: {error}")),
     };
-    let (db_dir, counters_path) = (disk.mount_point.join("db"), disk.dir.path().join("told"));
+    let (db_dir, counters_path) = (disk.mount_point.join("db"), disk.dir.path().join("counters"));
     let counters = SharedCounters::open(&counters_path);
     let mut lost = 0;
     for round in 0..ROUNDS {
         let before = counters.get(acked_slot(0));
-        let mut process = ChildProcess::start("synced", &disk.mount_point, &counters_path);
-        process.wait_until("synced", || counters.get(acked_slot(0)) > before);
+        let mut process = ChildProcess::start("synced-writers", &disk.mount_point, &counters_path);
+        process.wait_until("a synced write", || counters.get(acked_slot(0)) > before);
         std::thread::sleep(Duration::from_micros(rand::rng().random_range(0..600_000)));
         if round.is_multiple_of(3) {
-            // It dies, and what the next one finds is durable before anybody writes.
+            // Kill and restart the child first. All writes that recovery finds must be durable without a further write.
             process.kill();
             counters.set(acked_slot(0), 0);
-            process = ChildProcess::start("opened", &disk.mount_point, &counters_path);
-            process.wait_until("opened", || counters.get(acked_slot(0)) > 0);
+            process = ChildProcess::start("recovery", &disk.mount_point, &counters_path);
+            process.wait_until("recovery", || counters.get(acked_slot(0)) > 0);
         }
-        // Before the cut, for what is promised behind it no power cut would let anybody hear of: the process lives on here, and a sync
-        // that ext4 was in the middle of is told to have succeeded though its blocks stay marked as never written (Linux 6.18; a dozen
-        // lines of C that msync a reserved file see the same, those of a file of written zeros do not).
+        // Read the lower bound before the shutdown. Unlike in a real power loss, the child keeps running, and its later
+        // acknowledgments are unreliable. On Linux 6.18, ext4 reports success for an interrupted sync of preallocated
+        // blocks even though they stay marked as unwritten.
         let min = counters.get(acked_slot(0));
         if let Err(error) = disk.cut_power() {
-            return skipped("power cut", error);
+            return skipped("power loss", error);
         }
         process.kill();
         let max = counters.get(started_slot(0));
         disk.unmount();
-        disk.mount().expect("mounted again");
+        disk.mount().expect("cannot remount");
         let db = open(&db_dir);
         let last = verify_last_write(&db, 0);
-        assert!((min..=max).contains(&last), "round {round}: {last} of {min} to {max}");
+        assert!((min..=max).contains(&last), "round {round}: last write {last} not in {min}..={max}");
         lost += max - last;
         counters.set(acked_slot(0), last);
         drop(db);
         assert_checkpoint_complete(&disk, &counters);
     }
-    eprintln!("{} writes, {lost} of them lost that nobody had synced", counters.get(acked_slot(0)));
+    eprintln!("{} writes, {lost} unsynced writes lost", counters.get(acked_slot(0)));
     disk.unmount();
 }
 
@@ -133,9 +135,9 @@ fn assert_checkpoint_complete(disk: &LoopDisk, counters: &SharedCounters) {
     let (number, min) = (counters.get(CHECKPOINT), counters.get(IN_CHECKPOINT));
     if number > 0 {
         let last = verify_last_write(&open(&disk.mount_point.join(format!("checkpoint-{number}"))), 0);
-        assert!(last >= min, "checkpoint {number}: {last} of {min}");
+        assert!(last >= min, "checkpoint {number} ends at write {last}, before {min}");
     }
-    // The one that was being made has a name of its own, or is whole.
+    // A checkpoint that was in progress either still has its temporary name or is complete.
     let next = disk.mount_point.join(format!("checkpoint-{}", number + 1));
     if next.exists() {
         assert!(verify_last_write(&open(&next), 0) >= min);

@@ -1,10 +1,10 @@
-//! Many threads at once.
+//! Tests of concurrent use from multiple threads.
 
 use ringkv_storage::db::{Db, Durability};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// Readers see all of a batch or nothing, and never go back.
+/// Readers see each batch atomically, and their reads are monotonic.
 #[test]
 fn readers_see_whole_batches_in_order() {
     let dir = tempfile::tempdir().unwrap();
@@ -25,10 +25,10 @@ fn readers_see_whole_batches_in_order() {
                                 let snapshot = db.snapshot();
                                 let y = number(snapshot.get(b, b"k").unwrap());
                                 let x = number(snapshot.get(a, b"k").unwrap());
-                                assert_eq!(x, y, "half a batch in a snapshot");
+                                assert_eq!(x, y, "the snapshot holds a partial batch");
                                 (x, y)
                             }
-                            // The second read is the later one: it may see more, never less.
+                            // The second read may see a newer batch than the first, but never an older one.
                             1 => (number(a.get(b"k").unwrap()), number(b.get(b"k").unwrap())),
                             _ => {
                                 let all: Vec<_> = a.range(..).map(|item| item.unwrap()).collect();
@@ -36,7 +36,7 @@ fn readers_see_whole_batches_in_order() {
                                 (x, x)
                             }
                         };
-                        assert!(x <= y && last <= x, "{last}, then {x} and {y}");
+                        assert!(x <= y && last <= x, "non-monotonic reads: {last}, then {x} and {y}");
                         last = y;
                     }
                     reads
@@ -47,7 +47,7 @@ fn readers_see_whole_batches_in_order() {
             let mut batch = db.batch();
             let value = [n.to_le_bytes().as_slice(), &[0; 300]].concat();
             batch.put(&a, b"k", &value);
-            // Time for whoever would see half of it.
+            // The extra puts widen the window in which a reader could see a partial batch.
             (0..20u8).for_each(|n| batch.put(&b, &[n], b""));
             batch.put(&b, b"k", &value);
             db.write(batch, Durability::Buffered).unwrap();
@@ -60,7 +60,7 @@ fn readers_see_whole_batches_in_order() {
     assert!(db.stats().flushes > 0, "memtables were too large for this test: {:?}", db.stats());
 }
 
-/// No write of many threads is lost, and counters count each.
+/// No put and no counter increment of concurrent writers is lost.
 #[test]
 fn writers_do_not_lose_each_others_writes() {
     let dir = tempfile::tempdir().unwrap();
@@ -95,7 +95,7 @@ fn writers_do_not_lose_each_others_writes() {
     assert_eq!(tree.get(b"count").unwrap().as_deref(), Some(&12_000i64.to_le_bytes()[..]));
 }
 
-/// A child that another thread starts has all files open for a moment, the lock's too.
+/// Between `fork` and `exec`, a child spawned by another thread shares all open files, including the lock file.
 #[test]
 fn reopening_succeeds_while_child_processes_are_spawned() {
     let dir = tempfile::tempdir().unwrap();

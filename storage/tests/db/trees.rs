@@ -1,4 +1,4 @@
-//! Trees that are made, removed, and made again.
+//! Tests of creating, removing and recreating trees.
 
 use ringkv_storage::db::{Db, Durability, Error, Range, Tree};
 use std::path::Path;
@@ -19,12 +19,12 @@ fn is_removed<T>(result: Result<T, Error>) -> bool {
     matches!(result, Err(Error::TreeRemoved))
 }
 
-/// With data in tables, in memory being flushed, and in memory.
+/// The removed tree has data both in tables and in memtables.
 #[test]
 fn removed_tree_is_visible_only_to_earlier_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
-    assert!(!db.remove_tree("a").unwrap(), "there is none");
+    assert!(!db.remove_tree("a").unwrap(), "the tree does not exist yet");
     let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
     for (round, flushes) in [(0..3000, true), (3000..3500, false)].into_iter().enumerate() {
         put(&a, flushes.0.clone(), round as u8);
@@ -39,7 +39,7 @@ fn removed_tree_is_visible_only_to_earlier_snapshots() {
     batch.put(&b, b"k", b"v");
     batch.put(&a, b"k", b"v");
     assert!(db.remove_tree("a").unwrap());
-    assert!(!db.remove_tree("a").unwrap(), "it is gone");
+    assert!(!db.remove_tree("a").unwrap(), "the tree is already removed");
     assert_eq!(db.tree_names(), ["b"]);
 
     let key = 1u32.to_be_bytes();
@@ -48,7 +48,7 @@ fn removed_tree_is_visible_only_to_earlier_snapshots() {
     assert!(is_removed(a.compare_and_set(&key, None, None)) && is_removed(db.write(batch, Durability::Buffered)));
     assert!(is_removed(a.range(..).next().unwrap()) && is_removed(a.prefix(b"").reverse().next().unwrap()));
     assert!(is_removed(db.snapshot().get(&a, &key)) && is_removed(db.snapshot().range(&a, ..).next().unwrap()));
-    assert_eq!(b.get(b"k").unwrap(), None, "none of a batch is made");
+    assert_eq!(b.get(b"k").unwrap(), None, "no part of a failed batch may be applied");
 
     let again = db.tree("a").unwrap();
     assert_eq!(count(again.range(..)), 0);
@@ -84,15 +84,18 @@ fn removing_a_tree_reclaims_its_space() {
         assert!(db.remove_tree(name).unwrap());
         db.wait_for_compaction().unwrap();
         let stats = db.stats();
-        assert!(stats.table_bytes <= all * left / 3 + (300 << 10), "{left} of {all}: {stats:?}");
+        assert!(
+            stats.table_bytes <= all * left / 3 + (300 << 10),
+            "{left} of 3 trees left, {all} bytes before: {stats:?}"
+        );
         let files = std::fs::read_dir(dir.path().join("tables")).unwrap();
-        assert_eq!(files.count(), stats.tables, "without {name}");
-        assert!(stats.memtable_bytes < 100 << 10, "its memory too: {stats:?}");
+        assert_eq!(files.count(), stats.tables, "after removing {name}");
+        assert!(stats.memtable_bytes < 100 << 10, "memtable memory was not freed: {stats:?}");
     }
     assert_eq!(db.tree_names(), Vec::<String>::new());
 }
 
-/// Nobody's keyspace is used again, however often trees go and the database is opened.
+/// A keyspace ID is never reused, regardless of removals and reopening.
 #[test]
 fn recreated_tree_is_always_empty() {
     let dir = tempfile::tempdir().unwrap();

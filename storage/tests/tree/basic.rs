@@ -1,4 +1,4 @@
-//! The plain way of a write.
+//! Tests of the basic write, flush and lookup paths without faults.
 
 use crate::harness::{CachedLookup, get_cached, versioned};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ fn options(seed: u64) -> EngineOptions {
 }
 
 fn open(disk: &FaultDisk, seed: u64) -> Engine<FaultDisk> {
-    block_on(Engine::open(disk.clone(), "store-0000", options(seed))).expect("opens")
+    block_on(Engine::open(disk.clone(), "store-0000", options(seed))).expect("open failed")
 }
 
 fn flush_point(index: u64) -> FlushPoint {
@@ -25,7 +25,7 @@ fn flush_point(index: u64) -> FlushPoint {
 
 fn get(tree: &Tree<FaultDisk>, key: &str) -> Option<(Vec<u8>, u64)> {
     let cached = get_cached(tree, K, key.as_bytes());
-    let got = block_on(tree.get(K, key.as_bytes())).expect("readable");
+    let got = block_on(tree.get(K, key.as_bytes())).expect("read failed");
     match cached {
         CachedLookup::Found(found) => assert_eq!(got.as_ref().map(versioned), Some(found)),
         CachedLookup::Absent => assert_eq!(got, None),
@@ -72,7 +72,7 @@ fn data_survives_flush_reopen_and_compaction() {
     }
     assert_eq!(tree.table_count(), 1);
     let files = disk.paths().into_iter().filter(|path| path.ends_with(".sst")).count();
-    assert_eq!((files, engine.stats().obsolete_files), (1, 0), "the old files are gone");
+    assert_eq!((files, engine.stats().obsolete_files), (1, 0), "compaction inputs must be deleted");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn multi_get_returns_results_in_order_for_any_batch_size() {
     let disk = FaultDisk::new(5);
     let engine = open(&disk, 1);
     let tree = engine.tree(SHARD);
-    // Each third key in the memtable, each third in one that is being flushed, each third nowhere.
+    // A third of the keys are in a memtable being flushed, a third in the active memtable, and a third are absent.
     (0..300).step_by(3).for_each(|n| put(&tree, n + 1, &format!("k{n}"), &format!("v{n}")));
     let flush = tree.flush(flush_point(301), vec![]);
     (1..300).step_by(3).for_each(|n| put(&tree, 400 + n, &format!("k{n}"), &format!("v{n}")));
@@ -96,7 +96,7 @@ fn multi_get_returns_results_in_order_for_any_batch_size() {
     block_on(flush).unwrap();
 }
 
-/// A batch like one that the memtable had whole goes another way, up to the first key that is elsewhere.
+/// After a batch that hit only the memtable, the next batch takes a fast path up to its first memtable miss.
 #[test]
 fn multi_get_handles_a_memtable_miss_at_any_position() {
     let disk = FaultDisk::new(7);
@@ -105,7 +105,7 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     let name = |n: usize| format!("{n:03}");
     (0..60).for_each(|n| put(&tree, 1 + n as u64, &name(n), "old"));
     block_on(tree.flush(flush_point(60), vec![])).unwrap();
-    assert!((0..60).all(|n| get(&tree, &name(n)).is_some()), "every block is in the cache");
+    assert!((0..60).all(|n| get(&tree, &name(n)).is_some()), "all keys must be found, which caches all blocks");
     (0..59).for_each(|n| put(&tree, 100 + n as u64, &name(n), "new"));
     tree.delete(200, K, name(10).as_bytes());
     tree.put_with_expiry(201, K, name(11).as_bytes(), Bytes::from_static(b"for a time"), 5_000);
@@ -135,7 +135,8 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     assert_eq!(versions(&present_keys).into_iter().filter(|version| *version > 0).count(), 28);
 }
 
-/// The filter of the last run is asked before its index only while lookups find nothing: it makes no difference to what they tell.
+/// The last run's filter is checked before its index only while lookups keep missing. The order must not affect
+/// results.
 #[test]
 fn lookup_results_do_not_depend_on_earlier_lookups() {
     let disk = FaultDisk::new(7);
@@ -147,14 +148,14 @@ fn lookup_results_do_not_depend_on_earlier_lookups() {
     let absent = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}x").as_bytes()));
     let present = || present_keys.clone().map(|n| get_cached(&tree, K, format!("{n:04}").as_bytes()));
     for _ in 0..2 {
-        // No block is in the cache, and one in 256 absent keys passes the filter.
+        // No block is cached yet. The filter's false positive rate is 1/256.
         assert!(present().all(|result| result == CachedLookup::NeedsIo));
-        assert!(absent().filter(|result| *result == CachedLookup::NeedsIo).count() < 40, "the filter is asked");
+        assert!(absent().filter(|result| *result == CachedLookup::NeedsIo).count() < 40, "the filter was not used");
     }
     present_keys.clone().for_each(|n| assert_eq!(get(&tree, &format!("{n:04}")), Some((b"value".to_vec(), n + 1))));
     for _ in 0..2 {
         assert!(present().all(|result| matches!(result, CachedLookup::Found(_))));
-        assert!(absent().all(|result| result == CachedLookup::Absent), "every block is in the cache");
+        assert!(absent().all(|result| result == CachedLookup::Absent), "cached lookups must not need I/O");
     }
 }
 

@@ -1,4 +1,4 @@
-//! One flipped bit anywhere: an error that says where, or no harm. Never a panic, never wrong data.
+//! Corruption tests. A flipped bit must be harmless or cause an error with its location, never a panic or wrong data.
 
 mod fields;
 mod regions;
@@ -11,7 +11,7 @@ use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::tree::Tree;
 use std::collections::BTreeSet;
 
-/// Two tables of several blocks each, one with a filter of its own, and tombstones.
+/// Builds 2 tables with several blocks each, tombstones, and at least one filter.
 fn store() -> Replica {
     store_with(options(0))
 }
@@ -23,12 +23,12 @@ fn store_with(options: EngineOptions) -> Replica {
             let value = [round; 60];
             replica.write(1, &[key, key], (key % 9 != round).then_some(value.as_slice()));
         }
-        replica.flush().expect("flushes");
+        replica.flush().expect("flush failed");
     }
     replica
 }
 
-/// Opens and reads all, also keys that nobody wrote; answers the first thing found wrong. Wrong data is a panic.
+/// Opens the store and reads all keys, including absent ones. Returns the first error. Panics on wrong data.
 fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
     let expected = intact.expected(intact.index());
     let assert_corruption = |error: &StorageError| assert!(matches!(error, StorageError::Corruption { .. }), "{error}");
@@ -52,7 +52,7 @@ fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
         for key in [key.clone(), [key, vec![1]].concat()] {
             let want = expected.get(&(keyspace, key.clone().into()));
             match block_on(tree.get(keyspace, &key)) {
-                Ok(got) => assert!(got.as_ref() == want, "key {key:?}: {got:?} instead of {want:?}"),
+                Ok(got) => assert!(got.as_ref() == want, "key {key:?}: got {got:?}, expected {want:?}"),
                 Err(error) => assert_corruption(&error),
             }
         }
@@ -60,7 +60,7 @@ fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
     first_error
 }
 
-/// Flips a bit of every `step`-th byte of a file from `from` on; answers how many of them were noticed.
+/// Flips a bit in every `step`-th byte of `from..to`, each on a fresh fork. Returns the detected and the total flips.
 fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (usize, usize) {
     let (mut detected, mut flips) = (0, 0);
     for offset in (from..to).step_by(step) {
@@ -75,116 +75,120 @@ fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (u
 #[test]
 fn bit_flips_in_a_table_are_detected_or_harmless() {
     let intact = store();
-    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     for (path, step) in table_files(&intact.disk).into_iter().zip([2, 11]) {
-        let bytes = intact.disk.peek(&path).expect("there");
-        // Zeros between the sections mean nothing, nobody misses a filter, and an index is made again; all else is noticed when
-        // everything is read.
+        let bytes = intact.disk.peek(&path).expect("must exist");
+        // A flip is harmless in the padding, in the filter (bypassed) and in the index (rebuilt). A full read must
+        // detect all others.
         let (detected, flips) = flip_all(&intact, &path, 0, bytes.len() as u64, step);
-        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+        let footer =
+            Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
         let padding = padding_bytes(&bytes) + (footer.filter.range.end - footer.index.range.start) as usize;
         assert_eq!(flips, bytes.len().div_ceil(step));
-        assert!(detected + padding / step + 4 >= flips, "{detected} of {flips} noticed, {padding} bytes are padding");
+        assert!(detected + padding / step + 4 >= flips, "detected {detected} of {flips} flips, {padding} bytes exempt");
     }
 }
 
-/// Where there is no room for indexes, walks read them wholly and lookups their pages; filters are never asked.
+/// Without memory to pin indexes, iterators read the whole index and lookups read its pages. Filters are not used.
 #[test]
 fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
     let intact = store_with(EngineOptions { cache_bytes: 0, ..options(0) });
-    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     let path = table_files(&intact.disk).swap_remove(0);
-    let bytes = intact.disk.peek(&path).expect("there");
-    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+    let bytes = intact.disk.peek(&path).expect("must exist");
+    let footer =
+        Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
     let (index, filter) = (footer.index.range, footer.filter.range);
     let (detected, _) = flip_all(&intact, &path, index.start, index.end, 1);
-    assert_eq!(detected, 0, "of the index");
+    assert_eq!(detected, 0, "flips in the index");
     let (detected, _) = flip_all(&intact, &path, filter.start, filter.end, 3);
-    assert_eq!(detected, 0, "of the filter");
+    assert_eq!(detected, 0, "flips in the filter");
     flip_all(&intact, &path, 0, index.start, 13);
     let (detected, flips) = flip_all(&intact, &path, footer.properties.range.start, footer.properties.range.end, 1);
-    assert_eq!(detected, flips, "of the properties");
+    assert_eq!(detected, flips, "flips in the properties");
 }
 
-/// A filter only spares reads, and a merge makes a new one.
+/// A filter only saves reads, so a table works without it. Compaction builds a new one.
 #[test]
 fn corrupt_filter_is_bypassed_until_compaction() {
     let intact = store();
     let path = table_files(&intact.disk).swap_remove(0);
-    let bytes = intact.disk.peek(&path).expect("there");
-    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+    let bytes = intact.disk.peek(&path).expect("must exist");
+    let footer =
+        Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
     assert!(footer.filter_partitions > 0);
     let without_filter = |engine: &Engine<FaultDisk>| engine.stats().tables_without_filter;
-    let before = without_filter(&open(&intact.disk, 1).expect("opened"));
+    let before = without_filter(&open(&intact.disk, 1).expect("open failed"));
     assert!(intact.disk.flip_bit(&path, footer.filter.range.start + 5, 0));
-    let engine = open(&intact.disk, 2).expect("opened");
+    let engine = open(&intact.disk, 2).expect("open failed");
     let tree = engine.tree(SHARD);
     assert!(tree.corruption().is_none());
     assert_eq!(without_filter(&engine), before + 1);
     for _ in 0..2 {
-        assert_eq!(scan_all(&tree).expect("readable"), intact.expected(intact.index()));
+        assert_eq!(scan_all(&tree).expect("read failed"), intact.expected(intact.index()));
         for write in &intact.log {
-            block_on(tree.get(write.keyspace, &write.key)).expect("readable");
+            block_on(tree.get(write.keyspace, &write.key)).expect("read failed");
         }
         assert_eq!(tree.needs_compaction(), without_filter(&engine) > before);
-        block_on(tree.compact()).expect("merged");
+        block_on(tree.compact()).expect("compaction failed");
     }
     assert_eq!(without_filter(&engine), before);
 }
 
-/// What an index says its blocks say too; whoever had it in memory, or pages of it, goes on.
+/// An index can be rebuilt from the data blocks. An engine that already holds it or its pages in memory keeps working.
 #[test]
 fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
     for cache_bytes in [0, 64 << 10] {
         let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
         let path = table_files(&intact.disk).swap_remove(0);
-        let bytes = intact.disk.peek(&path).expect("there");
-        let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("sound");
+        let bytes = intact.disk.peek(&path).expect("must exist");
+        let footer =
+            Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, &path).expect("must be intact");
         let reads = |tree: &Tree<FaultDisk>| {
-            assert_eq!(scan_all(tree).expect("readable"), intact.expected(intact.index()));
+            assert_eq!(scan_all(tree).expect("read failed"), intact.expected(intact.index()));
             for write in &intact.log {
-                block_on(tree.get(write.keyspace, &write.key)).expect("readable");
+                block_on(tree.get(write.keyspace, &write.key)).expect("read failed");
             }
             assert!(tree.corruption().is_none());
         };
-        // While it is open, then where it is opened.
-        let before = open_with(&intact.disk, intact.options.clone()).expect("opened");
+        // Corrupt the index under an open engine, then open another engine on the corrupt file.
+        let before = open_with(&intact.disk, intact.options.clone()).expect("open failed");
         reads(&before.tree(SHARD));
         assert!(intact.disk.flip_bit(&path, footer.index.range.start + 5, 0));
         reads(&before.tree(SHARD));
-        let engine = open_with(&intact.disk, intact.options.clone()).expect("opened");
+        let engine = open_with(&intact.disk, intact.options.clone()).expect("open failed");
         let tree = engine.tree(SHARD);
         reads(&tree);
-        assert!(tree.needs_compaction(), "it is to be written again");
+        assert!(tree.needs_compaction(), "the table must be scheduled for a rewrite");
         while tree.needs_compaction() {
-            block_on(tree.compact()).expect("merged");
+            block_on(tree.compact()).expect("compaction failed");
         }
         reads(&tree);
         assert!(!table_files(&intact.disk).contains(&path));
     }
 }
 
-/// What a merge made is read back before what it was made of goes, also where nothing of it stays in memory.
+/// Compaction verifies its output before it deletes its inputs, even if the output's metadata is not pinned.
 #[test]
 fn compaction_with_corrupt_output_changes_nothing() {
     for cache_bytes in [0, 64 << 10] {
         let intact = store_with(EngineOptions { cache_bytes, ..options(0) });
         let compacted = intact.fork(9);
-        block_on(compacted.tree.compact_fully()).expect("compactions");
-        let output = table_files(&compacted.disk).into_iter().next().expect("a table");
+        block_on(compacted.tree.compact_fully()).expect("compaction failed");
+        let output = table_files(&compacted.disk).into_iter().next().expect("compaction must write a table");
         assert!(!table_files(&intact.disk).contains(&output));
-        // Footer, properties, index, filter.
+        // The output is read back in 4 reads: footer, properties, index and filter.
         for skip in 0..4 {
             let replica = intact.fork(skip);
             replica.disk.inject(Injection { path: output.clone(), skip, fault: Fault::BitFlip });
-            // The first two are whole pages, which have bytes that mean nothing.
-            assert!(block_on(replica.tree.compact_fully()).is_err() || skip < 2, "read {skip} of what it made");
+            // The first 2 reads cover whole pages, so the flip may hit padding.
+            assert!(block_on(replica.tree.compact_fully()).is_err() || skip < 2, "flip in read {skip} not detected");
             replica.check();
         }
     }
 }
 
-/// Bytes in runs of more than 40 zeros, which no section of this store has.
+/// Counts the bytes in runs of more than 16 zeros, as an estimate of the padding.
 fn padding_bytes(bytes: &[u8]) -> usize {
     bytes.chunk_by(|a, b| *a == 0 && *b == 0).map(|run| run.len()).filter(|run| *run > 16).sum()
 }
@@ -195,13 +199,13 @@ fn bit_flips_in_the_manifest_and_current_are_detected() {
     let current = format!("{DIR}/CURRENT");
     let (detected, flips) = flip_all(&intact, &current, 0, 4096, 5);
     assert_eq!(detected, flips, "CURRENT");
-    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("MANIFEST")).expect("there");
-    // The first edit and two more, one page each: every byte. Never written zeros behind: some.
-    let bytes = intact.disk.peek(&manifest).expect("there").len() as u64;
+    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("MANIFEST")).expect("must exist");
+    // Sample the 3 edits, of one page each, densely, and the unwritten zeros after them sparsely.
+    let bytes = intact.disk.peek(&manifest).expect("must exist").len() as u64;
     let (detected, flips) = flip_all(&intact, &manifest, 0, 3 * 4096, 3);
     assert_eq!(detected, flips, "edits");
     let (detected, flips) = flip_all(&intact, &manifest, 3 * 4096, bytes, 501);
-    assert_eq!(detected, flips, "no crash leaves such a sector");
+    assert_eq!(detected, flips, "flips after the last edit, which no crash can cause");
 }
 
 #[test]
@@ -209,13 +213,13 @@ fn misplaced_block_or_table_is_detected() {
     let intact = store();
     let files = table_files(&intact.disk);
     let disk = intact.disk.fork(1);
-    let block = disk.peek(&files[0]).expect("there")[512..1024].to_vec();
+    let block = disk.peek(&files[0]).expect("must exist")[512..1024].to_vec();
     disk.poke(&files[0], 0, &block);
-    assert!(read_all(&disk, &intact).is_some(), "a neighbour's bytes");
+    assert!(read_all(&disk, &intact).is_some(), "misplaced block was not detected");
     let disk = intact.disk.fork(2);
-    let whole = disk.peek(&files[0]).expect("there");
+    let whole = disk.peek(&files[0]).expect("must exist");
     disk.poke(&files[1], 0, &whole);
-    assert!(read_all(&disk, &intact).is_some(), "another table's bytes");
+    assert!(read_all(&disk, &intact).is_some(), "misplaced table was not detected");
 }
 
 #[test]
@@ -223,7 +227,7 @@ fn missing_file_is_corruption() {
     let intact = store();
     for path in intact.disk.paths() {
         let disk = intact.disk.fork(3);
-        block_on(ringkv_storage::disk::Disk::remove(&disk, &path)).expect("removed");
+        block_on(ringkv_storage::disk::Disk::remove(&disk, &path)).expect("remove failed");
         let corruption = match open(&disk, 9) {
             Ok(engine) => engine.tree(SHARD).corruption(),
             Err(error) => Some(error),
@@ -236,7 +240,7 @@ fn missing_file_is_corruption() {
 fn newer_format_fails_with_unsupported_version() {
     let intact = store();
     let path = format!("{DIR}/CURRENT");
-    let mut bytes = intact.disk.peek(&path).expect("there");
+    let mut bytes = intact.disk.peek(&path).expect("must exist");
     bytes[4] = 3;
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..].copy_from_slice(&crc.to_le_bytes());
@@ -244,8 +248,9 @@ fn newer_format_fails_with_unsupported_version() {
     assert!(matches!(open(&intact.disk, 9), Err(StorageError::UnsupportedVersion { got: 3, known: 2, .. })));
 }
 
-/// Faults that the disk does not report. What is found is damage, or the log up to some flush. (A manifest whose last edit the disk
-/// answered and dropped is the one thing that one copy cannot notice: FORMAT.md §3.4.)
+/// After a fault that the disk does not report, recovery finds either corruption or the state of some flush.
+///
+/// A single replica cannot detect that the disk acknowledged and dropped the last manifest edit (FORMAT.md §3.4).
 #[test]
 fn silent_disk_faults_are_detected_or_harmless() {
     let faults = [Fault::LostWrite, Fault::LostSync, Fault::MisdirectedWrite, Fault::BitFlip, Fault::MisdirectedRead];
@@ -295,6 +300,6 @@ fn silent_disk_faults_are_detected_or_harmless() {
             }
         }
     }
-    assert!(corrupt > 8, "{corrupt} damaged");
-    assert!(rolled_back < 12, "{rolled_back} older states taken");
+    assert!(corrupt > 8, "only {corrupt} runs found corruption");
+    assert!(rolled_back < 12, "{rolled_back} runs recovered an older state");
 }

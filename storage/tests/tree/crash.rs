@@ -1,4 +1,4 @@
-//! A crash at every change of the disk, and again while recovering.
+//! Crash recovery tests: a crash at every disk write, and further crashes during recovery.
 
 mod levels;
 
@@ -6,7 +6,7 @@ use crate::harness::{Replica, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::error::StorageError;
 
-/// Flushes, a merge, a flush on top: all kinds of changes.
+/// Runs 3 flushes, a full compaction and another flush, which covers every kind of disk change.
 fn script(replica: &mut Replica) -> Result<(), StorageError> {
     for round in 0..4u8 {
         for key in 0..12u8 {
@@ -37,13 +37,13 @@ fn recovers_from_a_crash_at_every_write() {
                 break;
             }
             crashes += 1;
-            replica.reopen(crash(&disk, power)).expect("recovers");
+            replica.reopen(crash(&disk, power)).expect("recovery failed");
             replica.check();
             assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
-            // And it goes on working.
+            // The recovered tree must accept further writes.
             replica.write(1, b"after", Some(b"crash"));
-            replica.flush().expect("flushes");
-            replica.reopen(replica.disk.crash_power()).expect("recovers");
+            replica.flush().expect("flush failed");
+            replica.reopen(replica.disk.crash_power()).expect("recovery failed");
             replica.check();
         }
     }
@@ -60,11 +60,11 @@ fn recovers_from_a_crash_at_every_write_of_first_open() {
             opened = crate::harness::open(&disk, 1).is_ok();
             let mut replica = Replica::new(crash(&disk, power));
             replica.write(1, b"k", Some(b"v"));
-            replica.flush().expect("flushes");
-            replica.reopen(replica.disk.crash_power()).expect("recovers");
+            replica.flush().expect("flush failed");
+            replica.reopen(replica.disk.crash_power()).expect("recovery failed");
             replica.check();
         }
-        assert!(opened, "40 changes are enough to open");
+        assert!(opened, "opening must take fewer than 40 disk changes");
     }
 }
 
@@ -82,7 +82,7 @@ fn recovers_from_repeated_crashes_during_recovery() {
             assert!(opened.is_ok() || disk.is_down(), "{:?}", opened.err());
             disk = crash(&disk, attempt % 2 == 0);
         }
-        replica.reopen(disk).expect("recovers");
+        replica.reopen(disk).expect("recovery failed");
         replica.check();
     }
 }

@@ -1,4 +1,4 @@
-//! Errors, races and extremes while the engine runs.
+//! Tests of disk errors, cancellation, concurrency and extreme sizes in a running engine.
 
 use crate::harness::{
     CachedLookup, DIR, Replica, SHARD, check_gets, flush_point, get_cached, scan_all, session_records, table_files,
@@ -19,7 +19,7 @@ fn replica_with_tables(tables: u8) -> Replica {
         for key in 0..50u8 {
             replica.write(1, &[key, round % 3], Some(&[round; 70]));
         }
-        replica.flush().expect("flushes");
+        replica.flush().expect("flush failed");
     }
     replica
 }
@@ -36,21 +36,21 @@ fn unreadable_block_fails_compaction_without_a_retry_loop() {
         matches!(error, StorageError::Disk(DiskError::Io { offset: Some(0), .. })) && error.is_corruption(),
         "{error}"
     );
-    assert_eq!(replica.tree.table_count(), 5, "nothing changed");
-    assert!(replica.tree.needs_compaction(), "4 tables above the damaged one are more than 3");
+    assert_eq!(replica.tree.table_count(), 5, "a failed compaction must change nothing");
+    assert!(replica.tree.needs_compaction(), "the 4 tables above the corrupt one exceed runs_max");
     block_on(replica.tree.compact_fully()).unwrap();
     assert_eq!(replica.tree.table_count(), 2);
     assert!(!replica.tree.needs_compaction());
     block_on(replica.tree.compact_fully()).unwrap();
-    assert_eq!(replica.tree.table_count(), 2, "asked again it does nothing");
-    // A key of an intact table is answered.
+    assert_eq!(replica.tree.table_count(), 2, "a repeated compaction must do nothing");
+    // Keys in intact tables stay readable.
     let got = block_on(replica.tree.get(KeyspaceId(1), &[3, 1])).unwrap().unwrap();
     assert_eq!(got.value[..], [4; 70]);
     replica.disk.heal();
     replica.reopen(replica.disk.live_handle()).unwrap();
     replica.check();
     block_on(replica.tree.compact_fully()).unwrap();
-    assert_eq!(replica.tree.table_count(), 1, "a new opening tries again");
+    assert_eq!(replica.tree.table_count(), 1, "compaction must be retried after reopening");
     replica.check();
 }
 
@@ -65,7 +65,7 @@ fn corrupt_block_reports_its_offset_and_fails_only_its_keys() {
         match block_on(replica.tree.get(KeyspaceId(1), &[key, 0])) {
             Err(StorageError::Corruption { path: file, offset, expected, got }) => {
                 assert_eq!(file, path);
-                assert!((8..=520).contains(&offset), "the block that holds the byte starts at {offset}");
+                assert!((8..=520).contains(&offset), "wrong offset {offset} for the block with byte 520");
                 assert!(expected.starts_with("crc ") && expected != got);
                 corrupt += 1;
             }
@@ -75,8 +75,8 @@ fn corrupt_block_reports_its_offset_and_fails_only_its_keys() {
             }
         }
     }
-    assert!(corrupt > 0 && intact > 40, "{corrupt} damaged, {intact} right");
-    // Alone it is not merged; with newer tables above, those are.
+    assert!(corrupt > 0 && intact > 40, "{corrupt} corrupt keys, {intact} intact");
+    // A corrupt table alone does not trigger a compaction. Only newer tables above it would.
     assert!(!replica.tree.needs_compaction());
 }
 
@@ -94,14 +94,14 @@ fn failed_flush_loses_nothing_and_the_next_flush_covers_it() {
         replica.write(1, b"first", None);
         replica.write(1, b"second", Some(b"2"));
         replica.check();
-        assert_eq!(replica.tree.flushed(), Some(flush_point(50)), "not ahead of what is durable");
+        assert_eq!(replica.tree.flushed(), Some(flush_point(50)), "a failed flush must not advance the flush point");
         replica.disk.heal();
         replica.flush().unwrap();
         assert_eq!((replica.tree.memtable_bytes(), replica.engine.memtable_bytes()), (0, 0));
         assert_eq!(replica.tree.table_count(), 2);
         replica.check();
         block_on(replica.engine.purge_obsolete_files());
-        assert_eq!(table_files(&replica.disk).len(), 2, "the failed table is gone");
+        assert_eq!(table_files(&replica.disk).len(), 2, "the failed flush's table must be deleted");
         replica.reopen(replica.disk.crash_power()).unwrap();
         replica.check();
     }
@@ -148,7 +148,7 @@ fn cancelled_flush_or_compaction_loses_nothing() {
         finished |= jobs.is_empty();
         drop(jobs);
         replica.check();
-        // A switch of CURRENT given up half way stops the engine; anything else does not.
+        // Only a cancellation during the switch of `CURRENT` stops the engine.
         replica.write(1, b"l", Some(b"w"));
         match replica.flush() {
             Ok(()) => assert_eq!(replica.tree.memtable_bytes(), 0),
@@ -158,7 +158,7 @@ fn cancelled_flush_or_compaction_loses_nothing() {
         replica.check();
         assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
     }
-    assert!(finished, "some run was long enough for both jobs");
+    assert!(finished, "no run was long enough to finish both jobs");
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn engine_recovers_from_a_full_disk_once_space_is_freed() {
     assert!(matches!(error, StorageError::Disk(DiskError::NoSpace { .. })), "{error}");
     assert!(block_on(replica.tree.compact_fully()).is_err());
     replica.check();
-    assert!(replica.tree.needs_compaction(), "no space is not damage: the merge is tried again");
+    assert!(replica.tree.needs_compaction(), "a full disk is not corruption, so compaction must be retried");
     replica.disk.set_capacity(None);
     replica.flush().unwrap();
     block_on(replica.tree.compact_fully()).unwrap();
@@ -183,7 +183,7 @@ fn engine_opens_on_a_full_disk() {
     let mut replica = replica_with_tables(2);
     let disk = replica.disk.crash_power();
     disk.set_capacity(Some(disk.used()));
-    replica.reopen(disk.clone()).expect("opens to read");
+    replica.reopen(disk.clone()).expect("the engine must open on a full disk");
     replica.check();
     replica.write(1, b"k", Some(b"v"));
     assert!(replica.flush().is_err());
@@ -222,7 +222,7 @@ fn compaction_flush_gets_and_iterators_run_concurrently() {
         tasks.spawn(async move {
             let mut left = expected.iter();
             while let Some((keyspace, key, value)) = iter.next().await.unwrap() {
-                assert_eq!(left.next(), Some((&(keyspace, key), &value)), "the walk sees the tree as it was");
+                assert_eq!(left.next(), Some((&(keyspace, key), &value)), "the iterator must see a stable view");
                 iterated_ref.set(iterated_ref.get() + 1);
             }
             assert_eq!(left.next(), None);
@@ -250,14 +250,14 @@ fn flushes_take_effect_in_call_order() {
     let (mut first, mut second) = (pin!(first), pin!(second));
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..50 {
-        assert!(second.as_mut().poll(&mut context).is_pending(), "the second waits for the first");
+        assert!(second.as_mut().poll(&mut context).is_pending(), "the second flush must wait for the first");
     }
     block_on(first.as_mut()).unwrap();
     assert_eq!(replica.tree.flushed(), Some(flush_point(51)));
     block_on(second.as_mut()).unwrap();
     assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(52)), 3));
     replica.check();
-    // One that comes too late does nothing.
+    // A flush at an older index does nothing.
     block_on(replica.tree.flush(flush_point(51), vec![])).unwrap();
     assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(52)), 3));
 }
@@ -280,10 +280,10 @@ fn long_flush_and_iteration_yield() {
     while flush.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         polls += 1;
     }
-    // 700 KB of work in slices of 64 KiB, on a disk that answers at once.
+    // The disk never blocks, so each `Pending` is a yield. About 700 KB of work is done in slices of 64 KiB.
     assert!(polls >= 9, "{polls} yields");
     let mut iter = replica.tree.iter();
-    let mut all = pin!(async { while iter.next().await.expect("readable").is_some() {} });
+    let mut all = pin!(async { while iter.next().await.expect("read failed").is_some() {} });
     let mut polls = 0;
     while all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         polls += 1;
@@ -309,7 +309,7 @@ fn empty_value_16_mib_value_and_longest_key_round_trip() {
     replica.flush().unwrap();
     block_on(replica.tree.compact_fully()).unwrap();
     replica.check();
-    assert!(replica.engine.stats().cache_bytes <= 64 << 10, "a block beyond the budget is not kept");
+    assert!(replica.engine.stats().cache_bytes <= 64 << 10, "a block larger than the cache must not be cached");
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn block_cache_serves_hits_and_stays_within_budget() {
     }
     let key = (KeyspaceId(1), [9u8, 0]);
     assert!(block_on(replica.tree.get(key.0, &key.1)).unwrap().is_some());
-    assert!(matches!(get_cached(&replica.tree, key.0, &key.1), CachedLookup::Found(_)), "read once, answered at once");
+    assert!(matches!(get_cached(&replica.tree, key.0, &key.1), CachedLookup::Found(_)), "expected a cache hit");
     assert!(replica.engine.stats().cache_hits > 0);
     replica.reopen(replica.disk.live_handle()).unwrap();
     assert_eq!(get_cached(&replica.tree, key.0, &key.1), CachedLookup::NeedsIo);
@@ -362,7 +362,7 @@ fn manifest_size_stays_bounded_under_many_edits() {
         }
     }
     let stats = engine.stats();
-    assert!(stats.manifest_bytes < 1300 << 10, "600 edits of a page: {} bytes", stats.manifest_bytes);
+    assert!(stats.manifest_bytes < 1300 << 10, "manifest has {} bytes after 600 edits", stats.manifest_bytes);
     assert_eq!((stats.trees, stats.tables, stats.flushes, stats.failures), (100, 600, 600, 0));
     assert_eq!(disk.paths().iter().filter(|path| path.starts_with("MANIFEST")).count(), 1);
     drop(engine);
@@ -388,7 +388,7 @@ fn trees_of_one_engine_are_isolated() {
 }
 
 #[test]
-#[should_panic(expected = "redo begins behind the flushed index 50")]
+#[should_panic(expected = "replay must start after the flushed index 50")]
 fn write_at_a_flushed_index_panics() {
     replica_with_tables(1).tree.put(50, KeyspaceId(1), b"k", Bytes::new());
 }
@@ -410,7 +410,7 @@ fn filters_avoid_block_reads_for_absent_keys() {
     let mut replica = replica_with_tables(3);
     replica.reopen(replica.disk.live_handle()).unwrap();
     assert_eq!(replica.engine.stats().tables_without_filter, 0);
-    // Inside the range of every table's keys, and in none.
+    // These absent keys lie within the key range of every table.
     let absent = (0..=u8::MAX).flat_map(|n| [[20, 100, n], [30, 100, n]]);
     let read = absent.filter(|key| get_cached(&replica.tree, KeyspaceId(1), key) == CachedLookup::NeedsIo).count();
     assert!(read < 30, "{read} of 512 absent keys would read a block in one of 3 tables");

@@ -1,11 +1,11 @@
-//! Flushes are cut where the tables below begin, so that merges stay small.
+//! Tests that a flush splits its output at the boundaries of lower-level tables, which keeps compactions small.
 
 use crate::harness::SYSTEM_KEYSPACE;
 use crate::levels::{KEYS, base, key, tree_record};
 use ringkv_storage::disk::fault::block_on;
 use ringkv_storage::manifest::TableEntry;
 
-/// Also the first flush above a tree that has just grown so large that a level between comes into use: nothing is there yet.
+/// Covers the first flush after the tree has grown enough to use an intermediate level, which is still empty.
 #[test]
 fn flush_output_is_split_at_lower_level_table_boundaries() {
     let mut replica = base().fork(1);
@@ -14,33 +14,37 @@ fn flush_output_is_split_at_lower_level_table_boundaries() {
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 700]));
     }
-    replica.flush().expect("flushes");
+    replica.flush().expect("flush failed");
     let record = tree_record(&replica.disk);
     let outputs: Vec<&TableEntry> = record.tables.iter().filter(|table| table.level == 0).collect();
-    assert!(outputs.len() >= below.len(), "{} pieces above {} tables", outputs.len(), below.len());
+    assert!(outputs.len() >= below.len(), "{} flushed tables above {} tables", outputs.len(), below.len());
     for output in outputs {
         for boundary in below.iter().map(|table| table.bounds.smallest()) {
             let crosses = output.bounds.smallest() < boundary && boundary <= output.bounds.largest();
-            assert!(!crosses, "{:?} lies across {boundary:?}", output.bounds);
+            assert!(!crosses, "{:?} crosses {boundary:?}", output.bounds);
         }
     }
 }
 
-/// Each flush seals the session table in front of all keys: that must not make each merge one of everything.
+/// Every flush writes the session table, which sorts before all user keys. It must not widen compactions to all tables.
 #[test]
 fn system_keyspace_gets_its_own_table_so_compactions_stay_small() {
     let mut replica = base().fork(2);
     let before = tree_record(&replica.disk).tables;
     replica.write(1, &key(KEYS - 1), Some(b"small"));
-    replica.flush().expect("flushes");
+    replica.flush().expect("flush failed");
     let sealed = tree_record(&replica.disk).tables;
     let sealed: Vec<_> = sealed.iter().filter(|t| t.level == 0 && t.bounds.smallest().0 == SYSTEM_KEYSPACE).collect();
     assert_eq!(sealed.iter().map(|table| table.bounds.largest().0).collect::<Vec<_>>(), [SYSTEM_KEYSPACE]);
     while replica.tree.needs_compaction() {
-        block_on(replica.tree.compact()).expect("compactions");
+        block_on(replica.tree.compact()).expect("compaction failed");
     }
     let after = tree_record(&replica.disk).tables;
     let untouched = before.iter().filter(|table| after.iter().any(|now| now.file == table.file)).count();
-    assert!(untouched + 2 >= before.len() && untouched > 8, "{untouched} of {} tables stayed", before.len());
+    assert!(
+        untouched + 2 >= before.len() && untouched > 8,
+        "only {untouched} of {} tables are untouched",
+        before.len()
+    );
     replica.check();
 }

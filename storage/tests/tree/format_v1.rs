@@ -1,4 +1,4 @@
-//! A store that an older ringkv wrote (FORMAT.md §2.7, §3.2): its files are in `fixtures/version-1`.
+//! Backward compatibility with format version 1 (FORMAT.md §2.7, §3.2), using the files in `fixtures/version-1`.
 
 use crate::harness::{CachedLookup, DIR, Replica, SHARD, get_cached, open, scan_all, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -13,7 +13,7 @@ const FILES: [(&str, &[u8]); 4] = [
     ("tables/0000000000000002.sst", include_bytes!("../fixtures/version-1/tables_0000000000000002.sst")),
 ];
 
-/// What was written then.
+/// Repeats the writes that produced the fixtures.
 fn write_history(replica: &mut Replica) {
     for round in 0..2u8 {
         for key in 0..120u8 {
@@ -42,14 +42,14 @@ async fn copy_fixtures(disk: &FaultDisk) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The old store, with the log it was made from.
+/// Returns a replica that has the fixtures on its disk and the matching log.
 fn v1_replica() -> Replica {
     let mut replica = Replica::new(FaultDisk::new(1));
     write_history(&mut replica);
     replica.acknowledged = replica.index();
     let disk = FaultDisk::new(2);
-    block_on(copy_fixtures(&disk)).expect("an empty disk takes files");
-    replica.reopen(disk).expect("an older format is read");
+    block_on(copy_fixtures(&disk)).expect("cannot copy the fixtures");
+    replica.reopen(disk).expect("cannot open the version 1 store");
     replica
 }
 
@@ -62,12 +62,12 @@ fn v1_store_is_readable_and_upgraded_by_compaction() {
     let version = |path: &str| replica.disk.peek(path).map(|bytes| bytes[bytes.len() - 124]);
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(1)));
     replica.write(1, b"new", Some(b"value"));
-    replica.flush().expect("flushes");
-    block_on(replica.tree.compact_fully()).expect("compactions");
+    replica.flush().expect("flush failed");
+    block_on(replica.tree.compact_fully()).expect("compaction failed");
     replica.check();
     let version = |path: &str| replica.disk.peek(path).map(|bytes| bytes[bytes.len() - 124]);
     assert!(table_files(&replica.disk).iter().all(|path| version(path) == Some(2)));
-    replica.reopen(replica.disk.crash_power()).expect("opens");
+    replica.reopen(replica.disk.crash_power()).expect("open failed");
     replica.check();
 }
 
@@ -79,7 +79,7 @@ fn corruption_in_a_v1_table_is_detected() {
     for offset in (0..20_000).step_by(97) {
         let disk = intact.disk.fork(offset);
         assert!(disk.flip_bit(&path, offset, 3));
-        let tree = open(&disk, 900 + offset).expect("the manifest is sound").tree(SHARD);
+        let tree = open(&disk, 900 + offset).expect("the manifest must be intact").tree(SHARD);
         match scan_all(&tree) {
             Ok(map) => assert!(map == expected, "wrong data after a flip at {offset}"),
             Err(error) => assert!(error.is_corruption(), "{error}"),

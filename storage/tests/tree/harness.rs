@@ -1,4 +1,4 @@
-//! A tree, the log that feeds it, and what a store would do with both.
+//! Test harness: a tree and an in-memory Raft log that feeds it, driven as a store would drive them.
 
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
@@ -17,7 +17,7 @@ pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
 
 pub type Map = BTreeMap<(KeyspaceId, Bytes), Value>;
 
-/// A write, as the log would hold it; its index is its place plus 1.
+/// A log entry. Its index is its position in the log plus 1.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub keyspace: KeyspaceId,
@@ -26,7 +26,7 @@ pub struct Write {
     pub expiry_ms: u64,
 }
 
-/// Small blocks, so that small tables have several.
+/// Returns options with small blocks, so that even small tables have several.
 pub fn options(seed: u64) -> EngineOptions {
     EngineOptions {
         cache_bytes: 64 << 10,
@@ -41,7 +41,7 @@ pub fn options(seed: u64) -> EngineOptions {
     }
 }
 
-/// The log time of an entry.
+/// Returns the log time of the entry at `index`.
 pub fn log_time_ms(index: u64) -> u64 {
     index * 10
 }
@@ -68,7 +68,7 @@ pub fn open_with(disk: &FaultDisk, options: EngineOptions) -> Result<Engine<Faul
     block_on(Engine::open(disk.clone(), DIR, options))
 }
 
-/// A replica: the log survives every crash, the tree must follow from it.
+/// A tree and its log. The log survives every crash and defines the expected contents of the tree.
 pub struct Replica {
     pub disk: FaultDisk,
     pub engine: Engine<FaultDisk>,
@@ -76,7 +76,7 @@ pub struct Replica {
     pub log: Vec<Write>,
     /// Highest index whose flush was acknowledged.
     pub acknowledged: u64,
-    /// Of every opening, each with a seed of its own.
+    /// Options for every open. Each open uses a different seed.
     pub options: EngineOptions,
     boots: u64,
 }
@@ -87,21 +87,21 @@ impl Replica {
     }
 
     pub fn with_options(disk: FaultDisk, options: EngineOptions) -> Replica {
-        let engine = open_with(&disk, options.clone()).expect("an empty disk opens");
+        let engine = open_with(&disk, options.clone()).expect("cannot open an empty disk");
         let tree = engine.tree(SHARD);
         Replica { disk, engine, tree, log: Vec::new(), acknowledged: 0, options, boots: 0 }
     }
 
-    /// What indexes and filters may take.
+    /// Returns the memory budget for indexes and filters.
     pub fn pinned_budget_bytes(&self) -> u64 {
         (self.options.cache_bytes - self.options.cache_bytes / 8) as u64
     }
 
-    /// Another one that goes its own way from here.
+    /// Returns an independent replica on a fork of the disk, with a copy of the log. The log is not replayed.
     pub fn fork(&self, seed: u64) -> Replica {
         let disk = self.disk.fork(seed);
         let options = EngineOptions { seed: 1000 + seed, ..self.options.clone() };
-        let engine = open_with(&disk, options.clone()).expect("a sound disk opens");
+        let engine = open_with(&disk, options.clone()).expect("cannot open the forked disk");
         let tree = engine.tree(SHARD);
         let (log, acknowledged) = (self.log.clone(), self.acknowledged);
         Replica { disk, engine, tree, log, acknowledged, options, boots: 2000 }
@@ -128,12 +128,12 @@ impl Replica {
         Ok(())
     }
 
-    /// What the tree must say when it reflects the log up to its end and was last flushed at `flushed`.
+    /// Returns the expected contents after the whole log is applied, if the last flush was at index `flushed`.
     pub fn expected(&self, flushed: u64) -> Map {
         self.expected_after(self.log.len(), flushed)
     }
 
-    /// What the tables must say when they were last flushed at `flushed`.
+    /// Returns the expected contents of the tables alone, if the last flush was at index `flushed`.
     pub fn expected_at(&self, flushed: u64) -> Map {
         self.expected_after(flushed as usize, flushed)
     }
@@ -154,7 +154,7 @@ impl Replica {
         map
     }
 
-    /// Goes on with `disk`, as after a restart: opens, checks that nothing acknowledged is gone, redoes the log.
+    /// Restarts on `disk`: opens the engine, checks that no acknowledged flush is lost, and replays the log.
     pub fn reopen(&mut self, disk: FaultDisk) -> Result<(), StorageError> {
         self.boots += 1;
         self.engine = open_with(&disk, EngineOptions { seed: self.boots, ..self.options.clone() })?;
@@ -162,13 +162,13 @@ impl Replica {
         self.tree = self.engine.tree(SHARD);
         let flushed = self.tree.flushed();
         let index = flushed.as_ref().map_or(0, |flushed| flushed.index);
-        assert!(index >= self.acknowledged, "flushed up to {}, found {index}", self.acknowledged);
+        assert!(index >= self.acknowledged, "flush at {} was lost; recovered {index}", self.acknowledged);
         assert!(flushed.is_none() || flushed == Some(flush_point(index)));
         self.replay();
         Ok(())
     }
 
-    /// Applies what the log holds behind the flushed index.
+    /// Applies the log entries after the flushed index.
     pub fn replay(&mut self) {
         let index = self.tree.flushed().map_or(0, |flushed| flushed.index);
         for (version, write) in (1..).zip(&self.log).skip(index as usize) {
@@ -177,16 +177,16 @@ impl Replica {
         self.acknowledged = index;
     }
 
-    /// Everything is there by `iter`, `get` and `look`, and nothing else.
+    /// Asserts that `iter`, `get` and `multi_get_cached` all return exactly the expected contents.
     pub fn check(&self) {
         let flushed = self.tree.flushed().map_or(0, |flushed| flushed.index);
         let expected = self.expected(flushed);
-        assert_eq!(scan_all(&self.tree).expect("readable"), expected);
+        assert_eq!(scan_all(&self.tree).expect("read failed"), expected);
         check_gets(&self.tree, &expected, &self.log);
     }
 }
 
-/// What [`Tree::look`] finds, kept.
+/// An owned copy of a [`Lookup`], the result of [`Tree::multi_get_cached`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CachedLookup {
     /// Version and value.
@@ -204,7 +204,7 @@ pub fn get_cached<D: Disk>(tree: &Tree<D>, keyspace: KeyspaceId, key: &[u8]) -> 
             Lookup::NeedsIo => CachedLookup::NeedsIo,
         });
     });
-    result.expect("heard of the key")
+    result.expect("the callback must run once per key")
 }
 
 pub fn versioned(value: &Value) -> (u64, Bytes) {
@@ -219,7 +219,7 @@ pub fn check_gets(tree: &Tree<FaultDisk>, expected: &Map, log: &[Write]) {
             CachedLookup::Absent => assert_eq!(None, want),
             CachedLookup::NeedsIo => {}
         }
-        assert_eq!(block_on(tree.get(write.keyspace, &write.key)).expect("readable"), want);
+        assert_eq!(block_on(tree.get(write.keyspace, &write.key)).expect("read failed"), want);
     }
 }
 
@@ -231,18 +231,18 @@ fn apply(tree: &Tree<FaultDisk>, index: u64, write: &Write) {
     tree.set_log_time(log_time_ms(index));
 }
 
-/// All of a tree, in order.
+/// Reads the whole tree with an iterator, and asserts that the keys ascend.
 pub fn scan_all(tree: &Tree<FaultDisk>) -> Result<Map, StorageError> {
     let (mut iter, mut map) = (tree.iter(), Map::new());
     while let Some((keyspace, key, value)) = block_on(iter.next())? {
         let last = map.last_key_value().map(|(key, _)| key.clone());
-        assert!(last < Some((keyspace, key.clone())), "in order");
+        assert!(last < Some((keyspace, key.clone())), "keys are out of order");
         map.insert((keyspace, key), value);
     }
     Ok(map)
 }
 
-/// Paths of all table files.
+/// Returns the paths of all table files, sorted.
 pub fn table_files(disk: &FaultDisk) -> Vec<String> {
     disk.paths().into_iter().filter(|path| path.ends_with(".sst")).collect()
 }

@@ -1,4 +1,4 @@
-//! Trees of several levels made of few bytes, and what their files say of them.
+//! Helpers that build small multi-level trees and inspect their manifests and tables.
 
 use crate::harness::{self, DIR, Replica, SHARD, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -9,84 +9,85 @@ use ringkv_storage::sst::footer::{FOOTER_BYTES, Footer};
 use ringkv_storage::sst::properties::Properties;
 use std::collections::BTreeMap;
 
-/// Keys of [`base`].
+/// Number of keys in [`base`].
 pub const KEYS: u8 = 128;
 
-/// A flush is enough for a merge, and tables are as small as files can be: 250 KB are enough for a level between.
+/// Returns options under which every flush triggers a compaction and tables have the minimum size. About 250 KB of data
+/// then suffices for an intermediate level.
 pub fn options(seed: u64) -> EngineOptions {
     let (compression, bottommost_compression) = (Compression::None, Compression::None);
     EngineOptions { runs_max: 1, table_bytes: 4096, compression, bottommost_compression, ..harness::options(seed) }
 }
 
-/// Far from the key before and behind it, so that tables have room between them.
+/// Returns key `n`. The keys are sparse, so that other keys fit between tables.
 pub fn key(n: u8) -> [u8; 3] {
     [b'k', n, 0]
 }
 
-/// A tree whose every key lies in the last level.
+/// Returns a replica with all its keys in the last level.
 pub fn base() -> Replica {
     let mut replica = Replica::with_options(FaultDisk::new(1), options(0));
-    // Twice: what lies above nothing is moved as the one table that it is.
+    // Write the keys twice. The first table overlaps nothing, so compaction may move it without splitting it.
     for bytes in [100, 2000] {
         for n in 0..KEYS {
             replica.write(1, &key(n), Some(&vec![n; bytes]));
         }
-        replica.flush().expect("flushes");
-        block_on(replica.tree.compact_fully()).expect("compactions");
+        replica.flush().expect("flush failed");
+        block_on(replica.tree.compact_fully()).expect("compaction failed");
     }
     replica
 }
 
-/// Flushes are written as they are, and what nothing lies below could be moved as it is.
+/// Flushed tables are uncompressed, so a trivial move to the last level would leave them uncompressed for good.
 #[test]
 fn sequentially_written_keys_are_compressed_too() {
     let mut replica = Replica::with_options(FaultDisk::new(1), harness::options(0));
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
     }
-    replica.flush().expect("flushes");
-    block_on(replica.tree.compact_fully()).expect("compactions");
+    replica.flush().expect("flush failed");
+    block_on(replica.tree.compact_fully()).expect("compaction failed");
     assert!(levels(&replica.disk).values().all(|level| *level == 6));
     let bytes: usize =
         table_files(&replica.disk).iter().filter_map(|path| replica.disk.peek(path)).map(|file| file.len()).sum();
     assert!(bytes < usize::from(KEYS) * 2000 / 4, "{bytes} bytes");
 }
 
-/// What the manifest says of the tree.
+/// Reads the tree's record from the manifest.
 pub fn tree_record(disk: &FaultDisk) -> TreeRecord {
-    let trees = block_on(read_trees(disk, DIR, true)).expect("a sound manifest");
+    let trees = block_on(read_trees(disk, DIR, true)).expect("cannot read the manifest");
     trees.get(&SHARD).cloned().unwrap_or_default()
 }
 
-/// The level of each table file.
+/// Returns the level of each table, by file number.
 pub fn levels(disk: &FaultDisk) -> BTreeMap<u64, u8> {
     tree_record(disk).tables.into_iter().map(|table| (table.file.number, table.level)).collect()
 }
 
-/// The footer of a table file.
+/// Decodes the footer of a table file.
 pub fn footer_of(bytes: &[u8]) -> Footer {
-    Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("a footer")
+    Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("invalid footer")
 }
 
 fn properties_of(disk: &FaultDisk, path: &str) -> Properties {
-    let bytes = disk.peek(path).expect("there");
+    let bytes = disk.peek(path).expect("must exist");
     let range = footer_of(&bytes).properties.range;
     Properties::decode(&bytes[range.start as usize..range.end as usize]).expect("properties")
 }
 
-/// Tombstones in all table files.
+/// Counts the tombstones in all table files.
 pub fn tombstones(disk: &FaultDisk) -> u64 {
     table_files(disk).iter().map(|path| properties_of(disk, path).tombstones).sum()
 }
 
-/// The directory holds what the manifest names and nothing else.
+/// Asserts that the directory holds only `CURRENT`, one manifest, and the tables that the manifest lists.
 pub fn assert_no_orphans(disk: &FaultDisk) {
-    let trees = block_on(read_trees(disk, DIR, true)).expect("a sound manifest");
+    let trees = block_on(read_trees(disk, DIR, true)).expect("cannot read the manifest");
     let tables = trees.values().flat_map(|tree| &tree.tables);
     let mut listed: Vec<String> = tables.map(|table| format!("{DIR}/tables/{:016x}.sst", table.file.number)).collect();
     listed.sort();
     assert_eq!(table_files(disk), listed, "tables");
     let others: Vec<String> = disk.paths().into_iter().filter(|path| !path.contains("/tables/")).collect();
     let manifests = others.iter().filter(|path| path.contains("/MANIFEST-")).count();
-    assert_eq!((manifests, others.len()), (1, 2), "one manifest and CURRENT: {others:?}");
+    assert_eq!((manifests, others.len()), (1, 2), "expected one manifest and CURRENT: {others:?}");
 }

@@ -1,4 +1,4 @@
-//! The engine by its public face: what goes in comes out, whatever happened in between.
+//! Integration tests of the LSM engine through its public API, mostly on the fault-injecting disk.
 
 mod basic;
 mod corruption;

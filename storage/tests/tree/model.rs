@@ -1,4 +1,4 @@
-//! Random histories against a plain map.
+//! Model-based tests: random histories with crashes and disk errors are checked against a `BTreeMap`.
 
 use crate::harness::{Map, Replica, SHARD, log_time_ms, open, options, scan_all, table_files};
 use crate::levels::{assert_no_orphans, base, levels};
@@ -16,33 +16,33 @@ use std::ops::Bound;
 #[derive(Clone, Debug)]
 enum Step {
     Put(u32, u8, u16),
-    /// Gone so many writes later.
+    /// A put that expires after the given number of further writes.
     PutWithTtl(u32, u8, u64),
     Delete(u32, u8),
     Flush,
-    /// The most urgent merge.
+    /// Runs the most urgent compaction.
     Compact,
-    /// All merges.
+    /// Runs a full compaction.
     CompactFully,
-    /// A walk over a part of the tree is begun, and goes on whatever happens to the tree.
+    /// Opens an iterator (keyspace, start, end, reverse) that stays open across later steps.
     OpenIter(u32, Option<u8>, Option<u8>, bool),
-    /// All walks go so many keys on.
+    /// Advances all open iterators by the given number of keys.
     AdvanceIters(u8),
-    /// The tables are pinned, to be shipped by the next step of this kind.
+    /// Pins the current tables, or transfers the tables that the previous such step pinned.
     TransferSnapshot,
     Restart,
     Kill,
     PowerCut,
-    /// The machine stops after so many changes of the disk, whatever is being done then.
+    /// Halts the disk after the given number of further changes.
     CrashAfter(u64),
-    /// So many changes later the disk fails everything, until the next flush or merge has failed.
+    /// Fails all disk changes after the given number, until a flush or compaction has failed.
     FailAfter(u64),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         30 => (0u32..3, any::<u8>(), 0u16..700).prop_map(|(keyspace, key, bytes)| Step::Put(keyspace, key, bytes)),
-        10 => (0u32..3, any::<u8>(), 0u64..40).prop_map(|(keyspace, key, writes)| Step::PutWithTtl(keyspace, key, writes)),
+        10 => (0u32..3, any::<u8>(), 0u64..40).prop_map(|(keyspace, key, ttl)| Step::PutWithTtl(keyspace, key, ttl)),
         8 => (0u32..3, any::<u8>()).prop_map(|(keyspace, key)| Step::Delete(keyspace, key)),
         5 => Just(Step::Flush),
         4 => Just(Step::Compact),
@@ -59,7 +59,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A walk, and what it has still to say.
+/// An open iterator and the entries that it must still return.
 struct TrackedIter {
     iter: TreeIter<FaultDisk>,
     remaining: Vec<(KeyspaceId, Bytes, Value)>,
@@ -67,11 +67,11 @@ struct TrackedIter {
 }
 
 impl TrackedIter {
-    /// Goes so many keys on; false at the end.
+    /// Advances by `keys` entries and checks each. Returns false at the end.
     fn advance(&mut self, keys: usize) -> bool {
         for _ in 0..keys {
-            let got = block_on(self.iter.next()).expect("readable");
-            assert_eq!(got, self.remaining.pop(), "the walk changed");
+            let got = block_on(self.iter.next()).expect("read failed");
+            assert_eq!(got, self.remaining.pop(), "the iterator's view changed");
             if got.is_none() {
                 return false;
             }
@@ -80,22 +80,22 @@ impl TrackedIter {
     }
 }
 
-/// What happened in all runs of a test.
+/// Counts the interesting situations that all runs of a test reached.
 #[derive(Default)]
 struct Coverage {
-    /// Walks that ended after merges that came behind their beginning.
+    /// Iterators that finished after a compaction ran during their lifetime.
     iters_across_compaction: Cell<u64>,
-    /// Snapshots installed after such merges.
+    /// Snapshots that were installed after a compaction ran while they were pinned.
     snapshots: Cell<u64>,
-    /// Openings of trees with a level between.
+    /// Reopens of a tree that uses an intermediate level.
     middle_level: Cell<u64>,
-    /// Steps after which there was no room for all indexes and filters.
+    /// Steps after which the budget was too small for all indexes and filters.
     unpinned: Cell<u64>,
 }
 
 struct Run<'s> {
     replica: Replica,
-    /// Names are of so many keys.
+    /// Number of distinct keys per keyspace.
     keys: u8,
     iters: Vec<TrackedIter>,
     pinned: Option<(TableSet<FaultDisk>, Map, u64)>,
@@ -153,10 +153,10 @@ impl<'s> Run<'s> {
         self.check_pinned_budget();
     }
 
-    /// What is in memory of indexes and filters is what there is room for, when nobody looks at older tables.
+    /// Checks that indexes and filters stay within their budget, unless an iterator or snapshot holds older tables.
     fn check_pinned_budget(&self) {
         let (bytes, max) = (self.replica.engine.stats().mapped_bytes, self.replica.pinned_budget_bytes());
-        assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} of {max}");
+        assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} bytes, budget {max}");
         let has_tables = self.replica.tree.table_count() > 0;
         self.coverage.unpinned.set(self.coverage.unpinned.get() + u64::from(has_tables && max < 4 << 10));
     }
@@ -171,7 +171,7 @@ impl<'s> Run<'s> {
         let all = self.replica.expected(self.replica.tree.flushed().map_or(0, |at| at.index));
         let part = all.into_iter().filter(|((entry_keyspace, key), _)| *entry_keyspace == keyspace && inside(key));
         let mut remaining: Vec<_> = part.map(|((keyspace, key), value)| (keyspace, key, value)).collect();
-        // What comes first is popped last.
+        // Entries are popped from the back, so the first one must be last.
         if direction == Direction::Forward {
             remaining.reverse();
         }
@@ -189,7 +189,7 @@ impl<'s> Run<'s> {
         });
     }
 
-    /// Pins the tables; when some were, they become another engine's.
+    /// Pins the tables. If tables are already pinned, installs them in a new engine and checks the result instead.
     fn transfer_snapshot(&mut self) {
         let compactions = self.replica.engine.stats().compactions;
         let Some((set, expected, compactions_at_pin)) = self.pinned.take() else {
@@ -199,16 +199,16 @@ impl<'s> Run<'s> {
             self.pinned = Some((set, expected, compactions));
             return;
         };
-        let engine = open(&FaultDisk::new(compactions), 1).expect("opens");
+        let engine = open(&FaultDisk::new(compactions), 1).expect("open failed");
         let tree = engine.tree(SHARD);
         let receiver = tree.receive();
-        assert!(transfer(&set, &receiver, usize::MAX).expect("ships"));
-        block_on(receiver.install(set.flush_point(), &ids(&set))).expect("installs");
-        assert_eq!(scan_all(&tree).expect("readable"), expected, "the pinned tables changed");
+        assert!(transfer(&set, &receiver, usize::MAX).expect("transfer failed"));
+        block_on(receiver.install(set.flush_point(), &ids(&set))).expect("install failed");
+        assert_eq!(scan_all(&tree).expect("read failed"), expected, "the pinned tables changed");
         self.coverage.snapshots.set(self.coverage.snapshots.get() + u64::from(compactions_at_pin < compactions));
     }
 
-    /// A flush or merge ended: a machine that stopped meanwhile starts again, a failing disk heals.
+    /// After a flush or compaction, restarts if the disk has halted, and heals the disk if the job failed.
     fn after_job(&mut self, ok: bool) {
         if self.replica.disk.is_down() {
             self.power = !self.power;
@@ -224,17 +224,17 @@ impl<'s> Run<'s> {
     fn reopen(&mut self, disk: FaultDisk) {
         disk.heal();
         self.failing = false;
-        // Handles of the dead process read nothing.
+        // Iterators and pinned tables do not survive a restart.
         (self.iters, self.pinned) = (Vec::new(), None);
-        self.replica.reopen(disk).expect("crashes and reported errors leave nothing damaged");
+        self.replica.reopen(disk).expect("crashes and reported errors must not corrupt the store");
         self.replica.check();
         let (files, tables) = (table_files(&self.replica.disk).len(), self.replica.tree.table_count());
-        assert_eq!(files, tables, "no orphan outlives the opening");
+        assert_eq!(files, tables, "opening must delete orphan tables");
         let has_middle_level = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
         self.coverage.middle_level.set(self.coverage.middle_level.get() + u64::from(has_middle_level));
     }
 
-    /// The disk is well again, walks end: everything is as it must be, and nothing is left behind.
+    /// Heals the disk, drains the iterators, and checks the contents and that no orphan files remain.
     fn finish(mut self) {
         if self.replica.disk.is_down() {
             let disk = self.replica.disk.crash_power();
@@ -245,7 +245,7 @@ impl<'s> Run<'s> {
         self.advance_iters(usize::MAX);
         self.pinned = None;
         self.replica.write(1, b"the last", Some(b"write"));
-        self.replica.flush().expect("flushes");
+        self.replica.flush().expect("flush failed");
         self.replica.check();
         assert_no_orphans(&self.replica.disk);
     }
@@ -270,7 +270,7 @@ fn run_histories(cases: u32, steps: usize, new_replica: impl Fn(u64) -> Replica,
 
 #[test]
 fn tree_matches_the_model() {
-    // With room for all indexes and filters, for few, for none.
+    // Vary the cache so that all, a few or none of the indexes and filters fit.
     let new_replica = |seed: u64| {
         let cache_bytes = [64 << 10, 4 << 10, 2 << 10, 0][(seed >> 8) as usize % 4];
         Replica::with_options(FaultDisk::new(seed), EngineOptions { cache_bytes, ..options(0) })
@@ -279,15 +279,18 @@ fn tree_matches_the_model() {
     let counts = (coverage.iters_across_compaction.get(), coverage.snapshots.get(), coverage.unpinned.get());
     assert!(
         counts.0 > 5 && counts.1 > 2 && counts.2 > 20,
-        "{counts:?} walks and snapshots held over merges, far tables"
+        "low coverage of (iterators across compaction, snapshots, unpinned tables): {counts:?}"
     );
 }
 
-/// From a tree that has just outgrown its last level.
+/// Starts from a tree that has just grown large enough for an intermediate level.
 #[test]
 fn multi_level_tree_matches_the_model() {
     let base = base();
     let coverage = run_histories(64, 150, |seed| base.fork(seed), crate::levels::KEYS);
     let counts = (coverage.iters_across_compaction.get(), coverage.snapshots.get(), coverage.middle_level.get());
-    assert!(counts.0 > 5 && counts.1 > 2 && counts.2 > 20, "{counts:?}: walks, snapshots, levels between");
+    assert!(
+        counts.0 > 5 && counts.1 > 2 && counts.2 > 20,
+        "low coverage of (iterators, snapshots, middle level): {counts:?}"
+    );
 }

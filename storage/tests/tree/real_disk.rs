@@ -1,4 +1,4 @@
-//! The same on real files.
+//! Tests of the engine on real files, with the POSIX and io_uring disks.
 
 mod same_bytes;
 
@@ -24,7 +24,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Drives a future on this thread; the disk's thread wakes it.
+/// Runs a future to completion, parking the thread until the disk's helper thread wakes it.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut future = pin!(future);
@@ -41,31 +41,31 @@ const K: KeyspaceId = KeyspaceId(1);
 async fn write_and_reopen<D: Disk>(disk: D) {
     let big = vec![5; 300_000];
     for boot in 1..=3u64 {
-        let engine = Engine::open(disk.clone(), DIR, options(boot)).await.expect("opens");
+        let engine = Engine::open(disk.clone(), DIR, options(boot)).await.expect("open failed");
         let tree = engine.tree(SHARD);
         for key in 0..500 * (boot - 1) {
-            let got = tree.get(K, &key.to_be_bytes()).await.expect("readable").expect("there");
+            let got = tree.get(K, &key.to_be_bytes()).await.expect("read failed").expect("must exist");
             assert_eq!((got.value.len() as u64, got.version), (key % 300, key + 1));
         }
         for key in 500 * (boot - 1)..500 * boot {
             tree.put(key + 1, K, &key.to_be_bytes(), Bytes::copy_from_slice(&big[..(key % 300) as usize]));
         }
         tree.put(500 * boot, KeyspaceId(2), b"big", Bytes::copy_from_slice(&big));
-        tree.flush(flush_point(500 * boot), vec![]).await.expect("flushes");
+        tree.flush(flush_point(500 * boot), vec![]).await.expect("flush failed");
         if boot == 2 {
-            tree.compact_fully().await.expect("compactions");
+            tree.compact_fully().await.expect("compaction failed");
         }
         assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
         let (mut iter, mut keys) = (tree.iter(), 0);
-        while iter.next().await.expect("readable").is_some() {
+        while iter.next().await.expect("read failed").is_some() {
             keys += 1;
         }
         assert_eq!(keys, 500 * boot + 1);
-        let got = tree.get(KeyspaceId(2), b"big").await.expect("readable").expect("there");
+        let got = tree.get(KeyspaceId(2), b"big").await.expect("read failed").expect("must exist");
         assert_eq!(got.value, big);
     }
-    assert_eq!(disk.list(&format!("{DIR}/tables")).await.expect("listed").len(), 2);
-    let names = disk.list(DIR).await.expect("listed");
+    assert_eq!(disk.list(&format!("{DIR}/tables")).await.expect("list failed").len(), 2);
+    let names = disk.list(DIR).await.expect("list failed");
     assert_eq!(names, ["CURRENT", "MANIFEST-0000000000000003", "tables"]);
 }
 
@@ -79,7 +79,7 @@ fn engine_works_on_the_posix_disk() {
 fn engine_works_on_the_uring_disk() {
     let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
         Ok(uring) => uring,
-        Err(error) => return skipped("trees on the uring disk", error),
+        Err(error) => return skipped("engine on the io_uring disk", error),
     };
     let dir = tempfile::tempdir().unwrap();
     uring.block_on(write_and_reopen(UringDisk::open(dir.path(), uring.clone()).unwrap())).unwrap();

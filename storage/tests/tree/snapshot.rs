@@ -1,4 +1,4 @@
-//! Shipping a tree from one engine to another.
+//! Tests of snapshot transfer, which copies a tree's tables from one engine to another.
 
 use crate::harness::{Replica, flush_point, options, scan_all, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -11,7 +11,7 @@ fn leader() -> Replica {
         for key in 0..60u8 {
             leader.write(1, &[key % 40, round], (key % 7 != 0).then_some(&[key; 90]));
         }
-        leader.flush().expect("flushes");
+        leader.flush().expect("flush failed");
     }
     leader
 }
@@ -21,13 +21,13 @@ fn follower() -> Replica {
     for key in 0..20u8 {
         follower.write(2, &[key], Some(b"of another past"));
         if key == 10 {
-            follower.flush().expect("flushes");
+            follower.flush().expect("flush failed");
         }
     }
     follower
 }
 
-/// Ships `pieces` pieces of 3,000 bytes; whether that was all.
+/// Transfers up to `chunks` chunks of 3,000 bytes. Returns true if the transfer is complete.
 pub fn transfer(
     from: &TableSet<FaultDisk>,
     to: &SnapshotReceiver<FaultDisk>,
@@ -42,7 +42,7 @@ pub fn transfer(
             chunks -= 1;
             let bytes = block_on(from.read(table.id, offset, 3000))?;
             block_on(to.write(table.id, table.bytes, offset, &bytes))?;
-            // What came twice does no harm.
+            // A duplicate chunk must be harmless.
             block_on(to.write(table.id, table.bytes, offset, &bytes))?;
             offset += bytes.len() as u64;
             assert_eq!(to.received(table.id), offset);
@@ -60,7 +60,7 @@ fn installed_snapshot_equals_the_leaders_tree() {
     let (mut leader, mut follower) = (leader(), follower());
     let set = leader.tree.tables();
     let expected = scan_all(&leader.tree).unwrap();
-    // The leader goes on: the pinned set does not change, and its files stay.
+    // Later writes and compactions on the leader must not change the pinned set or delete its files.
     let (index, before) = (leader.index(), leader.log.clone());
     leader.write(1, b"later", Some(b"x"));
     leader.flush().unwrap();
@@ -73,12 +73,12 @@ fn installed_snapshot_equals_the_leaders_tree() {
     assert_eq!(follower.tree.flushed(), Some(flush_point(index)));
     assert_eq!(scan_all(&follower.tree).unwrap(), expected);
     assert_eq!((follower.tree.memtable_bytes(), follower.engine.memtable_bytes()), (0, 0));
-    assert_eq!(table_files(&follower.disk).len(), 3, "its own table is gone");
-    assert_eq!(ids(&follower.tree.tables()), ids(&set), "tables keep their ids");
+    assert_eq!(table_files(&follower.disk).len(), 3, "the follower's old table must be deleted");
+    assert_eq!(ids(&follower.tree.tables()), ids(&set), "tables must keep their IDs");
 
     drop(set);
     block_on(leader.engine.purge_obsolete_files());
-    assert_eq!(table_files(&leader.disk).len(), 1, "unpinned, the merged tables are gone");
+    assert_eq!(table_files(&leader.disk).len(), 1, "unpinned compaction inputs must be deleted");
 
     (follower.log, follower.acknowledged) = (before, index);
     follower.reopen(follower.disk.crash_power()).unwrap();
@@ -88,7 +88,7 @@ fn installed_snapshot_equals_the_leaders_tree() {
     follower.check();
 }
 
-/// A follower that is behind again fetches what it does not have.
+/// A follower that lags again fetches only the tables that it lacks.
 #[test]
 fn tables_from_an_earlier_snapshot_are_not_resent() {
     let (mut leader, mut follower) = (leader(), follower());
@@ -129,7 +129,7 @@ fn transfer_interrupted_at_any_chunk_changes_nothing() {
             assert!(matches!(error, Err(StorageError::Transfer { .. })), "{error:?}");
         }
         follower.check();
-        assert_eq!(table_files(&follower.disk).len(), 1, "parts are gone");
+        assert_eq!(table_files(&follower.disk).len(), 1, "partial tables must be deleted");
     }
 }
 
@@ -155,7 +155,7 @@ fn install_is_atomic_under_a_crash_at_every_write() {
             assert_eq!(scan_all(&engine.tree(crate::harness::SHARD)).unwrap(), scan_all(&leader.tree).unwrap());
             new += 1;
         } else {
-            assert!(!installed, "an install that was acknowledged stays");
+            assert!(!installed, "an acknowledged install must be durable");
             follower.reopen(disk).unwrap();
             follower.check();
             old += 1;
@@ -224,7 +224,8 @@ fn empty_snapshot_installs_an_empty_tree() {
     assert_eq!(follower.tree.flushed(), Some(flush_point(99)));
 }
 
-/// Found by installing a tree of three levels into itself: versions of tables that overlap interleave between any two levels.
+/// Regression test: the version ranges of overlapping tables can interleave across levels, and install must accept
+/// that.
 #[test]
 fn multi_level_snapshot_is_installed_unchanged() {
     let mut leader = Replica::new(FaultDisk::new(4));

@@ -35,7 +35,7 @@ fn single_table_is_moved_trivially_unless_it_has_tombstones() {
     assert_eq!(picked(&[table]), Some((vec![1], 6, true, true)));
     table.tombstones = 1;
     assert_eq!(picked(&[table]), Some((vec![1], 6, true, false)));
-    assert_eq!(picked(&[meta(1, 6, 0, 46, (b"a", b"z"))]), None, "there it stays");
+    assert_eq!(picked(&[meta(1, 6, 0, 46, (b"a", b"z"))]), None, "a last-level table is not moved again");
 }
 
 #[test]
@@ -44,14 +44,14 @@ fn only_the_group_over_its_trigger_is_compacted() {
     let high = meta(2, 6, 0, 20, (b"g", b"m"));
     let above_high = meta(3, 0, 1, 3, (b"h", b"l"));
     let above_low = meta(4, 0, 2, 4, (b"b", b"c"));
-    assert_eq!(picked(&[above_low, above_high, low, high]), None, "4 MiB above 20");
+    assert_eq!(picked(&[above_low, above_high, low, high]), None, "4 MiB over a base of 20 MiB is below the trigger");
     let [x, y, z] = [5, 6, 7].map(|number| meta(number, 0, number, 4, (b"k", b"l")));
     assert_eq!(picked(&[z, y, x, above_low, above_high, low, high]), Some((vec![2, 3, 5, 6, 7], 6, true, false)));
     let corrupt = TableMeta { readable: false, ..high };
-    assert_eq!(picked(&[z, y, x, above_low, above_high, low, corrupt]), None, "it cannot be read");
+    assert_eq!(picked(&[z, y, x, above_low, above_high, low, corrupt]), None, "the base table is unreadable");
 }
 
-/// After how many flushes of 4 MiB a table of this number and size is merged with them.
+/// Returns the number of 4 MiB flushes that trigger the compaction of a last-level table with this number and size.
 fn flushes_until_compacted(number: u64, mib: u64) -> u64 {
     let mut tables = vec![meta(number, 6, 0, mib, (b"a", b"z"))];
     while picked(&tables).is_none() {
@@ -62,15 +62,15 @@ fn flushes_until_compacted(number: u64, mib: u64) -> u64 {
     tables.len() as u64 - 1
 }
 
-/// Else all of a small tree is written again after every flush or two.
+/// The size trigger alone would rewrite a small tree after every one or two flushes.
 #[test]
 fn small_base_is_compacted_every_four_flushes_on_average() {
     let flushes = |mib| (0..100).map(|number| flushes_until_compacted(number, mib)).sum::<u64>();
     assert!((370..430).contains(&flushes(15)), "{}", flushes(15));
-    assert!(flushes(16) <= 300, "35 to 75% of what is below: {}", flushes(16));
+    assert!(flushes(16) <= 300, "the size trigger of 35 to 75% applies: {}", flushes(16));
 }
 
-/// A store flushes its trees in turn. They were all merged in every fourth round, and writes waited twice as long then.
+/// A store flushes its trees round-robin. If they all compacted in the same round, write latency would spike.
 #[test]
 fn small_trees_flushed_round_robin_do_not_compact_together() {
     let (mut compactions, mut numbers) = ([0; 100], 0..);
@@ -89,17 +89,17 @@ fn group_triggers_are_jittered() {
     let trigger_mib = |number: u64| {
         let below = meta(number, 6, 0, 100, (b"a", b"m"));
         let flush = |run: u64, mib: u64| meta(9999 - run, 0, run, mib, (b"b", b"c"));
-        // In four flushes, each a part of those below that is too small to be waited for.
+        // Four flushes, each small enough relative to the base that the size trigger applies.
         let is_due = |mib: &u64| {
             picked(&[flush(4, *mib / 4), flush(3, *mib / 4), flush(2, *mib / 4), flush(1, mib - *mib / 4 * 3), below])
                 .is_some()
         };
-        (1..200).find(is_due).expect("some time")
+        (1..200).find(is_due).expect("some size triggers a compaction")
     };
     let all: Vec<u64> = (1..200).map(trigger_mib).collect();
     assert!(all.iter().all(|mib| (35..=76).contains(mib)), "{all:?}");
     let early = all.iter().filter(|mib| **mib < 55).count();
-    assert!((60..140).contains(&early), "{early} of 199 are ripe before the middle");
+    assert!((60..140).contains(&early), "{early} of 199 groups are due below 55%");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn run_limit_triggers_compaction_regardless_of_size() {
     assert_eq!(picked(&tables), None);
     tables.insert(0, meta(20, 0, 9, 8, (b"a", b"z")));
     assert_eq!(picked(&tables).map(|(inputs, ..)| inputs.len()), Some(9));
-    // Nothing below them: merged when they are many, not one with the next.
+    // With an empty base level, two runs are too few to compact.
     assert_eq!(picked(&tables[..2]), None);
 }
 
@@ -119,33 +119,33 @@ fn runs_newer_than_a_corrupt_table_are_compacted_in_level0() {
     let bad = TableMeta { readable: false, ..meta(3, 0, 3, 1, (b"a", b"z")) };
     let mut tables: Vec<_> = (4..20).map(|run| meta(run, 0, run, 1, (b"a", b"z"))).collect();
     tables.extend([bad, meta(2, 0, 2, 1, (b"a", b"z")), meta(1, 6, 0, 100, (b"a", b"z"))]);
-    let compaction = pick_compaction(&tables, &OPTIONS).expect("16 are too many");
+    let compaction = pick_compaction(&tables, &OPTIONS).expect("16 runs exceed the limit");
     assert_eq!(compaction.inputs, (4..20).collect());
     assert_eq!((compaction.level, compaction.run, compaction.bottommost), (0, 4, false));
-    assert_eq!(pick_compaction(&tables[8..], &OPTIONS), None, "8 are not");
+    assert_eq!(pick_compaction(&tables[8..], &OPTIONS), None, "8 runs are within the limit");
 }
 
 #[test]
 fn intermediate_level_compacts_its_cheapest_table() {
     let last: Vec<_> = (b'a'..=b'p').map(|n| [n]).collect();
     let mut tables: Vec<_> = last.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 350, (key, key))).collect();
-    assert_eq!(base_level(&tables, &OPTIONS), 5, "flushes pile up to 64 MiB, a tenth of the last level is more");
+    assert_eq!(base_level(&tables, &OPTIONS), 5, "10% of the last level exceeds level 0's 64 MiB");
     tables.push(meta(100, 5, 0, 500, (b"a", b"c")));
     tables.push(meta(101, 5, 0, 600, (b"d", b"d")));
-    assert_eq!(picked(&tables), Some((vec![3, 101], 6, true, false)), "1,100 MiB are more than a tenth of 5,600");
-    // A flush goes to the level between, with its tombstones.
+    assert_eq!(picked(&tables), Some((vec![3, 101], 6, true, false)), "1,100 MiB exceeds 10% of 5,600 MiB");
+    // Level 0 is compacted into the intermediate level, and keeps its tombstones.
     tables.pop();
     tables.extend((200..204).map(|n| TableMeta { tombstones: 5, ..meta(n, 0, n, 100, (b"a", b"b")) }));
     assert_eq!(picked(&tables), Some((vec![100, 200, 201, 202, 203], 5, false, false)));
 }
 
-/// Tombstones are small, and what they free is not.
+/// Tombstones count with the bytes that they free, not only with their own size.
 #[test]
 fn small_tombstones_that_reclaim_much_trigger_compaction() {
     let below = [meta(1, 6, 0, 200, (b"a", b"m")), meta(2, 6, 0, 200, (b"n", b"z"))];
     let deletes =
         |frees: u64| TableMeta { tombstones: 1, reclaimable_bytes: frees * MIB, ..meta(3, 0, 1, 2, (b"a", b"m")) };
-    assert_eq!(picked(&[&[deletes(20)], &below[..]].concat()), None, "a tenth may wait");
+    assert_eq!(picked(&[&[deletes(20)], &below[..]].concat()), None, "freeing 10% is below the trigger");
     assert_eq!(picked(&[&[deletes(150)], &below[..]].concat()), Some((vec![1, 3], 6, true, false)));
 }
 
@@ -153,19 +153,19 @@ fn small_tombstones_that_reclaim_much_trigger_compaction() {
 fn small_adjacent_tables_are_joined_when_idle() {
     let keys: Vec<[u8; 2]> = (0..100u16).map(u16::to_be_bytes).collect();
     let mut tables: Vec<_> = keys.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 20, (key, key))).collect();
-    assert_eq!(picked(&tables[..64]), None, "so many are fine");
-    // A sixteenth of 2,000 MiB has room for six of 20.
+    assert_eq!(picked(&tables[..64]), None, "64 tables are within the limit");
+    // The target size, 1/16 of 2,000 MiB, fits six tables of 20 MiB.
     assert_eq!(picked(&tables), Some(((0..6).collect(), 6, true, false)));
     tables.iter_mut().step_by(4).for_each(|table| table.readable = false);
-    assert_eq!(picked(&tables), Some((vec![1, 2, 3], 6, true, false)), "none of those that cannot be read");
+    assert_eq!(picked(&tables), Some((vec![1, 2, 3], 6, true, false)), "unreadable tables are skipped");
     let large: Vec<_> = keys.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, 200, (key, key))).collect();
-    assert_eq!(picked(&large), None, "two of 200 MiB are longer than a table may be");
+    assert_eq!(picked(&large), None, "two tables of 200 MiB exceed the maximum table size");
     let sizes = |n: usize| if n.is_multiple_of(2) { 200 } else { 20 };
     let uneven: Vec<_> = keys.iter().enumerate().map(|(n, key)| meta(n as u64, 6, 0, sizes(n), (key, key))).collect();
-    assert_eq!(picked(&uneven), None, "much would be written for little");
+    assert_eq!(picked(&uneven), None, "one table would be more than half of the output");
 }
 
-/// Keys as one byte: what tables hold which of them, and what a merge does to that.
+/// Applies `compaction` to a model in which a table is `(level, run, number, one-byte keys)`.
 fn apply_compaction(tables: &mut Vec<(u8, u64, u64, Vec<u8>)>, compaction: &Compaction, next: &mut u64) {
     let mut keys = BTreeMap::new();
     tables.retain(|(_, _, number, held)| {
@@ -183,17 +183,17 @@ fn apply_compaction(tables: &mut Vec<(u8, u64, u64, Vec<u8>)>, compaction: &Comp
 }
 
 fn metas(tables: &[(u8, u64, u64, Vec<u8>)]) -> Vec<TableMeta<'_>> {
-    let fact = |(level, run, number, keys): &(u8, u64, u64, Vec<u8>)| (*level, *run, *number, keys.len() as u64);
-    let mut facts: Vec<_> = tables
+    let fields = |(level, run, number, keys): &(u8, u64, u64, Vec<u8>)| (*level, *run, *number, keys.len() as u64);
+    let mut all_metas: Vec<_> = tables
         .iter()
         .map(|table| {
-            let (level, run, number, bytes) = fact(table);
+            let (level, run, number, bytes) = fields(table);
             let (least, greatest) = (&table.3[..1], &table.3[table.3.len() - 1..]);
             TableMeta { bytes, ..self::meta(number, level, run, 0, (least, greatest)) }
         })
         .collect();
-    facts.sort_by_key(|fact| (fact.level, std::cmp::Reverse(fact.run)));
-    facts
+    all_metas.sort_by_key(|meta| (meta.level, std::cmp::Reverse(meta.run)));
+    all_metas
 }
 
 proptest! {
@@ -208,15 +208,15 @@ proptest! {
             for full in [false, run == flushes.len() as u64] {
                 let options = CompactionOptions { full, ..options };
                 for compactions in 0.. {
-                    let facts = metas(&tables);
-                    let Some(compaction) = pick_compaction(&facts, &options) else { break };
-                    prop_assert!(compactions < 400, "merges without end: {compaction:?}");
-                    let is_input = |fact: &&TableMeta<'_>| compaction.inputs.contains(&fact.number);
-                    for input in facts.iter().filter(is_input) {
-                        for other in facts.iter().filter(|fact| !compaction.inputs.contains(&fact.number) && overlap(fact, input)) {
+                    let all_metas = metas(&tables);
+                    let Some(compaction) = pick_compaction(&all_metas, &options) else { break };
+                    prop_assert!(compactions < 400, "compaction does not terminate: {compaction:?}");
+                    let is_input = |meta: &&TableMeta<'_>| compaction.inputs.contains(&meta.number);
+                    for input in all_metas.iter().filter(is_input) {
+                        for other in all_metas.iter().filter(|meta| !compaction.inputs.contains(&meta.number) && overlap(meta, input)) {
                             let newer = (other.level, std::cmp::Reverse(other.run)) < (input.level, std::cmp::Reverse(input.run));
-                            prop_assert!(newer || other.level > compaction.level, "{other:?} stays above {compaction:?}");
-                            prop_assert!(newer || !compaction.bottommost, "{other:?} is older");
+                            prop_assert!(newer || other.level > compaction.level, "older {other:?} stays above the output of {compaction:?}");
+                            prop_assert!(newer || !compaction.bottommost, "bottommost compaction overlaps the older {other:?}");
                         }
                     }
                     apply_compaction(&mut tables, &compaction, &mut next);
@@ -228,7 +228,7 @@ proptest! {
                 }
             }
         }
-        prop_assert!(tables.iter().all(|table| table.0 == LAST_LEVEL), "settled, all is in the last level: {tables:?}");
+        prop_assert!(tables.iter().all(|table| table.0 == LAST_LEVEL), "full compaction left tables above the last level: {tables:?}");
     }
 }
 
@@ -240,5 +240,5 @@ fn degraded_table_is_rewritten_in_its_level() {
     table.degraded = true;
     assert_eq!(picked(&[table, below]), Some((vec![4], 5, false, false)));
     table.readable = false;
-    assert_eq!(picked(&[table, below]), None, "nor can it be read");
+    assert_eq!(picked(&[table, below]), None, "an unreadable table is not rewritten");
 }

@@ -1,8 +1,8 @@
-//! Threads for what waits, shared by all databases of the process: started when there is more work than idle threads, ended when
-//! there was none for a while.
+//! Process-wide thread pool for blocking work.
 //!
-//! Only reads are made here side by side. Of each database one write and one sync at a time are here: see [`super::serial_queue`]. So reads find
-//! a thread however many writes wait.
+//! A thread is started when jobs outnumber idle threads, and exits after an idle timeout. Reads run in parallel. Each
+//! database runs at most one write and one sync here at a time (see [`super::serial_queue`]), so blocked writes cannot
+//! starve reads.
 
 use crate::disk::blocking_thread::{OneshotReceiver, oneshot};
 use std::collections::VecDeque;
@@ -11,9 +11,9 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// Most threads: reads of the disk side by side.
+/// Maximum number of threads, and therefore of parallel disk reads.
 const THREADS_MAX: usize = 32;
-/// A thread without work ends after this.
+/// A thread exits after this long without a job.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Job = Box<dyn FnOnce() + Send>;
@@ -26,21 +26,21 @@ struct Pool {
 struct Queue {
     jobs: VecDeque<Job>,
     threads: usize,
-    /// Those that wait for work.
+    /// Number of threads that are waiting for a job.
     idle: usize,
 }
 
 static POOL: Pool =
     Pool { queue: Mutex::new(Queue { jobs: VecDeque::new(), threads: 0, idle: 0 }), job_available: Condvar::new() };
 
-/// Has a thread do this. The answer is none when it panicked, or when the system gives no thread.
+/// Runs `work` on the pool. The receiver yields `None` if `work` panics or no thread can be started.
 pub(super) fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> OneshotReceiver<T> {
-    let (promise, response) = oneshot();
-    push(Box::new(move || promise.send(work())));
+    let (reply, response) = oneshot();
+    push(Box::new(move || reply.send(work())));
     response
 }
 
-/// Has a thread do this; it is dropped when the system gives none.
+/// Queues `job`. The job is dropped if the pool has no thread and cannot start one.
 pub(super) fn push(job: Job) {
     let mut queue = POOL.queue();
     queue.jobs.push_back(job);
@@ -51,31 +51,31 @@ pub(super) fn push(job: Job) {
         drop(queue);
         let started = thread::Builder::new().name("ringkv-db-pool".to_owned()).spawn(|| POOL.worker_loop());
         if let Err(error) = started {
-            tracing::error!(%error, "no thread for what waits");
+            tracing::error!(%error, "cannot start a thread for the async pool; check the process's thread limit");
             drop(POOL.on_spawn_failed());
         }
     }
 }
 
-/// Does it. Who waits for one that panics hears of it: what it promised is dropped.
+/// Runs `job` and catches a panic. Unwinding drops the job's reply sender, which notifies the waiting future.
 pub(super) fn run_catching_panic(job: Job) {
     let _ = catch_unwind(AssertUnwindSafe(job));
 }
 
 impl Pool {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // No job runs under this lock.
+        // No job runs under this lock, so a panic cannot leave the state inconsistent.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One thread less than thought; answers what nobody will do then.
+    /// Corrects the thread count after a failed spawn. If no thread remains, returns the queued jobs to be dropped.
     fn on_spawn_failed(&self) -> VecDeque<Job> {
         let mut queue = self.queue();
         queue.threads -= 1;
         if queue.threads == 0 { std::mem::take(&mut queue.jobs) } else { VecDeque::new() }
     }
 
-    /// The life of a thread.
+    /// Runs jobs until none has arrived for [`IDLE_TIMEOUT`].
     fn worker_loop(&self) {
         let mut queue = self.queue();
         loop {

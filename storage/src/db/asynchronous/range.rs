@@ -1,4 +1,4 @@
-//! Walking keys in their order, some at a time in a thread that may wait.
+//! Async range scans. Items are read in chunks on the thread pool.
 
 use crate::db::asynchronous::{pool, pool_result};
 use crate::db::{Error, Range};
@@ -11,21 +11,21 @@ use std::mem::replace;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Items that are walked at once: at first, and at most.
+/// Number of items in the first chunk and in the largest chunk.
 const CHUNK_ITEMS: std::ops::RangeInclusive<usize> = 16..=1024;
-/// No more are walked when those that are there have so many bytes.
+/// A chunk ends once its keys and values reach this size.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 type Item = Result<(Bytes, Bytes), Error>;
 
-/// Keys and values of a tree, in order, as they were when it was made; as [`Range`].
+/// An async iterator over a tree's keys and values, in key order, as of its creation. See [`Range`].
 ///
-/// [`AsyncRange::next`] gives them one by one; it is a [`Stream`] too. They are read ahead: 16 at first, then twice as many each time,
-/// up to 1,024 or 256 KiB. After an error it ends.
+/// Use [`AsyncRange::next`] or the [`Stream`] implementation. Items are read ahead in chunks that start at 16 items and
+/// double, up to 1,024 items or 256 KiB. The range ends after an error.
 #[derive(Debug)]
 pub struct AsyncRange {
     buffered: VecDeque<Item>,
-    /// How many to walk at once.
+    /// Number of items to read in the next chunk.
     chunk_items: usize,
     state: FetchState,
 }
@@ -37,7 +37,7 @@ enum FetchState {
     Done,
 }
 
-/// What was walked at once, and the rest unless that was all.
+/// The items read, and the remaining range unless it is exhausted.
 type Chunk = (VecDeque<Item>, Option<Box<Range>>);
 
 impl AsyncRange {
@@ -49,21 +49,23 @@ impl AsyncRange {
         }
     }
 
-    /// The same from the last key to the first, to be said before the first step.
+    /// Reverses the direction, so that iteration goes from the last key to the first.
     ///
     /// # Panics
-    /// When it has begun.
+    /// If iteration has already started.
     pub fn reverse(mut self) -> AsyncRange {
         let FetchState::Idle(range) = replace(&mut self.state, FetchState::Done) else {
-            panic!("a walk does not turn around")
+            panic!("cannot reverse a range after iteration has started")
         };
         AsyncRange::new(range.reverse())
     }
 
-    /// The next key with its value; none at the end. A future that is dropped half way loses nothing: the next one goes on with it.
+    /// Returns the next key and value, or `None` at the end.
+    ///
+    /// This method is cancel-safe: if the future is dropped, the next call resumes without losing an item.
     ///
     /// # Errors
-    /// As a step of a [`Range`].
+    /// As [`Range::next_borrowed`].
     pub async fn next(&mut self) -> Option<Result<(Bytes, Bytes), Error>> {
         poll_fn(|cx| self.poll_item(cx)).await
     }
@@ -89,7 +91,7 @@ impl AsyncRange {
         }
     }
 
-    /// Has the next items walked.
+    /// Starts reading the next chunk on the pool.
     fn start_fetch(&mut self) {
         if let FetchState::Idle(range) = replace(&mut self.state, FetchState::Done) {
             let items = self.chunk_items;

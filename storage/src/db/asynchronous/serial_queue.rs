@@ -1,37 +1,39 @@
-//! What is done one after the other, in a thread of the pool that is there only meanwhile. It goes on whether or not somebody polls:
-//! a lock that is handed from future to future would stand still with the first that is not.
+//! FIFO job queue that runs one job at a time, on a pool thread that it occupies only while it has jobs.
+//!
+//! The queue makes progress even if no future is polled. An async mutex would instead stall as soon as it was handed to
+//! a future that is not polled.
 
 use crate::db::asynchronous::pool::{self, Job};
 use crate::disk::blocking_thread::{OneshotReceiver, oneshot};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The lanes of a database.
+/// The serial queues of one database.
 #[derive(Default)]
 pub(in crate::db) struct SerialQueues {
-    /// Writes that wait for other writers or for memory, and writers that let flushes and merges catch up.
+    /// Writes that must wait for the writer lock or for memory, and throttling delays.
     pub(super) writes: SerialQueue,
-    /// Syncs: the first makes durable what all behind it wait for.
+    /// Journal syncs. One sync covers all requests that were queued before it started.
     pub(super) syncs: SerialQueue,
 }
 
-/// One behind the other.
+/// A FIFO queue whose jobs run one at a time.
 #[derive(Clone, Default)]
 pub(super) struct SerialQueue(Arc<Mutex<QueueState>>);
 
 #[derive(Default)]
 struct QueueState {
     jobs: VecDeque<Job>,
-    /// Whether a thread is at it, or will be.
+    /// Whether a [`Drainer`] is running or scheduled.
     running: bool,
 }
 
 impl SerialQueue {
-    /// Does this when all before it is done. The answer is none when it panicked, or when the system gives no thread.
+    /// Runs `work` after all earlier jobs. The receiver yields `None` if `work` panics or no thread can be started.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> OneshotReceiver<T> {
-        let (promise, response) = oneshot();
+        let (reply, response) = oneshot();
         let mut state = self.lock_state();
-        state.jobs.push_back(Box::new(move || promise.send(work())));
+        state.jobs.push_back(Box::new(move || reply.send(work())));
         if !std::mem::replace(&mut state.running, true) {
             drop(state);
             let drainer = Drainer { queue: self.clone(), done: false };
@@ -41,12 +43,12 @@ impl SerialQueue {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, QueueState> {
-        // No job runs under this lock.
+        // No job runs under this lock, so a panic cannot leave the state inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The duty to do all there is.
+/// The pool job that runs a queue's jobs until the queue is empty.
 struct Drainer {
     queue: SerialQueue,
     done: bool,
@@ -69,7 +71,7 @@ impl Drainer {
 }
 
 impl Drop for Drainer {
-    /// It never begins when the system gives no thread: those who wait hear of it.
+    /// Drops the queued jobs if the drainer never ran for lack of a thread, so that their futures fail.
     fn drop(&mut self) {
         if !self.done {
             let mut state = self.queue.lock_state();

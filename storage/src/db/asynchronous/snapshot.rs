@@ -1,4 +1,4 @@
-//! One moment of a database, for futures.
+//! Async snapshot handle.
 
 use crate::db::asynchronous::{AsyncRange, AsyncTree, find};
 use crate::db::{Error, Snapshot};
@@ -6,7 +6,7 @@ use crate::tree::LookupKey;
 use bytes::Bytes;
 use std::ops::RangeBounds;
 
-/// All trees as they were at one moment; as [`Snapshot`]. Clones are the same moment.
+/// A point-in-time view of all trees, with async reads. See [`Snapshot`]. Clones share the same view.
 #[derive(Clone, Debug)]
 pub struct AsyncSnapshot(Snapshot);
 
@@ -15,30 +15,30 @@ impl AsyncSnapshot {
         AsyncSnapshot(snapshot)
     }
 
-    /// The same moment for threads that may wait.
+    /// Returns the blocking handle to the same snapshot.
     pub fn blocking(&self) -> &Snapshot {
         &self.0
     }
 
-    /// The value of a key then; as [`Snapshot::get`].
+    /// Returns the value of `key` as of the snapshot. See [`Snapshot::get`].
     ///
     /// # Errors
     /// As [`Snapshot::get`].
     ///
     /// # Panics
-    /// When the tree is another database's.
+    /// If `tree` belongs to another database.
     pub async fn get(&self, tree: &AsyncTree, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let (db, view, version) = self.0.parts();
         let found = find(db, view, LookupKey::new(self.0.keyspace_of(tree.blocking()), key), version).await?;
         Ok(found.map(|value| value.value))
     }
 
-    /// Keys between two bounds, as [`AsyncTree::range`].
+    /// Scans the keys within `bounds` as of the snapshot. See [`AsyncTree::range`].
     pub fn range<'b>(&self, tree: &AsyncTree, bounds: impl RangeBounds<&'b [u8]>) -> AsyncRange {
         AsyncRange::new(self.0.range(tree.blocking(), bounds))
     }
 
-    /// Keys that begin so, as [`AsyncTree::prefix`].
+    /// Scans the keys that start with `prefix` as of the snapshot. See [`AsyncTree::prefix`].
     pub fn prefix(&self, tree: &AsyncTree, prefix: &[u8]) -> AsyncRange {
         AsyncRange::new(self.0.prefix(tree.blocking(), prefix))
     }

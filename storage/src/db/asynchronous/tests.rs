@@ -1,4 +1,4 @@
-//! What only somebody inside can bring about.
+//! Tests of the async API that need access to internals.
 
 use crate::db::journal::{Segment, SyncPages};
 use crate::db::tests::stall;
@@ -23,7 +23,7 @@ impl Wake for UnparkWaker {
     }
 }
 
-/// An executor of one future.
+/// Runs one future to completion on the current thread.
 pub(in crate::db) fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut future = pin!(future);
@@ -35,16 +35,16 @@ pub(in crate::db) fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// One poll by an executor that does nothing else.
+/// Polls `future` once with a no-op waker.
 fn poll_once<F: Future + ?Sized>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {
     future.as_mut().poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// What a future comes to that waits for nobody.
+/// Returns the output of a future that must complete in its first poll.
 fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     match poll_once(&mut Box::pin(future)) {
         Poll::Ready(output) => output,
-        Poll::Pending => panic!("it waits"),
+        Poll::Pending => panic!("the future did not complete in its first poll"),
     }
 }
 
@@ -55,15 +55,15 @@ fn open(dir: &TempDir) -> (AsyncDb, AsyncTree) {
 fn open_with_sync(dir: &TempDir, sync_pages: SyncPages) -> (AsyncDb, AsyncTree) {
     let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20);
     let db = builder.open_with_sync(dir.path(), sync_pages).expect("opened").asynchronous();
-    let tree = block_on(db.tree("t")).expect("a tree");
+    let tree = block_on(db.tree("t")).expect("open tree");
     (db, tree)
 }
 
 #[test]
 fn in_memory_calls_complete_in_the_first_poll() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
-    expect_ready(db.tree("t")).expect("a tree");
+    expect_ready(db.tree("t")).expect("open tree");
     expect_ready(tree.put(b"k", b"v")).expect("written");
     expect_ready(tree.put_with_ttl(b"k2", b"v", std::time::Duration::from_secs(1000))).expect("written");
     expect_ready(tree.delete(b"k2")).expect("written");
@@ -82,9 +82,9 @@ fn in_memory_calls_complete_in_the_first_poll() {
     assert!(expect_ready(tree.compare_and_set(b"k", Some(b"v"), Some(b"v"))).expect("written"));
     assert_eq!(expect_ready(tree.increment(b"n", 7)).expect("written"), 7);
     block_on(db.sync()).expect("synced");
-    expect_ready(db.sync()).expect("nothing to be synced");
-    block_on(db.compact()).expect("merged");
-    // From the disk, then from the cache.
+    expect_ready(db.sync()).expect("already durable");
+    block_on(db.compact()).expect("compacted");
+    // The first read of each key fills the cache from disk; `check_reads` then hits the cache.
     for key in [&b"k"[..], b"k2", b"k3"] {
         block_on(tree.get(key)).expect("read");
     }
@@ -94,11 +94,11 @@ fn in_memory_calls_complete_in_the_first_poll() {
 
 #[test]
 fn uncached_blocks_are_read_on_the_pool() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     let keys: Vec<[u8; 4]> = (0..20u32).map(u32::to_be_bytes).collect();
     block_on(join_all(keys.iter().map(|key| tree.put(key, &[7; 4000]))));
-    block_on(db.compact()).expect("merged");
+    block_on(db.compact()).expect("compacted");
     let (_, misses) = db.0.core().cache.hits_and_misses();
     let mut waited = 0;
     for key in &keys {
@@ -112,19 +112,19 @@ fn uncached_blocks_are_read_on_the_pool() {
         };
         assert_eq!(found.expect("read").as_deref(), Some(&[7; 4000][..]));
     }
-    // Somebody else may have been faster than the poll, but not each time.
-    assert!(waited > 0, "its thread waited for the disk");
-    assert_eq!(db.0.core().cache.hits_and_misses().1, misses + 20, "one look at each, not two");
-    expect_ready(tree.get(&keys[0])).expect("in the cache now");
-    // What was deleted since is not told by the table below.
+    // A pool thread can finish before the poll checks for its reply, but not every time.
+    assert!(waited > 0, "uncached reads blocked the polling thread");
+    assert_eq!(db.0.core().cache.hits_and_misses().1, misses + 20, "each read must count exactly one cache miss");
+    expect_ready(tree.get(&keys[0])).expect("block is cached");
+    // A newer tombstone hides the value in the table.
     block_on(tree.delete(&keys[0])).expect("written");
     assert_eq!(expect_ready(tree.get(&keys[0])).expect("read"), None);
 }
 
-/// Somebody holds the writers' lock, as one does who waits for memory.
+/// The test holds the writer lock, as a writer that waits for memtable memory would.
 #[test]
 fn busy_writer_or_large_value_does_not_block_the_executor() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     expect_ready(tree.put(b"k", b"v")).expect("written");
     let busy = db.0.core().writer();
@@ -140,20 +140,20 @@ fn busy_writer_or_large_value_does_not_block_the_executor() {
     block_on(db.flush()).expect("flushed");
     for (bytes, inline) in [(1 << 10, true), (300 << 10, false)] {
         let value = vec![7; bytes];
-        let op = tree.blocking().op(b"large", Some(&value), NEVER_MS).expect("allowed");
-        assert_eq!(db.0.core().try_write(&[op], None).expect("sound").is_some(), inline, "{bytes} bytes");
+        let op = tree.blocking().op(b"large", Some(&value), NEVER_MS).expect("valid size");
+        assert_eq!(db.0.core().try_write(&[op], None).expect("no error").is_some(), inline, "{bytes} bytes");
     }
     assert_eq!(tree.blocking().range(..).count(), 103);
 }
 
-/// No memory is left and none comes: a write waits, elsewhere, and reads go on, also those that need the disk.
+/// With memtable memory exhausted and flushes stalled, a write waits on the pool. Cached and disk reads still work.
 #[test]
 fn full_memtable_does_not_block_the_executor() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     block_on(async {
         tree.put(b"on disk", b"v").await.expect("written");
-        db.compact().await.expect("merged");
+        db.compact().await.expect("compacted");
     });
     let resume = stall(&db.0);
     let (mut written, value) = (0u32, [7; 1000]);
@@ -162,7 +162,7 @@ fn full_memtable_does_not_block_the_executor() {
         let tree = tree.clone();
         let mut put: Pin<Box<dyn Future<Output = Result<(), Error>> + Send>> =
             Box::pin(async move { tree.put(&key, &value).await });
-        // A change of memtables is quick while there is memory; who waits for longer waits for the flush.
+        // Rotation is fast while memory is free, so a write that is pending for 1 s is waiting for a flush.
         let mut polls = 0;
         while poll_once(&mut put).is_pending() && polls < 200 {
             std::thread::park_timeout(std::time::Duration::from_millis(5));
@@ -173,7 +173,7 @@ fn full_memtable_does_not_block_the_executor() {
         }
         written += 1;
     };
-    assert!(written > 500, "all memory is used: {written}");
+    assert!(written > 500, "writes blocked before memory was full, after {written} puts");
     let mut more: Vec<_> = (0..50u32).map(|n| Box::pin(tree_put(&tree, n))).collect();
     assert!(more.iter_mut().all(|put| poll_once(put).is_pending()));
     assert_eq!(expect_ready(tree.get(&7u32.to_be_bytes())).expect("read").as_deref(), Some(&value[..]));
@@ -189,7 +189,7 @@ async fn tree_put(tree: &AsyncTree, n: u32) -> Result<(), Error> {
     tree.put(&(1 << 20 | n).to_be_bytes(), &[1; 1000]).await
 }
 
-/// Syncs that are counted, the opening's own not, slowed down, and one of which fails.
+/// A sync hook that counts its calls, delays each by 2 ms, and fails call number `failing` (0 is the open's sync).
 fn counting_sync(calls: &Arc<AtomicUsize>, failing: usize) -> SyncPages {
     let calls = calls.clone();
     Box::new(move |segment: &Segment, range| {
@@ -201,7 +201,7 @@ fn counting_sync(calls: &Arc<AtomicUsize>, failing: usize) -> SyncPages {
 
 #[test]
 fn synced_writes_share_syncs_and_return_only_when_durable() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let (db, tree) = open_with_sync(&dir, counting_sync(&calls, usize::MAX));
     let before = calls.load(Ordering::SeqCst);
@@ -212,12 +212,15 @@ fn synced_writes_share_syncs_and_return_only_when_durable() {
             let core = db.0.core();
             let newest = core.super_version.load().get(&core.cache, lookup_key(tree, &n.to_be_bytes()), u64::MAX);
             let version = newest.expect("read").expect("written").version;
-            assert!(core.journal.is_synced(crate::db::journal::Position(version)).expect("sound"), "it was not synced");
+            assert!(
+                core.journal.is_synced(crate::db::journal::Position(version)).expect("no error"),
+                "returned before its sync"
+            );
         }
     };
     block_on(join_all((0..200).map(put)));
     let syncs = calls.load(Ordering::SeqCst) - before;
-    assert!((1..=50).contains(&syncs), "{syncs} syncs of 200 writes");
+    assert!((1..=50).contains(&syncs), "{syncs} syncs for 200 writes");
     assert_eq!(tree.blocking().range(..).count(), 200);
 }
 
@@ -227,23 +230,23 @@ fn lookup_key<'k>(tree: &AsyncTree, key: &'k [u8]) -> crate::tree::LookupKey<'k>
 
 #[test]
 fn failed_sync_is_reported_to_all_waiters() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let (db, tree) = open_with_sync(&dir, counting_sync(&calls, 1));
-    assert_eq!(calls.load(Ordering::SeqCst), 1, "the opening's own");
+    assert_eq!(calls.load(Ordering::SeqCst), 1, "opening syncs once");
     let keys: Vec<[u8; 4]> = (0..50u32).map(u32::to_be_bytes).collect();
     let results = block_on(join_all(keys.iter().map(|key| tree.put_synced(key, b"v"))));
     let poisoned = |result: &Result<(), Error>| matches!(result, Err(Error::Storage(StorageError::Poisoned { .. })));
     assert!(results.iter().all(poisoned), "{results:?}");
     assert!(poisoned(&block_on(db.sync())) && poisoned(&expect_ready(tree.put(b"k", b"v"))));
-    // It was written before anybody synced.
+    // The write became visible before its sync failed.
     assert_eq!(expect_ready(tree.get(&keys[0])).expect("read").as_deref(), Some(&b"v"[..]));
 }
 
-/// A future that nobody polls any more stands in nobody's way, whether it is dropped or only forgotten.
+/// A future that is no longer polled must not block other calls, whether or not it is dropped.
 #[test]
 fn dropped_or_unpolled_futures_do_not_block_others() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let (db, tree) = open_with_sync(&dir, counting_sync(&calls, usize::MAX));
     let keys: Vec<[u8; 4]> = (0..40u32).map(u32::to_be_bytes).collect();
@@ -255,28 +258,28 @@ fn dropped_or_unpolled_futures_do_not_block_others() {
     assert!(puts.iter_mut().all(|put| poll_once(put).is_pending()));
     puts.truncate(10);
     drop(busy);
-    block_on(tree.put_synced(b"k", b"v")).expect("written, while the others rest");
-    // Those that were on their way are made, dropped or not, before one that came later.
+    block_on(tree.put_synced(b"k", b"v")).expect("completes while other futures are not polled");
+    // Queued writes are applied before a later request, even if their futures were dropped.
     block_on(select_all([Box::pin(db.flush())])).0.expect("flushed");
     assert!(keys.iter().all(|key| tree.blocking().get(key).expect("read").as_deref() == Some(&b"newer"[..])));
     block_on(join_all(futures)).into_iter().collect::<Result<Vec<()>, Error>>().expect("synced");
     drop(puts);
     drop((tree, db));
-    let db = Db::open(dir.path()).expect("closed by then");
-    assert_eq!(db.tree("t").expect("a tree").range(..).count(), 41);
+    let db = Db::open(dir.path()).expect("database was closed");
+    assert_eq!(db.tree("t").expect("open tree").range(..).count(), 41);
 }
 
 #[test]
 fn panicking_job_fails_only_its_own_future() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     let queues = &db.0.0.queues;
     let (resume, resume_rx) = channel::<()>();
     let first = queues.writes.run(move || resume_rx.recv().is_err());
-    let (panics, next) = (queues.writes.run(|| panic!("on purpose")), queues.writes.run(|| 7));
+    let (panics, next) = (queues.writes.run(|| panic!("intentional panic")), queues.writes.run(|| 7));
     drop(resume);
     assert_eq!((block_on(first), block_on(panics), block_on(next)), (Some(true), None::<()>, Some(7)));
-    assert_eq!(block_on(super::pool::run(|| panic!("on purpose"))), None::<()>);
+    assert_eq!(block_on(super::pool::run(|| panic!("intentional panic"))), None::<()>);
     block_on(tree.put_synced(b"k", b"v")).expect("written");
 }
 
@@ -288,7 +291,7 @@ fn handles_and_futures_are_send() {
     assert_send_sync::<(AsyncDb, AsyncTree, crate::db::AsyncSnapshot)>();
     fn assert_type_is_send<T: Send>() {}
     assert_type_is_send::<(crate::db::Range, crate::db::AsyncRange)>();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     let (snapshot, mut range) = (db.snapshot(), tree.range(..));
     assert_send(&AsyncDb::open("path"));
@@ -304,14 +307,14 @@ fn handles_and_futures_are_send() {
     assert_send(&range.next());
 }
 
-/// Of syncs only one is in a thread, however many wait for it.
+/// Syncs occupy only one pool thread, regardless of how many futures wait for them.
 #[test]
 fn pending_syncs_do_not_starve_reads() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (resume, resume_rx) = channel();
     let (resume_rx, calls) = (Mutex::new(resume_rx), AtomicUsize::new(0));
     let stalling_sync = Box::new(move |segment: &Segment, range| {
-        // The opening's own is the first, one before the merge the second.
+        // Call 0 is the open's sync. Call 1, the first sync for a write, stalls.
         if calls.fetch_add(1, Ordering::SeqCst) == 1 {
             let _: Result<(), _> = resume_rx.lock().expect("no panic").recv();
         }
@@ -319,7 +322,7 @@ fn pending_syncs_do_not_starve_reads() {
     });
     let (db, tree) = open_with_sync(&dir, stalling_sync);
     block_on(tree.put(b"on disk", b"v")).expect("written");
-    block_on(db.compact()).expect("merged");
+    block_on(db.compact()).expect("compacted");
     let keys: Vec<[u8; 4]> = (0..200u32).map(u32::to_be_bytes).collect();
     let mut puts: Vec<_> = keys.iter().map(|key| Box::pin(tree.put_synced(key, b"v"))).collect();
     assert!(puts.iter_mut().all(|put| poll_once(put).is_pending()));
@@ -329,14 +332,14 @@ fn pending_syncs_do_not_starve_reads() {
     block_on(join_all(puts)).into_iter().collect::<Result<Vec<()>, Error>>().expect("synced");
 }
 
-/// Flushes are behind: a writer waits for them, not in the poll, and readers see what it wrote before it has waited.
+/// A throttled write serves its delay on the pool, not in the poll. The write is visible before the delay ends.
 #[test]
 fn write_delay_is_served_on_the_pool() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     let mut waited = 0;
     for n in 0..50u32 {
-        // The database's thread knows that nothing is behind, and says so from time to time.
+        // Set the delay in every iteration, because the background thread periodically resets it.
         db.0.core().write_delay_ns_per_byte.store(1e5_f64.to_bits(), Ordering::Relaxed);
         let key = n.to_be_bytes();
         let mut put = Box::pin(tree.put(&key, b"v"));
@@ -346,43 +349,43 @@ fn write_delay_is_served_on_the_pool() {
             block_on(put).expect("written");
         }
     }
-    assert!(waited > 0, "nobody waited");
+    assert!(waited > 0, "no write was delayed");
 }
 
-/// Who takes only the first of many has few blocks read.
+/// A caller that takes only the first item of a long range causes few block reads.
 #[test]
 fn first_range_item_reads_few_blocks() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (db, tree) = open(&dir);
     let keys: Vec<[u8; 4]> = (0..2000u32).map(u32::to_be_bytes).collect();
     block_on(join_all(keys.iter().map(|key| tree.put(key, &[7; 300]))));
-    block_on(db.compact()).expect("merged");
+    block_on(db.compact()).expect("compacted");
     let lookups = || {
         let (hits, misses) = db.0.core().cache.hits_and_misses();
         hits + misses
     };
     let before = lookups();
-    assert_eq!(block_on(tree.range(..).next()).expect("an item").expect("read").0, keys[0][..]);
+    assert_eq!(block_on(tree.range(..).next()).expect("next item").expect("read").0, keys[0][..]);
     assert!((1..=4).contains(&(lookups() - before)), "{} blocks for one item", lookups() - before);
     let mut range = tree.range(..);
     for key in &keys {
-        assert_eq!(block_on(range.next()).expect("an item").expect("read").0, key[..]);
+        assert_eq!(block_on(range.next()).expect("next item").expect("read").0, key[..]);
     }
 }
 
-/// Somebody else writes the key between the look at it and the write, which is made in the poll, or elsewhere because it is large.
+/// Another write changes the key between the read and the write. Covers an inline write and a large one on the pool.
 #[test]
 fn update_retries_after_a_concurrent_write() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (_db, tree) = open(&dir);
     for bytes in [4, 300 << 10] {
         let (mut attempts, new_value) = (0, vec![7; bytes]);
         let change = |found: Option<&Value>| {
             attempts += 1;
             if attempts == 1 {
-                tree.blocking().put(b"k", b"somebody's")?;
+                tree.blocking().put(b"k", b"concurrent")?;
             } else {
-                assert_eq!(found.map(|found| &found.value[..]), Some(&b"somebody's"[..]));
+                assert_eq!(found.map(|found| &found.value[..]), Some(&b"concurrent"[..]));
             }
             Ok(Some(NewValue { value: Some(bytes::Bytes::copy_from_slice(&new_value)), expiry_ms: NEVER_MS }))
         };

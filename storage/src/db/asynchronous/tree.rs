@@ -1,4 +1,4 @@
-//! A named tree for futures.
+//! Async tree handle.
 
 use crate::db::asynchronous::{AsyncRange, find, finish_write, pool, pool_result, read_from_disk};
 use crate::db::state::Precondition;
@@ -13,7 +13,7 @@ use std::ops::RangeBounds;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A tree of an [`AsyncDb`](super::AsyncDb). A cheap handle; clones are the same tree.
+/// A handle to a named tree of an [`AsyncDb`](super::AsyncDb). Clones are cheap and refer to the same tree.
 #[derive(Clone, Debug)]
 pub struct AsyncTree(Tree);
 
@@ -22,7 +22,7 @@ impl AsyncTree {
         AsyncTree(tree)
     }
 
-    /// The same tree for threads that may wait, and for batches.
+    /// Returns the blocking handle to the same tree, which [`Batch`] methods also take.
     pub fn blocking(&self) -> &Tree {
         &self.0
     }
@@ -31,14 +31,14 @@ impl AsyncTree {
         self.0.db()
     }
 
-    /// The value of a key; as [`Tree::get`].
+    /// Returns the value of `key`. See [`Tree::get`].
     ///
     /// # Errors
     /// As [`Tree::get`].
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let (core, key) = (self.db().core(), LookupKey::new(self.0.keyspace(), key));
         let (view, unread) = {
-            // In this order: the view is as new as the version, or newer.
+            // Load the sequence number first, so that the super version holds every write up to it.
             let version = core.visible_seq.load(Ordering::Acquire);
             let view = core.super_version.load();
             match view.get_cached(&core.cache, key, version)? {
@@ -49,7 +49,7 @@ impl AsyncTree {
         Ok(read_from_disk(self.db(), view, key, unread).await?.map(|value| value.value))
     }
 
-    /// The values of many keys, of one moment; as [`Tree::get_many`].
+    /// Returns the values of `keys`, all as of one point in time. See [`Tree::get_many`].
     ///
     /// # Errors
     /// As [`Tree::get_many`].
@@ -65,7 +65,7 @@ impl AsyncTree {
         pool_result(pool::run(read).await)
     }
 
-    /// Writes a value, [`Durability::Buffered`]; as [`Tree::put`].
+    /// Sets `key` to `value` with [`Durability::Buffered`]. See [`Tree::put`].
     ///
     /// # Errors
     /// As [`Tree::put`].
@@ -73,7 +73,7 @@ impl AsyncTree {
         self.write(key, Some(value), NEVER_MS, Durability::Buffered).await
     }
 
-    /// Writes a value that survives a power cut when this is done; as [`Tree::put_synced`].
+    /// Sets `key` to `value` and completes when the write is durable. See [`Tree::put_synced`].
     ///
     /// # Errors
     /// As [`Tree::put_synced`].
@@ -81,15 +81,15 @@ impl AsyncTree {
         self.write(key, Some(value), NEVER_MS, Durability::Synced).await
     }
 
-    /// Writes a value that is gone after a time; as [`Tree::put_for`].
+    /// Sets `key` to a value that expires after `ttl`. See [`Tree::put_with_ttl`].
     ///
     /// # Errors
-    /// As [`Tree::put_for`].
+    /// As [`Tree::put_with_ttl`].
     pub async fn put_with_ttl(&self, key: &[u8], value: &[u8], ttl: Duration) -> Result<(), Error> {
         self.write(key, Some(value), expiry_ms(self.db().core(), ttl), Durability::Buffered).await
     }
 
-    /// Deletes a key, [`Durability::Buffered`]; as [`Tree::delete`].
+    /// Deletes `key` with [`Durability::Buffered`]. See [`Tree::delete`].
     ///
     /// # Errors
     /// As [`Tree::delete`].
@@ -109,7 +109,7 @@ impl AsyncTree {
         finish_write(self.db(), attempt, || Batch::single(self.db(), op), None, durability).await.map(drop)
     }
 
-    /// Writes a value when the one there is `expected`; as [`Tree::compare_and_set`].
+    /// Atomically sets or deletes `key` if its current value is `expected`. See [`Tree::compare_and_set`].
     ///
     /// # Errors
     /// As [`Tree::compare_and_set`].
@@ -122,10 +122,10 @@ impl AsyncTree {
         self.update(key, cas_update(expected, value, NEVER_MS)).await
     }
 
-    /// [`AsyncTree::compare_and_set`] of a value that is gone after a time; as [`Tree::compare_and_set_for`].
+    /// Like [`AsyncTree::compare_and_set`], but the value expires after `ttl`. See [`Tree::compare_and_set_with_ttl`].
     ///
     /// # Errors
-    /// As [`Tree::compare_and_set_for`].
+    /// As [`Tree::compare_and_set_with_ttl`].
     pub async fn compare_and_set_with_ttl(
         &self,
         key: &[u8],
@@ -136,10 +136,10 @@ impl AsyncTree {
         self.update(key, cas_update(expected, Some(value), expiry_ms(self.db().core(), ttl))).await
     }
 
-    /// Adds to a counter and answers the sum; as [`Tree::add`].
+    /// Atomically adds `delta` to the counter at `key` and returns the new value. See [`Tree::increment`].
     ///
     /// # Errors
-    /// As [`Tree::add`].
+    /// As [`Tree::increment`].
     pub async fn increment(&self, key: &[u8], delta: i64) -> Result<i64, Error> {
         let mut sum = 0;
         self.update(key, |found| {
@@ -150,7 +150,7 @@ impl AsyncTree {
         Ok(sum)
     }
 
-    /// As [`Tree::update`].
+    /// Async version of [`Tree::update`].
     pub(super) async fn update(
         &self,
         key: &[u8],
@@ -171,12 +171,12 @@ impl AsyncTree {
         }
     }
 
-    /// Keys between two bounds with their values, in order, as they are now; as [`Tree::range`].
+    /// Scans the keys within `bounds` in order, as of this call. See [`Tree::range`].
     pub fn range<'b>(&self, bounds: impl RangeBounds<&'b [u8]>) -> AsyncRange {
         AsyncRange::new(self.0.range(bounds))
     }
 
-    /// Keys that begin so with their values, in order, as they are now; as [`Tree::prefix`].
+    /// Scans the keys that start with `prefix` in order, as of this call. See [`Tree::prefix`].
     pub fn prefix(&self, prefix: &[u8]) -> AsyncRange {
         AsyncRange::new(self.0.prefix(prefix))
     }

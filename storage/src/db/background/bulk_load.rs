@@ -1,5 +1,8 @@
-//! When merges wait. They serve who reads, and give back space that nobody needs. During a load there is neither: each merge would take a
-//! processor from writer and flushes, and have its result written again by the next one. So what a load leaves piles up, and is merged once.
+//! Bulk-load detection, which defers compaction while a load is running.
+//!
+//! Compaction speeds up reads and reclaims the space of overwritten keys. A bulk load has neither reads nor overwrites.
+//! Compacting during a load would take CPU from the writer and from flushes, and the next compaction would rewrite the
+//! result. The load's sorted runs therefore accumulate, up to a limit, and are compacted once.
 
 use crate::db::super_version::ReaderTables;
 use crate::disk::Disk;
@@ -7,32 +10,33 @@ use crate::memtable::concurrent::ConcurrentMemtable;
 use crate::tree::{LookupKey, Tree};
 use std::time::{Duration, Instant};
 
-/// No load goes on when nothing was flushed for so long, or when somebody read less than so long ago.
+/// A load counts as running only if a flush happened within this time and no read did.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many runs at most are left unmerged: who reads next has to look into each.
+/// Maximum number of deferred runs. The next read has to search all of them.
 const RUNS_MAX: usize = 64;
-/// And so many tables, since each has two files open, and more while it is merged. A flush above merged tables is cut into several, which are
-/// one run.
+/// Maximum number of tables. Each has 2 open files, and more during compaction. This limit is separate from the run
+/// limit because a flush above compacted tables is split into several tables that form one run.
 const TABLES_MAX: usize = 128;
-/// And so many bytes: the merge needs as much room again.
+/// Maximum total table size. The eventual compaction needs the same amount of free disk space.
 const BYTES_MAX: u64 = 2 << 30;
-/// Keys of a memtable that are looked for in tables, to know how many it replaces.
+/// Number of keys per memtable that are checked against the tables' filters, to estimate the share of overwrites.
 const SAMPLES: usize = 128;
-/// Of them so many are new in a load, at least. Each table's filter takes one key in 256 for its own, so that 64 find up to 28 in vain.
+/// Minimum number of new keys among the samples of a bulk load. A filter has a false-positive rate of 1/256, so 64 runs
+/// make about 28 of 128 new keys look present.
 const NEW_KEYS_MIN: usize = 80;
 
-/// What is known of who writes and reads, and what was piled up.
+/// Tracks recent flushes and reads, and the runs whose compaction was deferred.
 #[derive(Default)]
 pub(super) struct BulkLoadDetector {
-    /// What is flushed are new keys.
+    /// Whether the most recently sampled memtable held mostly new keys.
     is_bulk_load: bool,
     last_read_at: Option<Instant>,
-    /// Runs that there were when merges last had to wait, but for those that one has taken since.
+    /// The run count when compaction was last deferred, lowered as compactions reduce the count.
     deferred_runs: usize,
 }
 
 impl BulkLoadDetector {
-    /// Looks at what is flushed next.
+    /// Samples the memtable that is about to be flushed, to decide whether it is part of a bulk load.
     pub fn sample_memtable<D: Disk>(&mut self, tree: &Tree<D>, memtable: &ConcurrentMemtable) {
         let tables = tree.current_version();
         let samples = memtable.unordered_keys().take(SAMPLES).map(|(keyspace, key)| LookupKey::new(keyspace, key));
@@ -40,14 +44,14 @@ impl BulkLoadDetector {
         self.is_bulk_load = all == SAMPLES && new >= NEW_KEYS_MIN;
     }
 
-    /// Looks whether somebody reads these tables.
+    /// Records whether `reader_tables` has been read since the previous call.
     pub fn observe_reads(&mut self, reader_tables: &ReaderTables, now: Instant) {
         if reader_tables.take_was_read() {
             self.last_read_at = Some(now);
         }
     }
 
-    /// Whether merges wait, when something was last flushed at `flushed`.
+    /// Returns whether compaction should be deferred, given that the last flush was at `flushed_at`.
     pub fn should_defer<D: Disk>(&self, tree: &Tree<D>, flushed_at: Instant, now: Instant) -> bool {
         let is_long_ago = |then: Instant| now.saturating_duration_since(then) > LOAD_TIMEOUT;
         if !self.is_bulk_load || is_long_ago(flushed_at) || !self.last_read_at.is_none_or(is_long_ago) {
@@ -58,15 +62,16 @@ impl BulkLoadDetector {
         within_defer_limits(tree.run_count(), tables.live_tables().count(), bytes)
     }
 
-    /// Of so many runs those that writers wait for, while merges wait or not. What was piled up with intent is none of them: they would
-    /// stand still until all of it is merged.
+    /// Returns how many of `runs` count toward write throttling.
+    ///
+    /// Deliberately deferred runs do not count. Otherwise writers would stall until all of them were compacted.
     pub fn throttled_runs(&mut self, runs: usize, deferred: bool) -> usize {
         self.deferred_runs = if deferred { runs } else { self.deferred_runs.min(runs) };
         runs - self.deferred_runs
     }
 }
 
-/// Whether so much can be left unmerged.
+/// Returns whether a tree of this size may stay uncompacted.
 fn within_defer_limits(runs: usize, tables: usize, bytes: u64) -> bool {
     runs <= RUNS_MAX && tables <= TABLES_MAX && bytes <= BYTES_MAX
 }
@@ -94,7 +99,7 @@ mod tests {
         memtable
     }
 
-    /// The even keys below 40,000 in many runs, so that filters say yes in vain now and then.
+    /// Builds a tree with the even keys below 40,000 in `runs` runs. Many runs make filter false positives likely.
     fn tree(runs: u32) -> (Engine<FaultDisk>, Tree<FaultDisk>) {
         let engine = block_on(Engine::open(FaultDisk::new(1), "e", EngineOptions::default())).expect("opened");
         let tree = engine.tree(ShardId(1));
@@ -119,17 +124,17 @@ mod tests {
             detector.should_defer(&tree, now, now)
         };
         let odd = || (1..40_000).step_by(2).take(4_000);
-        assert!(!defers((0..4_000).step_by(2).collect()), "each of these replaces another");
-        assert!(!defers((0..4_000).step_by(2).chain(odd().take(1_000)).collect()), "two of three do");
-        assert!(!defers(odd().take(100).collect()), "nobody loads so few");
-        assert!(defers(odd().collect()), "none of these is there");
-        assert!(!detector.should_defer(&tree, now, now + 2 * LOAD_TIMEOUT), "it has ended");
+        assert!(!defers((0..4_000).step_by(2).collect()), "all keys are overwrites");
+        assert!(!defers((0..4_000).step_by(2).chain(odd().take(1_000)).collect()), "2 of 3 keys are overwrites");
+        assert!(!defers(odd().take(100).collect()), "too few keys for a bulk load");
+        assert!(defers(odd().collect()), "all keys are new");
+        assert!(!detector.should_defer(&tree, now, now + 2 * LOAD_TIMEOUT), "the load has ended");
         let reader_tables = ReaderTables::empty();
         detector.observe_reads(&reader_tables, now);
         assert!(detector.should_defer(&tree, now, now));
         reader_tables.mark_read();
         detector.observe_reads(&reader_tables, now);
-        assert!(!detector.should_defer(&tree, now, now), "somebody reads");
+        assert!(!detector.should_defer(&tree, now, now), "a read ends the deferral");
     }
 
     #[test]
@@ -156,7 +161,7 @@ mod tests {
         assert_eq!(detector.throttled_runs(10, false), 10);
         assert_eq!(detector.throttled_runs(60, true), 0);
         assert_eq!(detector.throttled_runs(80, false), 20);
-        // A merge has ended.
+        // A compaction has finished.
         assert_eq!(detector.throttled_runs(21, false), 0);
         assert_eq!(detector.throttled_runs(30, false), 9);
     }

@@ -1,4 +1,4 @@
-//! A copy of the database at one moment that shares its tables' files.
+//! Checkpoints: point-in-time copies of a database that hard-link its table files.
 
 use crate::db::journal;
 use crate::db::state::Core;
@@ -15,39 +15,40 @@ use std::path::{Path, PathBuf};
 
 const TABLES_DIR: &str = "tables";
 
-/// Links the tables of `tree` into `dir`, which must not be there, with a manifest of their own; all of it is durable and complete
-/// before it has this name.
+/// Creates a checkpoint of `tree` in `dir`, which must not exist.
+///
+/// The checkpoint is built under a temporary name, and is renamed only when it is complete and durable.
 pub(super) async fn create<D: Disk>(tree: &Tree<D>, core: &Core, dir: &Path) -> Result<(), StorageError> {
     let io_error =
         |operation: &'static str| move |error: io::Error| DiskError::io(&dir.display().to_string(), operation, error);
     if dir.exists() {
-        return Err(io_error("make a checkpoint in")(io::ErrorKind::AlreadyExists.into()).into());
+        return Err(io_error("create checkpoint")(io::ErrorKind::AlreadyExists.into()).into());
     }
     let partial = partial_path(dir);
     match fs::remove_dir_all(&partial) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("clear")(error).into()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("remove partial")(error).into()),
         _ => {}
     }
     let result = write_contents(tree, core, &partial).await.and_then(|()| {
         fs::rename(&partial, dir).map_err(io_error("rename"))?;
-        sync_parent(dir).map_err(io_error("sync the directory of"))?;
+        sync_parent(dir).map_err(io_error("sync parent directory"))?;
         Ok(())
     });
     if result.is_err() {
-        // Space that nobody else would give back.
+        // Remove the partial checkpoint, because nothing else would reclaim its space.
         let _ = fs::remove_dir_all(&partial);
     }
     result
 }
 
-/// Makes the copy in `partial`, durable but for its name.
+/// Writes the table links, a manifest and an empty journal to `partial`, and syncs all but the directory's name.
 async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) -> Result<(), StorageError> {
     let disk = PosixDisk::open(partial)?;
     disk.create_dir(TABLES_DIR).await?;
     let version = tree.current_version();
     for table in version.tables() {
         let from = core.options.path.join(table.path());
-        let io_error = |error| DiskError::io(&partial.display().to_string(), "link a table into", error);
+        let io_error = |error| DiskError::io(&partial.display().to_string(), "link or copy a table", error);
         link_or_copy(&from, &partial.join(table.path())).map_err(io_error)?;
     }
     if let Some(error) = version.corruption() {
@@ -63,14 +64,14 @@ async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) ->
     Ok(disk.sync_dir("").await?)
 }
 
-/// The name it has until it is whole.
+/// Returns the temporary name of an incomplete checkpoint.
 fn partial_path(dir: &Path) -> PathBuf {
     let mut name = OsString::from(dir);
     name.push(".partial");
     PathBuf::from(name)
 }
 
-/// A second name, or where the file system has none to give, a copy.
+/// Creates a hard link, or a synced copy if the file system cannot link the file.
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EXDEV | libc::EPERM | libc::EMLINK)) => {

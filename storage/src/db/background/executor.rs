@@ -1,4 +1,7 @@
-//! One thread's turns: futures that wait for its disk are asked again when something happened.
+//! Minimal single-threaded executor for a background thread.
+//!
+//! It provides a waker, drives the thread's io_uring instance, parks when there is no work, and can limit the thread's
+//! CPU use with a duty cycle. The caller polls the futures.
 
 use crate::db::background::{sleep, yield_now};
 use crate::disk::uring::driver::Uring;
@@ -10,18 +13,18 @@ use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// While something is in flight, the mailbox is looked at so often.
+/// Maximum wait for an I/O completion, which bounds how late a new job is noticed.
 const IO_WAIT_TIMEOUT: Duration = Duration::from_millis(1);
-/// When nothing is, and nobody has to look around more often.
+/// Default park timeout when no I/O is in flight.
 pub(super) const PARK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// What a thread that leaves time to others rests for each second that it works, s.
+/// Sleep time per unit of work time while the duty cycle is enabled.
 const SLEEP_RATIO: f64 = 0.6;
-/// It rests for so long at least, since a shorter sleep takes longer than it says, and no longer at once: others may wait for what comes next.
+/// Bounds of one duty-cycle sleep. A shorter sleep would overshoot, and a longer one would delay waiting callers.
 const SLEEP_MIN: Duration = Duration::from_micros(500);
 const SLEEP_MAX: Duration = Duration::from_millis(2);
 
-/// Tells that a future wants to be asked again.
+/// A waker that sets a flag and unparks the executor's thread.
 struct ThreadWaker {
     woken: AtomicBool,
     thread: Thread,
@@ -32,26 +35,28 @@ impl Wake for ThreadWaker {
         self.wake_by_ref();
     }
     fn wake_by_ref(self: &Arc<ThreadWaker>) {
-        // From this thread most of the time: nobody sleeps then.
+        // Most wake-ups come from the executor's own thread, which needs no unpark.
         if !self.woken.swap(true, Ordering::AcqRel) && thread::current().id() != self.thread.id() {
             self.thread.unpark();
         }
     }
 }
 
-/// The turns of the thread that made it.
+/// The executor of the thread that created it.
 pub(crate) struct LocalExecutor {
     uring: Option<Uring>,
     thread_waker: Arc<ThreadWaker>,
     pub waker: Waker,
     pub duty_cycle: DutyCycle,
-    /// Since when it works, and what it has not rested yet.
+    /// Start of the current stretch of work. `sleep_debt` is duty-cycle sleep that is still outstanding.
     busy_since: Cell<Instant>,
     sleep_debt: Cell<Duration>,
 }
 
-/// Whether threads that always have something to do leave some of the time free. A container or a virtual machine that has used up its time
-/// stands still, with all who write there, until it is given more: up to a tenth of a second.
+/// A shared switch that makes busy background threads sleep for part of the time.
+///
+/// A container or virtual machine that exhausts its CPU quota is suspended for up to 100 ms, including its writers.
+/// Leaving some CPU time unused avoids that stall.
 #[derive(Clone, Default)]
 pub(crate) struct DutyCycle(Arc<AtomicBool>);
 
@@ -62,22 +67,23 @@ impl DutyCycle {
 }
 
 impl LocalExecutor {
-    /// Of this thread, with its ring when it has one.
+    /// Creates the executor of the current thread. `uring` is the thread's io_uring instance, if it has one.
     pub fn new(uring: Option<Uring>, duty_cycle: DutyCycle) -> LocalExecutor {
         let thread_waker = Arc::new(ThreadWaker { woken: AtomicBool::new(true), thread: thread::current() });
         let (busy_since, sleep_debt) = (Cell::new(Instant::now()), Cell::default());
         LocalExecutor { uring, waker: thread_waker.clone().into(), thread_waker, duty_cycle, busy_since, sleep_debt }
     }
 
-    /// Whether a future wants to be asked again since this was last asked.
+    /// Returns whether the waker has fired since the previous call, and clears the flag.
     pub fn take_woken(&self) -> bool {
         self.thread_waker.woken.swap(false, Ordering::AcqRel)
     }
 
-    /// Hands out what completed. When nobody wants to be asked, sleeps until something may have happened, and for `park` at most; jobs are
-    /// not heard of while the disk works, for a moment at most.
+    /// Dispatches I/O completions. If no future is ready, waits for a completion, a wake-up or `timeout`.
+    ///
+    /// An unpark does not interrupt a wait on io_uring, so that wait is limited to [`IO_WAIT_TIMEOUT`].
     pub fn poll_io(&self, timeout: Duration) -> Result<(), StorageError> {
-        let io_error = |error| DiskError::io("", "turn the ring", std::io::Error::other(error));
+        let io_error = |error| DiskError::io("", "poll io_uring", std::io::Error::other(error));
         let worked = self.busy_since.get().elapsed();
         let idle = !self.thread_waker.woken.load(Ordering::Acquire);
         match &self.uring {
@@ -100,7 +106,7 @@ impl LocalExecutor {
         Ok(())
     }
 
-    /// Lets others have the processor, after so much work.
+    /// Gives up the CPU after `worked` of work: sleeps if the duty cycle requires it, and yields otherwise.
     fn yield_or_sleep(&self, worked: Duration) {
         let debt = if self.duty_cycle.0.load(Ordering::Relaxed) {
             self.sleep_debt.get() + worked.mul_f64(SLEEP_RATIO)
@@ -111,13 +117,13 @@ impl LocalExecutor {
         self.sleep_debt.set(left);
         match sleep_for {
             Some(duration) => sleep(duration),
-            // A writer that wakes beside a busy thread waits for its next tick else, which is up to 4 ms.
+            // Without a yield, a writer that wakes on this CPU waits for the next scheduler tick, up to 4 ms.
             None => yield_now(),
         }
     }
 }
 
-/// Of rest that is owed, what is due now, and what is left for later.
+/// Splits outstanding sleep time into the sleep to take now and the remainder to carry over.
 fn split_sleep_debt(debt: Duration) -> (Option<Duration>, Duration) {
     match debt >= SLEEP_MIN {
         true => (Some(debt.min(SLEEP_MAX)), debt.saturating_sub(SLEEP_MAX).min(SLEEP_MAX)),
@@ -132,13 +138,13 @@ mod tests {
     #[test]
     fn sleeps_stay_within_bounds() {
         let us = Duration::from_micros;
-        assert_eq!(split_sleep_debt(us(499)), (None, us(499)), "it goes on with the next work");
+        assert_eq!(split_sleep_debt(us(499)), (None, us(499)), "a short debt is carried over");
         assert_eq!(split_sleep_debt(us(700)), (Some(us(700)), us(0)));
-        assert_eq!(split_sleep_debt(us(3_000)), (Some(us(2_000)), us(1_000)), "others hear of it in between");
+        assert_eq!(split_sleep_debt(us(3_000)), (Some(us(2_000)), us(1_000)), "a long debt is split");
         assert_eq!(
             split_sleep_debt(us(90_000)),
             (Some(us(2_000)), us(2_000)),
-            "it stood still itself: that is no work to rest from"
+            "a stall of the thread itself must not cause a long sleep"
         );
     }
 }

@@ -1,26 +1,29 @@
-//! Merging all there is: one merge after the other, so that readers see each, its files go, and what is more urgent comes in between.
+//! Full compaction, run as a sequence of ordinary compactions.
+//!
+//! After each step, readers get the new tables, replaced files can be deleted, and more urgent jobs can run.
 
 use super::Reply;
 use crate::disk::Disk;
 use crate::tree::Tree;
 
-/// While it goes on.
+/// State of a running full compaction.
 pub(super) struct FullCompaction {
-    /// Who waits for its end; nobody: the database was left alone for a while.
+    /// Callers that wait for completion. Empty if the compaction started because the database was idle.
     pub replies: Vec<Reply>,
-    /// Tables held everything up to here when it began.
+    /// The flushed sequence number at the start.
     start_flushed_seq: u64,
-    /// So many merges more when something was flushed since: else one who writes meanwhile would keep it going for ever.
+    /// Steps still allowed after a new flush. Without this limit, concurrent writes could prolong the compaction
+    /// forever.
     steps_left: usize,
 }
 
 impl FullCompaction {
-    /// Begins it for these.
+    /// Starts a full compaction on behalf of `replies`.
     pub fn new<D: Disk>(tree: &Tree<D>, start_flushed_seq: u64, replies: Vec<Reply>) -> FullCompaction {
         FullCompaction { replies, start_flushed_seq, steps_left: tree.upper_table_count() }
     }
 
-    /// Whether another merge is to be done.
+    /// Returns whether another step should run. A compaction without waiting callers stops at the first new flush.
     pub fn should_continue<D: Disk>(&mut self, tree: &Tree<D>, flushed: u64) -> bool {
         let flushed_since_start = flushed > self.start_flushed_seq;
         if flushed_since_start && (self.steps_left == 0 || self.replies.is_empty()) {

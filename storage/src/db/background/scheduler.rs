@@ -1,4 +1,7 @@
-//! What the thread does: one merge, and beside it one flush, whose tables another thread makes; everything else between them.
+//! Event loop of the main background thread, which schedules flushes and compactions.
+//!
+//! At most one flush and one compaction run at a time, concurrently. A worker thread writes the flush's tables. Between
+//! polls, the loop accepts jobs, publishes new tables to readers, and updates the write throttle and the statistics.
 
 use crate::db::DbOptions;
 use crate::db::background::bulk_load::BulkLoadDetector;
@@ -35,34 +38,34 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// The one tree of the engine: named trees are keyspaces in it.
+/// The engine's only tree. The database's named trees are keyspaces in it.
 const TREE: ShardId = ShardId(0);
-/// A job that failed is tried again after this.
+/// Delay before a failed flush is retried, and the initial backoff of a failed compaction.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A merge after twice as long each time, up to this: where the disk has no room for it, it writes until that is full.
+/// Limit of the exponential backoff for compactions. On a nearly full disk, every attempt fills the disk again.
 const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(60);
-/// When nothing was flushed for so long, it is merged wholly if there is much to gain: space that nobody needs.
+/// After this long without a flush, a full compaction starts if it would reclaim enough space.
 const IDLE_COMPACTION_DELAY: Duration = Duration::from_secs(30);
-/// Threads that write parts of a merge beside this one, at most: each has its own files open, and keys in memory.
+/// Maximum number of extra threads per compaction. Each opens its own files and holds keys in memory.
 const SUBCOMPACTION_THREADS_MAX: usize = 3;
-/// How often writers hear how long they are to wait.
+/// Interval between updates of the write delay.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(2);
 
 type JobFuture = Pin<Box<dyn Future<Output = Result<(), StorageError>>>>;
 
-/// What the engine holds when it was opened.
+/// The engine's state right after it was opened.
 pub(crate) struct OpenedEngine {
     pub tables: Arc<ReaderTables>,
-    /// Everything up to here is in tables.
+    /// All writes up to this sequence number are in tables.
     pub flushed_seq: u64,
-    /// What it was then.
+    /// Initial statistics.
     pub stats: EngineStats,
 }
 
-/// What waits for the flushes before it.
+/// A job that waits for the flushes queued before it.
 enum QueuedJob {
     Flush(Arc<ConcurrentMemtable>, u64),
-    /// Its tables are there, and readers do not see them yet.
+    /// A flush whose tables are written but could not be published to readers yet.
     Publish(Arc<ConcurrentMemtable>, u64),
     WaitForFlush(Reply),
     WaitForCompaction(Reply),
@@ -70,19 +73,19 @@ enum QueuedJob {
     Checkpoint(PathBuf, Reply),
 }
 
-/// The thread's own.
+/// State of the main background thread.
 pub(crate) struct Scheduler<D: Disk> {
     engine: Engine<D>,
     tree: Tree<D>,
     reader_disk: BlockingDisk,
-    /// Makes the tables of flushes.
+    /// The worker thread that writes the tables of flushes.
     flusher: TableWorker,
-    /// Below which the database lies.
+    /// The database's directory.
     root: Root,
-    /// How many processors there are, and how many of them have nothing to do.
+    /// Number of CPUs. `idle_cpus` is the number available for subcompactions.
     cpus: usize,
     idle_cpus: Rc<Cell<usize>>,
-    /// Somebody wrote when that was last looked at.
+    /// Whether a write happened in the last throttle interval.
     has_recent_writes: bool,
     executor: LocalExecutor,
     queue: VecDeque<QueuedJob>,
@@ -91,34 +94,38 @@ pub(crate) struct Scheduler<D: Disk> {
     full_compaction: Option<FullCompaction>,
     bulk_load: BulkLoadDetector,
     purger: FilePurger,
-    /// Who waits until no merge is wanted.
+    /// Callers that wait until no compaction is pending.
     compaction_waiters: Vec<Reply>,
-    /// Who wants all merged.
+    /// Callers whose full compaction has not started yet.
     compact_all_waiters: Vec<Reply>,
-    /// Trees that are there no more, and the last write before that was known, until tables hold it: a checkpoint that does not say that
-    /// a tree is removed has all of it.
+    /// Sets of removed trees, each waiting until its sequence number is flushed. The data is dropped only then, so that
+    /// a checkpoint either records a tree's removal or has all of its data.
     pending_drops: VecDeque<(u64, Arc<DroppedKeyspaces>)>,
-    /// Those that are left out, and whether tables may hold something of them; whether that is what the merge is.
+    /// Keyspaces that flushes and compactions skip. `needs_drop` is set while tables may still hold their data, and
+    /// `is_dropping` while the compaction slot is removing that data.
     dropped: Arc<DroppedKeyspaces>,
     needs_drop: bool,
     is_dropping: bool,
-    /// Whether it is to be decided anew what of the tables is in memory, and how things stood when that was last asked; none
-    /// when tables were merged since. Readers hold older tables, and with them room for the new ones, for as long as they like.
+    /// Whether the choice of indexes and filters to pin in memory must be revised.
+    ///
+    /// `repin_checked_at` is the pinned size at the last check, or `None` after a compaction. The check repeats
+    /// whenever that size changes, because readers can keep old tables, and their pinned memory, for any length of
+    /// time.
     needs_repin: bool,
     repin_checked_at: Option<usize>,
-    /// No flush before this: the last try failed.
+    /// Earliest time for the next flush, after a failure.
     flush_retry_at: Option<Instant>,
-    /// No merge before this, and how long that was after the last try.
+    /// Earliest time for the next compaction after a failure, and the current backoff.
     compaction_retry: Option<(Instant, Duration)>,
-    /// Tables hold everything up to here.
+    /// All writes up to this sequence number are in tables.
     flushed_seq: u64,
-    /// Since when nothing was flushed; none when all is merged.
+    /// Time of the last flush or of the open. `None` from the start of an automatic full compaction to the next flush.
     idle_since: Option<Instant>,
     last_throttle_update: (Instant, u64),
 }
 
 impl<D: Disk> Scheduler<D> {
-    /// Opens the engine, telling whoever opens the database; none when it failed.
+    /// Opens the engine and sends the outcome to `opened`. Returns `None` on failure.
     pub fn open(
         disk: D,
         root: Root,
@@ -183,7 +190,7 @@ impl<D: Disk> Scheduler<D> {
         (opened.send(result).is_ok() && is_ok).then_some(scheduler)
     }
 
-    /// Works until it is told to stop, once it has what all share.
+    /// Waits for the shared [`Core`], then runs the event loop until [`Job::Stop`] arrives.
     pub fn run(&mut self, core: &Receiver<Arc<Core>>, mailbox: &Receiver<Job>) {
         let Ok(core) = core.recv() else { return };
         let _exit_guard = ExitGuard(&core);
@@ -202,21 +209,21 @@ impl<D: Disk> Scheduler<D> {
                 self.poll(&core, &preallocator, now);
             }
             self.maintain(&core, &preallocator, now);
-            // Beside a flush memory fills, also when another thread does all the work, or none can: see `care`.
+            // Memtables fill up while a flush runs or awaits a retry, so `maintain` must update the throttle often.
             let timeout = if self.flush.is_some() || !self.queue.is_empty() { THROTTLE_INTERVAL } else { PARK_TIMEOUT };
             if let Err(error) = self.executor.poll_io(timeout) {
-                tracing::error!(%error, "the database's thread ends");
+                tracing::error!(%error, "the background thread exits after an I/O error; reopen the database");
                 core.memtable_pool.set_flush_error(error);
                 return;
             }
         }
         if self.engine.has_obsolete_files() {
-            // Whatever stays goes with the next opening.
+            // The next open deletes any file that remains.
             let _ = run_to_completion(&self.executor, self.engine.purge_obsolete_files());
         }
     }
 
-    /// False when the end has come.
+    /// Moves new jobs from `mailbox` to the queues. Returns false if the thread should exit.
     fn drain_mailbox(&mut self, mailbox: &Receiver<Job>) -> bool {
         loop {
             self.queue.push_back(match mailbox.try_recv() {
@@ -235,7 +242,7 @@ impl<D: Disk> Scheduler<D> {
         }
     }
 
-    /// Begins what may begin.
+    /// Starts queued jobs in order, up to the next flush, and starts a compaction if none is running.
     fn start_jobs(&mut self, core: &Arc<Core>, now: Instant) {
         let may_flush = self.flush_retry_at.is_none_or(|retry| retry <= now);
         while may_flush && self.flush.is_none() {
@@ -251,7 +258,7 @@ impl<D: Disk> Scheduler<D> {
                     self.executor.waker.wake_by_ref();
                 }
                 Some(QueuedJob::WaitForFlush(reply)) => {
-                    // Not some time: who asked may close it now.
+                    // Release the segments before replying, because the caller may close the database at once.
                     release_segments(&core.journal, self.flushed_seq);
                     self.publish_stats(core, memtable_bytes(&core.super_version.load()));
                     reply.send(Ok(()));
@@ -281,8 +288,9 @@ impl<D: Disk> Scheduler<D> {
         }
     }
 
+    /// Fills the compaction slot. In order of priority: drop removed trees, repin, full compaction, normal compaction.
     fn start_compaction(&mut self, core: &Core, now: Instant) {
-        // The flush that it waited for has just ended, perhaps.
+        // A flush may have just finished and freed a CPU.
         self.update_idle_cpus();
         self.is_dropping = std::mem::take(&mut self.needs_drop);
         let repin_now = !self.is_dropping && std::mem::take(&mut self.needs_repin);
@@ -302,20 +310,23 @@ impl<D: Disk> Scheduler<D> {
         } else {
             return self.notify_compaction_waiters(core);
         };
-        // Not after a refit that changed nothing: what cannot be read would be tried for ever.
+        // Any job but a repin triggers a new check. Otherwise an unreadable table would be retried forever.
         self.repin_checked_at = self.repin_checked_at.filter(|_| repin_now);
         self.compaction = Some(work);
         self.executor.waker.wake_by_ref();
     }
 
-    /// Whether merges wait although they are wanted.
+    /// Returns whether compaction is deferred for a bulk load. A waiting caller overrides the deferral.
     fn is_compaction_deferred(&self, now: Instant) -> bool {
         let flushed = if self.flush.is_some() { Some(now) } else { self.idle_since };
         self.compaction_waiters.is_empty()
             && flushed.is_some_and(|flushed| self.bulk_load.should_defer(&self.tree, flushed, now))
     }
 
-    /// Whether the next merge is one of those that merge all there is; whoever waited for the last of them hears of it.
+    /// Returns whether the next compaction is a step of a full compaction.
+    ///
+    /// Completes a finished full compaction and queues its replies. Starts a new one if a caller requested it, or if it
+    /// is worthwhile and the database is idle or a caller waits for compaction.
     fn continue_full_compaction(&mut self, core: &Core, now: Instant) -> bool {
         loop {
             if let Some(full_compaction) = &mut self.full_compaction {
@@ -333,7 +344,7 @@ impl<D: Disk> Scheduler<D> {
                 std::mem::take(&mut self.compact_all_waiters)
             } else if self.flush.is_none() && is_requested(self) && self.tree.needs_full_compaction() {
                 self.idle_since = None;
-                // Once for all who wait: others may write meanwhile.
+                // One full compaction serves all current waiters, even if more writes arrive meanwhile.
                 std::mem::take(&mut self.compaction_waiters)
             } else {
                 return false;
@@ -342,7 +353,7 @@ impl<D: Disk> Scheduler<D> {
         }
     }
 
-    /// Nothing is to be merged now.
+    /// Queues the replies to the compaction waiters, unless a flush is running. Called when no compaction is due.
     fn notify_compaction_waiters(&mut self, core: &Core) {
         if self.flush.is_none() && !self.compaction_waiters.is_empty() {
             self.publish_stats(core, memtable_bytes(&core.super_version.load()));
@@ -358,7 +369,7 @@ impl<D: Disk> Scheduler<D> {
         Box::pin(async move { tree.flush_with(at, async move |output| tasks.write(input, output).await).await })
     }
 
-    /// Writes the tables of merges, with as many threads beside this one as there are idle processors when one begins.
+    /// Returns the table writer for a compaction. It uses one extra thread per CPU that is idle when it starts.
     fn compaction_writer(&self) -> impl CompactionWriter<D> + use<D> {
         let (engine, root, idle) = (self.engine.0.clone(), self.root.clone(), self.idle_cpus.clone());
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
@@ -366,6 +377,7 @@ impl<D: Disk> Scheduler<D> {
         }
     }
 
+    /// Polls the running flush, compaction and file purge, and handles their completion.
     fn poll(&mut self, core: &Core, preallocator: &Preallocator, now: Instant) {
         let waker = self.executor.waker.clone();
         let mut cx = Context::from_waker(&waker);
@@ -396,12 +408,13 @@ impl<D: Disk> Scheduler<D> {
             match work.as_mut().poll(&mut cx) {
                 Poll::Pending => self.compaction = Some(work),
                 Poll::Ready(result) => {
-                    // Also what it has done before it failed: readers hold on to the tables that they see, and to their space.
+                    // Publish even after a failure: earlier steps may have replaced tables, and their space is freed
+                    // only when readers drop them.
                     let published = self.publish_tables(core, None);
                     let result = result.and(published);
                     let last_backoff = self.compaction_retry.take().map_or(Duration::ZERO, |(_, backoff)| backoff);
                     if let Err(error) = &result {
-                        tracing::error!(%error, "a merge failed");
+                        tracing::error!(%error, "compaction failed; will retry with backoff");
                         let backoff = (2 * last_backoff).clamp(RETRY_DELAY, COMPACTION_RETRY_MAX);
                         self.compaction_retry = Some((now + backoff, backoff));
                         self.needs_drop |= self.is_dropping;
@@ -420,24 +433,24 @@ impl<D: Disk> Scheduler<D> {
         self.purger.poll(&mut cx);
     }
 
-    /// A flush is to be made again.
+    /// Reports a failed flush to waiting callers and writers, and queues `job` for a retry.
     fn on_flush_failed(&mut self, core: &Core, job: QueuedJob, error: StorageError, now: Instant) {
-        tracing::error!(%error, "a flush failed");
+        tracing::error!(%error, "flush failed; will retry");
         self.flush_retry_at = Some(now + RETRY_DELAY);
         self.fail_waiters(&error);
-        // No checkpoint waits any more, and what was of removed trees may be the room that is missing.
+        // No checkpoint is queued any more, so drop removed trees now. That may free the space that the flush needs.
         self.pending_drops.iter_mut().for_each(|(last_seq, _)| *last_seq = 0);
         core.memtable_pool.set_flush_error(error);
         self.queue.push_front(job);
         if self.flusher.is_finished() {
             match start_flusher(&self.root, &self.engine, &self.executor) {
                 Ok(another) => self.flusher = another,
-                Err(error) => tracing::error!(%error, "nobody flushes"),
+                Err(error) => tracing::error!(%error, "cannot restart the flush thread; will retry"),
             }
         }
     }
 
-    /// Whoever waits for flushes hears that they fail: they are tried again, but nobody knows for how long.
+    /// Fails all requests that wait for a flush, because the retries could take arbitrarily long.
     fn fail_waiters(&mut self, error: &StorageError) {
         for waiting in std::mem::take(&mut self.queue) {
             match waiting {
@@ -449,7 +462,7 @@ impl<D: Disk> Scheduler<D> {
         self.compaction_waiters.drain(..).for_each(|reply| reply.send(Err(error.clone())));
     }
 
-    /// Readers see the tables as they are now, and no longer a memtable that is in them.
+    /// Installs a super version with the current tables and without the `flushed` memtable.
     fn publish_tables(&mut self, core: &Core, flushed: Option<&Arc<ConcurrentMemtable>>) -> Result<(), StorageError> {
         let tables = self.reader_tables(&core.super_version.load().tables)?;
         let is_flushed =
@@ -462,7 +475,7 @@ impl<D: Disk> Scheduler<D> {
         Ok(())
     }
 
-    /// The tables as readers on other threads have them open; those of `before` stay open.
+    /// Opens the current tables for reader threads, and reuses the open files of `before`.
     fn reader_tables(&self, before: &ReaderTables) -> Result<Arc<ReaderTables>, StorageError> {
         let known: BTreeMap<u64, _> = before.tables().map(|table| (table.table_ref().number, table)).collect();
         let version = self.tree.current_version();
@@ -471,7 +484,7 @@ impl<D: Disk> Scheduler<D> {
                 Err(error) => Err(error.clone()),
                 Ok(table) => Ok(match known.get(&table.table_ref().number) {
                     Some(&open) if open.shares_state_with(table) => open.clone(),
-                    // More of it is in memory, or less.
+                    // The pinned part of the table has changed.
                     Some(&open) => open.with_state_of(table),
                     None => {
                         table.detach().attach(self.reader_disk.clone(), self.reader_disk.open_blocking(table.path())?)
@@ -484,7 +497,7 @@ impl<D: Disk> Scheduler<D> {
         Ok(Arc::new(Version::of(version.flush_point.clone(), live_tables)))
     }
 
-    /// What is done now and then: memory and log segments made ready, writers paced, numbers told.
+    /// Periodic work: updates the write delay, wakes the preallocator, checks pinning and publishes statistics.
     fn maintain(&mut self, core: &Core, preallocator: &Preallocator, now: Instant) {
         if now.duration_since(self.last_throttle_update.0) < THROTTLE_INTERVAL {
             return;
@@ -515,15 +528,16 @@ impl<D: Disk> Scheduler<D> {
     }
 
     fn update_idle_cpus(&self) {
-        // One for this thread, one for who writes, one for who flushes. A merge that failed may have lacked threads or descriptors.
+        // Count one CPU each for this thread, the writers and a running flush.
         let busy = 1 + usize::from(self.has_recent_writes) + usize::from(self.flush.is_some());
-        // In a load flushes are all there is to do, and writers wait for their memory.
+        // Only compaction enables the duty cycle. In a bulk load only flushes run, and writers wait for their memory.
         self.executor.duty_cycle.set(self.has_recent_writes && self.compaction.is_some() && busy >= self.cpus);
+        // Retry a failed compaction on one thread, because it may have run out of threads or file descriptors.
         let idle = if self.compaction_retry.is_some() { 0 } else { self.cpus.saturating_sub(busy) };
         self.idle_cpus.set(idle.min(SUBCOMPACTION_THREADS_MAX));
     }
 
-    /// Whoever asks sees these numbers.
+    /// Updates the statistics that `Db::stats` returns. `memtables` is the memtables' size in bytes.
     fn publish_stats(&self, core: &Core, memtables: usize) {
         let mut stats = self.engine.stats();
         stats.memtable_bytes = memtables;
@@ -535,7 +549,7 @@ impl<D: Disk> Scheduler<D> {
     }
 }
 
-/// Starts the thread that makes the tables of flushes.
+/// Starts the worker thread that writes the tables of flushes.
 fn start_flusher<D: Disk>(
     root: &Root,
     engine: &Engine<D>,
@@ -544,7 +558,7 @@ fn start_flusher<D: Disk>(
     TableWorker::start("ringkv-db-flush", root.clone(), engine.0.factory_context(), executor.duty_cycle.clone())
 }
 
-/// Tells writers when the thread ends, however it does: they would wait for memory that nobody gives.
+/// Closes the memtable pool when the thread exits, even by panic. Writers would otherwise wait for memory forever.
 struct ExitGuard<'c>(&'c Core);
 
 impl Drop for ExitGuard<'_> {
@@ -553,12 +567,12 @@ impl Drop for ExitGuard<'_> {
     }
 }
 
-/// Bytes of records in memory.
+/// Returns the size of the records in all memtables.
 fn memtable_bytes(view: &SuperVersion) -> usize {
     std::iter::once(&view.active).chain(&view.frozen).map(|memtable| memtable.bytes()).sum()
 }
 
-/// Runs a future on this thread to its end; nothing else happens meanwhile.
+/// Runs `work` to completion on this thread. No other job is polled meanwhile.
 pub(super) fn run_to_completion<T>(executor: &LocalExecutor, work: impl Future<Output = T>) -> Result<T, StorageError> {
     let mut work = std::pin::pin!(work);
     let mut cx = Context::from_waker(&executor.waker);

@@ -1,4 +1,4 @@
-//! A merge in parts: while processors have nothing to do, each writes one.
+//! Subcompactions: splits one compaction into key ranges that idle CPUs write in parallel.
 
 use crate::db::background::executor::DutyCycle;
 use crate::db::background::worker::{DetachedRun, TableInput, TableWorker};
@@ -12,14 +12,16 @@ use crate::tree::run::{LiveTable, Run};
 use crate::tree::table_output::{OutputOptions, UninstalledTables, write_tables};
 use std::sync::Arc;
 
-/// Keys of a table that are looked at to know where its bytes lie.
+/// Number of keys sampled per table, to estimate how its bytes are distributed over the key space.
 const SAMPLES_PER_TABLE: usize = 32;
 
-/// A part reads at least so much: less is soon done, and would come to a table of its own.
+/// Minimum input size of a subcompaction. A smaller one would save little time and produce a small table.
 const SUBCOMPACTION_BYTES_MIN: u64 = 8 << 20;
 
-/// Writes what a merge of these runs comes to: this thread its first part, `others` of their own, which end with it, the rest. No part is
-/// smaller than a table.
+/// Merges `runs` into new tables, with up to `extra_threads` temporary worker threads.
+///
+/// This thread writes the first key range, and each worker writes one more. Every range covers about a whole number of
+/// output tables, and at least one.
 pub(super) async fn write<D: Disk>(
     factory: &TableFactory<D>,
     root: &Root,
@@ -28,10 +30,10 @@ pub(super) async fn write<D: Disk>(
     output: OutputOptions,
 ) -> Result<UninstalledTables, StorageError> {
     let bytes: u64 = runs.iter().flat_map(|run| run.live_tables()).map(|live| live.entry.file.bytes).sum();
-    // Tables are cut when they are a little longer than they are to be.
+    // Estimate the number of output tables. A table is split only when it is somewhat larger than its target size.
     let tables = bytes / (output.table_bytes / 5 * 4).max(SUBCOMPACTION_BYTES_MIN);
     let start =
-        |_| TableWorker::start("ringkv-db-merge", root.clone(), factory.context.clone(), DutyCycle::default()).ok();
+        |_| TableWorker::start("ringkv-compact", root.clone(), factory.context.clone(), DutyCycle::default()).ok();
     let workers: Vec<TableWorker> = (1..tables.min(1 + extra_threads as u64)).map_while(start).collect();
     let parts = 1 + workers.len() as u64;
     let split_offset = |part| part * tables / parts * bytes / tables.max(1);
@@ -50,11 +52,11 @@ pub(super) async fn write<D: Disk>(
         }
         Ok(written)
     };
-    // All at once: each is waited for when it is dropped.
+    // Signal all workers first, because dropping them joins them one at a time.
     written.await.inspect_err(|_| workers.iter().for_each(TableWorker::stop))
 }
 
-/// Runs as they go to another thread, without what lies outside a span.
+/// Returns the tables of `runs` that overlap `key_range`, in a form that can be sent to another thread.
 fn detach_runs<D: Disk>(runs: &[Arc<Run<D>>], key_range: &KeyRange) -> Result<Vec<DetachedRun>, StorageError> {
     let overlaps = |live: &&LiveTable<D>| key_range.overlaps(live.entry.bounds.smallest(), live.entry.bounds.largest());
     let detach = |live: &LiveTable<D>| match &live.table {
@@ -64,7 +66,7 @@ fn detach_runs<D: Disk>(runs: &[Arc<Run<D>>], key_range: &KeyRange) -> Result<Ve
     runs.iter().map(|run| run.live_tables().iter().filter(overlaps).map(detach).collect()).collect()
 }
 
-/// Keys of these tables as they are laid, each with the bytes from it to the next of its table, about.
+/// Samples encoded keys from all tables. Each key comes with the approximate bytes up to its table's next sample.
 fn sample_keys<D: Disk>(runs: &[Arc<Run<D>>]) -> Vec<(Vec<u8>, u64)> {
     let mut samples = Vec::new();
     for live in runs.iter().flat_map(|run| run.live_tables()) {
@@ -79,7 +81,9 @@ fn sample_keys<D: Disk>(runs: &[Arc<Run<D>>]) -> Vec<(Vec<u8>, u64)> {
     samples
 }
 
-/// Spans that together hold all keys, cut where so many bytes lie in front. Fewer when keys are too few for that.
+/// Partitions the key space at the cumulative byte offsets `split_offsets`.
+///
+/// Returns fewer ranges if the samples have too few distinct keys.
 fn split_key_ranges(mut samples: Vec<(Vec<u8>, u64)>, split_offsets: impl Iterator<Item = u64>) -> Vec<KeyRange> {
     samples.sort();
     let (mut ranges, mut last, mut bytes) = (Vec::new(), KeyRange::all(), 0);
@@ -102,7 +106,7 @@ mod tests {
     #[test]
     fn subcompactions_cover_all_keys_and_are_balanced() {
         let key = |number: u32| [&[0; 4][..], &number.to_be_bytes()].concat();
-        // Of one table evenly, of another all in the last quarter.
+        // One table is spread evenly, and another lies entirely in the last quarter.
         let samples = (0..100).map(|n| (key(n), 10)).chain((75..100).map(|n| (key(n), 40))).collect::<Vec<_>>();
         let ranges = split_key_ranges(samples.clone(), [500, 1000, 1500].into_iter());
         assert_eq!(ranges.len(), 4);
@@ -116,7 +120,7 @@ mod tests {
         assert_eq!(
             super::split_key_ranges(vec![(key(1), 10), (key(1), 10)], [5, 10, 15].into_iter()).len(),
             2,
-            "one key"
+            "a single distinct key allows only one split"
         );
     }
 }

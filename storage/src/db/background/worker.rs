@@ -1,4 +1,7 @@
-//! A thread that makes tables beside the one that knows them: those of flushes, which are not to wait for merges, or a part of a merge.
+//! Worker thread that writes tables for the scheduler.
+//!
+//! One permanent worker runs flushes, so that they never wait for a compaction. Temporary workers run subcompactions. A
+//! worker only writes files; the scheduler installs them in the manifest.
 
 use crate::db::background::executor::{DutyCycle, LocalExecutor, PARK_TIMEOUT};
 use crate::db::background::scheduler::run_to_completion;
@@ -26,15 +29,15 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 
-/// What tables are made of.
+/// The source of the records to write.
 pub(super) enum TableInput {
-    /// A memtable that takes no more writes.
+    /// A frozen memtable.
     Memtable(Arc<ConcurrentMemtable>),
-    /// What runs, newest first, have in a span.
+    /// The records of these runs, newest run first, within a key range.
     Runs(Vec<DetachedRun>, KeyRange),
 }
 
-/// The tables of a run, on their way to another thread.
+/// The tables of a run, in a form that can be sent to another thread.
 pub(super) type DetachedRun = Vec<(Arc<TableEntry>, DetachedTable)>;
 
 struct Task {
@@ -43,19 +46,19 @@ struct Task {
     reply: OneshotSender<Result<UninstalledTables, StorageError>>,
 }
 
-/// The thread, until this is dropped: it waits for its end, and what was not written by then is not.
+/// Owns a worker thread. Dropping it abandons unfinished tasks and joins the thread.
 pub(super) struct TableWorker {
     tasks: TaskSender,
     stop_flag: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Where tasks are put; none: it is the last.
+/// Sends tasks to a worker. A `None` message stops the worker.
 #[derive(Clone)]
 pub(super) struct TaskSender(Sender<Option<Task>>);
 
 impl TableWorker {
-    /// Starts it, with this name, on the tables in `root`.
+    /// Starts a worker thread called `name` for the database in `root`.
     pub fn start(
         name: &str,
         root: Root,
@@ -66,40 +69,40 @@ impl TableWorker {
         let stop_flag = Arc::new(AtomicBool::new(false));
         let stop_clone = stop_flag.clone();
         let (ready, ready_rx) = sync_channel(1);
-        let failed = |error| DiskError::io("", "start a thread that makes tables", error);
+        let failed = |error| DiskError::io("", "start a table writer thread", error);
         let work = move || run(root, common, duty_cycle, &queue, (&ready, &stop_clone));
         let thread = thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
         let worker = TableWorker { tasks: TaskSender(tasks), stop_flag, thread: Some(thread) };
         ready_rx.recv().unwrap_or(Err(THREAD_EXITED)).map(|()| worker)
     }
 
-    /// Whether it works no more.
+    /// Returns whether the thread has exited.
     pub fn is_finished(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Has it end soon, without waiting for that.
+    /// Signals the thread to stop, without waiting for it.
     pub fn stop(&self) {
         self.stop_flag.store(true, Ordering::Release);
         let _ = self.tasks.0.send(None);
         self.thread.iter().for_each(|thread| thread.thread().unpark());
     }
 
-    /// Where tasks are put.
+    /// Returns the sender for this worker's tasks.
     pub fn tasks(&self) -> &TaskSender {
         &self.tasks
     }
 }
 
 impl TaskSender {
-    /// Writes tables, from the call on.
+    /// Has the worker write `input` to new tables. The work starts at once, before the future is polled.
     pub fn write(
         &self,
         input: TableInput,
         output: OutputOptions,
     ) -> impl Future<Output = Result<UninstalledTables, StorageError>> + use<> {
         let (reply, response) = oneshot();
-        // Whoever does not hear of it drops the promise.
+        // If the worker has exited, the task and its reply sender are dropped, and the future fails.
         let _ = self.0.send(Some(Task { input, output, reply }));
         async { response.await.unwrap_or(Err(THREAD_EXITED)) }
     }
@@ -109,13 +112,13 @@ impl Drop for TableWorker {
     fn drop(&mut self) {
         self.stop();
         if let Some(thread) = self.thread.take() {
-            // What went wrong it has said itself.
+            // Errors have already been reported through the tasks' replies.
             let _ = thread.join();
         }
     }
 }
 
-/// Says whether there is a disk to work with, then works until it has `ended`.
+/// Opens the thread's disk, reports the outcome to `ready`, and runs tasks until the worker is stopped.
 fn run(
     root: Root,
     context: FactoryContext,
@@ -130,7 +133,7 @@ fn run(
             let disk = UringDisk::with_root(root, uring.clone());
             let executor = LocalExecutor::new(Some(uring.clone()), duty_cycle);
             worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
-            // What is in flight ends before its memory goes.
+            // In-flight I/O must complete before its buffers are freed.
             let _ = uring.shutdown();
         }
         Err(_) => match PosixDisk::with_root(root) {
@@ -138,8 +141,8 @@ fn run(
                 let _ = ready.send(Ok(()));
                 let (last, executor) = (disk.clone(), LocalExecutor::new(None, duty_cycle));
                 worker_loop(&TableFactory { disk, shares, context }, &executor, queue, stop_flag);
-                // The disk's own thread does one thing after the other: what it was asked for is done before the directory may be
-                // somebody else's.
+                // The disk's I/O thread runs requests in order, so this sync is a barrier: all earlier requests finish
+                // before the directory is unlocked.
                 let _ = run_to_completion(&executor, last.sync_dir(""));
             }
             Err(error) => drop(ready.send(Err(error.into()))),
@@ -198,7 +201,7 @@ async fn open_run<D: Disk>(disk: &D, run: DetachedRun) -> Result<Run<D>, Storage
     Ok(Run::new(tables))
 }
 
-/// Runs a future on this thread; none when the end came first.
+/// Runs `work` on this thread. Returns `None` if `stop_flag` is set first, or if polling for I/O fails.
 fn run_unless_stopped<T>(stop_flag: &AtomicBool, executor: &LocalExecutor, work: impl Future<Output = T>) -> Option<T> {
     let (mut work, mut cx) = (pin!(work), Context::from_waker(&executor.waker));
     while !stop_flag.load(Ordering::Acquire) {

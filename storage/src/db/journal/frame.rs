@@ -1,4 +1,4 @@
-//! A frame: one append, whole or not there (FORMAT.md §6.2).
+//! Journal frame encoding. A frame holds one append and is recovered atomically (`storage/FORMAT.md` §6.2).
 
 use super::Op;
 use crate::key::NEVER_MS;
@@ -7,9 +7,9 @@ use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Largest batch that an append takes, as [`batch_bytes`] counts it.
+/// Maximum size of one append, as measured by [`batch_bytes`].
 pub(crate) const BATCH_BYTES_MAX: u64 = 1 << 30;
-/// Frames start at multiples of this.
+/// Alignment of a frame within its segment, in bytes.
 pub(super) const FRAME_ALIGN: usize = 8;
 
 const PUT: u8 = 1;
@@ -42,19 +42,19 @@ const OP_HEADER_BYTES: usize = size_of::<RawOpHeader>();
 const _: () = assert!(OP_HEADER_BYTES == 12 && KEY_BYTES_MAX == u16::MAX as usize);
 const EXPIRY_BYTES: usize = 8;
 
-/// What a frame says of itself.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub body_crc: u32,
     pub body_bytes: u32,
     pub ops: u32,
-    /// Of its first op, from 1; of the op that comes next when it has none.
+    /// Sequence number of the first operation, at least 1. In an empty frame, the number of the next operation.
     pub first_seq: u64,
-    /// Every record up to this one was durable when the frame was written.
+    /// Sync watermark: all records up to this sequence number were durable when the frame was written.
     pub synced: u64,
 }
 
-/// Bytes that a batch takes in the log, at least.
+/// Returns the size of the frame for `ops`, including its header and padding.
 pub(crate) fn batch_bytes(ops: &[Op<'_>]) -> u64 {
     (FRAME_HEADER_BYTES + ops.iter().map(op_bytes).sum::<usize>()).next_multiple_of(FRAME_ALIGN) as u64
 }
@@ -68,14 +68,14 @@ fn expires(op: &Op<'_>) -> bool {
     op.value.is_some() && op.expiry_ms != NEVER_MS
 }
 
-/// Starts the check of a frame's head: neither another life of the file nor another place in it has the same.
+/// Returns the seed of a frame header's CRC. It makes a frame invalid at another offset or in a recycled file.
 fn crc_seed(salt: u32, offset: usize) -> u32 {
     salt.wrapping_add((offset / FRAME_ALIGN) as u32)
 }
 
-/// Writes a frame over all of `slot`, which is [`batch_bytes`] long and begins at `offset` of its segment.
+/// Encodes a frame into `slot`, which must be [`batch_bytes`] long and start at `offset` of its segment.
 pub(super) fn encode(slot: &mut [u8], offset: usize, salt: u32, first_seq: u64, synced: u64, ops: &[Op<'_>]) {
-    assert!(synced < first_seq, "a record is durable that was not written");
+    assert!(synced < first_seq, "the sync watermark must precede the frame's first record");
     let total = slot.len();
     let (header, body) = slot.split_at_mut(FRAME_HEADER_BYTES);
     let mut rest = &mut *body;
@@ -98,11 +98,11 @@ pub(super) fn encode(slot: &mut [u8], offset: usize, salt: u32, first_seq: u64, 
     header.copy_from_slice(raw.as_bytes());
 }
 
-/// Writes one op at the start of `slot`; answers what is left of it.
+/// Encodes `op` at the start of `slot` and returns the rest of the slot.
 fn encode_op<'s>(slot: &'s mut [u8], op: &Op<'_>) -> &'s mut [u8] {
     let value = op.value.unwrap_or_default();
-    assert!(op.key.len() <= KEY_BYTES_MAX, "a key too large");
-    assert!(value.len() <= VALUE_BYTES_MAX, "a value too large");
+    assert!(op.key.len() <= KEY_BYTES_MAX, "key exceeds the size limit");
+    assert!(value.len() <= VALUE_BYTES_MAX, "value exceeds the size limit");
     let kind = match op.value {
         Some(_) if op.expiry_ms != NEVER_MS => PUT_EXPIRING,
         Some(_) => PUT,
@@ -135,10 +135,10 @@ impl RawFrameHeader {
 }
 
 impl FrameHeader {
-    /// The head of a frame at `offset` of a segment, when one stands there; then all of the frame lies in the segment.
+    /// Decodes the frame header at `offset`. Returns `None` unless it is valid and the frame fits in `segment`.
     pub fn read(segment: &[u8], offset: usize, salt: u32) -> Option<FrameHeader> {
         let (raw, rest) = RawFrameHeader::ref_from_prefix(segment.get(offset..)?).ok()?;
-        // Zeros stop here, and most of what else is no frame.
+        // These cheap checks reject zeros and most other non-frame bytes before the CRC is computed.
         if raw.first_seq.get() == 0 || raw.body_bytes.get() as usize > rest.len() {
             return None;
         }
@@ -151,24 +151,24 @@ impl FrameHeader {
         })
     }
 
-    /// The ops' bytes, when they are whole.
+    /// Returns the frame's body if its checksum matches.
     pub fn body<'s>(&self, segment: &'s [u8], offset: usize, salt: u32) -> Option<&'s [u8]> {
         let body = segment.get(offset + FRAME_HEADER_BYTES..)?.get(..self.body_bytes as usize)?;
         (crc32c::crc32c_append(salt, body) == self.body_crc).then_some(body)
     }
 
-    /// Where the frame at `offset` ends.
+    /// Returns the end offset, including padding, of the frame that starts at `offset`.
     pub fn end(&self, offset: usize) -> usize {
         offset + (FRAME_HEADER_BYTES + self.body_bytes as usize).next_multiple_of(FRAME_ALIGN)
     }
 
-    /// Sequence number that follows its last op; none when the numbers end before.
+    /// Returns the sequence number after the frame's last operation, or `None` on overflow.
     pub fn next_seq(&self) -> Option<u64> {
         self.first_seq.checked_add(u64::from(self.ops))
     }
 }
 
-/// Takes the first op off a body; none when the bytes are no op.
+/// Decodes the first operation of `body` and advances past it. Returns `None` if the bytes are malformed.
 pub(super) fn decode_op<'b>(body: &mut &'b [u8]) -> Option<Op<'b>> {
     let (raw, mut rest) = RawOpHeader::ref_from_prefix(body).ok()?;
     let expiry_ms = match raw.kind {

@@ -1,18 +1,18 @@
-//! The head of a segment: its first sector (FORMAT.md §6.1).
+//! Segment header encoding. The header occupies the segment's first sector (`storage/FORMAT.md` §6.1).
 
 use crate::error::StorageError;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Where frames begin: one sector, so that a torn write leaves the head whole, old or new.
+/// Header size, and offset of the first frame. It is one sector, so a torn write leaves the old or the new header.
 pub(super) const HEADER_BYTES: usize = 512;
-/// Version that this build writes, and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 pub(super) const VERSION: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKDL";
 const PREPARED: u16 = 1;
 const ACTIVE: u16 = 2;
 
-/// The bytes of a head; the rest of its sector is zero.
+/// On-disk layout of the header. The rest of the sector is zero.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct RawHeader {
@@ -30,28 +30,28 @@ struct RawHeader {
 const RAW_HEADER_BYTES: usize = size_of::<RawHeader>();
 const _: () = assert!(RAW_HEADER_BYTES == 64 && RAW_HEADER_BYTES <= HEADER_BYTES);
 
-/// What a segment says of itself.
+/// A decoded segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Number of the file that it was made for, from 1.
+    /// The segment number, at least 1.
     pub number: u64,
-    /// Seeds the checks of this life of the file.
+    /// Seeds the frame checksums. It changes whenever the file is recycled.
     pub salt: u32,
-    /// None: prepared, not in use yet; what stands behind the head is void.
+    /// `None` if the segment is only prepared. Any bytes after the header are then ignored.
     pub activation: Option<Activation>,
 }
 
-/// What was known when the writer took a segment.
+/// The journal's state when the writer started to use a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Activation {
-    /// Of its first record, from 1; every older segment ends before it.
+    /// Sequence number of the segment's first record, at least 1. All older segments end before it.
     pub first_seq: u64,
-    /// Every record up to this one was durable.
+    /// Sync watermark: all records up to this sequence number were durable.
     pub synced: u64,
 }
 
 impl SegmentHeader {
-    /// The first sector of a segment.
+    /// Returns the segment's first sector.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let activation = self.activation.unwrap_or(Activation { first_seq: 0, synced: 0 });
         let mut raw = RawHeader {
@@ -72,14 +72,16 @@ impl SegmentHeader {
         sector
     }
 
-    /// Reads the head of the segment `path`, which is numbered `number`, from the bytes the file begins with. No power cut
-    /// makes one that fails: heads are written and synced before a file gets its name, and replaced a sector at a time.
+    /// Decodes the header at the start of `bytes`, which come from the file `path` with segment number `number`.
+    ///
+    /// An invalid header is always corruption, never the result of a power loss. A header is synced before the file
+    /// gets its name, and is later replaced by single-sector writes.
     pub fn decode(bytes: &[u8], path: &str, number: u64) -> Result<SegmentHeader, StorageError> {
         let corruption = |offset, expected: String, got: String| {
             Err(StorageError::Corruption { path: path.to_owned(), offset, expected, got })
         };
         let Ok((raw, _)) = RawHeader::read_from_prefix(bytes) else {
-            return corruption(0, "a segment's head".to_owned(), format!("{} bytes", bytes.len()));
+            return corruption(0, "a segment header".to_owned(), format!("{} bytes", bytes.len()));
         };
         if raw.magic != MAGIC {
             return corruption(0, format!("magic {MAGIC:?}"), format!("{:?}", raw.magic));
@@ -98,15 +100,15 @@ impl SegmentHeader {
             state => {
                 return corruption(
                     6,
-                    "a state that fits its numbers".to_owned(),
+                    "a valid state that is consistent with the sequence numbers".to_owned(),
                     format!("state {state}, {activation:?}"),
                 );
             }
         };
         let header = SegmentHeader { number: raw.number.get(), salt: raw.salt.get(), activation };
-        // A prepared head may stand under the file's old name: it is written before the file is renamed.
+        // A prepared header may not match the file name, because recycling writes it before the rename.
         if activation.is_some() && header.number != number {
-            return corruption(8, format!("number {number}"), header.number.to_string());
+            return corruption(8, format!("segment number {number}"), header.number.to_string());
         }
         Ok(header)
     }

@@ -1,4 +1,7 @@
-//! Opening: what the last process left, judged, made durable, and a fresh segment behind it (FORMAT.md §6.3).
+//! Journal recovery (`storage/FORMAT.md` §6.3).
+//!
+//! Recovery lists the segments, validates and replays their frames, makes the recovered records durable, and starts a
+//! new segment after them.
 
 mod finalize;
 mod list_segments;
@@ -16,16 +19,21 @@ use list_segments::{SegmentListing, list_segments};
 use scan::{ScanResult, scan};
 use std::sync::Arc;
 
-/// Hears of each record behind the flushed ones, in order: its sequence number, then what was written.
+/// Callback that receives each unflushed record in order, with its sequence number.
 pub(crate) type ReplayFn<'a> = dyn FnMut(u64, Op<'_>) -> Result<(), StorageError> + 'a;
 
-/// Opens the log in the directory `log` below `root`; whoever calls holds the lock of the database. `flushed_seq` is the
-/// last record that tables hold, 0 for none: `apply` hears of those behind it. Answers the writer, what it shares, and the
-/// last record that is known, in the log or in tables. All that was found is durable then. `sync_pages` makes the syncs of the open log.
+/// Recovers and opens the journal in the directory `log` under `root`. The caller must hold the database lock.
+///
+/// `flushed_seq` is the last record that tables hold, or 0 for none. `apply` receives all later records. `sync_pages`
+/// performs the syncs of the open journal.
+///
+/// Returns the writer, the shared state, and the last sequence number in the journal or the tables. All recovered
+/// records are durable on return.
 ///
 /// # Errors
-/// [`StorageError::Damaged`] when what was synced is not there, [`StorageError::Newer`], the disk's errors, and those of
-/// `apply`. Nothing was changed on the disk then, unless the disk itself failed; opening again finds the same.
+/// [`StorageError::Corruption`] if synced records are missing or invalid, [`StorageError::UnsupportedVersion`], an I/O
+/// error, or an error from `apply`. Except after an I/O error, no file was changed. Another open finds the same
+/// records.
 pub(crate) fn open(
     root: &Root,
     flushed_seq: u64,
@@ -34,8 +42,12 @@ pub(crate) fn open(
     sync_pages: SyncPages,
 ) -> Result<(JournalWriter, Arc<JournalState>, u64), StorageError> {
     let whole_blocks = options.segment_bytes.is_multiple_of(4096);
-    assert!(whole_blocks && options.segment_bytes >= SEGMENT_BYTES_MIN, "segments of {}", options.segment_bytes);
-    // The mappings are of the page cache, so all else goes through it too.
+    assert!(
+        whole_blocks && options.segment_bytes >= SEGMENT_BYTES_MIN,
+        "invalid segment size {}",
+        options.segment_bytes
+    );
+    // The mappings use the page cache, so all other journal I/O must be buffered too.
     let root = root.clone().buffered();
     root.create_dir(DIR)?;
     root.sync_dir("")?;
@@ -46,18 +58,18 @@ pub(crate) fn open(
     start_journal(root, options, sync_pages, last_seq, listing.next_number, segments)
 }
 
-/// Makes the log of a database below `root` that has none yet, but tables with records up to `last_seq`; durable with its name.
+/// Creates an empty, durable journal under `root`, for a new database whose tables hold records up to `last_seq`.
 pub(crate) fn create(root: &Root, last_seq: u64, options: JournalOptions) -> Result<(), StorageError> {
     let root = root.clone().buffered();
     root.create_dir(DIR)?;
-    // Nobody writes it before it is opened, which begins another segment.
+    // The minimum size is enough: this segment is never written, because every open starts a new one.
     let options = JournalOptions { segment_bytes: SEGMENT_BYTES_MIN, ..options };
     start_journal(root.clone(), options, Box::new(Segment::sync_pages), last_seq, 1, Segments::default())?;
     root.sync_dir(DIR)?;
     Ok(root.sync_dir("")?)
 }
 
-/// Puts a fresh segment behind all others. Its head says where they end.
+/// Activates and syncs a new segment after the recovered ones. Its header records where they end.
 fn start_journal(
     root: Root,
     options: JournalOptions,
@@ -68,7 +80,7 @@ fn start_journal(
 ) -> Result<(JournalWriter, Arc<JournalState>, u64), StorageError> {
     let state = Arc::new(JournalState::new(root, options, sync_pages, last_seq, next_number, segments));
     let segment = match state.take_segment(SEGMENT_BYTES_MIN as usize) {
-        // What is there can be read all the same, and a little be written: deletes, for example.
+        // Open even on a full disk, so that data can be read and a few writes, such as deletes, still fit.
         Err(StorageError::DiskFull) => state.create_min_segment()?,
         result => result?,
     };

@@ -1,4 +1,6 @@
-//! What the writer, those who sync and the driver share.
+//! Journal state shared by the writer, syncing threads and the preallocator threads.
+//!
+//! It implements group commit and the segment life cycle: prepared, live, then recycled or removed.
 
 use super::header::HEADER_BYTES;
 use super::segment::{Segment, SyncPages};
@@ -13,54 +15,53 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, TryLockE
 use std::thread::Thread;
 use std::time::Duration;
 
-/// Where a sync comes at least every so many bytes, the blocks of a segment are written ahead of the writer: what that saves is more than
-/// what it costs.
+/// Syncs count as frequent at one or more per this many bytes. Prewriting the segment's blocks then pays off.
 const FREQUENT_SYNC_BYTES: usize = 64 << 10;
-/// Where fewer syncs come than one in so many bytes, they may have more to write each.
+/// Syncs count as rare below one per this many bytes. Large folios, which make each sync write more, are then fine.
 const RARE_SYNC_BYTES: usize = 1 << 20;
-/// Bytes that are written out at once: who syncs waits for them.
+/// Size of one prewrite step. Syncs wait while a step runs.
 const PREWRITE_CHUNK_BYTES: usize = 2 << 20;
-/// Between two of these: as long again, for those who wait.
+/// Pause between prewrite steps, about as long as a step, so that waiting syncs can run.
 const PREWRITE_PAUSE: Duration = Duration::from_millis(2);
-/// A writer who waits for a segment looks for it so often.
+/// Polling interval of a writer that waits for a segment.
 const SEGMENT_POLL_INTERVAL: Duration = Duration::from_micros(100);
-/// The part of a segment after which that is judged.
+/// A segment's sync frequency is evaluated once 1/32 of it is written.
 const SAMPLE_DIVISOR: usize = 32;
-/// The part of a segment that is much.
+/// The journal counts as heavily used once more than 1/8 of a segment is written.
 const HEAVY_USE_DIVISOR: usize = 8;
-/// So many segments more are ready once much was written: while others write much to the disk, making one may take longer than filling two.
+/// Extra prepared segments under heavy use. On a busy disk, creating one segment can take longer than filling two.
 const EXTRA_PREPARED: usize = 3;
-/// Pages are brought in so far ahead of the writer, bytes: what he stores in 80 ms at his fastest.
+/// Distance ahead of the writer at which pages are prefaulted: about 80 ms of writes at the maximum rate.
 const PREFAULT_AHEAD_BYTES: usize = 24 << 20;
 
-/// A segment with records that no table holds yet.
+/// A segment that may hold unflushed records.
 pub(super) struct LiveSegment {
     pub path: String,
     pub first_seq: u64,
-    /// Length of the file.
+    /// File size.
     pub bytes: u64,
-    /// None: from before this opening, and durable.
+    /// `None` for a segment from before this open, which recovery has already made durable.
     pub open: Option<Arc<Segment>>,
 }
 
-/// Segments, oldest first.
+/// The journal's segments by state, oldest first.
 #[derive(Default)]
 pub(super) struct Segments {
-    /// The last one is the writer's.
+    /// Segments in use. The writer appends to the last one.
     pub live: VecDeque<LiveSegment>,
-    /// Ready for the writer, who takes each once.
+    /// Empty segments. The writer takes each exactly once.
     pub prepared: VecDeque<Arc<Segment>>,
-    /// Of the usual size, and not needed any more.
+    /// Released segments of the standard size, kept for recycling.
     pub spares: Vec<Segment>,
 }
 
 impl Segments {
-    /// The writer's, unless it was found by this opening.
+    /// Returns the writer's segment, or `None` if the last segment is a recovered one.
     fn last(&self) -> Option<&Arc<Segment>> {
         self.live.back()?.open.as_ref()
     }
 
-    /// Whether hardly anybody syncs the newest of which enough was written to know.
+    /// Returns whether syncs are rare in the newest segment that is full enough to evaluate.
     fn are_rarely_synced(&self) -> bool {
         let open = self.live.iter().rev().filter_map(|live| live.open.as_deref());
         let mut written = open.map(|open| (open, open.end.load(Ordering::Relaxed)));
@@ -69,43 +70,45 @@ impl Segments {
             .is_some_and(|(open, end)| open.syncs.load(Ordering::Relaxed).saturating_mul(RARE_SYNC_BYTES) < end)
     }
 
-    /// Whether there are records in several, or in a good part of the only one.
+    /// Returns whether records span several segments, or fill more than 1/8 of the only one.
     fn are_heavily_used(&self) -> bool {
         self.live.len() > 1
             || self.last().is_some_and(|last| last.end.load(Ordering::Relaxed) > last.bytes() / HEAVY_USE_DIVISOR)
     }
 }
 
-/// The log but for its writer. Locks are taken in this order: `releasing`, `next_number` or `syncing`, then `segments`.
+/// All journal state except the writer's.
+///
+/// Lock order: `releasing`, then `next_number` or `syncing`, then `segments`.
 pub(crate) struct JournalState {
     root: Root,
     options: JournalOptions,
     sync_pages: SyncPages,
-    /// The last record that was written.
+    /// Sequence number of the last appended record.
     appended: AtomicU64,
-    /// Every record up to this one is durable.
+    /// All records up to this sequence number are durable.
     synced: AtomicU64,
     poison: OnceLock<Arc<DiskError>>,
-    /// Whether somebody syncs, and for those who wait for that: all hear of its end at once, for one handing it to the next would
-    /// take each a wake-up.
+    /// The sync lock: true while a thread syncs. `sync_done` wakes all waiters at once, whereas a plain mutex would
+    /// hand over from one to the next, with one wake-up latency each.
     syncing: Mutex<bool>,
     sync_done: Condvar,
-    /// Number of the next segment; held while one is made, so that they get ready in order.
+    /// Number of the next segment. The lock is held during creation, so that segments become ready in number order.
     next_number: Mutex<u64>,
-    /// Held while segments are given up.
+    /// Held while segments are released.
     releasing: Mutex<()>,
     segments: Mutex<Segments>,
-    /// Who calls [`Shared::prepare`] and [`Shared::follow`] over and over.
+    /// The threads that call [`JournalState::prepare`] and [`JournalState::prefault`] in a loop.
     preallocators: Mutex<Vec<Thread>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing is left half changed by a panic under these locks.
+    // A panic under these locks cannot leave the state inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl JournalState {
-    /// A log in `root` whose records up to `last_seq` are durable.
+    /// Creates the state of a journal in `root` whose records up to `last_seq` are durable.
     pub(super) fn new(
         root: Root,
         options: JournalOptions,
@@ -130,16 +133,18 @@ impl JournalState {
         }
     }
 
-    /// From now on this thread is woken when a segment was taken.
+    /// Registers `thread` to be unparked whenever the writer takes a segment.
     pub fn add_preallocator(&self, thread: Thread) {
         lock(&self.preallocators).push(thread);
     }
 
-    /// Makes everything before `position` durable. Who comes first syncs all that was appended; the others wait for it and
-    /// mostly find their position synced.
+    /// Makes all records up to `position` durable, with group commit.
+    ///
+    /// The first caller syncs everything appended so far. Concurrent callers wait for it, and usually find that it has
+    /// covered their position.
     ///
     /// # Errors
-    /// [`StorageError::Poisoned`] once a sync failed: this and every later one, and every append.
+    /// [`StorageError::Poisoned`] if this or an earlier sync failed. All later syncs and appends fail too.
     pub fn sync_to(&self, position: Position) -> Result<(), StorageError> {
         while !self.is_synced(position)? {
             if let Some(_sync_guard) = self.lock_sync_unless(|| self.synced_seq() >= position.0) {
@@ -149,7 +154,7 @@ impl JournalState {
         Ok(())
     }
 
-    /// The right to sync, nobody else's meanwhile; none when somebody else's sync ended, or `enough` holds.
+    /// Tries to take the sync lock. Returns `None` after waiting for another thread's sync, or if `enough` is true.
     fn lock_sync_unless(&self, enough: impl Fn() -> bool) -> Option<SyncGuard<'_>> {
         let mut syncing = lock(&self.syncing);
         if *syncing {
@@ -163,22 +168,22 @@ impl JournalState {
         Some(SyncGuard(self))
     }
 
-    /// Whether everything before `position` is durable.
+    /// Returns whether all records up to `position` are durable.
     ///
     /// # Errors
-    /// As [`Shared::sync_to`].
+    /// As [`JournalState::sync_to`].
     pub fn is_synced(&self, position: Position) -> Result<bool, StorageError> {
         self.check_poison()?;
         Ok(self.synced_seq() >= position.0)
     }
 
-    /// Makes all that was appended durable, the heads of segments without records too.
+    /// Syncs everything appended so far, including the headers of empty segments.
     pub(super) fn sync_all(&self) -> Result<(), StorageError> {
         let _sync_guard = self.lock_sync();
         self.sync_appended()
     }
 
-    /// The right to sync, when nobody else has it.
+    /// Blocks until it has taken the sync lock.
     fn lock_sync(&self) -> SyncGuard<'_> {
         loop {
             if let Some(sync_guard) = self.lock_sync_unless(|| false) {
@@ -187,11 +192,11 @@ impl JournalState {
         }
     }
 
-    /// One sync of all that was appended, segment by segment, oldest first, by whoever has the turn.
+    /// Syncs everything appended so far, oldest segment first. The caller must hold the sync lock.
     pub(super) fn sync_appended(&self) -> Result<(), StorageError> {
-        // The turn before this one may have failed since its taker last looked: asking the system again would prove nothing.
+        // The previous sync may have failed since the caller checked. A retry could then falsely report success.
         self.check_poison()?;
-        // Read before the segments' ends: what is behind this record may become durable too, what is before it must.
+        // Load this before the segment ends, so that the synced ranges cover at least all records up to it.
         let appended = self.appended.load(Ordering::Acquire);
         let open: Vec<Arc<Segment>> = lock(&self.segments).live.iter().filter_map(|live| live.open.clone()).collect();
         for segment in open {
@@ -199,7 +204,7 @@ impl JournalState {
             if from == to {
                 continue;
             }
-            assert!(from < to, "a segment shrank");
+            assert!(from < to, "a segment's synced offset is past its end");
             let synced = (self.sync_pages)(&segment, from..to);
             synced.map_err(|e| self.poison(DiskError::io(&segment.path, "sync", e)))?;
             segment.synced.store(to, Ordering::Release);
@@ -209,7 +214,8 @@ impl JournalState {
         Ok(())
     }
 
-    /// Ends the log: nobody knows what a failed sync, or write, left on the disk, and asking again proves nothing.
+    /// Makes all further appends and syncs fail. After a failed sync or write the on-disk state is unknown, and a
+    /// successful retry would prove nothing.
     pub(super) fn poison(&self, cause: DiskError) -> StorageError {
         let cause = Arc::clone(self.poison.get_or_init(|| Arc::new(cause)));
         StorageError::Poisoned { cause }
@@ -222,7 +228,7 @@ impl JournalState {
         }
     }
 
-    /// How many segments are ready, and how many of them have written blocks.
+    /// Returns the number of prepared segments, and how many of them have written blocks.
     #[cfg(test)]
     pub fn prepared_counts(&self) -> (usize, usize) {
         let segments = lock(&self.segments);
@@ -232,24 +238,26 @@ impl JournalState {
         )
     }
 
-    /// Whether a sync failed: the log takes nothing until it is opened again.
+    /// Returns whether the journal is poisoned and rejects writes until it is reopened.
     #[cfg(test)]
     pub fn is_poisoned(&self) -> bool {
         self.poison.get().is_some()
     }
 
-    /// Every record up to this one is durable.
+    /// Returns the sequence number up to which all records are durable.
     pub(super) fn synced_seq(&self) -> u64 {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Says that all records up to `last_seq` were written.
+    /// Records that all records up to `last_seq` have been appended.
     pub(super) fn publish(&self, last_seq: u64) {
         self.appended.store(last_seq, Ordering::Release);
     }
 
-    /// Keeps `ahead` segments ready, and [`MORE_AHEAD`] once much was written. They are files of the usual size, which read as zeros,
-    /// durable with their names. Called by the driver; what fails is tried again by the next call.
+    /// Keeps the configured number of segments prepared, plus [`EXTRA_PREPARED`] under heavy use.
+    ///
+    /// A prepared segment has the standard size, reads as zeros after its header, and is durable under its final name.
+    /// A preallocator thread calls this method, and its next call retries any failure.
     pub fn prepare(&self) -> Result<(), StorageError> {
         loop {
             let mut next_number = lock(&self.next_number);
@@ -265,7 +273,7 @@ impl JournalState {
             let rarely_synced = lock(&self.segments).are_rarely_synced();
             let ready = if rarely_synced && segment.defer_populate() { Ok(()) } else { segment.populate() };
             if let Err(error) = ready {
-                // Nobody is to write there. What cannot be removed either goes with the next opening.
+                // The writer must not use this segment. If the removal fails too, the next open removes it.
                 let _ = self.root.remove(&segment.path);
                 return Err(error.into());
             }
@@ -274,11 +282,12 @@ impl JournalState {
         self.prewrite_blocks()
     }
 
-    /// Has pages present where the writer stores next, and no others. Called by each of the driver's threads that make something ready: one
-    /// of them may wait for a sync, or for much memory.
+    /// Prefaults the pages ahead of the writer and unmaps those of full segments.
+    ///
+    /// Both preallocator threads call this method, because either can be blocked by a sync or a large allocation.
     ///
     /// # Errors
-    /// Some page is not to be had: the log takes nothing more when the writer was to store there.
+    /// If a page cannot be provided. If the page is in the writer's segment, the journal is poisoned.
     pub fn prefault(&self) -> Result<(), StorageError> {
         let (last, next, full) = {
             let segments = lock(&self.segments);
@@ -296,16 +305,18 @@ impl JournalState {
             if let Some(at) = segments.prepared.iter().position(|ready| Arc::ptr_eq(ready, &next)) {
                 segments.prepared.remove(at);
                 drop(segments);
-                // No writer has it, nor is one to. What cannot be removed either goes with the next opening.
+                // The writer has not taken it and now cannot. If the removal fails too, the next open removes it.
                 let _ = self.root.remove(&next.path);
             }
             error.into()
         })
     }
 
-    /// Where the writer's segment is synced often, writes out what is left of it and was only reserved, as it is in memory: the first sync
-    /// of such a block changes the file's map too, and takes up to half as long again as one of blocks that were written before. Stores to the
-    /// pages fault from then on. Not the segments that are ready: many are never needed, or only when they can be used again.
+    /// Writes the rest of the writer's segment to disk ahead of the writer, if syncs are frequent.
+    ///
+    /// The first sync of a block that is only reserved must also update the file's extent map, which makes it up to 50%
+    /// slower. Prewriting avoids that, at the cost of a page fault on the next store to each page. Prepared segments
+    /// are not prewritten, because many are never used, or not before a recycled one is available.
     fn prewrite_blocks(&self) -> Result<(), StorageError> {
         let live = lock(&self.segments).live.back().and_then(|live| live.open.clone());
         let Some(live) = live.filter(|live| is_synced_often(live)) else { return Ok(()) };
@@ -314,12 +325,12 @@ impl JournalState {
         }
         let mut at = 0;
         loop {
-            // What the writer has passed meanwhile its syncs have written.
+            // Skip the range that the writer has passed meanwhile. The writer's own syncs cover it.
             at = live.end.load(Ordering::Acquire).max(at);
             if at >= live.bytes() {
                 return Ok(());
             }
-            // Nobody else's sync meanwhile: of two, the system would tell but one that a write failed.
+            // Exclude concurrent syncs, because the kernel would report a write error to only one of them.
             let sync_guard = self.lock_sync();
             self.check_poison()?;
             let range = at..(at + PREWRITE_CHUNK_BYTES).min(live.bytes());
@@ -330,7 +341,7 @@ impl JournalState {
         }
     }
 
-    /// The next segment's number and salt, which no other of 2^32 segments of this opening has.
+    /// Allocates the next segment number and its salt. Salts are unique among 2^32 consecutive segments of one open.
     fn next_number_and_salt(&self, next_number: &mut u64) -> (u64, u32) {
         let number = *next_number;
         *next_number += 1;
@@ -338,13 +349,13 @@ impl JournalState {
         (number, (number as u32).wrapping_mul((seed >> 32) as u32 | 1).wrapping_add(seed as u32))
     }
 
-    /// Makes the smallest segment there may be, where the disk has no room for a usual one.
+    /// Creates a segment of the minimum size, for a disk that has no space for a standard one.
     pub(super) fn create_min_segment(&self) -> Result<Arc<Segment>, StorageError> {
         let (number, salt) = self.next_number_and_salt(&mut lock(&self.next_number));
         Segment::create(&self.root, number, salt, SEGMENT_BYTES_MIN).map(Arc::new).map_err(disk_full)
     }
 
-    /// Makes the next segment, of a spare file when there is one.
+    /// Creates the next segment, by recycling a spare if there is one.
     fn create_segment(&self, next_number: &mut u64) -> Result<Segment, DiskError> {
         let (number, salt) = self.next_number_and_salt(next_number);
         let spare = lock(&self.segments).spares.pop();
@@ -354,7 +365,8 @@ impl JournalState {
         }
     }
 
-    /// A segment for the writer with at least `bytes`: a prepared one, or one made now; grown when it is too small.
+    /// Returns a segment of at least `bytes` for the writer. Takes a prepared one or creates one, and grows it if
+    /// needed.
     pub(super) fn take_segment(&self, bytes: usize) -> Result<Arc<Segment>, StorageError> {
         let segment = self.take_or_create().map_err(disk_full)?;
         if segment.bytes() >= bytes {
@@ -373,9 +385,9 @@ impl JournalState {
                 return Ok(segment);
             }
             match self.next_number.try_lock() {
-                // The driver makes one right now, and goes on with the next: who waited for the lock would wait for all of them.
+                // The preallocator is creating a segment. Poll, because it may retake the lock for several more.
                 Err(TryLockError::WouldBlock) => sleep(SEGMENT_POLL_INTERVAL),
-                // One may have become ready since.
+                // A segment became ready after the check above.
                 Ok(_) if !lock(&self.segments).prepared.is_empty() => {}
                 Ok(mut next_number) => return self.create_segment(&mut next_number).map(Arc::new),
                 Err(TryLockError::Poisoned(poisoned)) => {
@@ -385,34 +397,34 @@ impl JournalState {
         }
     }
 
-    /// Hears that the writer is in `segment` now.
+    /// Records that the writer has moved to `segment`, and wakes the preallocator threads.
     pub(super) fn push_live(&self, segment: &Arc<Segment>, first_seq: u64) {
         let (path, bytes) = (segment.path.clone(), segment.bytes() as u64);
         lock(&self.segments).live.push_back(LiveSegment { path, first_seq, bytes, open: Some(Arc::clone(segment)) });
         lock(&self.preallocators).iter().for_each(Thread::unpark);
     }
 
-    /// Gives up the segments whose records are all at or below `flushed_seq`, which must be durable elsewhere: their files
-    /// are kept for later segments, or removed.
+    /// Recycles or removes the segments that hold only records up to `flushed_seq`, which must be durable in tables.
     pub fn release(&self, flushed_seq: u64) -> Result<(), StorageError> {
         let _releasing = lock(&self.releasing);
         let count = self.releasable(flushed_seq);
         if count == 0 {
             return Ok(());
         }
-        // Under the right to sync: nobody who syncs looks at what is given up, so that it can be used again.
+        // Hold the sync lock, so that no syncing thread references a released segment and prevents its recycling.
         let sync_guard = self.lock_sync();
         self.sync_header(count)?;
         let released: Vec<LiveSegment> = lock(&self.segments).live.drain(..count).collect();
         drop(sync_guard);
-        // One that cannot be removed does not keep the others.
+        // Process all segments even if one of them fails.
         let recycled: Vec<_> = released.into_iter().map(|live| self.recycle(live)).collect();
         Ok(recycled.into_iter().collect::<Result<(), DiskError>>()?)
     }
 
-    /// Makes the head of a live segment durable: the oldest one that stays must be known by it on the disk before those in front of it
-    /// go. Not what is behind the head: nobody asked for that, and it would be a second write of all that is logged. By whoever has the
-    /// right to sync.
+    /// Syncs the header of the live segment at index `at`. The caller must hold the sync lock.
+    ///
+    /// The header of the oldest remaining segment must be durable before older segments are released. Its frames are
+    /// not synced, because no caller asked for that and it would double the data written to disk.
     fn sync_header(&self, at: usize) -> Result<(), StorageError> {
         self.check_poison()?;
         let segment = lock(&self.segments).live.get(at).and_then(|live| live.open.clone());
@@ -421,18 +433,18 @@ impl JournalState {
         synced.map_err(|e| self.poison(DiskError::io(&segment.path, "sync", e)))
     }
 
-    /// How many segments at the front are not needed. Never the last one.
+    /// Returns how many of the oldest segments hold only flushed records. The last segment never counts.
     fn releasable(&self, flushed_seq: u64) -> usize {
         let segments = lock(&self.segments);
         segments.live.iter().skip(1).take_while(|next| next.first_seq - 1 <= flushed_seq).count()
     }
 
-    /// Keeps a segment for later, or removes it.
+    /// Keeps a released segment as a spare, or removes its file.
     fn recycle(&self, live: LiveSegment) -> Result<(), DiskError> {
-        // None: from before this opening, or somebody writes it out right now.
+        // `None` if the segment is from before this open, is still referenced by another thread, or has another size.
         let open = live.open.and_then(Arc::into_inner).filter(|_| live.bytes == self.options.segment_bytes);
         match open.filter(|_| lock(&self.segments).spares.len() <= EXTRA_PREPARED) {
-            // Where syncs are many the blocks were written, and so was what stands in them.
+            // Frequently synced frames are already on disk, so keep their written blocks. Discard the others.
             Some(open) if is_synced_often(&open) || open.discard_frames().is_ok() => {
                 lock(&self.segments).spares.push(open);
                 Ok(())
@@ -441,14 +453,15 @@ impl JournalState {
         }
     }
 
-    /// Cuts the writer's segment at its end, behind which nobody writes any more, and removes what holds nothing: what is ready, and what is
-    /// kept to be used again. Where that fails, the next opening does it.
+    /// Truncates the writer's segment after its last frame, and removes prepared and spare segments.
+    ///
+    /// Errors are ignored, because the next open does the same cleanup.
     pub(super) fn trim_on_close(&self) {
         let _sync_guard = self.lock_sync();
         let unused = {
             let mut segments = lock(&self.segments);
             if let Some(last) = segments.live.back_mut() {
-                // Of this length it is not used again.
+                // With its new size, the segment will not be recycled.
                 last.bytes = last.open.as_ref().and_then(|open| open.truncate().ok()).unwrap_or(last.bytes);
             }
             let spares = std::mem::take(&mut segments.spares).into_iter().map(Arc::new);
@@ -457,19 +470,19 @@ impl JournalState {
         unused.for_each(|segment| drop(self.root.remove(&segment.path)));
     }
 
-    /// Bytes of the files that hold records which no table does: what a flush would give back.
+    /// Returns the total file size of the segments that may hold unflushed records.
     pub fn bytes(&self) -> u64 {
         lock(&self.segments).live.iter().map(|live| live.bytes).sum()
     }
 }
 
-/// Whether somebody syncs this segment after every few bytes.
+/// Returns whether `segment` has had at least one sync per [`FREQUENT_SYNC_BYTES`].
 fn is_synced_often(segment: &Segment) -> bool {
     let (end, syncs) = (segment.end.load(Ordering::Relaxed), segment.syncs.load(Ordering::Relaxed));
     end >= segment.bytes() / SAMPLE_DIVISOR && syncs.saturating_mul(FREQUENT_SYNC_BYTES) >= end
 }
 
-/// The right to sync.
+/// Holds the sync lock. Dropping it wakes all waiting threads.
 struct SyncGuard<'s>(&'s JournalState);
 
 impl Drop for SyncGuard<'_> {
@@ -479,7 +492,7 @@ impl Drop for SyncGuard<'_> {
     }
 }
 
-/// A full disk is an answer to the writer, not an accident.
+/// Maps a lack of disk space to [`StorageError::DiskFull`], an expected condition that the writer can retry.
 fn disk_full(error: DiskError) -> StorageError {
     match error {
         DiskError::NoSpace { .. } => StorageError::DiskFull,

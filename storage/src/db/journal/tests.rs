@@ -1,4 +1,4 @@
-//! Tests of the log.
+//! Journal tests.
 
 mod basic;
 mod corruption;

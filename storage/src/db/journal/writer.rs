@@ -1,4 +1,4 @@
-//! The one who appends.
+//! The journal's single writer, which appends frames and rotates segments.
 
 use super::frame::{self, BATCH_BYTES_MAX, batch_bytes};
 use super::header::{Activation, HEADER_BYTES};
@@ -8,40 +8,43 @@ use super::{Op, Position};
 use crate::error::StorageError;
 use std::sync::Arc;
 
-/// Longer frames are copied into the mapping: a sync of them takes longer than what it does there, and nobody keeps memory for them.
+/// Largest frame that is written with `pwrite`. For a larger frame the saving is small compared with the sync, and the
+/// encoding buffer would keep too much memory.
 const PWRITE_BYTES_MAX: usize = 256 << 10;
 
-/// Appends to the log. There is one for each open log.
+/// Appends to the journal. Each open journal has exactly one writer.
 pub(crate) struct JournalWriter {
     state: Arc<JournalState>,
     tail: SegmentWriter,
     next_seq: u64,
-    /// Up to here the log itself says that it is durable.
+    /// The highest sync watermark that is stored in the journal itself.
     recorded_synced_seq: u64,
-    /// A frame that is written by a system call is made here.
+    /// Encoding buffer for frames that are written with `pwrite`.
     frame: Vec<u8>,
 }
 
 impl JournalWriter {
-    /// Goes on in `tail`, which is in `shared`'s list, with record `next_seq`.
+    /// Creates a writer that continues with record `next_seq` in `tail`, which must be live in `state`.
     pub(super) fn new(state: Arc<JournalState>, tail: SegmentWriter, next_seq: u64) -> JournalWriter {
         JournalWriter { state, tail, next_seq, recorded_synced_seq: next_seq - 1, frame: Vec::new() }
     }
 
-    /// Appends `ops` as records `first_seq`, `first_seq` + 1, ..: recovery finds all of them or none. When it returns they
-    /// survive the death of the process; the machine's after [`Shared::sync_to`] of the position answered. Without ops it
-    /// writes a mark: proof, for a recovery, of how far the log is durable.
+    /// Appends `ops` as one atomic frame, with consecutive sequence numbers from `first_seq`.
+    ///
+    /// On return the records survive a process crash. They survive a power loss after [`JournalState::sync_to`] with
+    /// the returned position. With no `ops`, the frame only records the sync watermark for recovery.
     ///
     /// # Errors
-    /// [`StorageError::Poisoned`] after a failed sync, or when the system refused to take this frame: nobody knows how much of it is there.
-    /// [`StorageError::DiskFull`] when no segment could be made: nothing was written, and the same number may be tried again.
+    /// [`StorageError::Poisoned`] after a failed sync, or if writing this frame failed and left its state unknown.
+    /// [`StorageError::DiskFull`] if no segment could be created. In that case nothing was written, and the caller may
+    /// retry with the same `first_seq`.
     ///
     /// # Panics
-    /// When `first_seq` does not follow the last record, or an op or [`batch_bytes`] is beyond its limit.
+    /// If `first_seq` does not follow the last record, or if an operation or the batch exceeds its size limit.
     pub fn append(&mut self, first_seq: u64, ops: &[Op<'_>]) -> Result<Position, StorageError> {
-        assert_eq!(first_seq, self.next_seq, "a record out of order");
+        assert_eq!(first_seq, self.next_seq, "journal sequence numbers must be consecutive");
         let bytes = batch_bytes(ops);
-        assert!(bytes <= BATCH_BYTES_MAX, "a batch too large");
+        assert!(bytes <= BATCH_BYTES_MAX, "batch exceeds the size limit");
         let bytes = bytes as usize;
         self.state.check_poison()?;
         if self.tail.remaining() < bytes {
@@ -49,7 +52,7 @@ impl JournalWriter {
         }
         let (at, salt, synced) = (self.tail.offset, self.tail.segment.salt, self.state.synced_seq());
         if synced + 1 == first_seq && bytes <= PWRITE_BYTES_MAX {
-            // All before is durable: whoever writes here waits for each sync, or few writes come between two.
+            // All earlier records are durable, so this one will probably be synced soon. `pwrite` makes that cheaper.
             self.frame.resize(bytes, 0);
             frame::encode(&mut self.frame, at, salt, first_seq, synced, ops);
             self.tail.write(&self.frame).map_err(|cause| self.state.poison(cause))?;
@@ -64,24 +67,26 @@ impl JournalWriter {
         Ok(Position(last))
     }
 
-    /// The last that is asked of it. Says how far the log is durable, if nothing in it does yet: what is missing of that is damage, and not
-    /// where it ends. Leaves no segments that hold nothing.
+    /// Closes the journal and removes its unused segments.
+    ///
+    /// First records the current sync watermark, if no frame holds it yet. Recovery can then detect the loss of synced
+    /// records as corruption instead of treating it as a torn tail.
     pub fn close(&mut self) {
         if self.recorded_synced_seq < self.state.synced_seq() {
-            // It was durable before, and is without this.
+            // A failure is harmless: the records are durable without this frame.
             let _ = self.append(self.next_seq, &[]);
         }
-        // Whoever writes all the same does so in another segment.
+        // Mark the segment as full, so that any later append rotates instead of storing to the truncated file.
         self.tail.offset = self.tail.segment.bytes();
         self.state.trim_on_close();
     }
 
-    /// Whether the segment that is written has room for these, so that an append waits for nothing.
+    /// Returns whether `ops` fit in the current segment, so that appending them needs no rotation.
     pub fn has_capacity(&self, ops: &[Op<'_>]) -> bool {
         self.tail.remaining() as u64 >= batch_bytes(ops)
     }
 
-    /// Goes over to the next segment, with room for a frame of `bytes`.
+    /// Switches to a new segment that has space for a frame of `bytes`.
     #[cold]
     fn rotate(&mut self, bytes: usize) -> Result<(), StorageError> {
         let segment = self.state.take_segment(HEADER_BYTES + bytes)?;

@@ -1,4 +1,4 @@
-//! Blocks of tables, and whose they are.
+//! Tests that the block cache keeps the blocks of different tables apart.
 
 use crate::cache::tests::tables_do_not_share_blocks;
 use crate::db::Db;
@@ -14,10 +14,10 @@ fn cached_blocks_are_not_shared_between_tables() {
 
 #[test]
 fn every_table_has_a_unique_cache_id() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     for _ in 0..2 {
         let db = Db::open(dir.path()).expect("opened");
-        let tree = db.tree("t").expect("a tree");
+        let tree = db.tree("t").expect("open tree");
         for n in 0..3u8 {
             tree.put(&[n], b"v").expect("written");
             db.flush().expect("flushed");

@@ -1,4 +1,4 @@
-//! The log beside memtables and tables: what it is to hold, and how long.
+//! Tests of the journal within a database: which writes it must hold, and for how long.
 
 use super::stall;
 use crate::db::asynchronous::tests::block_on;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const VALUE: [u8; 1000] = [7; 1000];
 
-/// With segments that a few writes fill.
+/// Opens a database with 16 KiB journal segments, which a few writes fill.
 pub(super) fn open_with_sync(dir: &Path, sync_pages: SyncPages) -> Db {
     let builder = Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).segment_bytes(16 << 10);
     builder.open_with_sync(dir, sync_pages).expect("opened")
@@ -28,10 +28,10 @@ pub(super) fn put(tree: &Tree, numbers: std::ops::Range<u32>) {
     numbers.for_each(|n| tree.put(&n.to_be_bytes(), &VALUE).expect("written"));
 }
 
-/// What a process leaves that is killed now. To copy it takes a while: it is done again when tables came or went meanwhile.
+/// Copies the files that a process kill would leave now. Retries if a table or the manifest changed during the copy.
 pub(super) fn kill_image(dir: &Path) -> TempDir {
     loop {
-        let (before, copy) = (non_journal_files(dir), tempfile::tempdir().expect("a directory"));
+        let (before, copy) = (non_journal_files(dir), tempfile::tempdir().expect("temp dir"));
         copy_files(dir, copy.path());
         if non_journal_files(dir) == before {
             return copy;
@@ -39,18 +39,18 @@ pub(super) fn kill_image(dir: &Path) -> TempDir {
     }
 }
 
-/// The files beside the log, and when each was written.
+/// Returns all files outside the journal, with their modification times.
 fn non_journal_files(dir: &Path) -> BTreeSet<(PathBuf, SystemTime)> {
     let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry")) {
+    for entry in std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("dir entry")) {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() && entry.file_name() != "log" => {
                 found.append(&mut non_journal_files(&entry.path()))
             }
             Ok(metadata) if metadata.is_file() => {
-                found.insert((entry.path(), metadata.modified().expect("a time")));
+                found.insert((entry.path(), metadata.modified().expect("mtime")));
             }
-            // The log, or a file that goes.
+            // The journal directory, or a file that was just deleted.
             _ => {}
         }
     }
@@ -58,14 +58,14 @@ fn non_journal_files(dir: &Path) -> BTreeSet<(PathBuf, SystemTime)> {
 }
 
 fn copy_files(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).expect("listed").map(|entry| entry.expect("an entry")) {
+    for entry in std::fs::read_dir(from).expect("listed").map(|entry| entry.expect("dir entry")) {
         let to = to.join(entry.file_name());
         if entry.path().is_dir() {
-            std::fs::create_dir(&to).expect("made");
+            std::fs::create_dir(&to).expect("created");
             copy_files(&entry.path(), &to);
         } else {
             match std::fs::copy(entry.path(), to) {
-                // A segment that was made ready, or is used again: nobody has written to it.
+                // An unused segment was renamed during preparation or recycling.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 copied => drop(copied.expect("copied")),
             }
@@ -73,12 +73,12 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// What the disk holds when the power goes now: of the log what was synced.
+/// Copies the files that a power loss would leave now. The journal keeps only its synced pages.
 pub(super) fn power_loss_image(dir: &Path, durable: &DurableFiles) -> TempDir {
     let copy = kill_image(dir);
     let journal = copy.path().join("log");
     std::fs::remove_dir_all(&journal).expect("removed");
-    std::fs::create_dir(&journal).expect("made");
+    std::fs::create_dir(&journal).expect("created");
     for (name, bytes) in durable.lock().expect("no panic").iter() {
         std::fs::write(journal.join(name), bytes).expect("written");
     }
@@ -86,7 +86,7 @@ pub(super) fn power_loss_image(dir: &Path, durable: &DurableFiles) -> TempDir {
 }
 
 pub(super) fn count(dir: &Path) -> usize {
-    open(dir).tree("t").expect("a tree").range(..).inspect(|item| assert!(item.is_ok())).count()
+    open(dir).tree("t").expect("open tree").range(..).inspect(|item| assert!(item.is_ok())).count()
 }
 
 type Call = fn(&Db, &Tree) -> Result<(), Error>;
@@ -97,45 +97,43 @@ fn batch(db: &Db, tree: &Tree) -> crate::db::Batch {
     batch
 }
 
-/// All calls that promise it.
+/// All calls that promise to make earlier writes durable.
 const SYNCING_CALLS: [(&str, Call); 8] = [
     ("sync", |db, _| db.sync()),
     ("put_synced", |_, tree| tree.put_synced(b"k2", b"v")),
-    ("a batch", |db, tree| db.write(batch(db, tree), Durability::Synced)),
-    ("an empty batch", |db, _| db.write(db.batch(), Durability::Synced)),
-    ("sync, as a future", |db, _| block_on(db.asynchronous().sync())),
-    ("put_synced, as a future", |db, _| {
-        block_on(async { db.asynchronous().tree("t").await?.put_synced(b"k2", b"v").await })
-    }),
-    ("a batch, as a future", |db, tree| block_on(db.asynchronous().write(batch(db, tree), Durability::Synced))),
-    ("an empty batch, as a future", |db, _| block_on(db.asynchronous().write(db.batch(), Durability::Synced))),
+    ("batch", |db, tree| db.write(batch(db, tree), Durability::Synced)),
+    ("empty batch", |db, _| db.write(db.batch(), Durability::Synced)),
+    ("async sync", |db, _| block_on(db.asynchronous().sync())),
+    ("async put_synced", |db, _| block_on(async { db.asynchronous().tree("t").await?.put_synced(b"k2", b"v").await })),
+    ("async batch", |db, tree| block_on(db.asynchronous().write(batch(db, tree), Durability::Synced))),
+    ("async empty batch", |db, _| block_on(db.asynchronous().write(db.batch(), Durability::Synced))),
 ];
 
 #[test]
 fn writes_before_a_syncing_call_survive_power_loss() {
     for (name, call) in SYNCING_CALLS {
-        let (dir, durable) = (tempfile::tempdir().expect("a directory"), DurableFiles::default());
+        let (dir, durable) = (tempfile::tempdir().expect("temp dir"), DurableFiles::default());
         let db = open_with_sync(dir.path(), recording_sync(dir.path(), &durable));
-        let tree = db.tree("t").expect("a tree");
-        // Over several segments.
+        let tree = db.tree("t").expect("open tree");
+        // These writes span several segments.
         put(&tree, 0..50);
         let lost = power_loss_image(dir.path(), &durable);
         call(&db, &tree).expect("synced");
         let kept = power_loss_image(dir.path(), &durable);
-        assert_eq!(count(lost.path()), 0, "{name}: nobody had asked for it yet");
+        assert_eq!(count(lost.path()), 0, "{name}: nothing is synced before the call");
         assert_eq!(count(kept.path()), tree.range(..).count(), "{name}");
     }
 }
 
-/// Neither at once nor when a later write takes its number.
+/// The write must stay invisible even after a later write reuses its sequence number.
 #[test]
 fn write_rejected_by_the_journal_is_never_visible() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (journal, moved) = (dir.path().join("log"), dir.path().join("away"));
     let db = open(dir.path());
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     std::fs::rename(&journal, &moved).expect("renamed");
-    let rejected = (0u32..).find(|n| tree.put(&n.to_be_bytes(), &VALUE).is_err()).expect("segments are full some time");
+    let rejected = (0u32..).find(|n| tree.put(&n.to_be_bytes(), &VALUE).is_err()).expect("a rotation eventually fails");
     let assert_invisible = |more: usize| {
         let snapshot = db.snapshot();
         assert_eq!(tree.get(&rejected.to_be_bytes()).expect("read"), None);
@@ -145,7 +143,7 @@ fn write_rejected_by_the_journal_is_never_visible() {
     assert_invisible(0);
     let mut batch = db.batch();
     [b"a", b"b"].into_iter().for_each(|key| batch.put(&tree, key, &[7; 20_000]));
-    db.write(batch, Durability::Buffered).expect_err("there is no segment");
+    db.write(batch, Durability::Buffered).expect_err("no segment can be created");
     assert_invisible(0);
     std::fs::rename(&moved, &journal).expect("renamed");
     for n in 0..3u32 {
@@ -159,42 +157,42 @@ fn write_rejected_by_the_journal_is_never_visible() {
 
 #[test]
 fn journal_is_kept_when_a_flush_fails() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (tables, moved) = (dir.path().join("tables"), dir.path().join("away"));
     let db = open(dir.path());
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     put(&tree, 0..100);
     std::fs::rename(&tables, &moved).expect("renamed");
-    db.flush().expect_err("there is nowhere to write to");
+    db.flush().expect_err("the tables directory is missing");
     std::fs::rename(&moved, &tables).expect("renamed");
     let image = kill_image(dir.path());
     let bytes = db.journal_bytes();
     db.flush().expect("flushed");
-    assert!(db.journal_bytes() < bytes, "from then on it is not needed");
+    assert!(db.journal_bytes() < bytes, "the flush releases journal segments");
     assert_eq!(count(image.path()), 100);
     assert_eq!(count(kill_image(dir.path()).path()), 100);
 }
 
-/// While a memtable was flushed, more was written: over several segments.
+/// The writes made during the flush span several segments.
 #[test]
 fn journal_keeps_writes_made_during_a_flush() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(dir.path());
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     put(&tree, 0..100);
     let resume = stall(&db);
-    db.rotate_memtable().expect("there is memory");
+    db.rotate_memtable().expect("a memtable is free");
     put(&tree, 100..200);
     drop(resume);
     job_result(db.core().job_sender.request(Job::WaitForFlush).wait()).expect("flushed");
     assert_eq!(count(kill_image(dir.path()).path()), 200);
 }
 
-/// What is left of the writer's segment is written out, slowly, while it goes through all that are ready: an opening finds them in the order of
-/// their numbers.
+/// A slow prewrite occupies the preallocator while the writer uses up all prepared segments. Recovery requires that the
+/// segments were still used in number order.
 #[test]
 fn segments_are_used_in_number_order() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let mut written = 0;
     for _ in 0..20 {
         let slow = |segment: &Segment, range: std::ops::Range<usize>| {
@@ -204,7 +202,7 @@ fn segments_are_used_in_number_order() {
             segment.sync_pages(range)
         };
         let db = open_with_sync(dir.path(), Box::new(slow));
-        let tree = db.tree("t").expect("a tree");
+        let tree = db.tree("t").expect("open tree");
         for _ in 0..4 {
             (written..written + 8).for_each(|n| tree.put_synced(&u32::to_be_bytes(n), &VALUE).expect("written"));
             put(&tree, written + 8..written + 40);
@@ -214,12 +212,12 @@ fn segments_are_used_in_number_order() {
     assert_eq!(count(dir.path()), written as usize);
 }
 
-/// Nothing is written behind what was synced last: the closing says that it was.
+/// No write follows the last sync, so only the watermark written on close shows that the records were durable.
 #[test]
 fn bit_flip_in_synced_records_is_corruption_after_close() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(dir.path());
-    put(&db.tree("t").expect("a tree"), 0..3);
+    put(&db.tree("t").expect("open tree"), 0..3);
     db.sync().expect("synced");
     drop(db);
     let flip_bit = |path: std::path::PathBuf| {
@@ -231,7 +229,7 @@ fn bit_flip_in_synced_records_is_corruption_after_close() {
         })
     };
     let segments = std::fs::read_dir(dir.path().join("log")).expect("listed");
-    assert!(segments.map(|entry| entry.expect("an entry").path()).filter_map(flip_bit).count() > 0);
+    assert!(segments.map(|entry| entry.expect("dir entry").path()).filter_map(flip_bit).count() > 0);
     let rejected = Db::open(dir.path()).map(drop);
     assert!(matches!(&rejected, Err(Error::Storage(error)) if error.is_corruption()), "{rejected:?}");
 }

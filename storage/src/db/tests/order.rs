@@ -1,4 +1,4 @@
-//! Who sees what, and which of two writes counts.
+//! Tests of write ordering and read visibility.
 
 use super::stall;
 use crate::db::background::sleep;
@@ -19,7 +19,7 @@ fn open(dir: &TempDir) -> Db {
     Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened")
 }
 
-/// Where a write is when another one looks for it.
+/// The location of the conflicting write when the precondition is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteStage {
     InMemtable,
@@ -27,26 +27,26 @@ enum WriteStage {
     Flushed,
 }
 
-/// Somebody else writes the key between the look at it and the write.
+/// Another write changes the key between the update's read and its write.
 #[test]
 fn update_retries_after_a_concurrent_write() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(&dir);
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     for stage in [WriteStage::InMemtable, WriteStage::BeingFlushed, WriteStage::Flushed] {
         let _resume = (stage == WriteStage::BeingFlushed).then(|| stall(&db));
         let mut attempts = 0;
         let change = |found: Option<&Value>| {
             attempts += 1;
             if attempts == 1 {
-                tree.put(b"k", b"somebody's")?;
+                tree.put(b"k", b"concurrent")?;
                 match stage {
                     WriteStage::InMemtable => {}
                     WriteStage::BeingFlushed => db.rotate_memtable()?,
                     WriteStage::Flushed => db.flush()?,
                 }
             } else {
-                assert_eq!(found.map(|found| &found.value[..]), Some(&b"somebody's"[..]));
+                assert_eq!(found.map(|found| &found.value[..]), Some(&b"concurrent"[..]));
             }
             Ok(Some(NewValue { value: Some(bytes::Bytes::from_static(b"mine")), expiry_ms: NEVER_MS }))
         };
@@ -54,17 +54,17 @@ fn update_retries_after_a_concurrent_write() {
         assert_eq!(attempts, 2, "{stage:?}");
         assert_eq!(tree.get(b"k").expect("read").as_deref(), Some(&b"mine"[..]));
         let frozen = db.core().super_version.load().frozen.len();
-        assert_eq!(frozen > 0, stage == WriteStage::BeingFlushed, "{stage:?}: {frozen} memtables are being flushed");
+        assert_eq!(frozen > 0, stage == WriteStage::BeingFlushed, "{stage:?}: {frozen} frozen memtables");
     }
 }
 
-/// What was visible when a moment began is in it, while memtables change all the time: else a compare-and-set would be made of what was
-/// there before.
+/// A read view must hold every write up to its sequence number, even while memtables rotate constantly. Otherwise a
+/// compare-and-set could act on a stale value.
 #[test]
 fn read_view_contains_every_visible_write() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(&dir);
-    let (tree, core) = (db.tree("t").expect("a tree"), db.core());
+    let (tree, core) = (db.tree("t").expect("open tree"), db.core());
     tree.put(b"k", b"v").expect("written");
     let key = LookupKey::new(tree.keyspace(), b"k");
     let done = AtomicBool::new(false);
@@ -88,18 +88,19 @@ fn read_view_contains_every_visible_write() {
         while !done.load(Ordering::Acquire) {
             let (view, version) = core.read_view();
             let newest = view.get(&core.cache, key, u64::MAX).expect("read").expect("written").version;
-            assert!(newest >= version, "a moment at {version} knows {newest} writes");
+            assert!(newest >= version, "the view at {version} only has writes up to {newest}");
         }
     });
 }
 
-/// A reader looks at what is visible, sleeps while a batch is written and flushed, and finds the memtable still beside the tables that
-/// were made of it, as it is when a merge ends before the flush.
+/// Simulates a reader that loads the visible sequence number and is then suspended while a batch is written and
+/// flushed. It finds the memtable still listed next to its own tables, as happens when a compaction publishes before
+/// the flush does.
 #[test]
 fn read_view_sees_batches_atomically() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(&dir);
-    let (tree, core) = (db.tree("t").expect("a tree"), db.core());
+    let (tree, core) = (db.tree("t").expect("open tree"), db.core());
     tree.put(b"x", b"old").expect("written");
     let visible_before = core.visible_seq.load(Ordering::Acquire);
     let mut batch = db.batch();
@@ -113,10 +114,10 @@ fn read_view_sees_batches_atomically() {
     assert_eq!(found[0], found[1]);
 }
 
-/// Of several memtables read from the log, the last one has the last word, also of an earlier moment.
+/// With several replayed memtables, a read at any sequence number returns the newest write up to that number.
 #[test]
 fn newest_replayed_write_wins() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = open(&dir);
     let core = db.core();
     let (mut replay, tables) = (Replay::new(&core.options), core.super_version.load().tables.clone());
@@ -127,23 +128,23 @@ fn newest_replayed_write_wins() {
         replay.apply(seq, &op).expect("applied");
         replay.frozen.len() == 3 && replay.writer.memtable().entries() > 0
     });
-    let (view, last) = (replay.super_version(tables), last.expect("memtables are full some time"));
+    let (view, last) = (replay.super_version(tables), last.expect("the memtables eventually fill"));
     for seq in 1..=last {
         let found = view.get(&core.cache, LookupKey::new(keyspace, b"k"), seq).expect("read").expect("written");
         assert!(found.version == seq && found.value[..] == value(seq), "at {seq} of {last}: {}", found.version);
     }
 }
 
-/// What an opening makes several memtables of, it flushes in their order. Each key's writes are in two of them or more.
+/// Replayed memtables must be flushed in order. Each key's writes span at least 2 of them.
 #[test]
 fn newest_replayed_write_wins_after_flush() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let value = |n: u32| [n.to_le_bytes().as_slice(), &[7; 1000]].concat();
-    let tree = Db::open(dir.path()).expect("opened").tree("t").expect("a tree");
+    let tree = Db::open(dir.path()).expect("opened").tree("t").expect("open tree");
     (0..2400).for_each(|n| tree.put(&[(n / 600) as u8], &value(n)).expect("written"));
     drop(tree);
     let db = open(&dir);
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     for compacts in [false, true] {
         if compacts { db.compact() } else { db.flush() }.expect("flushed");
         for key in 0..4u32 {
@@ -154,12 +155,12 @@ fn newest_replayed_write_wins_after_flush() {
     assert!(db.stats().flushes > 5, "{} flushes", db.stats().flushes);
 }
 
-/// Others may have seen that it is gone, and gone on.
+/// Other readers may already have seen the lease as expired and acted on that.
 #[test]
 fn lease_that_expires_during_renewal_stays_expired() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let db = Db::open(dir.path()).expect("opened");
-    let tree = db.tree("t").expect("a tree");
+    let tree = db.tree("t").expect("open tree");
     tree.put_with_ttl(b"lease", b"mine", Duration::from_millis(300)).expect("written");
     let writer_lock = db.core().writer();
     thread::scope(|scope| {
@@ -169,7 +170,7 @@ fn lease_that_expires_during_renewal_stays_expired() {
             sleep(Duration::from_millis(10));
         }
         drop(writer_lock);
-        assert!(!renewal.join().expect("no panic").expect("answered"));
+        assert!(!renewal.join().expect("no panic").expect("no error"));
     });
     assert_eq!(tree.get(b"lease").expect("read"), None);
 }

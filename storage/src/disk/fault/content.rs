@@ -1,21 +1,21 @@
-//! Bytes of a file, sparse and shared between what reads see and what is on the platter.
+//! Sparse, copy-on-write file content. A file's visible and durable content share the chunks that are equal.
 
 use std::rc::Rc;
 
-/// A disk writes sectors of this size whole or not at all.
+/// Unit of atomic writes: a sector is written entirely or not at all.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 4096;
 
-/// Sparse content; what was never written is zero.
+/// Sparse file content. Bytes that were never written read as zero.
 #[derive(Clone, Default)]
 pub(super) struct Content {
-    /// By place in the file, up to the last one written.
+    /// Indexed by `offset / CHUNK_BYTES`, up to the last chunk written. `None` is a chunk of zeros.
     chunks: Vec<Option<Rc<[u8; CHUNK_BYTES]>>>,
     pub(super) size: u64,
 }
 
 impl Content {
-    /// Copies from `offset`; answers the bytes before the file's end.
+    /// Copies bytes from `offset` into `out`. Returns the number copied, which is short at the end of the file.
     pub(super) fn read(&self, offset: u64, out: &mut [u8]) -> usize {
         let got = self.size.saturating_sub(offset).min(out.len() as u64) as usize;
         let mut done = 0;
@@ -36,7 +36,7 @@ impl Content {
         got
     }
 
-    /// Writes `bytes` at `offset`, growing the file.
+    /// Writes `bytes` at `offset`, extending the file if necessary.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) {
         let mut done = 0;
         while done < bytes.len() {
@@ -51,7 +51,7 @@ impl Content {
         self.size = self.size.max(offset + bytes.len() as u64);
     }
 
-    /// As [`Content::write`]; shares what `other` holds when that is the same.
+    /// Like [`Content::write`], but shares a chunk with `other` if that chunk already holds the same bytes.
     pub(super) fn write_shared(&mut self, other: &Content, offset: u64, bytes: &[u8]) {
         for (at, part) in (offset..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES)) {
             let (key, _) = locate(at);
@@ -66,7 +66,7 @@ impl Content {
         }
     }
 
-    /// Flips one bit; `false` behind the end.
+    /// Flips one bit. Returns false if `offset` is past the end.
     pub(super) fn flip(&mut self, offset: u64, bit: u8) -> bool {
         if offset >= self.size {
             return false;
@@ -98,7 +98,7 @@ impl Content {
     }
 }
 
-/// Which chunk holds a byte, and where in it.
+/// Returns the index of the chunk that holds `offset`, and the offset within that chunk.
 fn locate(offset: u64) -> (usize, usize) {
     ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize)
 }

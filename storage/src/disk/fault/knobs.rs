@@ -1,19 +1,19 @@
-//! What can be made to go wrong.
+//! Fault types, and the settings that decide which operation gets which fault.
 
-/// A kind of operation, as the scheduler is told.
+/// The kind of a disk operation, as passed to the latency model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpKind {
-    /// Opening or making a file.
+    /// `open`, including file creation.
     Open,
-    /// Asking for a length.
+    /// `size`.
     Size,
     /// `read_at`.
     Read,
-    /// `write_at`, and the first half of `commit`.
+    /// `write_at`, and the first step of `write_durable`.
     Write,
-    /// `sync`, the second half of `commit` and of `allocate`.
+    /// `sync`, and the second step of `write_durable` and `allocate`.
     Sync,
-    /// The first half of `allocate`.
+    /// The first step of `allocate`.
     Allocate,
     /// `sync_dir`.
     SyncDir,
@@ -29,34 +29,34 @@ pub enum OpKind {
     Map,
 }
 
-/// A fault of one operation.
+/// A fault that affects one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A write: some of its sectors arrive, it answers EIO.
+    /// A write stores a random subset of its sectors and fails with `EIO`.
     TornWrite,
-    /// A write: whole sectors from its start arrive, it answers `ShortWrite`.
+    /// A write stores a prefix of its sectors and fails with `ShortWrite`.
     ShortWrite,
-    /// A write: nothing arrives, it answers ok.
+    /// A write stores nothing and reports success.
     LostWrite,
-    /// A write: it lands elsewhere in the same file, it answers ok.
+    /// A write goes to another offset in the same file and reports success.
     MisdirectedWrite,
-    /// A write or an allocation answers `NoSpace`, nothing arrives.
+    /// A write or an allocation stores nothing and fails with `NoSpace`.
     NoSpace,
-    /// A sync answers ok and does nothing; a later one may do it.
+    /// A sync does nothing and reports success. A later sync can still make the data durable.
     LostSync,
-    /// A sync answers EIO; the unsynced sectors are marked clean, each may have reached the platter, no later sync will
-    /// bring the others there.
+    /// A sync fails with `EIO` and marks the unsynced sectors clean. A random subset of them becomes durable, and no
+    /// later sync writes the others.
     FailedSync,
-    /// A read or map: first one bit of the range rots, for good.
+    /// Before a read or map, one bit in its range flips permanently.
     BitFlip,
-    /// A read or map: the bytes come from elsewhere in the same file.
+    /// A read or map returns bytes from another offset in the same file.
     MisdirectedRead,
-    /// Any operation answers EIO and does nothing.
+    /// An operation of any kind does nothing and fails with `EIO`.
     Eio,
 }
 
 impl Fault {
-    /// Whether it can strike this kind of operation.
+    /// Returns true if this fault can affect an operation of `kind`.
     pub fn applies_to(self, kind: OpKind) -> bool {
         match self {
             Fault::TornWrite | Fault::ShortWrite | Fault::LostWrite | Fault::MisdirectedWrite => kind == OpKind::Write,
@@ -68,27 +68,27 @@ impl Fault {
     }
 }
 
-/// Faults by chance.
+/// Rates of random faults.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// Only files whose path contains this; empty: all.
+    /// Only paths that contain this string are affected. The empty string matches all paths.
     pub path: String,
-    /// Each with the probability (0..=1) that it strikes an operation it can strike; the first that strikes wins.
+    /// Each fault with its probability (0 to 1) per applicable operation. Faults are drawn in order until one occurs.
     pub rates: Vec<(Fault, f64)>,
 }
 
-/// One fault, once.
+/// A fault that occurs once, on a chosen operation.
 #[derive(Clone, Debug)]
 pub struct Injection {
-    /// Only files whose path contains this; empty: all.
+    /// Only paths that contain this string are affected. The empty string matches all paths.
     pub path: String,
-    /// How many operations that it could strike pass first.
+    /// Number of applicable operations to let through first.
     pub skip: u64,
-    /// What happens then.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
-/// All knobs of a disk.
+/// The fault settings of a disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Knobs {
     pub(super) faults: Faults,
@@ -97,7 +97,8 @@ pub(super) struct Knobs {
 }
 
 impl Knobs {
-    /// The fault of this operation, if any. `chance` draws 64 random bits.
+    /// Picks the fault for an operation, if any. Injections take precedence over rates. `random` returns 64 random
+    /// bits.
     pub(super) fn pick_fault(&mut self, kind: OpKind, path: &str, mut random: impl FnMut() -> u64) -> Option<Fault> {
         let mut due = None;
         for (at, injection) in self.injections.iter_mut().enumerate() {
@@ -117,6 +118,7 @@ impl Knobs {
             return None;
         }
         let mut rates = self.faults.rates.iter().filter(|(fault, rate)| *rate > 0.0 && fault.applies_to(kind));
+        // The top 53 random bits give a uniform `f64` in [0, 1).
         rates.find(|(_, rate)| (random() >> 11) as f64 / (1u64 << 53) as f64 <= *rate).map(|(fault, _)| *fault)
     }
 }

@@ -1,4 +1,4 @@
-//! The operations: each waits its turn, meets its fault, takes effect.
+//! The [`Disk`] implementation of [`FaultDisk`]. Each operation waits for its delay, draws a fault, and takes effect.
 
 use super::FaultDisk;
 use super::content::SECTOR_BYTES;
@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// An open file of the fault disk.
+/// Handle to an open file of a [`FaultDisk`].
 #[derive(Clone, Debug)]
 pub struct FaultFile {
     inode: u64,
@@ -22,12 +22,12 @@ pub struct FaultFile {
     writable: bool,
 }
 
-/// What the system says when a device fails.
+/// Returns the error that the kernel reports for a device failure.
 fn eio(path: &str, what: &'static str) -> DiskError {
     DiskError::io(path, what, io::Error::from_raw_os_error(libc::EIO))
 }
 
-/// What it says of a sector that cannot be read past the page cache.
+/// Returns the error that the kernel reports for a direct read of a bad sector.
 fn unreadable(path: &str, offset: u64) -> DiskError {
     DiskError::io(path, "read", io::Error::from_raw_os_error(libc::ENODATA)).at_offset(offset)
 }
@@ -36,8 +36,8 @@ fn io_error(path: &str, what: &'static str, kind: io::ErrorKind) -> DiskError {
     DiskError::Io { path: path.to_owned(), what, offset: None, source: Arc::new(io::Error::from(kind)) }
 }
 
-/// A change between its call and its effect. Dropped before, it may still take effect later, like a buffer that the kernel
-/// owns.
+/// Guard for a change in flight. If the future is dropped early, the guard marks the change as abandoned. The change
+/// may then still take effect, like I/O that was already submitted to the kernel.
 struct InFlight {
     state: Rc<RefCell<State>>,
     boot: u64,
@@ -59,7 +59,7 @@ impl FaultDisk {
         if self.boot == state.boot && boot == state.boot && !state.down {
             return Ok(());
         }
-        let source = Arc::new(io::Error::other("the process that held this disk has crashed"));
+        let source = Arc::new(io::Error::other("handle is from before a simulated crash"));
         Err(DiskError::Io { path: path.to_owned(), what: "crash", offset: None, source })
     }
 
@@ -80,7 +80,7 @@ impl FaultDisk {
         }
     }
 
-    /// Waits; then the fault that strikes, if any. Fails when the machine is gone.
+    /// Waits for the operation's delay and returns its fault, if any. Fails after a crash or on [`Fault::Eio`].
     async fn begin_op(&self, kind: OpKind, boot: u64, path: &str) -> Result<Option<Fault>, DiskError> {
         self.check_alive(boot, path)?;
         self.delay(kind).await;
@@ -91,6 +91,7 @@ impl FaultDisk {
         }
     }
 
+    /// Runs a modifying operation. The change is in flight during its delay, so a crash may apply it in part.
     async fn run_change(&self, kind: OpKind, boot: u64, path: &str, change: Change) -> Result<(), DiskError> {
         self.check_alive(boot, path)?;
         let change_id = self.state.borrow_mut().begin(change);
@@ -101,6 +102,7 @@ impl FaultDisk {
         let due = state.take_change(change_id);
         let Some(change) = due else {
             drop(state);
+            // The disk halted at this change, which stays in flight. The guard borrows the state when dropped.
             drop(guard);
             return self.check_alive(boot, path);
         };
@@ -143,7 +145,7 @@ fn overlaps(a: &Range<u64>, b: Range<u64>) -> bool {
     a.start < b.end && b.start < a.end
 }
 
-/// Another aligned place of a file; the same when there is none.
+/// Picks another aligned offset in a file of `size` bytes. Returns `offset` if the file has fewer than 2 pages.
 fn misdirected_offset(random: u64, offset: u64, size: u64) -> u64 {
     let (pages, page) = (size / ALIGN as u64, offset / ALIGN as u64);
     if pages < 2 {
@@ -177,7 +179,7 @@ fn apply_with_faults(state: &mut State, kind: OpKind, path: &str, change: Change
             Err(eio(path, "write"))
         }
         (Some(Fault::ShortWrite), Change::Write { inode, offset, data }) => {
-            // Whole sectors, as everywhere.
+            // Round down, because sectors are atomic.
             let (wanted, got) = (data.len(), (state.below(data.len() as u64) / SECTOR_BYTES * SECTOR_BYTES) as usize);
             state.apply(Change::Write { inode, offset, data: data[..got].into() }, path)?;
             Err(DiskError::ShortWrite { path: path.to_owned(), offset, wanted, got })
@@ -215,7 +217,7 @@ impl Disk for FaultDisk {
             }
             state.new_inode()
         };
-        // Waits a second time: between the look and the change another one may have made it.
+        // The creation is a second step with its own delay, so another task may create the file after the check above.
         self.run_change(OpKind::Open, self.boot, path, Change::Create { path: path.to_owned(), inode }).await?;
         Ok(file(inode))
     }

@@ -1,4 +1,4 @@
-//! What the disk holds, and what a crash makes of it.
+//! The visible and durable state of a fault disk, and the effect of changes and crashes on it.
 
 use super::content::{Content, SECTOR_BYTES};
 use super::knobs::{Fault, Knobs};
@@ -10,19 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-/// A file, with or without a name.
+/// A file. It outlives its directory entry, so that open handles can still read it.
 #[derive(Clone, Default)]
 pub(super) struct Inode {
-    /// What reads see.
+    /// The content that reads see.
     pub(super) visible: Content,
-    /// What is on the platter.
+    /// The content on stable storage.
     durable: Content,
-    /// Completed writes that no sync has covered, in order.
+    /// Offset and data of the completed writes since the last sync, oldest first.
     unsynced: Vec<(u64, Rc<[u8]>)>,
     pub(super) bad_range: Range<u64>,
 }
 
-/// A change of the disk, from its call to its effect.
+/// A modifying operation that has not taken effect yet.
 #[derive(Clone)]
 pub(super) enum Change {
     Write { inode: u64, offset: u64, data: Rc<[u8]> },
@@ -35,7 +35,7 @@ pub(super) enum Change {
     SyncDir { path: String },
 }
 
-/// A change of names that no `sync_dir` has covered.
+/// A directory change that is visible but not yet durable.
 #[derive(Clone)]
 enum NameChange {
     Set { path: String, inode: u64 },
@@ -46,6 +46,7 @@ enum NameChange {
 
 pub(super) struct State {
     rng: ChaCha8Rng,
+    /// Number of crashes so far. A handle works only while its own `boot` equals this.
     pub(super) boot: u64,
     pub(super) inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
@@ -54,12 +55,13 @@ pub(super) struct State {
     durable_names: BTreeMap<String, u64>,
     durable_dirs: BTreeSet<String>,
     unsynced_names: Vec<NameChange>,
-    /// Begun and not finished, by ticket; those whose future was dropped stay.
+    /// Changes that have started but not taken effect, by ID. Includes the abandoned ones.
     in_flight: BTreeMap<u64, Change>,
+    /// IDs of the changes in flight whose future was dropped.
     abandoned: BTreeSet<u64>,
     next_change_id: u64,
     pub(super) knobs: Knobs,
-    /// How often each fault has struck.
+    /// How often each fault has occurred.
     pub(super) fault_counts: BTreeMap<Fault, u64>,
     pub(super) latency: Option<LatencyModel>,
     pub(super) sync_observer: Option<SyncObserver>,
@@ -71,7 +73,7 @@ pub(super) struct State {
     pub(super) down: bool,
 }
 
-/// The directory that holds a name.
+/// Returns the directory that contains `path`. `""` is the root.
 pub(super) fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }
@@ -192,7 +194,7 @@ impl State {
         (self.crash_at, self.fail_at) = (None, None);
     }
 
-    /// A change begins; its ticket.
+    /// Registers a change as in flight and returns its ID.
     pub(super) fn begin(&mut self, change: Change) -> u64 {
         let change_id = self.next_change_id;
         self.next_change_id += 1;
@@ -200,7 +202,8 @@ impl State {
         change_id
     }
 
-    /// Its future was dropped: it may still take effect; a write or a sync also later, names only now.
+    /// Handles a dropped future. A write, allocation or sync may take effect at any later time. A directory change
+    /// takes effect now or never.
     pub(super) fn abandon(&mut self, change_id: u64) {
         match self.in_flight.get(&change_id) {
             Some(Change::Write { .. } | Change::Grow { .. } | Change::Sync { .. }) => {
@@ -215,7 +218,7 @@ impl State {
         }
     }
 
-    /// Abandoned changes take effect behind the back of whoever works on.
+    /// Resolves each abandoned change with probability 25%.
     fn apply_abandoned(&mut self) {
         for change_id in std::mem::take(&mut self.abandoned) {
             if self.below(4) != 0 {
@@ -226,7 +229,7 @@ impl State {
         }
     }
 
-    /// The change with this ticket is due: takes it out, unless the machine stops here.
+    /// Removes and returns a change that is due. Returns `None` and halts the disk if the crash point is reached.
     pub(super) fn take_change(&mut self, change_id: u64) -> Option<Change> {
         if self.crash_at.is_some_and(|at| self.changes >= at) {
             (self.down, self.crash_at) = (true, None);
@@ -237,7 +240,7 @@ impl State {
         self.in_flight.remove(&change_id)
     }
 
-    /// The change takes effect. `path` is for the error.
+    /// Applies a change. `path` is used only in errors.
     pub(super) fn apply(&mut self, change: Change, path: &str) -> Result<(), DiskError> {
         match change {
             Change::Write { inode, offset, data } => self.write(inode, offset, data, path)?,
@@ -273,7 +276,7 @@ impl State {
         Ok(())
     }
 
-    /// A sync of this file is about to take effect.
+    /// Reports the file's unsynced writes to the sync observer. Called just before a sync takes effect.
     fn notify_observer(&self, inode: u64) {
         let Some(observer) = &self.sync_observer else { return };
         let Some(file) = self.inodes.get(&inode).filter(|file| !file.unsynced.is_empty()) else { return };
@@ -293,7 +296,7 @@ impl State {
         Ok(())
     }
 
-    /// Grows with zeros, as far as there is room.
+    /// Extends the file with zeros. If space runs out, the file takes the whole pages that are free and the call fails.
     fn grow(&mut self, inode: u64, bytes: u64, path: &str) -> Result<(), DiskError> {
         let free = self.free_bytes();
         let file = self.inodes.entry(inode).or_default();
@@ -312,7 +315,7 @@ impl State {
         }
     }
 
-    /// A name change reaches the platter. A file has one name: there are no hard links.
+    /// Makes a directory change durable. There are no hard links, so any other durable name of the file is removed.
     fn persist_name(&mut self, change: NameChange) {
         let (path, inode) = match change {
             NameChange::Set { path, inode } => (path, inode),
@@ -333,7 +336,7 @@ impl State {
         self.durable_names.insert(path, inode);
     }
 
-    /// A change that nobody saw complete: wholly, in part, or not at all.
+    /// Applies an unacknowledged change entirely, in part (writes only) or not at all.
     fn apply_partially(&mut self, change: Change) {
         let outcome = self.below(3);
         if outcome == 0 {
@@ -341,16 +344,16 @@ impl State {
         }
         match change {
             Change::Write { inode, offset, data } if outcome == 1 => self.torn_write(inode, offset, &data),
-            // What an operation would have answered is nobody's business now.
+            // No caller is waiting for the result.
             other => drop(self.apply(other, "")),
         }
     }
 
-    /// Some sectors of a write arrive.
+    /// Applies each sector of a write with probability 50%.
     pub(super) fn torn_write(&mut self, inode: u64, offset: u64, data: &[u8]) {
         for (at, sector) in data.chunks(SECTOR_BYTES as usize).enumerate() {
             let at = offset + at as u64 * SECTOR_BYTES;
-            // No tear grows a file: its length changes with the whole write.
+            // A torn write never extends the file: only a complete write changes the size.
             let inside = self.inodes.get(&inode).is_some_and(|file| at + SECTOR_BYTES <= file.visible.size);
             if inside && self.below(2) == 0 {
                 let file = self.inodes.entry(inode).or_default();
@@ -373,7 +376,7 @@ impl State {
 
     pub(super) fn crash_power(&mut self) {
         self.crash_process();
-        // The extremes are where recoveries fail: nothing survives, everything does, almost everything.
+        // Share of the unsynced state that survives. The extremes are the most likely to expose recovery bugs.
         let percent = [0, 10, 50, 90, 100][self.below(5) as usize];
         self.lose_names(percent);
         let State { inodes, rng, names, .. } = self;
@@ -384,6 +387,7 @@ impl State {
 
     fn lose_names(&mut self, percent: u64) {
         let unsynced = std::mem::take(&mut self.unsynced_names);
+        // A journaling file system keeps a prefix of the changes. Others keep an arbitrary subset.
         let journal = self.below(2) == 0;
         let mut alive = true;
         for change in unsynced {
@@ -394,7 +398,7 @@ impl State {
             }
         }
         let dirs = std::mem::take(&mut self.durable_dirs);
-        // A directory whose parent is gone is gone.
+        // A directory is lost with its parent. The sorted order visits parents first.
         for dir in dirs {
             if parent(&dir).is_empty() || self.durable_dirs.contains(parent(&dir)) {
                 self.durable_dirs.insert(dir);
@@ -406,7 +410,7 @@ impl State {
         self.dirs = self.durable_dirs.clone();
     }
 
-    /// What a failed sync does (see [`Fault::FailedSync`]).
+    /// Applies the effect of [`Fault::FailedSync`].
     pub(super) fn fail_sync(&mut self, inode: u64) {
         let mut file = self.inodes.remove(&inode).unwrap_or_default();
         let unsynced = std::mem::take(&mut file.unsynced);
@@ -414,7 +418,7 @@ impl State {
         self.inodes.insert(inode, file);
     }
 
-    /// The fault of this operation, if any.
+    /// Picks and counts the fault for an operation, if any.
     pub(super) fn pick_fault(&mut self, kind: super::OpKind, path: &str) -> Option<Fault> {
         let rng = &mut self.rng;
         let fault = self.knobs.pick_fault(kind, path, || rng.next_u64())?;
@@ -431,7 +435,7 @@ impl Inode {
         self.durable.size = self.visible.size;
     }
 
-    /// Each sector of each write reaches the platter or not; a later survivor covers an earlier one.
+    /// Makes each sector of `writes` durable with probability `percent`, within the durable size. Later writes win.
     fn persist_random_sectors(&mut self, writes: Vec<(u64, Rc<[u8]>)>, percent: u64, mut random: impl FnMut() -> u64) {
         let size = self.durable.size;
         for (offset, data) in writes {

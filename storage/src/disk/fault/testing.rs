@@ -1,4 +1,4 @@
-//! Driving futures in tests, without a runtime.
+//! Test helpers: minimal executors that need no runtime, and reporting of skipped tests.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -6,22 +6,24 @@ use std::io::Write;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
-/// Says that a test proves nothing here, also to whoever names a file in `RINGKV_SKIPPED`: what a test prints that passes is not shown.
+/// Reports that the test `what` cannot run in this environment.
+///
+/// The test harness hides the output of passing tests, so the line is also appended to the file named by the
+/// environment variable `RINGKV_SKIPPED`, if it is set.
 ///
 /// # Panics
-/// When that file cannot be written.
+/// If that file cannot be written.
 pub fn skipped(what: &str, why: impl Display) {
     eprintln!("skipped: {what}: {why}");
     let Ok(path) = std::env::var("RINGKV_SKIPPED") else { return };
     let file = std::fs::OpenOptions::new().append(true).create(true).open(path);
-    file.and_then(|mut file| writeln!(file, "{what}: {why}")).expect("told");
+    file.and_then(|mut file| writeln!(file, "{what}: {why}")).expect("cannot write the RINGKV_SKIPPED file");
 }
 
-/// Polls `future` until it is done.
+/// Polls `future` in a loop until it completes.
 ///
 /// # Panics
-/// When it is still pending after a million polls: in one thread, on this disk, it then waits for something that never
-/// comes.
+/// If the future is still pending after 1,000,000 polls. With one thread and an in-memory disk, that means deadlock.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let mut context = Context::from_waker(Waker::noop());
@@ -30,10 +32,10 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
             return out;
         }
     }
-    panic!("the future waits for something that never comes");
+    panic!("deadlock: future is still pending after 1,000,000 polls");
 }
 
-/// Pending once, then ready: lets others go first.
+/// Returns a future that is pending exactly once, so that other tasks can run.
 pub fn yield_once() -> impl Future<Output = ()> {
     let mut waited = false;
     std::future::poll_fn(move |context| {
@@ -45,40 +47,40 @@ pub fn yield_once() -> impl Future<Output = ()> {
     })
 }
 
-/// Futures that run side by side, polled round robin, each to its end.
+/// A set of concurrent futures that are polled round-robin.
 #[derive(Default)]
 pub struct Tasks<'a> {
     tasks: Vec<Pin<Box<dyn Future<Output = ()> + 'a>>>,
 }
 
 impl<'a> Tasks<'a> {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new() -> Tasks<'a> {
         Tasks::default()
     }
 
-    /// One more.
+    /// Adds a task.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + 'a) {
         self.tasks.push(Box::pin(task));
     }
 
-    /// Polls each once, in the order they were added; answers how many are left.
+    /// Polls each task once, in the order they were added. Returns the number of unfinished tasks.
     pub fn poll_all(&mut self) -> usize {
         let mut context = Context::from_waker(Waker::noop());
         self.tasks.retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
         self.tasks.len()
     }
 
-    /// Polls all until none is left.
+    /// Polls the tasks until all have finished.
     ///
     /// # Panics
-    /// As [`block_on`].
+    /// If a task is still pending after 1,000,000 rounds.
     pub fn run(&mut self) {
         for _ in 0..1_000_000 {
             if self.poll_all() == 0 {
                 return;
             }
         }
-        panic!("{} tasks wait for something that never comes", self.tasks.len());
+        panic!("deadlock: {} tasks are still pending after 1,000,000 polls", self.tasks.len());
     }
 }

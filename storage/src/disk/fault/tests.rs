@@ -7,7 +7,7 @@ fn page(fill: u8) -> DiskBuf {
     buf
 }
 
-/// A file of two pages of 1s, durable with its name.
+/// Returns a disk with the durable file `log/a`, which has 2 pages filled with the byte 1.
 fn with_file(seed: u64) -> (FaultDisk, FaultFile) {
     let disk = FaultDisk::new(seed);
     let file = block_on(async {
@@ -27,7 +27,7 @@ fn sector_values(bytes: &[u8]) -> Vec<u8> {
     bytes
         .chunks(512)
         .map(|sector| {
-            assert!(sector.iter().all(|b| *b == sector[0]), "a sector is torn inside");
+            assert!(sector.iter().all(|b| *b == sector[0]), "a sector must be written atomically");
             sector[0]
         })
         .collect()
@@ -40,7 +40,7 @@ fn process_crash_keeps_completed_writes_and_invalidates_handles() {
     let next = disk.crash_process();
     assert_eq!(next.peek("log/a").unwrap()[0], 2);
     assert!(block_on(disk.sync(&file)).is_err());
-    assert!(block_on(next.sync(&file)).is_err(), "the file handle is of the dead process");
+    assert!(block_on(next.sync(&file)).is_err(), "a file handle from before the crash must fail");
     assert!(block_on(disk.open("log/a", OpenMode::Read)).is_err());
     assert!(block_on(next.open("log/a", OpenMode::Read)).is_ok());
 }
@@ -53,10 +53,10 @@ fn power_loss_keeps_or_drops_each_unsynced_sector() {
         block_on(disk.write_at(&file, 0, page(2))).0.unwrap();
         block_on(disk.write_at(&file, 0, page(3))).0.unwrap();
         let after = sector_values(&disk.crash_power().peek("log/a").unwrap());
-        assert_eq!(after[8..], [1; 8], "the synced page stays");
+        assert_eq!(after[8..], [1; 8], "the synced page must survive");
         after[..8].iter().for_each(|fill| seen[*fill as usize - 1] = true);
     }
-    assert_eq!(seen, [true; 3], "old, middle and new versions all happen");
+    assert_eq!(seen, [true; 3], "the old, intermediate and new versions must all occur");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn unsynced_names_may_vanish_and_synced_ones_stay() {
         let disk = disk.crash_power();
         let names = disk.paths();
         let renamed = names.contains(&"log/b".to_owned());
-        assert!(renamed != names.contains(&"log/a".to_owned()), "a rename is whole: {names:?}");
+        assert!(renamed != names.contains(&"log/a".to_owned()), "a rename must be atomic: {names:?}");
         if renamed { kept += 1 } else { lost += 1 }
     }
     assert!(lost > 10 && kept > 10, "{lost} lost, {kept} kept");
@@ -89,7 +89,7 @@ fn failed_sync_loses_data_even_if_the_next_sync_succeeds() {
         disk.inject(Injection { path: "log".into(), skip: 0, fault: Fault::FailedSync });
         assert!(block_on(disk.write_durable(&file, 0, page(2))).0.is_err());
         block_on(disk.sync(&file)).unwrap();
-        assert_eq!(sector_values(&disk.peek("log/a").unwrap())[..8], [2; 8], "reads still show it");
+        assert_eq!(sector_values(&disk.peek("log/a").unwrap())[..8], [2; 8], "reads must still see the write");
         lost += usize::from(sector_values(&disk.crash_power().peek("log/a").unwrap())[..8] != [2; 8]);
     }
     assert!(lost > 10);

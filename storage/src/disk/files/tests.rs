@@ -142,7 +142,7 @@ fn invalid_or_out_of_bounds_section_is_an_error() {
     assert!(Section::load(&file, 5000..5001).is_err());
 }
 
-/// A file system of 1 MiB in memory; `None` where we may not mount.
+/// A 1 MiB tmpfs that is unmounted on drop. `mount` returns `None` without the permission to mount.
 struct TinyTmpfs(tempfile::TempDir);
 
 impl TinyTmpfs {
@@ -169,7 +169,7 @@ fn full_disk_reports_no_space_and_undoes_the_allocation() {
     assert!(matches!(file.allocate(4 << 20), Err(DiskError::NoSpace { .. })));
     assert_eq!(file.size().unwrap(), 64 << 10);
     file.allocate(128 << 10).unwrap();
-    // A write that runs out in the middle is an error too, and names the reason.
+    // A write that runs out of space partway must also fail.
     let file = root.open_file("table", OpenMode::Create).unwrap();
     let result = file.write_at(0, &filled(2 << 20));
     assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");

@@ -11,7 +11,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Drives a future on this thread.
+/// Runs a future to completion, parking the thread while the future is pending.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut future = pin!(future);
@@ -75,7 +75,7 @@ fn concurrent_durable_writes_all_complete() {
         for i in 0..40u8 {
             let file = if i % 7 == 6 { &b } else { &a };
             let mut future = Box::pin(disk.write_durable(file, u64::from(i) * 4096, filled(4096, i + 1)));
-            // The first poll queues it.
+            // The first poll queues the write.
             let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             waiting.push(future);
         }
@@ -86,7 +86,7 @@ fn concurrent_durable_writes_all_complete() {
             let file = if i % 7 == 6 { &b } else { &a };
             let (got, buf) = disk.read_at(file, u64::from(i) * 4096, DiskBuf::zeroed(4096)).await;
             assert_eq!(got.unwrap(), 4096);
-            assert!(buf.iter().all(|b| *b == i + 1), "commit {i}");
+            assert!(buf.iter().all(|b| *b == i + 1), "write {i}");
         }
     });
 }
@@ -100,7 +100,7 @@ fn dropped_future_still_writes_and_leaks_nothing() {
             let mut future = Box::pin(disk.write_at(&file, 0, filled(4096, 5)));
             let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         }
-        // Jobs run in order, so the write is over.
+        // Jobs run in order, so the write completes before this sync.
         disk.sync(&file).await.unwrap();
         let (_, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(4096)).await;
         assert!(buf.iter().all(|b| *b == 5));

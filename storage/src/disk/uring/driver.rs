@@ -1,17 +1,21 @@
-//! One raw io_uring ring for one thread.
+//! Single-threaded io_uring driver, used for both files and sockets.
 //!
-//! It knows neither files nor sockets: whoever uses it pushes submission entries together with an [`Owner`], the object that
-//! keeps alive everything the entry points at. The ring holds that owner until the kernel has posted the last completion of
-//! the entry, whatever happened to the future or the connection that wanted it. That one rule is what makes it sound:
+//! # Memory safety
+//! The caller pushes each submission entry together with an [`OpOwner`], which keeps alive everything that the entry
+//! points at. The driver holds the owner until the kernel posts the entry's last completion, even if the future or
+//! connection that issued it no longer exists:
 //!
-//! - a dropped future drops one reference; the buffer and the descriptor stay in the ring's slab until completion;
-//! - a completion queue that overflows loses nothing (the kernel keeps the rest, `IORING_FEAT_NODROP`);
-//! - a ring that goes away first cancels what is in flight and waits; where even that fails it leaks its slab and its memory,
-//!   and never frees early (closing the ring's descriptor does not wait for the kernel).
+//! - Dropping a future releases only its own reference. The buffer and descriptor stay in the driver's slab.
+//! - No completion is lost when the completion queue overflows (`IORING_FEAT_NODROP`).
+//! - Dropping the driver cancels all operations and waits for them. If that fails, the driver leaks its memory, because
+//!   closing the io_uring descriptor does not wait for the kernel.
 //!
-//! Built where it is used: SINGLE_ISSUER and DEFER_TASKRUN where the kernel takes them, so completions are posted only inside
-//! [`Ring::turn`], on this thread. To sleep: [`Ring::arm`], then wait until [`Ring::eventfd`] is readable or
-//! [`Ring::poll_pushed`] is ready, then [`Ring::disarm`].
+//! # Polling and sleeping
+//! Create the driver on the thread that uses it. It sets `SINGLE_ISSUER` and `DEFER_TASKRUN` if the kernel supports
+//! them, so completions are posted only when this thread enters the kernel, as in [`Uring::poll`].
+//!
+//! To sleep in another event loop, call [`Uring::arm`], wait until [`Uring::eventfd`] is readable or
+//! [`Uring::poll_pushed`] is ready, and call [`Uring::disarm`].
 
 mod op;
 mod slab;
@@ -31,17 +35,17 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Completions handed out between two looks at the queue.
+/// Maximum number of completions taken from the completion queue at once.
 const COMPLETION_BATCH: usize = 256;
-/// User data of entries whose completion nobody wants.
+/// User data of entries whose completion is discarded.
 const IGNORED: u64 = u64::MAX;
 
-/// Sizes of a ring.
+/// Queue sizes of an io_uring instance.
 #[derive(Clone, Copy, Debug)]
 pub struct UringOptions {
-    /// Submission entries; what does not fit waits in memory.
+    /// Number of submission queue entries. Further entries wait in a backlog in user space.
     pub submissions: u32,
-    /// Completion entries; what does not fit waits in the kernel.
+    /// Number of completion queue entries. Further completions wait in the kernel's overflow list.
     pub completions: u32,
 }
 
@@ -51,91 +55,91 @@ impl Default for UringOptions {
     }
 }
 
-/// So many entries are submitted before the turn ends. The device is told of each submission, which leaves a virtual machine: with 4
-/// a read of a page took 9.7 us of CPU, with 8 7.8, with 16 7.7.
+/// Number of queued entries at which reads are submitted before the next poll. Each submission notifies the device,
+/// which costs a VM exit on a virtual machine. A smaller batch uses more CPU per read, and a larger one saves little.
 const EARLY_SUBMIT_ENTRIES: usize = 8;
 
-/// The ring cannot be had, or broke.
+/// A failure to set up or enter io_uring.
 #[derive(Debug, thiserror::Error)]
 pub enum UringError {
-    /// The system refuses io_uring: forbidden, or no memory that may be locked.
-    #[error("io_uring is refused here: {0}")]
+    /// Setup failed, for example because io_uring is disabled or the limit on locked memory is too low.
+    #[error("io_uring is unavailable: {0}")]
     Unavailable(#[source] io::Error),
-    /// The kernel lacks something this ring needs.
-    #[error("this kernel's io_uring lacks {0}")]
+    /// The kernel lacks the named io_uring feature.
+    #[error("the kernel is too old: its io_uring lacks {0}")]
     KernelTooOld(&'static str),
-    /// Entering the kernel failed: no operation will ever complete again.
-    #[error("io_uring_enter: {0}")]
+    /// `io_uring_enter` failed. No further operation will complete.
+    #[error("io_uring_enter failed: {0}")]
     Enter(#[source] io::Error),
 }
 
-/// What the kernel said about one entry.
+/// A completion queue entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completion {
-    /// Not negative: the system call's result. Negative: an error number.
+    /// The operation's return value, or the negated `errno` on failure.
     pub result: i32,
-    /// `IORING_CQE_F_*`.
+    /// The `IORING_CQE_F_*` flags.
     pub flags: u32,
-    /// Whether the entry is finished; a multishot entry completes many times before its last.
+    /// True for the entry's final completion. Only multishot entries have earlier ones.
     pub last: bool,
 }
 
-/// Keeps alive what an entry points at, and hears of its completions, on the ring's thread, inside [`Ring::turn`].
-///
-/// `tag` is what was given to [`Ring::push`]. It may push further entries; it must not call `turn`.
+/// Keeps alive the resources that an entry points at, and receives the entry's completions.
 pub trait OpOwner {
-    /// One completion.
+    /// Handles one completion. `tag` is the value that was passed to [`Uring::push`].
+    ///
+    /// Runs on the driver's thread, inside [`Uring::poll`]. It may push more entries, but must not poll the driver.
     fn complete(self: Rc<Self>, tag: u32, completion: Completion);
 }
 
-/// Names an entry in flight, for [`Ring::cancel`]. Never reused for another one within 2^32 uses of its slot.
+/// Identifies an entry in flight, for [`Uring::cancel`]. An ID repeats only after 2^32 uses of its slab slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId(u64);
 
-/// What a turn did.
+/// The work done by one poll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PollStats {
-    /// Entries taken by the kernel.
+    /// Number of entries that the kernel accepted.
     pub submitted: usize,
-    /// Completions handed to their owners.
+    /// Number of completions processed.
     pub completed: usize,
 }
 
 impl PollStats {
-    /// Whether nothing happened.
+    /// Returns true if nothing was submitted or completed.
     pub fn is_idle(&self) -> bool {
         self.submitted == 0 && self.completed == 0
     }
 }
 
-/// A handle to the ring; not `Send`.
+/// Shared handle to an io_uring instance. Not `Send`.
 #[derive(Clone)]
 pub struct Uring(Rc<Inner>);
 
 struct Inner {
     state: RefCell<State>,
-    /// Woken by the next push.
+    /// The waker from `poll_pushed`, woken by the next push.
     push_waker: Cell<Option<Waker>>,
-    /// Completions being handed out; kept for its memory.
+    /// Scratch buffer for `drain`, kept to reuse its allocation.
     batch: Cell<Vec<(u64, Completion)>>,
 }
 
-/// Dropped by hand, in this order, by `Inner::drop`: only when nothing is in flight.
+/// The driver's mutable state. `Inner::drop` drops the `ManuallyDrop` fields in order, if nothing is in flight.
 struct State {
     uring: ManuallyDrop<IoUring>,
     slab: ManuallyDrop<Slab>,
-    /// Memory registered with the ring.
+    /// Memory that is registered with the kernel.
     registered: ManuallyDrop<Vec<Rc<dyn Any>>>,
     eventfd: OwnedFd,
-    /// Entries that found the submission queue full, oldest first.
+    /// Entries that did not fit into the submission queue, oldest first.
     backlog: VecDeque<Entry>,
-    /// Entries refused since shutdown began: completed with -ECANCELED at the next turn.
+    /// User data of entries pushed after shutdown began. The next poll completes them with `-ECANCELED`.
     rejected: Vec<u64>,
     closed: bool,
 }
 
 impl Uring {
-    /// Makes a ring, on the thread that will use it.
+    /// Creates an io_uring instance. Call this on the thread that will use it.
     pub fn new(options: UringOptions) -> Result<Uring, UringError> {
         let uring = build(options)?;
         let eventfd = eventfd().map_err(UringError::Unavailable)?;
@@ -153,11 +157,11 @@ impl Uring {
         Ok(Uring(Rc::new(Inner { state: RefCell::new(state), push_waker: Cell::new(None), batch: Cell::default() })))
     }
 
-    /// Pushes an entry; its user data is the ring's. It reaches the kernel with the next [`Ring::turn`].
+    /// Queues `entry` for submission by the next [`Uring::poll`]. The driver overwrites the entry's user data.
     ///
     /// # Safety
-    /// Everything `entry` points at (memory, descriptors) is owned by `owner` or lives as long as the process, and stays
-    /// valid, unmoved and free of conflicting access while the ring holds `owner`, that is until its last completion.
+    /// All memory and descriptors that `entry` points at must be owned by `owner` or live as long as the process. Until
+    /// the entry's last completion, they must stay valid, must not move, and must have no conflicting access.
     pub unsafe fn push(&self, entry: Entry, owner: Rc<dyn OpOwner>, tag: u32) -> OpId {
         let mut state = self.0.state.borrow_mut();
         let data = state.slab.insert(owner, tag);
@@ -167,7 +171,7 @@ impl Uring {
         OpId(data)
     }
 
-    /// Asks the kernel to give up an entry. It still completes, with -ECANCELED or with what it did.
+    /// Asks the kernel to cancel an entry. The entry still completes, with `-ECANCELED` or its normal result.
     pub fn cancel(&self, id: OpId) {
         let mut state = self.0.state.borrow_mut();
         if state.slab.contains(id.0) && !state.closed {
@@ -178,14 +182,14 @@ impl Uring {
         }
     }
 
-    /// Submits what was pushed, runs the kernel's deferred work and hands out completions. Never waits.
+    /// Submits queued entries, runs the kernel's deferred task work, and dispatches completions. Never blocks.
     pub fn poll(&self) -> Result<PollStats, UringError> {
         let submitted = self.enter(0)?;
         Ok(PollStats { submitted, completed: self.drain() })
     }
 
-    /// Submits at once when several entries wait for it: the device works on them while this thread goes on with others. What goes
-    /// wrong is told by the next turn.
+    /// Submits now if at least [`EARLY_SUBMIT_ENTRIES`] are queued, so that the device works while this thread
+    /// continues. The next poll reports any error.
     pub(super) fn submit_if_many(&self) {
         let many = self.0.state.borrow_mut().uring.submission().len() >= EARLY_SUBMIT_ENTRIES;
         if many {
@@ -193,8 +197,9 @@ impl Uring {
         }
     }
 
-    /// As [`Ring::turn`], but waits in the kernel for at least one completion when anything is in flight. For tools and
-    /// tests; a signal ends the wait.
+    /// Like [`Uring::poll`], but blocks until at least one completion if any entry is in flight.
+    ///
+    /// A signal ends the wait. Intended for tools and tests.
     pub fn poll_blocking(&self) -> Result<PollStats, UringError> {
         let first = self.poll()?;
         if first.completed > 0 || self.in_flight() == 0 {
@@ -204,9 +209,11 @@ impl Uring {
         Ok(PollStats { submitted, completed: self.drain() })
     }
 
-    /// Sleeps in the kernel until something completes, at most `limit`, then hands out completions. One system call, where
-    /// sleeping elsewhere until the eventfd is readable takes a dozen; but nothing else on this thread runs meanwhile. Does not
-    /// sleep while something waits to be submitted, nor on a kernel before 5.11.
+    /// Sleeps in the kernel until a completion arrives or `timeout` passes, then dispatches completions.
+    ///
+    /// This takes one system call, whereas sleeping on the eventfd in another event loop takes about 12. However,
+    /// nothing else runs on this thread meanwhile. If entries await submission, or on Linux before 5.11, this polls
+    /// without sleeping.
     pub fn wait_timeout(&self, timeout: Duration) -> Result<PollStats, UringError> {
         if !self.0.wait_timeout(timeout)? {
             return self.poll();
@@ -214,8 +221,9 @@ impl Uring {
         Ok(PollStats { submitted: 0, completed: self.drain() })
     }
 
-    /// Runs a future to its end on this thread, driving the ring. For tools and tests: the future may wait for this ring
-    /// only, or wake itself.
+    /// Runs `future` to completion on this thread while driving io_uring. Intended for tools and tests.
+    ///
+    /// The future must wait only for operations of this driver, or wake itself.
     pub fn block_on<F: Future>(&self, future: F) -> Result<F::Output, UringError> {
         let mut future = std::pin::pin!(future);
         let mut context = Context::from_waker(Waker::noop());
@@ -227,12 +235,14 @@ impl Uring {
         }
     }
 
-    /// Entries that have not completed for the last time.
+    /// Returns the number of entries whose last completion has not been dispatched.
     pub fn in_flight(&self) -> usize {
         self.0.state.borrow().slab.len()
     }
 
-    /// Ready when something was pushed and waits for a turn; else the waker is woken by the next push. One waiter.
+    /// Returns `Ready` if entries await the next [`Uring::poll`]. Otherwise the next push wakes the waker.
+    ///
+    /// Only the most recent waker is kept.
     pub fn poll_pushed(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.0.state.borrow_mut().has_work() {
             return Poll::Ready(());
@@ -241,46 +251,49 @@ impl Uring {
         Poll::Pending
     }
 
-    /// A non-blocking eventfd, readable when completions wait, between [`Ring::arm`] and [`Ring::disarm`].
+    /// Returns a non-blocking eventfd that signals completions between [`Uring::arm`] and [`Uring::disarm`].
     pub fn eventfd(&self) -> io::Result<OwnedFd> {
         self.0.state.borrow().eventfd.try_clone()
     }
 
-    /// Before sleeping: switches the eventfd on, then takes a turn, so that nothing posted before is missed. Sleep only when
-    /// that turn was idle. (The kernel tests the switch after it has queued its work, and this turn's entry takes all queued
-    /// work, so each completion is either seen here or signalled.)
+    /// Prepares to sleep: enables the eventfd, then polls once. Sleep only if that poll was idle.
+    ///
+    /// No wake-up is lost. The kernel checks whether the eventfd is enabled after it queues its work, and this poll
+    /// runs all queued work. Each completion is therefore either dispatched here or signaled.
     pub fn arm(&self) -> Result<PollStats, UringError> {
         self.0.state.borrow_mut().uring.completion().enable_eventfd();
         let submitted = self.enter_always()?;
         Ok(PollStats { submitted, completed: self.drain() })
     }
 
-    /// After sleeping: switches the eventfd off and empties it.
+    /// Disables and resets the eventfd after sleeping.
     pub fn disarm(&self) {
         let mut state = self.0.state.borrow_mut();
         state.uring.completion().disable_eventfd();
         let mut count = [0u8; 8];
-        // Empty already: EAGAIN, and nothing to do.
+        // `EAGAIN` only means that the counter is already 0.
         let _ = rustix::io::read(&state.eventfd, &mut count);
     }
 
-    /// Cancels everything and waits until nothing is in flight. Every owner hears of its last completion; entries pushed
-    /// from now on complete with -ECANCELED. A write or sync that the disk has begun is waited for.
+    /// Cancels all entries and blocks until none is in flight.
+    ///
+    /// Every owner receives its last completion. A write or sync that the device has started runs to its end. Entries
+    /// pushed from now on complete with `-ECANCELED`.
     pub fn shutdown(&self) -> Result<(), UringError> {
         self.0.shutdown()
     }
 
-    /// Registers something with the ring's descriptor and keeps `memory` alive as long as the ring.
+    /// Runs `register`, which registers `memory` with the kernel, and keeps `memory` alive as long as the driver.
     ///
     /// # Safety
-    /// `register` hands to the kernel only memory that `memory` owns and does not move.
+    /// `register` must give the kernel only memory that `memory` owns and never moves.
     pub(super) unsafe fn register(
         &self,
         memory: Rc<dyn Any>,
         register: impl FnOnce(&io_uring::Submitter<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut state = self.0.state.borrow_mut();
-        // Kept before the kernel hears of it, also when it refuses: a page or two.
+        // Retain the memory before the kernel sees it. It also stays retained if the registration fails.
         state.registered.push(memory);
         register(&state.uring.submitter())
     }
@@ -307,13 +320,13 @@ impl Uring {
 impl AsFd for Uring {
     fn as_fd(&self) -> BorrowedFd<'_> {
         let raw = self.0.state.borrow().uring.as_raw_fd();
-        // SAFETY: the ring's descriptor is open until `Inner` is dropped, and `self` keeps that alive.
+        // SAFETY: The descriptor stays open until `Inner` is dropped, and `self` keeps `Inner` alive.
         unsafe { BorrowedFd::borrow_raw(raw) }
     }
 }
 
 impl State {
-    /// Puts an entry into the submission queue, or behind those that wait.
+    /// Adds an entry to the submission queue or the backlog, preserving order. Rejects the entry after shutdown.
     fn enqueue(&mut self, entry: Entry) {
         if self.closed {
             self.rejected.push(entry.get_user_data());
@@ -322,10 +335,10 @@ impl State {
         }
     }
 
-    /// Whether the entry found room.
+    /// Adds an entry to the submission queue. Returns false if the queue is full.
     fn try_push(&mut self, entry: &Entry) -> bool {
-        // SAFETY: the callers of `push` vouch for what the entry points at while its owner, which the slab holds, is alive;
-        // entries made by the ring itself point at nothing.
+        // SAFETY: The caller of `Uring::push` guarantees that the entry's pointers are valid while the slab holds its
+        // owner. The driver's own entries point at nothing.
         unsafe { self.uring.submission().push(entry) }.is_ok()
     }
 
@@ -345,7 +358,8 @@ impl State {
 }
 
 impl Inner {
-    /// Enters the kernel when there is something to submit, to run, or to wait for.
+    /// Calls `io_uring_enter` if there are entries to submit, task work to run or completions to wait for, or if
+    /// `always` is set. Repeats while the backlog refills the queue. Returns the number of entries submitted.
     fn enter(&self, min_complete: u32, always: bool) -> Result<usize, UringError> {
         let mut state = self.state.borrow_mut();
         let (mut total, mut entered) = (0, false);
@@ -361,7 +375,7 @@ impl Inner {
             }
             let min_complete = if entered { 0 } else { min_complete };
             let flags = EnterFlags::GETEVENTS.bits();
-            // SAFETY: no argument is passed; the entries offered were placed by `State::place`.
+            // SAFETY: No argument pointer is passed, and all queued entries went through `State::try_push`.
             let accepted =
                 unsafe { state.uring.submitter().enter::<libc::sigset_t>(offered as u32, min_complete, flags, None) };
             entered = true;
@@ -373,7 +387,7 @@ impl Inner {
                     }
                 }
                 Err(error) => match error.raw_os_error() {
-                    // A signal, no memory just now, or completions to be taken first: the next turn goes on.
+                    // A signal, a temporary lack of memory, or a full completion queue. The next poll retries.
                     Some(libc::EINTR | libc::EAGAIN | libc::EBUSY) => return Ok(total),
                     _ => return Err(UringError::Enter(error)),
                 },
@@ -381,7 +395,7 @@ impl Inner {
         }
     }
 
-    /// Whether it was possible to sleep.
+    /// Sleeps until a completion or the timeout. Returns false if work is queued or the kernel cannot do a timed wait.
     fn wait_timeout(&self, timeout: Duration) -> Result<bool, UringError> {
         let mut state = self.state.borrow_mut();
         if state.has_work() || !state.uring.params().is_feature_ext_arg() {
@@ -390,13 +404,14 @@ impl Inner {
         let timeout = types::Timespec::from(timeout);
         let slept = state.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&timeout));
         match slept.map_err(|error| (error.raw_os_error(), error)) {
-            // The time is up, a signal, no memory just now, or completions to be taken first.
+            // A timeout, a signal, a temporary lack of memory or a full completion queue just ends the wait.
             Ok(_) | Err((Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY), _)) => Ok(true),
             Err((_, error)) => Err(UringError::Enter(error)),
         }
     }
 
-    /// Hands out completions until the queue is empty (bounded, should the kernel post without end).
+    /// Dispatches completions until the queue is empty, and returns their number. Stops after 64 batches, in case the
+    /// kernel keeps posting.
     fn drain(&self) -> usize {
         let mut total = 0;
         for _ in 0..64 {
@@ -409,6 +424,7 @@ impl Inner {
             }
             total += batch.len();
             for &(data, completion) in &batch {
+                // Release the borrow before calling the owner, which may push new entries.
                 let owned = self.state.borrow_mut().slab.complete(data, completion.last);
                 if let Some((owner, tag)) = owned {
                     owner.complete(tag, completion);
@@ -439,6 +455,7 @@ impl Inner {
             self.enter(0, true)?;
             self.drain();
             let mut state = self.state.borrow_mut();
+            // Reject new entries only after the backlog has drained into the submission queue.
             if state.backlog.is_empty() {
                 state.closed = true;
             }
@@ -446,7 +463,7 @@ impl Inner {
                 return Ok(());
             }
             let all = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build().user_data(IGNORED);
-            // When the queue is full the next round tries again.
+            // If the queue is full, the next iteration retries the cancellation.
             state.try_push(&all);
             drop(state);
             self.enter(0, true)?;
@@ -455,7 +472,7 @@ impl Inner {
         }
     }
 
-    /// Waits for a completion, 20 ms at most.
+    /// Waits up to 20 ms for a completion, if any entry is in flight.
     fn wait_briefly(&self) -> Result<(), UringError> {
         if self.state.borrow().slab.is_empty() {
             return Ok(());
@@ -473,14 +490,14 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         if let Err(error) = self.shutdown() {
-            // The kernel may still own buffers in the slab: leaking them, and the ring, is the only safe end.
-            tracing::error!(%error, "a ring could not be emptied; its memory is leaked");
+            // The kernel may still use buffers in the slab, so leaking them and the instance is the only safe option.
+            tracing::error!(%error, "cannot shut down io_uring; leaking its buffers");
             return;
         }
         let state = self.state.get_mut();
-        assert!(state.slab.is_empty(), "nothing may be in flight when a ring is freed");
-        // SAFETY: `drop` runs once and nothing uses them afterwards. The slab is empty, so no entry in flight points at an
-        // owner's memory; the ring is closed before the memory registered with it is freed.
+        assert!(state.slab.is_empty(), "io_uring was freed with operations in flight");
+        // SAFETY: `drop` runs once, and nothing uses these fields afterward. The slab is empty, so no entry points at
+        // an owner's memory. The instance is closed before its registered memory is freed.
         unsafe {
             ManuallyDrop::drop(&mut state.uring);
             ManuallyDrop::drop(&mut state.slab);
@@ -490,16 +507,17 @@ impl Drop for Inner {
 }
 
 fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: a plain system call.
+    // SAFETY: `eventfd` takes no pointers.
     let raw = unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) };
     if raw < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: The descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(raw) })
 }
 
-/// The best flags this kernel takes: 6.1 has the first set, 5.19 the second.
+/// Creates an instance with the best setup flags that the kernel accepts: `DEFER_TASKRUN` (Linux 6.1), `COOP_TASKRUN`
+/// (Linux 5.19), or neither.
 fn build(options: UringOptions) -> Result<IoUring, UringError> {
     let mut best = IoUring::builder();
     best.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_submit_all();
@@ -514,7 +532,7 @@ fn build(options: UringOptions) -> Result<IoUring, UringError> {
             Err(error) => return Err(UringError::Unavailable(error)),
         }
     }
-    Err(UringError::KernelTooOld("a completion queue of its own size"))
+    Err(UringError::KernelTooOld("IORING_SETUP_CQSIZE or IORING_SETUP_CLAMP"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Buffers that the kernel picks from when data arrives, so that a waiting receive holds no memory of its own.
+//! io_uring provided buffers (`IORING_REGISTER_PBUF_RING`).
+//!
+//! The kernel picks a buffer only when data arrives, so a pending receive needs no memory of its own.
 
 use crate::disk::uring::driver::{Completion, Uring};
 use bytes::Bytes;
@@ -10,17 +12,20 @@ use std::io;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Buffers of one size, known to the ring as a group. Not locked memory. The ring keeps the memory until it is closed.
+/// A group of equally sized receive buffers, registered with one io_uring instance.
+///
+/// The buffers are not locked in memory. The driver keeps them alive until it is closed.
 pub struct ProvidedBuffers {
     memory: Rc<Memory>,
     group: u16,
     count: u16,
     bytes: u32,
-    /// Buffers ever given to the kernel, modulo 2^16.
+    /// Total number of buffers handed to the kernel, modulo 2^16.
     tail: Cell<u16>,
 }
 
-/// Mapped, so page-aligned and never moved. Touched only through raw pointers: the kernel writes into it.
+/// The buffer queue and the buffers. Both are anonymous mappings, so they are page-aligned and never move. They are
+/// accessed only through raw pointers, because the kernel accesses them too.
 struct Memory {
     entries: *mut BufRingEntry,
     buffers: *mut u8,
@@ -28,9 +33,12 @@ struct Memory {
 }
 
 impl ProvidedBuffers {
-    /// Registers `count` buffers (a power of two) of `bytes` each as group `group` of the ring.
+    /// Registers `count` buffers of `bytes` each as buffer group `group`.
+    ///
+    /// # Panics
+    /// If `count` is not a power of two or exceeds 32,768.
     pub fn new(uring: &Uring, group: u16, count: u16, bytes: u32) -> io::Result<ProvidedBuffers> {
-        assert!(count.is_power_of_two() && count <= 1 << 15, "the kernel takes powers of two up to 2^15, not {count}");
+        assert!(count.is_power_of_two() && count <= 1 << 15, "buffer count {count} is not a power of two up to 2^15");
         let mut entries = MmapMut::map_anon(usize::from(count) * size_of::<BufRingEntry>())?;
         let mut buffers = MmapMut::map_anon(usize::from(count) * bytes as usize)?;
         let memory = Rc::new(Memory {
@@ -39,7 +47,7 @@ impl ProvidedBuffers {
             _owned: [entries, buffers],
         });
         let address = memory.entries as u64;
-        // SAFETY: the ring of entries is owned by `memory`, which the ring keeps; so are the buffers given below.
+        // SAFETY: `memory` owns the buffer queue and the buffers added below, and the driver keeps it alive.
         unsafe {
             uring.register(memory.clone(), |submitter| {
                 submitter.register_buf_ring_with_flags(address, count, group, 0)
@@ -52,35 +60,35 @@ impl ProvidedBuffers {
         Ok(provided)
     }
 
-    /// The group's number, for entries that select from it.
+    /// Returns the buffer group ID to set on receive entries.
     pub fn group(&self) -> u16 {
         self.group
     }
 
-    /// Copies out what arrived and gives the buffer back to the kernel. None when the completion used no buffer.
+    /// Copies out the received bytes and returns the buffer to the kernel. Returns `None` if no buffer was used.
     ///
     /// # Safety
-    /// `done` was just handed out by the ring for an entry that selects from this group, and is taken once: until then the
-    /// buffer it names belongs to us.
+    /// The driver must have just dispatched `completion`, for an entry that selects from this group. Call this only
+    /// once per completion: afterward, the kernel owns the buffer again.
     pub unsafe fn take(&self, completion: &Completion) -> Option<Bytes> {
         let id = cqueue::buffer_select(completion.flags)?;
-        assert!(id < self.count, "the kernel names a buffer of this group, not {id}");
+        assert!(id < self.count, "buffer ID {id} is not in this group");
         let filled = completion.result.max(0) as usize;
-        assert!(filled <= self.bytes as usize, "no more than a buffer holds");
+        assert!(filled <= self.bytes as usize, "the completion is longer than its buffer");
         let at = usize::from(id) * self.bytes as usize;
-        // SAFETY: the range lies in the mapping; the kernel does not write to a buffer between its completion and `give`.
+        // SAFETY: The range lies within the mapping. The kernel does not write to the buffer until `recycle`.
         let arrived = unsafe { std::slice::from_raw_parts(self.memory.buffers.add(at), filled) };
         let copy = Bytes::copy_from_slice(arrived);
         self.recycle(id);
         Some(copy)
     }
 
-    /// Hands a buffer to the kernel.
+    /// Hands buffer `id` to the kernel.
     fn recycle(&self, id: u16) {
         let tail = self.tail.get();
         let (slot, at) = (usize::from(tail & (self.count - 1)), usize::from(id) * self.bytes as usize);
-        // SAFETY: the slot lies in the mapped ring of `count` entries; the kernel reads it only after the tail says so. The
-        // setters leave the first entry's reserved field alone, which is the tail.
+        // SAFETY: `slot` is one of the `count` mapped entries, and the kernel reads it only after the tail advances.
+        // The setters do not touch the first entry's reserved field, which holds the tail.
         unsafe {
             let entry = &mut *self.memory.entries.add(slot);
             entry.set_addr(self.memory.buffers.add(at) as u64);
@@ -89,7 +97,7 @@ impl ProvidedBuffers {
         }
         let tail = tail.wrapping_add(1);
         self.tail.set(tail);
-        // SAFETY: the tail is an aligned u16 in the mapping; this thread alone writes it, the kernel reads it.
+        // SAFETY: The tail is an aligned `u16` in the mapping. Only this thread writes it, and the kernel reads it.
         unsafe {
             AtomicU16::from_ptr(BufRingEntry::tail(self.memory.entries).cast_mut()).store(tail, Ordering::Release)
         };
@@ -116,7 +124,7 @@ mod tests {
     }
     impl OpOwner for Receiver {
         fn complete(self: Rc<Self>, _: u32, completion: Completion) {
-            // SAFETY: each completion is taken here, once.
+            // SAFETY: Each completion is taken exactly once, here.
             if let Some(bytes) = unsafe { self.provided.take(&completion) } {
                 self.got.borrow_mut().extend_from_slice(&bytes);
             }
@@ -139,7 +147,7 @@ mod tests {
                 .buf_group(receiver.provided.group())
                 .build()
                 .flags(Flags::BUFFER_SELECT);
-            // SAFETY: the descriptor is the owner's, the buffers are the ring's.
+            // SAFETY: `receiver` owns the descriptor, and the driver keeps the buffers alive.
             unsafe { uring.push(entry, receiver.clone(), 0) };
             to.write_all(&[round; 50]).unwrap();
             sent.extend_from_slice(&[round; 50]);

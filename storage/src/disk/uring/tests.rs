@@ -10,7 +10,7 @@ fn small_uring() -> Option<Uring> {
     match Uring::new(UringOptions { submissions: 8, completions: 16 }) {
         Ok(uring) => Some(uring),
         Err(error) => {
-            skipped("the uring disk", error);
+            skipped("io_uring disk", error);
             None
         }
     }
@@ -72,11 +72,14 @@ fn shutdown_waits_for_durable_writes_in_flight() {
     for future in waiting {
         let (result, buf) = uring.block_on(future).unwrap();
         assert_eq!(buf.len(), 4096);
-        assert!(matches!(result, Ok(()) | Err(DiskError::Io { .. })), "done, or cancelled and said so: {result:?}");
+        assert!(
+            matches!(result, Ok(()) | Err(DiskError::Io { .. })),
+            "expected success or a cancellation error: {result:?}"
+        );
     }
 }
 
-/// A file system of 1 MiB in memory; unmounted when dropped. None where we may not mount.
+/// A 1 MiB tmpfs that is unmounted on drop. `mount` returns `None` without the permission to mount.
 struct TinyTmpfs(tempfile::TempDir);
 
 impl TinyTmpfs {
@@ -97,7 +100,7 @@ impl Drop for TinyTmpfs {
 #[test]
 fn full_disk_reports_no_space_and_undoes_the_allocation() {
     let (Some(uring), Some(tiny)) = (small_uring(), TinyTmpfs::mount()) else {
-        return skipped("a full disk under io_uring", "no io_uring, or no right to mount");
+        return skipped("full disk with io_uring", "needs io_uring and the permission to mount");
     };
     let disk = UringDisk::open(tiny.0.path(), uring.clone()).unwrap();
     let steps = async {
@@ -107,7 +110,7 @@ fn full_disk_reports_no_space_and_undoes_the_allocation() {
         assert_eq!(disk.size(&file).await.unwrap(), 64 << 10);
         disk.allocate(&file, 128 << 10).await.unwrap();
         disk.write_durable(&file, 0, DiskBuf::zeroed(4096)).await.0.unwrap();
-        // A write or a commit that runs out in the middle names the reason, or how far it came.
+        // A plain or durable write that runs out of space partway reports the cause or the number of bytes written.
         let table = disk.open("table", OpenMode::Create).await.unwrap();
         let result = disk.write_at(&table, 0, DiskBuf::zeroed(2 << 20)).await.0;
         assert!(matches!(result, Err(DiskError::NoSpace { .. } | DiskError::ShortWrite { .. })), "{result:?}");

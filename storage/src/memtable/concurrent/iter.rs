@@ -1,5 +1,8 @@
-//! A memtable in the order of its keys. The order is made when somebody walks, of what was written since somebody last did: runs of
-//! records, merged when neighbours are alike in length, so that each record is moved a few times however often one walks.
+//! Ordered iteration over a concurrent memtable.
+//!
+//! Sorting is lazy and incremental. Creating an iterator sorts the records written since the previous iterator into a
+//! new run. Adjacent runs of similar length are merged, so each record is moved only a logarithmic number of times,
+//! however many iterators are created.
 
 use super::{ConcurrentMemtable, StoredRecord};
 use crate::key::{CurrentEntry, Direction, KeyRange, TreeKey};
@@ -9,18 +12,20 @@ use std::cmp::Ordering as Order3;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-/// Records whose memory is asked for before they are walked.
+/// Number of records by which prefetching runs ahead of the iterator.
 const PREFETCH_DISTANCE: usize = 8;
 
-/// Sorted runs of records, oldest first, each key once in a run: its newest record of that time.
+/// Sorted runs of record offsets, oldest run first. A run has one entry per key: the key's newest record in the part of
+/// the arena that the run covers.
 #[derive(Default)]
 pub(super) struct SortedRuns {
     runs: Vec<Arc<[u32]>>,
-    /// Words of the arena that the runs cover; 0: none.
+    /// Arena words that the runs cover, or 0 before the first sort.
     covered_words: usize,
 }
 
-/// A record's keyspace, what tells its key apart there, and its place: in the order of the keys, of one key the newest first, for places only grow.
+/// Packs a record's keyspace, sort prefix and inverted offset into one integer. Offsets only grow, so the newest record
+/// of a key sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey(u128);
 
@@ -29,7 +34,7 @@ impl SortKey {
         SortKey(u128::from(keyspace.0) << 96 | u128::from(prefix) << 32 | u128::from(!offset))
     }
 
-    /// The same for records that only whole keys tell apart.
+    /// Returns the keyspace and the prefix. If these are equal for two records, their full keys must be compared.
     fn without_offset(self) -> u128 {
         self.0 >> 32
     }
@@ -40,7 +45,7 @@ impl SortKey {
 }
 
 impl ConcurrentMemtable {
-    /// Sorted runs of all that is here, newest first.
+    /// Returns sorted runs that cover all records written so far, newest run first.
     pub fn sorted_runs(&self) -> Vec<Arc<[u32]>> {
         let mut order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         let used = self.used.load(Ordering::Acquire);
@@ -61,14 +66,15 @@ impl ConcurrentMemtable {
         order.runs.iter().rev().cloned().collect()
     }
 
-    /// The records between two words, by key; of each key the newest.
+    /// Sorts the records in the arena words `from..to` by key, and keeps only the newest record of each key.
     fn sort_range(&self, from: usize, to: usize) -> Arc<[u32]> {
         let (mut prefixes, mut sort_keys) = (SortPrefixes::default(), Vec::new());
         self.for_each_record(from, to, |_, stored| prefixes.add(stored.key));
         self.for_each_record(from, to, |offset, stored| {
             sort_keys.push(SortKey::new(stored.key.0, prefixes.sort_prefix(stored.key), offset))
         });
-        // As plain numbers, which is three times as fast as with a look at keys; then those that begin alike, by whole keys.
+        // Sort as integers, which is much faster than comparing keys. Then order ties by full key: that sort is stable,
+        // so the newest record of a key stays first.
         sort_keys.sort_unstable();
         for ties in
             sort_keys.chunk_by_mut(|a, b| a.without_offset() == b.without_offset()).filter(|ties| ties.len() > 1)
@@ -90,6 +96,7 @@ impl ConcurrentMemtable {
         }
     }
 
+    /// Merges two sorted runs. For a key in both, the record from `newer` wins.
     fn merge_runs(&self, mut older: &[u32], mut newer: &[u32]) -> Arc<[u32]> {
         let mut merged = Vec::with_capacity(older.len() + newer.len());
         while let (Some((old, rest_old)), Some((new, rest_new))) = (older.split_first(), newer.split_first()) {
@@ -108,21 +115,22 @@ impl ConcurrentMemtable {
     }
 }
 
-/// Walks one run of a memtable: of each key what a snapshot sees of it.
+/// Iterates over one sorted run of a memtable, and yields the version of each key that a snapshot sees.
 pub(crate) struct ConcurrentMemtableIter {
     memtable: Arc<ConcurrentMemtable>,
     run: Arc<[u32]>,
     direction: Direction,
-    /// Where it goes on.
+    /// Position in `run` of the next record.
     next_index: Option<usize>,
-    /// The record it stands at, as the snapshot sees it; none before the first step and at the end.
+    /// Offset of the current record, or `None` before the first step and at the end.
     current_offset: Option<u32>,
     version: u64,
 }
 
 impl ConcurrentMemtableIter {
-    /// Before the first record of a span, seen in this direction, of those with a version up to `version`; the walk does not end
-    /// with the span.
+    /// Creates an iterator positioned before the first record of `key_range` in `direction`.
+    ///
+    /// The iterator sees versions up to `version`. It does not stop at the end of the range: the caller checks that.
     pub fn new(
         memtable: Arc<ConcurrentMemtable>,
         run: Arc<[u32]>,
@@ -138,7 +146,7 @@ impl ConcurrentMemtableIter {
         ConcurrentMemtableIter { memtable, run, direction, next_index, current_offset: None, version }
     }
 
-    /// Goes one record on; false at the end.
+    /// Advances to the next visible record. Returns false at the end.
     pub fn next(&mut self) -> bool {
         loop {
             let found = self.next_index.and_then(|at| Some((at, *self.run.get(at)?)));
@@ -162,13 +170,13 @@ impl ConcurrentMemtableIter {
         }
     }
 
-    /// The key it stands at.
+    /// Returns the current key.
     #[inline]
     pub fn key(&self) -> Option<TreeKey<'_>> {
         Some(self.memtable.at(self.current_offset?).key)
     }
 
-    /// The record it stands at.
+    /// Returns the current entry.
     #[inline]
     pub fn current(&self) -> Option<CurrentEntry<'_>> {
         let StoredRecord { key, record, .. } = self.memtable.at(self.current_offset?);

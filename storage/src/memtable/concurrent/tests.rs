@@ -1,4 +1,4 @@
-//! A memtable beside an ordered map, also while somebody reads.
+//! Tests of the concurrent memtable: comparison with a `BTreeMap` model, capacity limits and memory reuse.
 
 use super::*;
 use crate::key::{Direction, KeyRange};
@@ -18,7 +18,7 @@ fn write(writer: &mut MemtableWriter, version: u64, key: &[u8], value: Option<&[
     writer.write(version, (KEYSPACE, key), hash(key), value, expiry_ms);
 }
 
-/// What a snapshot sees, by walking the merged order of all runs, newest run first.
+/// Returns the entries that a snapshot at `version` sees, by iterating over all runs, newest first.
 fn scan(
     memtable: &Arc<ConcurrentMemtable>,
     key_range: &KeyRange,
@@ -30,7 +30,7 @@ fn scan(
         let mut iter = ConcurrentMemtableIter::new(memtable.clone(), run, key_range, direction, version);
         let mut before: Option<Vec<u8>> = None;
         while iter.next() {
-            let entry = iter.current().expect("it stands somewhere");
+            let entry = iter.current().expect("the iterator is at a record");
             if !key_range.contains(entry.key) {
                 break;
             }
@@ -38,7 +38,7 @@ fn scan(
                 Direction::Forward => before[..] < *entry.key.1,
                 Direction::Reverse => before[..] > *entry.key.1,
             });
-            assert!(ordered, "{before:?} in front of {:?}", entry.key.1);
+            assert!(ordered, "out of order: {before:?} before {:?}", entry.key.1);
             before = Some(entry.key.1.to_vec());
             let value = (entry.record.value.map(<[u8]>::to_vec), entry.record.expiry_ms);
             seen.entry(entry.key.1.to_vec()).or_insert(value);
@@ -96,7 +96,7 @@ fn fills_to_capacity_and_its_memory_is_reusable() {
     }
     assert_eq!(written as usize, (8 << 10) / each);
     drop(writer);
-    let memory = Arc::into_inner(memtable).expect("nobody reads it").into_memory();
+    let memory = Arc::into_inner(memtable).expect("no other reference exists").into_memory();
     assert!(memory.is_sized_for(8 << 10));
     let (memtable, mut writer) = ConcurrentMemtable::new(memory, 2);
     assert_eq!((memtable.entries(), memtable.bytes(), memtable.sorted_runs().len()), (0, 0, 0));

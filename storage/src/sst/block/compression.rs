@@ -1,24 +1,24 @@
-//! How blocks are made smaller. A block that hardly gets smaller stays as it is.
+//! Block compression with LZ4 or Zstandard. A block that shrinks by less than 12.5% is stored uncompressed.
 
-/// Zstandard's level: the fastest whose ratio is clearly better than LZ4's.
+/// Zstandard compression level: the fastest level whose ratio is clearly better than that of LZ4.
 const ZSTD_LEVEL: i32 = 1;
-/// Most blocks that are taken as they come after one that did not get smaller.
+/// Maximum number of blocks stored without a compression attempt after an incompressible block.
 const SKIP_MAX: u32 = 15;
 
-/// A way to make blocks smaller.
+/// A compression codec for blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Compression {
-    /// Blocks stay as they are.
+    /// No compression.
     #[default]
     None,
-    /// LZ4: the fastest to undo.
+    /// LZ4, which decompresses fastest.
     Lz4,
-    /// Zstandard: smaller, and several times slower to undo.
+    /// Zstandard, which compresses better than LZ4 but decompresses several times slower.
     Zstd,
 }
 
 impl Compression {
-    /// Its number in a block's trailer.
+    /// Returns the number that identifies this codec in a block trailer.
     pub fn kind(self) -> u8 {
         match self {
             Compression::None => 0,
@@ -27,22 +27,22 @@ impl Compression {
         }
     }
 
-    /// The way with this number.
+    /// Returns the codec with the trailer number `kind`, or `None` if the number is unknown.
     pub fn from_kind(kind: u8) -> Option<Compression> {
         [Compression::None, Compression::Lz4, Compression::Zstd].into_iter().find(|codec| codec.kind() == kind)
     }
 
-    /// No more can come out of so many stored bytes; Zstandard has no such limit.
+    /// Returns the maximum uncompressed size of `stored_bytes` bytes. Zstandard has no limit and returns `usize::MAX`.
     pub fn max_raw_bytes(self, stored_bytes: usize) -> usize {
         match self {
             Compression::None => stored_bytes,
-            // A length takes a byte for each 255.
+            // LZ4 needs 1 byte for every 255 bytes of match length.
             Compression::Lz4 => stored_bytes.saturating_mul(255).saturating_add(255),
             Compression::Zstd => usize::MAX,
         }
     }
 
-    /// The `raw_bytes` bytes that were made into `stored`; none when they do not come out.
+    /// Decompresses `stored`. Returns `None` if the data is invalid or does not yield exactly `raw_bytes` bytes.
     pub fn decompress(self, stored: &[u8], raw_bytes: usize) -> Option<Vec<u8>> {
         let mut raw = vec![0; raw_bytes];
         let got = match self {
@@ -54,25 +54,28 @@ impl Compression {
     }
 }
 
-/// Makes the blocks of one table smaller, one after the other.
+/// Compresses the blocks of one table in sequence, and backs off while the data is incompressible.
 #[derive(Default)]
 pub struct Compressor {
     codec: Compression,
     zstd: Option<zstd::bulk::Compressor<'static>>,
     buf: Vec<u8>,
-    /// Blocks to take as they come, and how many it were last time.
+    /// Number of upcoming blocks to store without a compression attempt.
     blocks_to_skip: u32,
+    /// Length of the latest backoff, in blocks.
     backoff_blocks: u32,
 }
 
 impl Compressor {
-    /// For this way.
+    /// Creates a compressor that uses `codec`.
     pub fn new(codec: Compression) -> Compressor {
         Compressor { codec, ..Compressor::default() }
     }
 
-    /// What to store for `raw`, and the way it was made; none: `raw` itself. Content that does not get smaller by an eighth is
-    /// stored as it is, and of the blocks behind it only some are tried.
+    /// Returns the codec and the compressed bytes, or `None` if the caller should store `raw` uncompressed.
+    ///
+    /// Compression must save at least 12.5%. After consecutive failures, the next 1, 3, 7 and then 15 blocks are
+    /// skipped to save CPU time. One success resets the backoff.
     pub fn compress(&mut self, raw: &[u8]) -> Option<(Compression, &[u8])> {
         if self.codec == Compression::None || self.blocks_to_skip > 0 {
             self.blocks_to_skip = self.blocks_to_skip.saturating_sub(1);
@@ -118,17 +121,17 @@ mod tests {
         let raw: Vec<u8> = (0..4000u32).map(|n| (n / 40) as u8).collect();
         for codec in [Compression::Lz4, Compression::Zstd] {
             let mut compressor = Compressor::new(codec);
-            let (used, compressed) = compressor.compress(&raw).expect("it gets smaller");
+            let (used, compressed) = compressor.compress(&raw).expect("the input is compressible");
             assert_eq!((used, Compression::from_kind(used.kind())), (codec, Some(codec)));
             assert!(compressed.len() < raw.len() / 2, "{codec:?}: {} bytes", compressed.len());
             assert_eq!(codec.decompress(compressed, raw.len()), Some(raw.clone()));
-            assert_eq!(codec.decompress(compressed, raw.len() - 1), None, "{codec:?}: longer than said");
-            assert_eq!(codec.decompress(compressed, raw.len() + 1), None, "{codec:?}: shorter than said");
+            assert_eq!(codec.decompress(compressed, raw.len() - 1), None, "{codec:?}: longer than declared");
+            assert_eq!(codec.decompress(compressed, raw.len() + 1), None, "{codec:?}: shorter than declared");
             for cut in 0..compressed.len() {
                 assert_ne!(
                     codec.decompress(&compressed[..cut], raw.len()),
                     Some(raw.clone()),
-                    "{codec:?} cut to {cut}"
+                    "{codec:?} truncated to {cut} bytes"
                 );
             }
         }
@@ -149,7 +152,7 @@ mod tests {
             assert_eq!(compressor.compress(&raw), None);
         }
         let easy = vec![7; 4000];
-        let tried = (0..16).position(|_| compressor.compress(&easy).is_some()).expect("one of sixteen is tried");
-        assert!((0..20).all(|_| compressor.compress(&easy).is_some()), "after {tried}, all are");
+        let tried = (0..16).position(|_| compressor.compress(&easy).is_some()).expect("1 in 16 blocks is tried");
+        assert!((0..20).all(|_| compressor.compress(&easy).is_some()), "backoff did not reset after block {tried}");
     }
 }

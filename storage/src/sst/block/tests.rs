@@ -16,7 +16,7 @@ fn hash(key: TreeKey<'_>) -> u64 {
     ringkv_wire::ring::hash::key_hash(key.0, key.1)
 }
 
-/// Every third value expires.
+/// Builds a record. A value expires if its version is a multiple of 3.
 fn record(version: u64, value: &Option<Vec<u8>>) -> Record<'_> {
     let expires = value.is_some() && version.is_multiple_of(3);
     let expiry_ms = if expires { version / 2 } else { NEVER_MS };
@@ -32,8 +32,8 @@ fn build_compressed(entries: &Entries, offset: u64, compression: Compression) ->
     }
     let bytes = builder.finish(&ID, offset, &mut Compressor::new(compression), &mut out);
     assert_eq!(bytes, out.len());
-    assert!(bytes <= expected, "{bytes} bytes, at most {expected} were expected");
-    assert!(compression != Compression::None || bytes + 5 * entries.len() >= expected, "{bytes} bytes, not {expected}");
+    assert!(bytes <= expected, "{bytes} bytes exceed the estimate of {expected}");
+    assert!(compression != Compression::None || bytes + 5 * entries.len() >= expected, "{bytes} far below {expected}");
     Bytes::from(out)
 }
 
@@ -107,14 +107,14 @@ fn bit_flip_or_wrong_offset_is_corruption() {
         let got = Block::verify(Bytes::from(corrupt), &ID, 4096, "t");
         assert!(matches!(got, Err(StorageError::Corruption { offset: 4096, .. })), "bit {bit}");
     }
-    assert!(Block::verify(bytes.clone(), &ID, 8192, "t").is_err(), "another place");
-    assert!(Block::verify(bytes.clone(), &TableId([8; 16]), 4096, "t").is_err(), "another table");
+    assert!(Block::verify(bytes.clone(), &ID, 8192, "t").is_err(), "wrong offset was accepted");
+    assert!(Block::verify(bytes.clone(), &TableId([8; 16]), 4096, "t").is_err(), "wrong table ID was accepted");
     for length in 0..bytes.len() {
-        assert!(Block::verify(bytes.slice(..length), &ID, 4096, "t").is_err(), "cut to {length}");
+        assert!(Block::verify(bytes.slice(..length), &ID, 4096, "t").is_err(), "truncated to {length} bytes");
     }
 }
 
-/// Long keys that are nearly the same: a block leaves out no more than [`PREFIX_BYTES_MAX`] of each.
+/// The size estimate must account for the cap: a block omits at most [`PREFIX_BYTES_MAX`] bytes of each key.
 #[test]
 fn long_shared_prefix_does_not_overflow_block_target() {
     let mut builder = BlockBuilder::default();

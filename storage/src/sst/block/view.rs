@@ -1,4 +1,7 @@
-//! Looking into a block, wherever its bytes stand.
+//! Zero-copy access to the entries of a block, whether a [`Block`](super::Block) or a cache slot holds its bytes.
+//!
+//! A point lookup scans the 1-byte hash tags and decodes only entries whose tag matches. A seek uses binary search over
+//! the entry offsets.
 
 use crate::key::{KEYSPACE_BYTES, NEVER_MS, Record, TreeKey, decode_key, encode_key};
 use crate::util::{short_bytes, varint};
@@ -8,19 +11,23 @@ use ringkv_wire::limits::KEY_BYTES_MAX;
 use ringkv_wire::prefetch::prefetch;
 use std::cmp::Ordering;
 
-/// What an entry costs besides its bytes: offset and tag.
+/// Bytes that each entry needs in the offset and tag arrays.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = size_of::<u16>() + 1;
 pub(crate) const KIND_BITS: u32 = 2;
 pub(crate) const KIND_VALUE: u64 = 1;
 pub(crate) const KIND_TOMBSTONE: u64 = 2;
 pub(crate) const KIND_EXPIRING: u64 = 3;
 
-/// One byte of a key's hash: entries whose tag differs are not looked at. Its lowest: the highest are the same all over a shard.
+/// Returns the tag of a key: the lowest byte of its hash.
+///
+/// The high bits would be useless, because all keys of a shard have nearly the same ones.
 pub(crate) fn tag(hash: u64) -> u8 {
     hash as u8
 }
 
-/// The first of these tags that is the one. They are few: what finds the widest registers of the machine first takes longer than this.
+/// Returns the position of the first occurrence of `tag` in `tags`.
+///
+/// On x86-64 this uses SSE2 directly. A block has few tags, so run-time dispatch to wider vectors would not pay off.
 #[inline]
 fn position(tag: u8, tags: &[u8]) -> Option<usize> {
     #[cfg(target_arch = "x86_64")]
@@ -31,26 +38,26 @@ fn position(tag: u8, tags: &[u8]) -> Option<usize> {
     memchr::memchr(tag, tags)
 }
 
-/// An entry of a block.
+/// A decoded entry that borrows from its block.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'b> {
-    /// What its laid key has behind the block's prefix.
+    /// The encoded key without the block's shared prefix.
     suffix: &'b [u8],
-    /// What it says of its key.
+    /// The key's version, value and expiry time.
     pub record: Record<'b>,
-    /// Where it ends among the entries.
+    /// End offset of this entry in the block's entry area.
     end: usize,
 }
 
 impl Entry<'_> {
-    /// What its laid key has behind the block's prefix.
+    /// Returns the encoded key without the block's shared prefix.
     #[inline]
     pub(crate) fn suffix(&self) -> &[u8] {
         self.suffix
     }
 }
 
-/// A verified block: prefix, offsets, tags, entries.
+/// A borrowed view of a verified block, split into prefix, offsets, tags and entries.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockView<'b> {
     prefix: &'b [u8],
@@ -61,7 +68,7 @@ pub struct BlockView<'b> {
 }
 
 impl<'b> BlockView<'b> {
-    /// A block's parts; none when it has no entries or no room for what is said.
+    /// Splits a raw block into its parts. Returns `None` if `count` is 0 or `raw` is too short.
     #[inline]
     pub(crate) fn new(raw: &'b [u8], base_version: u64, prefix_bytes: usize, count: usize) -> Option<BlockView<'b>> {
         let (prefix, rest) = raw.split_at_checked(prefix_bytes)?;
@@ -71,7 +78,7 @@ impl<'b> BlockView<'b> {
         (count > 0).then_some(BlockView { prefix, offsets, tags, entries, base_version })
     }
 
-    /// What [`View::new`] takes, the bytes copied.
+    /// Returns the arguments of [`BlockView::new`] that recreate this view, with a copy of the bytes.
     pub(crate) fn to_parts(&self) -> (Bytes, u64, usize, usize) {
         let mut raw =
             Vec::with_capacity(self.prefix.len() + self.tags.len() * ENTRY_OVERHEAD_BYTES + self.entries.len());
@@ -82,7 +89,10 @@ impl<'b> BlockView<'b> {
         (raw.into(), self.base_version, self.prefix.len(), self.tags.len())
     }
 
-    /// The first entry that does not end where the next one starts, or has too short a key.
+    /// Validates the block's structure, and returns the position of the first invalid entry, if any.
+    ///
+    /// An entry is invalid if it does not decode, does not start where the previous one ends, or has a key of illegal
+    /// length. If bytes remain after the last entry, the result is the entry count.
     pub(crate) fn first_gap(&self) -> Option<usize> {
         let mut expected = 0;
         for at in 0..self.tags.len() {
@@ -101,19 +111,19 @@ impl<'b> BlockView<'b> {
         self.offsets.get(at).map(|offset| usize::from(u16::from_le_bytes(*offset)))
     }
 
-    /// Number of entries, at least 1.
+    /// Returns the number of entries, which is at least 1.
     pub fn count(&self) -> usize {
         self.tags.len()
     }
 
-    /// Entry number `at`; none behind the last.
+    /// Returns the entry at position `at`, or `None` if `at` is out of range.
     #[inline]
     pub fn entry(&self, at: usize) -> Option<Entry<'b>> {
         self.entry_inline(at)
     }
 
-    /// The same as part of whoever calls it: for walks, to whom a call is a good part of what an entry costs.
-    #[expect(clippy::inline_always, reason = "measured: left alone, the compiler makes a call of it")]
+    /// Like [`BlockView::entry`], but always inlined. Call overhead is a large part of an iterator's cost per entry.
+    #[expect(clippy::inline_always, reason = "hot path that the compiler does not inline on its own")]
     #[inline(always)]
     pub(crate) fn entry_inline(&self, at: usize) -> Option<Entry<'b>> {
         let mut rest = self.entries.get(self.offset(at)?..)?;
@@ -135,27 +145,27 @@ impl<'b> BlockView<'b> {
         Some(Entry { suffix, record, end: self.entries.len() - left.len() })
     }
 
-    /// The key of an entry of this block.
+    /// Returns the keyspace and a copy of the full key of `entry`, which must come from this block.
     pub fn key(&self, entry: &Entry<'_>) -> Option<(KeyspaceId, Bytes)> {
         let mut encoded = Vec::new();
         self.encode_key_of(entry, &mut encoded);
         decode_key(&encoded).map(|(keyspace, key)| (keyspace, Bytes::copy_from_slice(key)))
     }
 
-    /// Lays the key of an entry of this block into `out`, as [`lay_key`] does.
+    /// Replaces the contents of `out` with the encoded key of `entry`, in the format of [`encode_key`].
     pub(crate) fn encode_key_of(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
         out.clear();
         out.extend_from_slice(self.prefix);
         out.extend_from_slice(entry.suffix);
     }
 
-    /// The order of an entry's key and another, laid one.
+    /// Compares the key of `entry` with the encoded key `encoded`.
     fn compare(&self, entry: &Entry<'_>, encoded: &[u8]) -> Ordering {
         let (head, rest) = encoded.split_at(self.prefix.len().min(encoded.len()));
         self.prefix.cmp(head).then_with(|| entry.suffix.cmp(rest))
     }
 
-    /// What a key has behind this block's prefix; none when it does not begin with it.
+    /// Strips the block's prefix from `key`. Returns `None` if the prefix differs or is shorter than a keyspace ID.
     #[inline]
     fn suffix_of<'k>(&self, key: TreeKey<'k>) -> Option<&'k [u8]> {
         let (keyspace, rest) = self.prefix.split_first_chunk::<KEYSPACE_BYTES>()?;
@@ -166,18 +176,18 @@ impl<'b> BlockView<'b> {
         short_bytes::equal(head, rest).then_some(suffix)
     }
 
-    /// The number of the entry of `key`, whose hash is `hash`: only entries with its tag are looked at.
+    /// Returns the position of the entry for `key`, if present. `hash` must be the hash of `key`.
     pub fn position(&self, key: TreeKey<'_>, hash: u64) -> Option<usize> {
         self.find_from(0, key, hash).map(|(at, _)| at)
     }
 
-    /// The entry of `key`, whose hash is `hash`.
+    /// Returns the entry for `key`, if present. `hash` must be the hash of `key`.
     pub fn find(&self, key: TreeKey<'_>, hash: u64) -> Option<Entry<'b>> {
         self.find_from(0, key, hash).map(|(_, entry)| entry)
     }
 
-    /// The same with its number, when it is not in front of number `from`.
-    #[expect(clippy::inline_always, reason = "measured: an entry that a call gives back in memory is waited for")]
+    /// Like [`BlockView::find`], but starts at position `from` and also returns the entry's position.
+    #[expect(clippy::inline_always, reason = "returning the entry through memory stalls the caller")]
     #[inline(always)]
     pub(crate) fn find_from(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<(usize, Entry<'b>)> {
         if self.prefix.len() < KEYSPACE_BYTES {
@@ -189,7 +199,7 @@ impl<'b> BlockView<'b> {
         })
     }
 
-    /// The number alone, in a block with several keyspaces.
+    /// Slow path for a block with several keyspaces, whose prefix is shorter than a keyspace ID.
     #[cold]
     fn position_by_encoded_key(&self, from: usize, key: TreeKey<'_>, hash: u64) -> Option<usize> {
         let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + key.1.len());
@@ -197,7 +207,7 @@ impl<'b> BlockView<'b> {
         self.find_by_tag(from, hash, |entry| self.compare(entry, &encoded) == Ordering::Equal).map(|(at, _)| at)
     }
 
-    #[expect(clippy::inline_always, reason = "as above")]
+    #[expect(clippy::inline_always, reason = "returning the entry through memory stalls the caller")]
     #[inline(always)]
     fn find_by_tag(
         &self,
@@ -206,7 +216,7 @@ impl<'b> BlockView<'b> {
         is_match: impl Fn(&Entry<'_>) -> bool,
     ) -> Option<(usize, Entry<'b>)> {
         loop {
-            // Where a hint leads there is no more to search for.
+            // Skip the tag scan if `from` already has the right tag, as it does after `probe`.
             if *self.tags.get(from)? != tag(hash) {
                 from += position(tag(hash), &self.tags[from..])?;
             }
@@ -217,7 +227,7 @@ impl<'b> BlockView<'b> {
         }
     }
 
-    /// The number of the first entry whose key is not less than a laid key; [`View::count`] when all are less.
+    /// Returns the position of the first entry whose key is at least `encoded`, or the entry count if there is none.
     pub(crate) fn lower_bound(&self, encoded: &[u8]) -> usize {
         let (mut low, mut high) = (0, self.count());
         while low < high {
@@ -228,7 +238,7 @@ impl<'b> BlockView<'b> {
         low
     }
 
-    /// The number of the first entry that may be of a key with this hash, its memory asked for.
+    /// Returns the position of the first entry whose tag matches `hash`, and prefetches that entry.
     #[inline]
     pub(crate) fn probe(&self, hash: u64) -> Option<usize> {
         let at = position(tag(hash), self.tags)?;

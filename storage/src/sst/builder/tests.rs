@@ -36,7 +36,7 @@ fn footer_offsets_match_sections() {
     let mut seen = 0;
     for number in 0..index.blocks() {
         let handle = index.handle(number).unwrap();
-        assert_eq!(handle.offset % 4096, 0, "small entries: every block is one page");
+        assert_eq!(handle.offset % 4096, 0, "blocks of small entries must be page-aligned");
         let block = Bytes::copy_from_slice(part(&(handle.offset..handle.end())));
         seen += Block::verify(block, &ID, handle.offset, "t").unwrap().count();
     }
@@ -79,9 +79,10 @@ fn all_keys_are_found_when_filter_build_fails() {
     assert!(table.lacks_filter() && table.filter().is_none());
     for (keyspace, key) in entries.keys() {
         let (key, hash) = ((*keyspace, key.as_slice()), key_hash(*keyspace, key));
-        let number = table.locate(key, table.table_ref().id.filter_hash(hash)).expect("it may be there");
-        let block = block_on(table.read_block(table.block_handle(number).expect("a block"), &cache)).expect("sound");
-        assert!(find_in(block.view().expect("sound"), key, hash).value().is_some(), "{key:?}");
+        let number = table.locate(key, table.table_ref().id.filter_hash(hash)).expect("a candidate block");
+        let block =
+            block_on(table.read_block(table.block_handle(number).expect("block exists"), &cache)).expect("valid block");
+        assert!(find_in(block.view().expect("valid block"), key, hash).value().is_some(), "{key:?}");
     }
 }
 

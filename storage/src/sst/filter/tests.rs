@@ -18,14 +18,14 @@ fn hash(n: u64) -> u64 {
 #[test]
 fn no_false_negatives_and_few_false_positives() {
     for keys in [1, 2, 3, 10, 1000, 20_000, 150_000] {
-        // Duplicates are dropped, not a failure.
+        // 5% of the hashes are duplicates, which must not make construction fail.
         let (section, partitions) = build((0..keys).chain(0..keys / 20).map(hash));
         assert_eq!(u64::from(partitions), (keys + keys / 20).div_ceil(PARTITION_KEYS));
         let filter = Filter::new(&section, partitions).unwrap();
         assert!(filter.verify());
         assert!((0..keys).all(|n| filter.may_contain(hash(n))), "{keys} keys");
         let wrong = (keys..keys + 20_000).filter(|n| filter.may_contain(hash(*n))).count();
-        assert!(wrong < 200, "{keys} keys: {wrong} of 20,000 others pass");
+        assert!(wrong < 200, "{keys} keys: {wrong} false positives in 20,000 lookups");
         assert!(keys < 100_000 || (section.len() as u64) < keys * 10 / 8, "{} bytes for {keys} keys", section.len());
         assert!(keys < 1000 || section.len() as u64 * 8 < keys * 14, "{} bytes for {keys} keys", section.len());
     }
@@ -33,7 +33,7 @@ fn no_false_negatives_and_few_false_positives() {
 
 #[test]
 fn keys_of_one_shard_spread_over_all_partitions() {
-    // A shard is an arc: the top bits of its hashes are all the same.
+    // A shard is a hash range, so all its hashes have the same top bits.
     let hashes = (0..3 * PARTITION_KEYS).map(|n| (hash(n) >> 12) | 0xabc << 52);
     let (section, partitions) = build(hashes);
     let filter = Filter::new(&section, partitions).unwrap();
@@ -48,7 +48,7 @@ proptest! {
         hashes in prop::collection::vec(prop_oneof![any::<u64>(), 0u64..50, (0u64..50).prop_map(|n| n << 32), (0u64..50).prop_map(|n| u64::MAX - n)], 1..400),
     ) {
         let (section, partitions) = build(hashes.iter().copied());
-        prop_assert_eq!(partitions, 1, "it could be made");
+        prop_assert_eq!(partitions, 1, "filter construction failed");
         let filter = Filter::new(&section, partitions).unwrap();
         prop_assert!(filter.verify());
         for hash in hashes {

@@ -1,40 +1,48 @@
-//! Where to begin a search in an index: a guess from the key's first bytes, as good as keys are spread evenly over those bytes that
-//! there are. So it makes no difference whether keys are random bytes, decimal digits or words of a few letters.
+//! Interpolation table that narrows an index search to a few prefixes.
+//!
+//! Each leading byte of a prefix is replaced by its rank among the byte values that occur at that position. The ranks
+//! are the digits of a mixed-radix number, which is scaled to a bucket. The table stores where each bucket starts in
+//! the sorted prefixes.
+//!
+//! Ranking removes the gaps left by unused byte values. The buckets are therefore balanced for any keys that are spread
+//! evenly over their alphabet, such as random bytes, decimal digits or a few letters.
 
 use ringkv_wire::prefetch::prefetch;
 use zerocopy::little_endian::U64;
 
-/// Indexes with fewer blocks have none: their search is short, and lies in few cache lines.
+/// Minimum number of blocks for an interpolation table. A smaller index has a short search over few cache lines.
 const BLOCKS_MIN: usize = 256;
-/// Blocks that share a step, about.
+/// Target number of blocks per bucket.
 const BLOCKS_PER_BUCKET: usize = 2;
-/// Most steps.
+/// Maximum number of buckets.
 const BUCKETS_MAX: usize = 1 << 16;
-/// So many numbers that keys can have fall into a step, where their bytes allow it.
+/// Byte positions are added until the mixed-radix number has this many values per bucket, or all 8 are in use.
 const VALUES_PER_BUCKET: u64 = 64;
-/// Marks a byte that no key has at this place.
+/// Flag in a rank: no prefix has this byte value at this position.
 const ABSENT: u16 = 1 << 15;
 
-/// Equal steps over the prefixes of an index, and how many prefixes lie before each. Made when a table is opened.
+/// Maps a prefix to a short range of index positions. It is built when the index is loaded, and is not stored on disk.
 #[derive(Debug, Default)]
 pub(crate) struct InterpolationTable {
-    /// Of each of the first places: how many of the bytes that prefixes have there are less than this one.
+    /// For each leading byte position and byte value, the number of smaller values that occur at that position.
     ranks: Box<[[u16; 256]]>,
-    /// How many numbers the places behind each have, and all.
+    /// Place value of each position in the mixed-radix number.
     weights: Vec<u64>,
-    /// Of a number, the share that makes its step; 64 bits behind the point.
+    /// Factor that converts the mixed-radix number to a bucket, in fixed point with 64 fractional bits.
     scale: u64,
+    /// For each bucket, the number of prefixes in earlier buckets. A final element holds the total.
     bucket_starts: Box<[u32]>,
 }
 
 impl InterpolationTable {
-    /// For prefixes in order.
+    /// Builds the table for sorted `prefixes`. With fewer than [`BLOCKS_MIN`], the table is empty and narrows nothing.
     pub(crate) fn new(prefixes: &[U64]) -> InterpolationTable {
         if prefixes.len() < BLOCKS_MIN {
             return InterpolationTable::default();
         }
         let buckets = (prefixes.len() / BLOCKS_PER_BUCKET).min(BUCKETS_MAX);
         let mut interpolation = InterpolationTable::default();
+        // Rank as many leading bytes as the buckets need. `all` is the number of values that the ranks can form.
         let (mut ranks, mut counts, mut all) = (Vec::new(), Vec::new(), 1);
         for position in 0..size_of::<u64>() {
             if all >= buckets as u64 * VALUES_PER_BUCKET {
@@ -46,11 +54,13 @@ impl InterpolationTable {
             all *= count;
         }
         interpolation.ranks = ranks.into_boxed_slice();
+        // The weight of a position is the product of the alphabet sizes of all later positions.
         interpolation.weights =
             counts.iter().rev().scan(1, |product, count| Some(std::mem::replace(product, *product * count))).collect();
         interpolation.weights.reverse();
         let buckets = buckets.min(all as usize);
         interpolation.scale = u64::MAX / all * buckets as u64;
+        // Record where each bucket starts. An empty bucket starts at the same position as the next one.
         let mut before = vec![prefixes.len() as u32; buckets + 1].into_boxed_slice();
         let mut next = 0;
         for (at, prefix) in prefixes.iter().enumerate() {
@@ -64,7 +74,7 @@ impl InterpolationTable {
         interpolation
     }
 
-    /// The step of a prefix, or of bytes that no prefix has; it may be behind the last.
+    /// Returns the bucket of `prefix`, which need not occur in the index. The result may exceed the last bucket.
     #[inline]
     fn bucket(&self, prefix: u64) -> usize {
         let mut number = 0;
@@ -72,14 +82,14 @@ impl InterpolationTable {
             let rank = ranks[usize::from(*byte)];
             number += u64::from(rank & !ABSENT) * weight;
             if rank & ABSENT != 0 {
-                // Behind all prefixes with a lesser byte here, before all with a greater one, whatever follows.
+                // This byte alone orders the value against all indexed prefixes that match so far.
                 break;
             }
         }
         ((u128::from(number) * u128::from(self.scale)) >> u64::BITS) as usize
     }
 
-    /// The step of a prefix, its memory asked for.
+    /// Returns the bucket of `target`, clamped to the last bucket, and prefetches that bucket's bounds.
     #[inline]
     pub(crate) fn prefetch_bucket(&self, target: u64) -> usize {
         let bucket = self.bucket(target).min(self.bucket_starts.len().saturating_sub(2));
@@ -87,7 +97,10 @@ impl InterpolationTable {
         bucket
     }
 
-    /// Among `count` prefixes: from where to where the last one can be that is not above those of a step; the first when all are above.
+    /// Returns the half-open range of positions to search for a target in `bucket`. `count` is the number of prefixes.
+    ///
+    /// The range starts one position before the bucket, because all prefixes in the bucket may be greater than the
+    /// target.
     #[inline]
     pub(crate) fn search_range(&self, bucket: usize, count: usize) -> (usize, usize) {
         match self.bucket_starts.get(bucket..bucket + 2) {
@@ -96,13 +109,13 @@ impl InterpolationTable {
         }
     }
 
-    /// Memory it takes.
+    /// Returns the table's memory usage in bytes.
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         size_of_val(&*self.bucket_starts) + size_of_val(&*self.ranks)
     }
 
-    /// Memory that one for so many prefixes takes, at most.
+    /// Returns an upper bound on the memory usage in bytes of a table for `prefixes` prefixes.
     pub(crate) fn bytes_max(prefixes: usize) -> usize {
         if prefixes < BLOCKS_MIN {
             return 0;
@@ -112,7 +125,7 @@ impl InterpolationTable {
     }
 }
 
-/// The rank of each byte among those that prefixes have at a place, and how many these are.
+/// Returns each byte value's rank among the values that occur at `position`, and the number of distinct values there.
 fn byte_ranks(prefixes: &[U64], position: usize) -> ([u16; 256], u64) {
     let mut present = [false; 256];
     prefixes.iter().for_each(|prefix| present[usize::from(prefix.get().to_be_bytes()[position])] = true);
@@ -159,7 +172,7 @@ mod tests {
         }
     }
 
-    /// The longest search among these.
+    /// Returns the length of the longest search range for any of `prefixes`.
     fn longest_search(prefixes: impl Iterator<Item = u64>) -> usize {
         let prefixes: Vec<U64> = prefixes.map(U64::new).collect();
         let interpolation = InterpolationTable::new(&prefixes);

@@ -1,6 +1,10 @@
-//! Searches in an index with separators of several keyspaces. What all keys of such a table share is nothing, so the prefixes in its
-//! section tell little: they begin at the keys' first byte, where keys of one keyspace are often alike. Each keyspace gets prefixes of
-//! its own when the table is opened. Every table of a cluster's shard is one of these: the shard's own records come first in it.
+//! Per-keyspace prefix arrays, which speed up searches in an index that spans several keyspaces.
+//!
+//! The keys of such a table have no shared prefix, so the prefixes on disk start at the first key byte. Keys of one
+//! keyspace often agree in those bytes, which causes many ties. When the index is loaded, each keyspace therefore gets
+//! its own array, which skips the bytes that its separators share.
+//!
+//! This is the normal case in a cluster, where each table starts with the shard's internal records.
 
 use crate::key::TreeKey;
 use crate::sst::index::interpolation::InterpolationTable;
@@ -9,20 +13,20 @@ use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;
 use zerocopy::little_endian::U64;
 
-/// A keyspace with fewer blocks is searched by whole keys, as all of them were.
+/// Minimum number of blocks for a per-keyspace array. A smaller keyspace is searched by whole separators.
 const BLOCKS_MIN: usize = 8;
 
-/// What makes searches in an index shorter. Made when a table is opened.
+/// In-memory structures that speed up searches in one index. They are built when the index is loaded.
 #[derive(Debug, Default)]
 pub(crate) struct SearchAids {
-    /// Of separators that are all of one keyspace.
+    /// Used if all separators belong to one keyspace, and empty otherwise.
     pub interpolation: InterpolationTable,
-    /// Of those that are not.
+    /// Used if the separators belong to several keyspaces, and empty otherwise.
     keyspaces: Box<[KeyspacePrefixes]>,
 }
 
 impl SearchAids {
-    /// Of an index that was verified.
+    /// Builds the structures for a verified index.
     pub(crate) fn new(index: &Index<'_>) -> SearchAids {
         match index.keyspace() {
             Some(_) => {
@@ -32,7 +36,8 @@ impl SearchAids {
                 let long = index.keyspaces().filter(|numbers| numbers.len() >= BLOCKS_MIN);
                 let mut keyspaces: Box<[KeyspacePrefixes]> =
                     long.filter_map(|numbers| KeyspacePrefixes::new(index, numbers)).collect();
-                // The others are searched without: their memory is told before it is known how many there are.
+                // Only the largest keyspace gets an interpolation table, because `bytes_max` must bound the memory
+                // before the number of keyspaces is known.
                 if let Some(longest) = keyspaces.iter_mut().max_by_key(|section| section.prefixes.len()) {
                     longest.interpolation = InterpolationTable::new(&longest.prefixes);
                 }
@@ -41,21 +46,21 @@ impl SearchAids {
         }
     }
 
-    /// Memory that those of so many blocks take, at most, bytes; where they have several keyspaces they have prefixes of their own.
+    /// Returns an upper bound on the memory usage in bytes for `blocks` blocks. `is_mixed` means several keyspaces.
     pub(crate) fn bytes_max(blocks: usize, is_mixed: bool) -> usize {
-        // The block before its first separator belongs to each.
+        // Each keyspace may need one extra prefix, for the block before its first separator.
         let prefixes = if is_mixed { blocks + blocks / BLOCKS_MIN } else { 0 };
         InterpolationTable::bytes_max(blocks + 1) + prefixes * size_of::<U64>()
     }
 
-    /// Memory they take.
+    /// Returns the memory usage in bytes.
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         let own = |section: &KeyspacePrefixes| size_of_val(&*section.prefixes) + section.interpolation.bytes();
         self.interpolation.bytes() + self.keyspaces.iter().map(own).sum::<usize>()
     }
 
-    /// A search among the separators of the key's keyspace; none when its first bytes cannot decide.
+    /// Starts a search in the keyspace of `key`. Returns `None` if it has no array or `key` lacks its shared prefix.
     #[inline]
     pub(crate) fn seek(&self, key: TreeKey<'_>) -> Option<Seek<'_>> {
         let section = self.keyspaces.iter().find(|section| section.keyspace == key.0)?;
@@ -64,24 +69,24 @@ impl SearchAids {
     }
 }
 
-/// The separators of one keyspace.
+/// The separator prefixes of one keyspace.
 #[derive(Debug)]
 struct KeyspacePrefixes {
     keyspace: KeyspaceId,
-    /// Number of the block that its least keys are in.
+    /// Number of the first block that can contain keys of this keyspace.
     first_block: usize,
-    /// What all separators behind that block begin with.
+    /// The bytes that all of the keyspace's separators after `first_block` start with.
     shared_prefix: Box<[u8]>,
-    /// What they have behind it; 0 for the first block.
+    /// For each block, the 8 separator bytes after `shared_prefix`. The element for `first_block` is 0.
     prefixes: Box<[U64]>,
     interpolation: InterpolationTable,
 }
 
 impl KeyspacePrefixes {
-    /// Of the blocks whose separators are of one keyspace; none when there is nothing to search.
+    /// Builds the array for the blocks `numbers`, whose separators share a keyspace. Returns `None` for a single block.
     fn new(index: &Index<'_>, numbers: Range<usize>) -> Option<KeyspacePrefixes> {
         let (keyspace, smallest) = index.separator(numbers.start)?;
-        // What is less than a separator with bytes is in the block before.
+        // If the first separator is not empty, smaller keys of this keyspace are in the previous block.
         let first_block = if smallest.is_empty() { numbers.start } else { numbers.start.checked_sub(1)? };
         let separator = |number| index.separator(number).map_or(&[][..], |(_, key)| key);
         let rest = first_block + 1..numbers.end;

@@ -1,7 +1,10 @@
-//! Lookups in an index that is not in memory: two pages of it are read instead, through the block cache.
+//! Paged lookups in an index that is not pinned in memory.
 //!
-//! The section has one checksum. So it is read and verified wholly once; from then on a checksum of each page is kept, and the first
-//! prefix of each page of them: 12 bytes for 4 KiB.
+//! A lookup reads two pages through the block cache: one page of prefixes and one page of entries.
+//!
+//! On disk, the index section has only one checksum, so it must be read and verified in full once. That read builds a
+//! [`PageDirectory`], which keeps a checksum for each page and the first prefix of each prefix page. The directory
+//! costs at most 12 bytes per 4 KiB of index.
 
 use crate::cache::BlockSource;
 use crate::disk::Disk;
@@ -15,26 +18,26 @@ use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;
 
-/// Bytes of the section that are read at once: whole prefixes, whole entries, and they fit a slot of the block cache.
+/// Page size in bytes. A page holds a whole number of prefixes or entries, and fits in one block cache slot.
 const PAGE_BYTES: usize = 4080;
 const PREFIXES_PER_PAGE: usize = PAGE_BYTES / PREFIX_BYTES;
 const ENTRIES_PER_PAGE: usize = PAGE_BYTES / ENTRY_BYTES;
 
 const _: () = assert!(PAGE_BYTES.is_multiple_of(PREFIX_BYTES) && PAGE_BYTES.is_multiple_of(ENTRY_BYTES));
 
-/// What lookups go by. Of version 2 and later.
+/// The in-memory top level of a paged index. Only tables of format version 2 and later have one.
 pub(crate) struct PageDirectory {
     blocks: usize,
-    /// The prefix before the first block of each page of prefixes.
+    /// The first prefix of each prefix page.
     first_prefixes: Box<[u64]>,
-    /// Checksums of the pages of prefixes, then of those of entries.
+    /// CRC-32C of each prefix page, followed by those of the entry pages.
     checksums: Box<[u32]>,
-    /// The keyspace of all separators; none when there are several: then all of the index must be asked.
+    /// The keyspace of all separators. If there is no single one, lookups need the full index.
     keyspace: Option<KeyspaceId>,
 }
 
 impl PageDirectory {
-    /// Of a verified index and the section that it is.
+    /// Builds the directory from a verified `index` and the bytes of its section.
     pub fn new(index: &Index<'_>, section: &[u8]) -> PageDirectory {
         let blocks = index.blocks();
         let first_prefixes = (0..blocks).step_by(PREFIXES_PER_PAGE).filter_map(|number| index.prefix(number)).collect();
@@ -49,7 +52,7 @@ impl PageDirectory {
         self.blocks.div_ceil(PREFIXES_PER_PAGE)
     }
 
-    /// The bytes of a page in the section.
+    /// Returns the byte range of `page` within the index section. Prefix pages are numbered before entry pages.
     fn page_range(&self, page: usize) -> Range<usize> {
         let prefixes_end = self.blocks * PREFIX_BYTES;
         let (start, end) = match page.checked_sub(self.prefix_pages()) {
@@ -59,29 +62,30 @@ impl PageDirectory {
         start..end.min(start + PAGE_BYTES)
     }
 
-    /// The page of prefixes that has the last one up to `wanted`.
+    /// Returns the page that holds the last prefix not greater than `target`.
     fn prefix_page_for(&self, target: u64) -> usize {
         self.first_prefixes.partition_point(|first| *first <= target).saturating_sub(1)
     }
 
-    /// The page that has the entry of a block.
+    /// Returns the page that holds the entry of `block`.
     fn entry_page_for(&self, block: usize) -> usize {
         self.prefix_pages() + block / ENTRIES_PER_PAGE
     }
 }
 
-/// How far pages have led.
+/// Result of a search over the index pages that are currently available.
 enum PagedLookup {
     Found(BlockHandle),
-    /// This page must be read.
+    /// The search can continue after this page is read.
     NeedsPage(usize),
-    /// The whole section must be.
+    /// Pages cannot answer this lookup, so the full index must be loaded.
     NeedsFullIndex,
 }
 
 impl<D: Disk> Table<D> {
-    /// The block that may hold `key`, by an index that is not in memory, as far as pages of it are in the cache. `key` lies between
-    /// the table's least and greatest.
+    /// Finds the block that may contain `key`, using only cached index pages. Returns `None` if I/O would be needed.
+    ///
+    /// `key` must lie between the table's smallest and largest key.
     pub(crate) fn find_cached(&self, cache: &impl BlockSource, key: TreeKey<'_>) -> Option<BlockHandle> {
         match self.search_pages(key, |page, visit| cache.with_raw(self.cache_ref(), self.page_number(page), visit)) {
             PagedLookup::Found(handle) => Some(handle),
@@ -89,7 +93,7 @@ impl<D: Disk> Table<D> {
         }
     }
 
-    /// The same, reading what is not there.
+    /// Like [`Table::find_cached`], but reads missing pages, or the full index if pages are not sufficient.
     pub(crate) async fn find_paged(
         &self,
         cache: &impl BlockSource,
@@ -106,9 +110,10 @@ impl<D: Disk> Table<D> {
             };
             match self.search_pages(key, visit) {
                 PagedLookup::Found(handle) => return Ok(handle),
-                // Kept here too: the cache may have no room for it.
+                // Keep the page locally too, because the cache may not admit it.
                 PagedLookup::NeedsPage(page) => read.push((page, self.read_page(page, cache).await?)),
-                // Whoever reads it first learns steps, by which go those who needed it meanwhile.
+                // The first full read builds the page directory. `fetch` deduplicates that read under a reserved block
+                // number, so concurrent lookups wait for it and then retry with pages.
                 PagedLookup::NeedsFullIndex
                     if self.page_directory().is_none() && self.footer().version > 1 && !waited =>
                 {
@@ -127,7 +132,7 @@ impl<D: Disk> Table<D> {
         number.map_or_else(|| Err(self.missing_block_error(0)), |number| table.block_handle(number))
     }
 
-    /// Follows pages that `at` can look into.
+    /// Runs the two-page search. `with_page` passes a page to a visitor, or returns `None` if the page is unavailable.
     fn search_pages(
         &self,
         key: TreeKey<'_>,
@@ -153,22 +158,22 @@ impl<D: Disk> Table<D> {
         {
             return PagedLookup::NeedsPage(page);
         }
-        // Separators that begin like the key for longer: the rest decides.
+        // No handle means a prefix tie that only the whole separators can break.
         handle.map_or(PagedLookup::NeedsFullIndex, PagedLookup::Found)
     }
 
-    /// What the block cache knows a page by: numbers behind those of blocks.
+    /// Returns the block number under which `page` is cached. Pages are numbered after the table's data blocks.
     fn page_number(&self, page: usize) -> usize {
         self.footer().blocks as usize + page
     }
 
-    /// Reads a page, checks it, and keeps it in `cache`. One that fails is read once more, behind the whole index.
+    /// Reads and verifies a page, and offers it to `cache`. After a failure, loads the full index and retries once.
     async fn read_page(&self, page: usize, cache: &impl BlockSource) -> Result<Block, StorageError> {
         let read = async {
             let block = match self.read_page_once(page).await {
                 Ok(block) => block,
                 Err(_) => {
-                    // Where it is rotten it is made again.
+                    // Loading the full index rebuilds it if it is corrupt. The retry then uses the rebuilt copy.
                     self.load_index(&MemoryBudget::default()).await?;
                     self.read_page_once(page).await.inspect_err(|error| self.record_corruption(error))?
                 }

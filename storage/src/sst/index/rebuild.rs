@@ -1,5 +1,7 @@
-//! An index made again from the blocks that a rotten one told of. Each block ends with its own checksum, so that its end is found by looking
-//! for it. What comes of it is the index that was written if it has that one's checksum, and nothing if not.
+//! Rebuilds a corrupt index from the table's data blocks.
+//!
+//! Each block ends with its own checksum, so a scan for a matching checksum finds the block's end. The rebuilt index is
+//! accepted only if it matches the index checksum in the footer.
 
 use crate::disk::{ALIGN, Disk};
 use crate::error::StorageError;
@@ -10,12 +12,14 @@ use crate::throttle::yield_budget::YieldBudget;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 
-/// Bytes read at once, unless a block is longer.
+/// Size of one read in bytes, unless a block needs more.
 const CHUNK_BYTES: usize = 1 << 20;
-/// A block mostly ends within so many.
+/// Initial size in bytes of the window that is searched for a block's end. Most blocks are shorter.
 const SEARCH_WINDOW_BYTES: usize = 64 << 10;
 
-/// The index section of a table as it was written, in today's version; none when blocks are damaged too.
+/// Rebuilds the index section of `table` in the current layout.
+///
+/// Returns `None` if a block is corrupt too, or if the result does not match the checksum in the footer.
 pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, StorageError> {
     let footer = table.footer();
     let (mut index, mut yielder) = (IndexBuilder::default(), YieldBudget::default());
@@ -37,16 +41,16 @@ pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, 
     Ok(is_as_written.then_some(section))
 }
 
-/// The blocks of a table, found without its index.
+/// Iterates over the blocks of a table without using its index.
 struct BlockFinder<'t, D: Disk> {
     table: &'t Table<D>,
-    /// Where the last one ends, and bytes from there on.
+    /// File offset just past the previous block. `buffered` starts at this offset.
     offset: u64,
     buffered: Bytes,
 }
 
 impl<D: Disk> BlockFinder<'_, D> {
-    /// Where the next one starts, and its bytes; none when there is none that is sound.
+    /// Returns the offset and stored bytes of the next block, or `None` if no valid block follows.
     async fn next(&mut self, yielder: &mut YieldBudget) -> Result<Option<(u64, Bytes)>, StorageError> {
         let left = usize::try_from(self.table.footer().blocks_bytes - self.offset).unwrap_or(usize::MAX);
         let padding = (self.offset.next_multiple_of(ALIGN as u64) - self.offset) as usize;
@@ -58,7 +62,8 @@ impl<D: Disk> BlockFinder<'_, D> {
             }
             yielder.consume(window_bytes).await;
             let window = &self.buffered[..window_bytes];
-            // It mostly stands behind zeros, if there are any.
+            // The block starts either after zero padding, at a page boundary, or immediately. Try the padded position
+            // first, because it is more likely when the zeros are present.
             let is_padded =
                 padding > 0 && window.get(..padding).is_some_and(|between| between.iter().all(|byte| *byte == 0));
             for start in is_padded.then_some(padding).into_iter().chain([0]) {
@@ -98,7 +103,7 @@ mod tests {
         }
     }
 
-    /// Values longer than what is read at once, of zeros, which end like blocks everywhere; many small ones behind.
+    /// The first values exceed the read size and consist of zeros, which resemble trailers. Many small values follow.
     #[test]
     fn rebuild_handles_large_blocks_and_fails_on_corrupt_ones() {
         let value = |n: u32| vec![0; if n < 3 { 3 << 20 } else { 300 }];
@@ -110,7 +115,7 @@ mod tests {
         assert_eq!(block_on(index(&table)).unwrap().as_deref(), Some(&written[..]));
         for offset in [5, (3 << 20) + 100, table.footer().blocks_bytes - 30] {
             assert!(disk.flip_bit("t", offset, 3));
-            assert_eq!(block_on(index(&table)).unwrap(), None, "byte {offset}");
+            assert_eq!(block_on(index(&table)).unwrap(), None, "bit flipped at offset {offset}");
             assert!(disk.flip_bit("t", offset, 3));
         }
     }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 
 fn key() -> impl Strategy<Value = (u32, Vec<u8>)> {
-    // Few letters and zeros, lengths around the 8 bytes of the prefix: ties must fall to the whole key.
+    // A small alphabet with zeros, and lengths around 8 bytes, cause prefix ties that whole separators must break.
     (0u32..3, prop::collection::vec(prop::sample::select(vec![0u8, 1, 255]), 0..12))
 }
 
@@ -11,7 +11,9 @@ fn tree_key(key: &(u32, Vec<u8>)) -> TreeKey<'_> {
     (KeyspaceId(key.0), &key.1)
 }
 
-/// The section of a table with `cut` of these keys in each block of 100 bytes; how many blocks, and what all keys share.
+/// Builds an index with `per_block` keys in each 100-byte block.
+///
+/// Returns the section, the block count and the length of the shared prefix.
 fn section(keys: &[(u32, Vec<u8>)], per_block: usize) -> (Vec<u8>, usize, u16) {
     let (mut builder, mut before) = (IndexBuilder::default(), None);
     for (number, block) in keys.chunks(per_block).enumerate() {
@@ -34,11 +36,11 @@ proptest! {
         let aids = SearchAids::new(&index);
         let index = if aided { index.with_aids(&aids) } else { index };
         prop_assert!(index.verify(blocks as u64 * 100));
-        prop_assert!(!index.verify(blocks as u64 * 100 - 1), "the last block ends behind the blocks");
+        prop_assert!(!index.verify(blocks as u64 * 100 - 1), "the last block ends after the data area");
         for (at, key) in keys.iter().enumerate() {
             prop_assert_eq!(index.find(tree_key(key)), Some(at / per_block));
         }
-        // Any other key between the first and the last: the answer is the block behind whose first key it would stand, or the one before.
+        // An absent key maps to its predecessor's block or, if it falls between two blocks, possibly to the next one.
         if keys[0] <= probe && probe <= keys[keys.len() - 1] {
             let found = index.find(tree_key(&probe)).expect("a block");
             let last_before = keys.partition_point(|key| *key <= probe) - 1;
@@ -54,7 +56,7 @@ proptest! {
         prop_assert_eq!(prefix(&key, skip), u64::from_be_bytes(bytes));
     }
 
-    /// A few records of another keyspace come first, as in each table of a cluster, and others last.
+    /// As in a cluster's tables, a few keys of other keyspaces surround the main keyspace.
     #[test]
     fn each_keyspace_is_searched_by_its_own_prefixes(
         keys in prop::collection::btree_set(prop::collection::vec(prop::sample::select(vec![b'0', b'9']), 4..12), 300..500),
@@ -82,7 +84,7 @@ proptest! {
         prop_assert!(per_block == 1 || decided > keys.len() / 4, "{decided} of {}", keys.len());
     }
 
-    /// With a guide or without, alone or in step with others, a search comes to the same block.
+    /// A search finds the same block with or without search aids, and when its stages are interleaved with others.
     #[test]
     fn all_search_methods_find_the_same_block(
         keys in prop::collection::btree_set(prop::collection::vec(prop::sample::select(vec![b'0', b'5', b'9', 255]), 5..12), 500..900),
@@ -135,10 +137,10 @@ fn out_of_order_separators_are_rejected() {
     assert_eq!((0..2).filter_map(|n| index.separator(n)).map(|(_, key)| key).collect::<BTreeSet<_>>(), keys);
     assert!(index.verify(20));
     section[8] = 0xff;
-    assert!(!Index::new(&section, 2, 0).unwrap().verify(20), "the prefix is not the separator's");
+    assert!(!Index::new(&section, 2, 0).unwrap().verify(20), "a prefix must match its separator");
 }
 
-/// Found by the tree's model test.
+/// Regression test: the last block can hold keys of a keyspace that has no separator.
 #[test]
 fn block_spanning_two_keyspaces_is_found_for_the_second() {
     let (mut builder, mut section) = (IndexBuilder::default(), Vec::new());

@@ -1,4 +1,4 @@
-//! The piece of a table that comes behind the one a walk is in, read meanwhile.
+//! Readahead strategies: an iterator can read the next chunk of a table while it consumes the current one.
 
 use crate::disk::Disk;
 use crate::disk::eager_future::EagerFuture;
@@ -9,16 +9,18 @@ use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A read that goes on while a walk does something else. [`Infallible`]: a walk that reads when it needs something, and may go to
-/// another thread.
+/// An in-flight read of a table's next chunk.
+///
+/// The implementation for [`Infallible`] disables asynchronous readahead. Such an iterator reads on demand, and can be
+/// sent to another thread.
 pub trait Readahead: Sized {
-    /// Begins to read bytes of a table's file; none when it is read when it is needed.
+    /// Starts to read the byte `range` of the table's file. Returns `None` if this strategy reads only on demand.
     fn start<D: Disk>(table: &Arc<Table<D>>, range: Range<u64>) -> impl Future<Output = Option<Self>>;
-    /// What was read.
+    /// Waits for the read and returns the unverified bytes.
     fn wait(self) -> impl Future<Output = Result<Bytes, StorageError>>;
 }
 
-/// The walk of a flush, of a merge, of a tree's owner.
+/// Asynchronous readahead, for iterators that stay on the thread of their tree, such as those of compaction.
 pub(crate) type AsyncReadahead = EagerFuture<Result<Bytes, StorageError>>;
 
 impl Readahead for AsyncReadahead {

@@ -23,7 +23,7 @@ use std::rc::Rc;
 pub type Key = (KeyspaceId, Vec<u8>);
 pub type Entries = BTreeMap<Key, (u64, Option<Vec<u8>>)>;
 
-/// Short keys of few letters, in a few keyspaces, some behind a long beginning.
+/// Generates short keys over a small alphabet in 3 keyspaces. Some keys have a long common prefix.
 pub fn key() -> impl Strategy<Value = Key> {
     let rest = prop::collection::vec(prop::sample::select(vec![0u8, 1, b'm', 255]), 0..6);
     (0u32..3, any::<bool>(), rest).prop_map(|(keyspace, long, rest)| {
@@ -32,14 +32,14 @@ pub fn key() -> impl Strategy<Value = Key> {
     })
 }
 
-/// Some entries larger than a block, some blocks of many entries.
+/// Generates entries of mixed sizes: some exceed a block, and others share one with many neighbors.
 pub fn entries() -> impl Strategy<Value = Entries> {
     let bytes = prop_oneof![8 => 0usize..40, 4 => 100usize..300, 1 => 600usize..3000];
     let value = prop::option::weighted(0.8, (bytes, any::<u8>()).prop_map(|(bytes, fill)| vec![fill; bytes]));
     prop::collection::btree_map(key(), (1u64..1000, value), 1..120)
 }
 
-/// These entries as a table.
+/// Writes `entries` to a table on a new disk and opens the table.
 pub fn table(entries: &Entries, compression: Compression) -> Arc<Table<FaultDisk>> {
     table_on(&FaultDisk::new(1), entries, compression)
 }
@@ -50,7 +50,7 @@ pub fn table_on(disk: &FaultDisk, entries: &Entries, compression: Compression) -
 
 pub const ID: TableId = TableId([9; 16]);
 
-/// The table that a builder with this id makes.
+/// Writes `entries` with `builder`, which must use [`ID`], and opens the table.
 pub fn table_from_builder(disk: &FaultDisk, entries: &Entries, builder: TableBuilder) -> Arc<Table<FaultDisk>> {
     let (disk, id, obsolete) = (disk.clone(), ID, ObsoleteFiles::default());
     block_on(async {
@@ -63,7 +63,7 @@ pub fn table_from_builder(disk: &FaultDisk, entries: &Entries, builder: TableBui
         temp_file.keep();
         Table::open(disk, "t".into(), table_ref, 1, &TableContext { obsolete, ..TableContext::default() }).await
     })
-    .expect("a good disk")
+    .expect("no disk faults are injected")
 }
 
 fn encode(key: &Key) -> Vec<u8> {
@@ -76,32 +76,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
     #[test]
     fn iterator_seeks_to_any_key_in_both_directions(
-        entries in entries(), edges in prop::collection::vec((prop::option::weighted(0.9, key()), any::<bool>()), 1..12), direction in 0u8..3,
+        entries in entries(), bounds in prop::collection::vec((prop::option::weighted(0.9, key()), any::<bool>()), 1..12), codec in 0u8..3,
         pinning in prop::sample::select(vec![Pinning::Nothing, Pinning::Index, Pinning::All]),
     ) {
-        let table = block_on(table(&entries, Compression::from_kind(direction).unwrap()).with_pinning(pinning)).unwrap();
+        let table = block_on(table(&entries, Compression::from_kind(codec).unwrap()).with_pinning(pinning)).unwrap();
         prop_assert!(block_on(verify_table(&table)).is_ok());
-        // Also from keys that are there.
-        let there = entries.keys().cloned().map(Some);
-        for (edge, down) in edges.into_iter().chain(there.zip([true, false].into_iter().cycle())) {
-            let (span, direction) = match (&edge, down) {
-                (Some(edge), false) => (KeyRange { start: encode(edge), end: None }, Direction::Forward),
-                (Some(edge), true) => (KeyRange { start: Vec::new(), end: Some(encode(edge)) }, Direction::Reverse),
-                (None, down) => (KeyRange::all(), if down { Direction::Reverse } else { Direction::Forward }),
+        // Also seek to every stored key.
+        let stored = entries.keys().cloned().map(Some);
+        for (bound, reverse) in bounds.into_iter().chain(stored.zip([true, false].into_iter().cycle())) {
+            let (range, direction) = match (&bound, reverse) {
+                (Some(bound), false) => (KeyRange { start: encode(bound), end: None }, Direction::Forward),
+                (Some(bound), true) => (KeyRange { start: Vec::new(), end: Some(encode(bound)) }, Direction::Reverse),
+                (None, reverse) => (KeyRange::all(), if reverse { Direction::Reverse } else { Direction::Forward }),
             };
-            let mut iter = block_on(TableIter::seek(table.clone(), &span, direction)).unwrap();
+            let mut iter = block_on(TableIter::seek(table.clone(), &range, direction)).unwrap();
             let mut got = Vec::new();
-            while let Some(head) = iter.current() {
-                prop_assert!(iter.value().as_deref() == head.record.value);
-                got.push(((head.key.0, head.key.1.to_vec()), (head.record.version, head.record.value.map(<[u8]>::to_vec))));
+            while let Some(current) = iter.current() {
+                prop_assert!(iter.value().as_deref() == current.record.value);
+                got.push(((current.key.0, current.key.1.to_vec()), (current.record.version, current.record.value.map(<[u8]>::to_vec))));
                 if !block_on(iter.next()).unwrap() {
                     break;
                 }
             }
             let all = entries.clone().into_iter();
-            let expected: Vec<_> = match (edge, down) {
-                (Some(edge), false) => all.filter(|(key, _)| *key >= edge).collect(),
-                (Some(edge), true) => all.filter(|(key, _)| *key < edge).rev().collect(),
+            let expected: Vec<_> = match (bound, reverse) {
+                (Some(bound), false) => all.filter(|(key, _)| *key >= bound).collect(),
+                (Some(bound), true) => all.filter(|(key, _)| *key < bound).rev().collect(),
                 (None, false) => all.collect(),
                 (None, true) => all.rev().collect(),
             };
@@ -129,7 +129,7 @@ proptest! {
     }
 }
 
-/// Keeps no block.
+/// A cache that stores nothing.
 struct NoCache;
 
 impl IterCache for NoCache {
@@ -139,7 +139,7 @@ impl IterCache for NoCache {
     fn put_block(&self, _: (u64, &Arc<BlockSlots>), _: usize, _: &Block) {}
 }
 
-/// Sectors that cannot be read stop a walk where they are and not before, whatever it reads ahead; behind its end they are not seen.
+/// Readahead must not report an unreadable sector early, or at all if the sector is outside the requested range.
 #[test]
 fn iterator_fails_only_at_the_unreadable_block() {
     check_fails_only_at_unreadable_block::<Infallible>();
@@ -151,23 +151,25 @@ fn check_fails_only_at_unreadable_block<A: Readahead>() {
     let entries: Entries = keys.iter().map(|key| (key.clone(), (1, Some(vec![key.1[0]; 1500])))).collect();
     let disk = FaultDisk::new(1);
     let table = table_on(&disk, &entries, Compression::None);
-    let handle = |number: usize| table.index().and_then(|index| index.handle(number)).expect("a block a key");
+    let handle = |number: usize| table.index().and_then(|index| index.handle(number)).expect("one block per key");
     assert_eq!(table.index().map(|index| index.blocks()), Some(200));
     let bad = handle(100).offset..handle(100).end();
     assert!(disk.set_bad_range("t", bad.clone()));
-    let whole = ALIGN as u64;
+    let page_bytes = ALIGN as u64;
     let readable = |number: usize| {
-        let (from, to) = (handle(number).offset / whole * whole, handle(number).end().next_multiple_of(whole));
+        let (from, to) =
+            (handle(number).offset / page_bytes * page_bytes, handle(number).end().next_multiple_of(page_bytes));
         to <= bad.start || from >= bad.end
     };
-    // How many keys a walk sees, and whether an error ends it.
-    let iterate = |span: KeyRange, direction, cached: bool| {
+    // Returns the number of keys that a scan yields, and whether the scan ends with an error.
+    let iterate = |range: KeyRange, direction, cached: bool| {
         let cached: Option<Arc<dyn IterCache>> = if cached { Some(Arc::new(NoCache)) } else { None };
-        let Ok(mut iter) = block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &span, direction, cached)) else {
+        let Ok(mut iter) = block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &range, direction, cached))
+        else {
             return (0, true);
         };
         let mut seen = 0;
-        while iter.current().is_some_and(|head| span.contains(head.key)) {
+        while iter.current().is_some_and(|current| range.contains(current.key)) {
             seen += 1;
             if block_on(iter.next()).is_err() {
                 return (seen, true);
@@ -177,13 +179,13 @@ fn check_fails_only_at_unreadable_block<A: Readahead>() {
     };
     let between =
         |from: usize, to: Option<usize>| KeyRange { start: encode(&keys[from]), end: to.map(|to| encode(&keys[to])) };
-    let last = (0..100).rev().find(|number| readable(*number)).expect("a good block in front");
-    let next = (101..200).find(|number| readable(*number)).expect("a good block behind");
+    let last = (0..100).rev().find(|number| readable(*number)).expect("a readable block before");
+    let next = (101..200).find(|number| readable(*number)).expect("a readable block after");
     for cached in [true, false] {
         assert_eq!(iterate(between(50, None), Direction::Forward, cached), (last + 1 - 50, true));
         assert_eq!(iterate(between(0, Some(150)), Direction::Reverse, cached), (150 - next, true));
         assert_eq!(iterate(between(next, None), Direction::Forward, cached), (200 - next, false));
-        // Read at once, without what lies behind the end.
+        // Each of these scans takes one read, which stops at the end of its range.
         let reads = Rc::new(Cell::new(0));
         let counted = reads.clone();
         disk.set_latency_model(Rc::new(move |_| {
@@ -196,14 +198,14 @@ fn check_fails_only_at_unreadable_block<A: Readahead>() {
     }
 }
 
-/// Each piece is read once, the next one while a walk is in the one before; one read that fails is made again.
+/// Asynchronous readahead reads each chunk only once, and a failed read is retried.
 #[test]
 fn readahead_returns_same_keys_with_same_read_count() {
     let key = |n: u32| (KeyspaceId(1), n.to_be_bytes().to_vec());
     let entries: Entries = (0..1000).map(|n| (key(n), (1, Some(vec![n as u8; 1500])))).collect();
     let disk = FaultDisk::new(1);
     let table = table_on(&disk, &entries, Compression::None);
-    // All keys one way, with the reads that it took, and how often one was on its way.
+    // Scans the table. Returns the keys, the number of reads, and the number of steps with a read in flight.
     fn iterate<A: Readahead>(
         table: &Arc<Table<FaultDisk>>,
         disk: &FaultDisk,
@@ -218,8 +220,8 @@ fn readahead_returns_same_keys_with_same_read_count() {
         let mut iter =
             block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &KeyRange::all(), direction, None)).unwrap();
         let (mut keys, mut pending) = (Vec::new(), 0);
-        while let Some(head) = iter.current() {
-            keys.push((head.key.0, head.key.1.to_vec()));
+        while let Some(current) = iter.current() {
+            keys.push((current.key.0, current.key.1.to_vec()));
             pending += usize::from(iter.readahead.is_some());
             if !block_on(iter.next()).unwrap() {
                 break;
@@ -230,12 +232,15 @@ fn readahead_returns_same_keys_with_same_read_count() {
     for direction in [Direction::Forward, Direction::Reverse] {
         let (keys, reads, pending) = iterate::<Infallible>(&table, &disk, direction);
         assert_eq!((keys.len(), pending), (1000, 0));
-        let (same, as_many, pending) = iterate::<AsyncReadahead>(&table, &disk, direction);
-        assert!(same == keys && as_many == reads && pending > 700, "{as_many} reads for {reads}, {pending} ahead");
+        let (same, async_reads, pending) = iterate::<AsyncReadahead>(&table, &disk, direction);
+        assert!(
+            same == keys && async_reads == reads && pending > 700,
+            "{async_reads} vs. {reads} reads, {pending} ahead"
+        );
         for skip in 0..reads as u64 {
             disk.inject(Injection { path: "t".into(), skip, fault: Fault::Eio });
             let (same, more, _) = iterate::<AsyncReadahead>(&table, &disk, direction);
-            assert!(same == keys && more > reads, "read {skip} failed");
+            assert!(same == keys && more > reads, "no recovery after read {skip} failed");
         }
     }
 }
@@ -246,7 +251,7 @@ fn key_buffer_appends_suffix_to_retained_prefix() {
     for kept in [0, 4, 20, 100] {
         for part in [40, 0, 1, 7, 8, 9, 15, 16, 17, 200] {
             encoded.set_suffix(0, &bytes[..kept], None);
-            // Other bytes each time: what was there before must not do.
+            // Vary the contents, so that stale bytes in the buffer cannot pass the test.
             let part = &bytes[part % 51..part % 51 + part];
             encoded.set_suffix(kept, part, None);
             assert_eq!(encoded.bytes(), [&bytes[..kept], part].concat());

@@ -1,4 +1,4 @@
-//! Bytes of a table for somebody else: proved before they leave, so that rot does not travel.
+//! Reads raw SSTable bytes for snapshot transfer. Checksums are verified first, so corruption is not copied to a peer.
 
 use crate::disk::Disk;
 use crate::error::{StorageError, corruption};
@@ -7,13 +7,20 @@ use crate::sst::index::BlockHandle;
 use crate::sst::reader::Table;
 use bytes::Bytes;
 
-/// A larger block would be read again for each of its many pieces: who receives it proves it.
+/// Maximum size of a block that the sender verifies.
+///
+/// A larger block would be reread for each of the many chunks that it spans, so only the receiver verifies it.
 const BLOCK_BYTES_MAX: u32 = 1 << 20;
 
 impl<D: Disk> Table<D> {
-    /// Bytes of the file from `offset`, as they were written: blocks are read and verified, index and filter come from memory, where
-    /// they were verified, or are read and verified, as properties are; the footer is made again. What fails twice is remembered as
-    /// damage. A range behind the file's end is an error.
+    /// Returns `bytes` bytes at `offset` of the file, as they were originally written.
+    ///
+    /// Blocks of up to 1 MiB are read and verified. The index, filter and properties come from memory if pinned, and
+    /// are otherwise read and verified. The footer is re-encoded, and padding is returned as zeros.
+    ///
+    /// # Errors
+    /// Fails if the range extends past the end of the file, or if a part cannot be read or verified in 2 attempts.
+    /// Corruption found in the second attempt is recorded in the table.
     pub async fn read_verified(&self, offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
         let end = offset.saturating_add(bytes as u64);
         if end > self.table_ref().bytes {
@@ -21,7 +28,7 @@ impl<D: Disk> Table<D> {
                 self.path(),
                 offset,
                 format!("{bytes} bytes"),
-                format!("{} in all", self.table_ref().bytes),
+                format!("a file of {} bytes", self.table_ref().bytes),
             ));
         }
         let mut out = vec![0; bytes];
@@ -40,7 +47,7 @@ impl<D: Disk> Table<D> {
         Ok(Bytes::from(out))
     }
 
-    /// The blocks that have bytes in `offset..end`.
+    /// Returns the blocks that overlap the byte range `offset..end`.
     async fn blocks_in(&self, offset: u64, end: u64) -> Result<Vec<BlockHandle>, StorageError> {
         let table = self.with_index().await?;
         let Some(index) = table.index() else { return Ok(Vec::new()) };
@@ -64,7 +71,7 @@ impl<D: Disk> Table<D> {
     }
 }
 
-/// Copies into `out`, which begins at `out_at` of the file, what it has room for of `bytes`, which begin at `bytes_at`.
+/// Copies the part of `bytes` that overlaps `out`. The slices start at the file offsets `bytes_at` and `out_at`.
 fn copy_overlap(out: &mut [u8], out_at: u64, bytes_at: u64, bytes: &[u8]) {
     let start = out_at.max(bytes_at);
     let end = (out_at + out.len() as u64).min(bytes_at + bytes.len() as u64);

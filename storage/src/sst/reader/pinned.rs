@@ -1,4 +1,4 @@
-//! A table's index and filter in memory: mapped, verified, counted.
+//! Pinned indexes and filters: sections that are mapped into memory, verified, and charged to the memory budget.
 
 use crate::cache::BlockSlots;
 use crate::disk::{Disk, Mapped};
@@ -12,41 +12,41 @@ use crate::sst::index::keyspace_prefixes::SearchAids;
 use std::cell::RefCell;
 use std::sync::Arc;
 
-/// What of a table is in memory, besides what is known of every table.
+/// The sections of a table that are kept in memory, in addition to its footer and properties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pinning {
-    /// Neither index nor filter: lookups read pages of the index.
+    /// Neither the index nor the filter. Lookups read index pages through the block cache.
     #[default]
     Nothing,
-    /// The index alone: lookups of keys that are not there read a block.
+    /// Only the index. Lookups of absent keys read a block.
     Index,
-    /// Index and filter.
+    /// Both the index and the filter.
     All,
 }
 
-/// An index in memory.
+/// A verified index in memory, with its share of the budget.
 #[derive(Clone)]
 pub(crate) struct PinnedIndex {
-    /// As it stands in the file; of a version 1 table as it would be laid today.
+    /// The bytes of the section. For a version 1 table, they are converted to the current layout.
     pub bytes: Mapped,
     pub aids: Arc<SearchAids>,
     _reservation: Arc<Reservation>,
 }
 
-/// A filter in memory.
+/// A verified filter in memory, with its share of the budget.
 #[derive(Clone)]
 pub(crate) struct PinnedFilter {
     pub bytes: Mapped,
     _reservation: Arc<Reservation>,
 }
 
-/// What the index of a table takes in memory, with what makes searches in it shorter and what tells where blocks are cached, bytes.
+/// Returns the memory in bytes that pinning the index takes, including its [`SearchAids`] and [`BlockSlots`].
 pub(crate) fn index_bytes(footer: &Footer, is_mixed: bool) -> usize {
     let blocks = footer.blocks as usize;
     bytes_of(&footer.index) + SearchAids::bytes_max(blocks, is_mixed) + BlockSlots::bytes(blocks)
 }
 
-/// What its filter takes, bytes.
+/// Returns the memory in bytes that pinning the filter takes.
 pub(crate) fn filter_bytes(footer: &Footer) -> usize {
     bytes_of(&footer.filter)
 }
@@ -55,18 +55,18 @@ fn bytes_of(section: &Section) -> usize {
     (section.range.end - section.range.start) as usize
 }
 
-/// A table's file, to bring parts of it into memory.
+/// Loads and verifies the sections of one table file.
 pub(crate) struct SectionLoader<'t, D: Disk> {
     pub disk: &'t D,
     pub file: &'t D::File,
     pub path: &'t str,
     pub footer: &'t Footer,
-    /// It has keys of several keyspaces.
+    /// Whether the table has keys of several keyspaces.
     pub is_multi_keyspace: bool,
 }
 
 impl<D: Disk> SectionLoader<'_, D> {
-    /// The index, verified, in a room.
+    /// Loads and verifies the index, and charges it to `budget`.
     pub async fn index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         let footer = self.footer;
         let in_order = |bytes: &[u8]| parse_index(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
@@ -75,7 +75,7 @@ impl<D: Disk> SectionLoader<'_, D> {
             1 => converted(bytes).is_some_and(|converted| in_order(&converted)),
             _ => in_order(bytes),
         };
-        let bytes = self.section(&footer.index, "an index in order", &is_valid).await?;
+        let bytes = self.section(&footer.index, "a well-formed index", &is_valid).await?;
         let bytes = match footer.version {
             1 => Mapped::new(converted(&bytes).unwrap_or_default()),
             _ => bytes,
@@ -83,14 +83,14 @@ impl<D: Disk> SectionLoader<'_, D> {
         Ok(self.pin_index(bytes, budget))
     }
 
-    /// The index whose bytes these are, verified before, in a room.
+    /// Builds the search aids for the already verified index `bytes`, and charges the index to `budget`.
     pub fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
         let reservation = budget.reserve(index_bytes(self.footer, self.is_multi_keyspace));
         let aids = parse_index(&bytes, self.footer).map(|index| SearchAids::new(&index)).unwrap_or_default();
         PinnedIndex { bytes, aids: Arc::new(aids), _reservation: reservation }
     }
 
-    /// The filter, verified, in a room; none when it has none.
+    /// Loads and verifies the filter, and charges it to `budget`. Returns `None` if the table has no filter.
     pub async fn filter(&self, budget: &MemoryBudget) -> Result<Option<PinnedFilter>, StorageError> {
         let footer = self.footer;
         if footer.filter_partitions == 0 {
@@ -103,19 +103,21 @@ impl<D: Disk> SectionLoader<'_, D> {
         Ok(Some(PinnedFilter { bytes, _reservation: reservation }))
     }
 
-    /// A section, verified by its checksum and by what it must be.
+    /// Maps a section, and verifies it with its checksum and `is_valid`. `description` names the expected data in
+    /// errors.
     pub async fn section(
         &self,
         section: &Section,
         description: &str,
         is_valid: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, StorageError> {
+        // `Disk::map` reports only that verification failed, so the callback saves the details here.
         let problem = RefCell::new(None);
         let verify = |bytes: &[u8]| {
             let crc = self.footer.id.checksum(section.range.start, bytes);
             let found = match () {
                 () if crc != section.crc => Some((format!("crc {:#010x}", section.crc), format!("{crc:#010x}"))),
-                () if !is_valid(bytes) => Some((description.to_owned(), "others".to_owned())),
+                () if !is_valid(bytes) => Some((description.to_owned(), "invalid data".to_owned())),
                 () => None,
             };
             let is_fine = found.is_none();

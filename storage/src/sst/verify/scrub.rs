@@ -1,4 +1,4 @@
-//! Looking for rot before a reader meets it.
+//! Scrubbing: incremental background verification that finds corruption before a read runs into it.
 
 use crate::disk::Disk;
 use crate::error::{StorageError, corruption};
@@ -7,12 +7,16 @@ use crate::sst::iter::TableIter;
 use crate::sst::reader::Table;
 use std::sync::Arc;
 
-/// Bytes behind the blocks that are compared at once.
+/// Maximum number of bytes compared at once in the area after the data blocks.
 const CHUNK_BYTES: u64 = 128 << 10;
 
-/// Reads about `bytes` bytes of the file from `offset`, which an earlier call gave or is 0, and checks them: blocks by their
-/// checksums, all that is behind them against what was verified at opening. Answers where to go on, none at the end; damage is
-/// remembered by the table.
+/// Verifies about `bytes` bytes of the file from `offset`, which is 0 or the result of the previous call.
+///
+/// Blocks and unpinned sections are verified by checksum. All other bytes after the blocks are compared with the
+/// verified copy in memory. Returns the offset at which to continue, or `None` at the end of the file.
+///
+/// # Errors
+/// Fails if a part cannot be read or verified in 2 attempts. Corruption is also recorded in the table.
 pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64) -> Result<Option<u64>, StorageError> {
     let (mut at, until) = (offset, offset.saturating_add(bytes));
     let blocks_end = table.footer().blocks_bytes;
@@ -34,12 +38,12 @@ pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64
             footer => **section == footer.index && table.recovered_index().is_some(),
         };
         if let Some(corrupt) = section.filter(is_known_corrupt) {
-            // What is known of it is enough.
+            // Skip a section that is already known to be corrupt.
             at = corrupt.range.end;
             continue;
         }
         if let Some(section) = section.filter(|section| table.pinned_section(section).is_none()) {
-            // To be compared with it would be read as a whole for each piece: that is the check.
+            // An unpinned section has no copy to compare with, so verify its checksum in one read.
             table.section_bytes(section).await?;
             at = section.range.end;
             continue;
@@ -55,7 +59,7 @@ pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64
     Ok(Some(at))
 }
 
-/// Compares a piece without blocks with what it must be.
+/// Compares the bytes on disk with their verified contents, for a range that contains no data blocks.
 async fn check_chunk<D: Disk>(table: &Table<D>, at: u64, bytes: usize) -> Result<(), StorageError> {
     let (got, expected) = (table.read_raw(at, bytes).await?, table.read_verified(at, bytes).await?);
     match got.iter().zip(&expected).position(|(a, b)| a != b) {

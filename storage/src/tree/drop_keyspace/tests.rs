@@ -20,7 +20,8 @@ fn value(keyspace: u32, key: u8, round: u8) -> Bytes {
     [&[keyspace as u8, key, round][..], &[7; 300]].concat().into()
 }
 
-/// Tables of all keyspaces, and of some of them, whose edges are gone or not, in the last level and in flushes above.
+/// Fills the last level and level 0 with tables that cover all or some keyspaces. Some tables begin or end in a dropped
+/// keyspace.
 fn fill(tree: &Tree<FaultDisk>) {
     let rounds = [1..8, 1..8, 2..3, 4..6, 6..8, 2..5].into_iter().enumerate();
     for (round, keyspaces) in rounds {
@@ -30,7 +31,7 @@ fn fill(tree: &Tree<FaultDisk>) {
         }
         block_on(tree.flush(FlushPoint { index, ..FlushPoint::default() }, Vec::new())).expect("flushed");
         if round == 0 {
-            block_on(tree.compact_fully()).expect("merged");
+            block_on(tree.compact_fully()).expect("compacted");
         }
     }
 }
@@ -40,7 +41,7 @@ fn restrict_keys(tree: &Tree<FaultDisk>) -> BTreeSet<KeyspaceId> {
     BTreeSet::from(DROPPED)
 }
 
-/// Each key has its newest value, or none when it is no more; `all`: those too.
+/// Checks that each key has its newest value. Keys of dropped keyspaces must be absent, unless `all` is set.
 fn check(tree: &Tree<FaultDisk>, all: bool) {
     for keyspace in KEYSPACES {
         let newest = match keyspace {
@@ -57,7 +58,7 @@ fn check(tree: &Tree<FaultDisk>, all: bool) {
     }
 }
 
-/// Whether tables hold something of a keyspace.
+/// Whether any table has a key of `keyspace`.
 fn has_keyspace(tree: &Tree<FaultDisk>, keyspace: KeyspaceId) -> bool {
     let version = tree.state.version();
     version.live_tables().any(|live| block_on(holds_dropped(live, &BTreeSet::from([keyspace]))).expect("read"))
@@ -71,20 +72,20 @@ fn only_dropped_keyspaces_are_removed() {
     check(&tree, true);
     let before = tree.table_count();
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped)).expect("shed");
+    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
     check(&tree, false);
     assert_eq!(KEYSPACES.filter(|id| has_keyspace(&tree, KeyspaceId(*id))).collect::<Vec<_>>(), [1, 3, 7]);
-    assert_eq!(tree.table_count(), before - 2, "two held nothing else");
-    // A second time there is nothing to be done.
+    assert_eq!(tree.table_count(), before - 2, "two tables held only dropped keyspaces");
+    // A second call rewrites nothing.
     let written = engine.stats().compacted_bytes;
-    block_on(tree.drop_keyspaces(&dropped)).expect("shed");
+    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
     assert_eq!(engine.stats().compacted_bytes, written);
     drop((engine, tree));
     let (_engine, tree) = open(&disk.crash_power(), 2).expect("opened");
     check(&tree, false);
 }
 
-/// Wherever it ends: what stays is there, and the next one does the rest.
+/// After a crash at any point, the other keyspaces are intact and a second call completes the removal.
 #[test]
 fn crash_at_any_write_keeps_remaining_keyspaces() {
     let mut crashes = 0;
@@ -101,7 +102,7 @@ fn crash_at_any_write_keeps_remaining_keyspaces() {
             let (_engine, tree) = open(&disk, 2).expect("recovers");
             restrict_keys(&tree);
             check(&tree, false);
-            block_on(tree.drop_keyspaces(&dropped)).expect("shed");
+            block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
             check(&tree, false);
             assert!(DROPPED.iter().all(|id| !has_keyspace(&tree, *id)), "after {changes} changes");
             if done {
@@ -113,7 +114,7 @@ fn crash_at_any_write_keeps_remaining_keyspaces() {
     assert!(crashes > 20, "{crashes} crashes");
 }
 
-/// A table that cannot be read goes when nothing else is in it, and stands in nobody's way otherwise.
+/// An unreadable table is deleted if it holds only dropped keyspaces. Otherwise it is skipped without an error.
 #[test]
 fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let disk = FaultDisk::new(3);
@@ -134,6 +135,6 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let (_engine, tree) = open(&disk.crash_process(), 2).expect("opened");
     assert!(tree.corruption().is_some());
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped)).expect("shed");
+    block_on(tree.drop_keyspaces(&dropped)).expect("dropped");
     assert_eq!(tree.table_count(), paths.iter().filter(|(_, whole)| !whole).count());
 }

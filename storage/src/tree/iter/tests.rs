@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 type Key = (KeyspaceId, Vec<u8>);
-/// What one source holds: versions, with values or without.
+/// The contents of one source: a version and a value (`None` for a tombstone) per key.
 type Layer = BTreeMap<Key, (u64, Option<Vec<u8>>)>;
 
-/// Few letters and short: the same keys come in several sources, and one is the beginning of the next. Some behind a front that is
-/// longer than what is compared at once.
+/// Generates short keys over a small alphabet, so that keys repeat across sources and are prefixes of each other. Some
+/// keys start with a common prefix that is longer than a `KeyPrefix`.
 fn key() -> impl Strategy<Value = Key> {
     let letters = prop::collection::vec(prop::sample::select(vec![0u8, 7, 254, 255]), 0..4);
     let prefix =
@@ -19,13 +19,13 @@ fn key() -> impl Strategy<Value = Key> {
     (0u32..3, prefix, letters).prop_map(|(keyspace, prefix, key)| (KeyspaceId(keyspace), [prefix, &key].concat()))
 }
 
-/// Layers of one keyspace, so that keys share a front.
+/// Generates layers within one keyspace, so that the keys share a prefix.
 fn single_keyspace_layers() -> impl Strategy<Value = Vec<Layer>> {
     let one = |layer: Layer| layer.into_iter().map(|((_, key), value)| ((KeyspaceId(1), key), value)).collect();
     layers().prop_map(move |layers| layers.into_iter().map(one).collect())
 }
 
-/// Sources, newest first; older ones have lower versions.
+/// Generates layers, newest first. Older layers have lower versions.
 fn layers() -> impl Strategy<Value = Vec<Layer>> {
     let value = prop::option::weighted(0.8, prop::collection::vec(any::<u8>(), 0..150));
     let layers = prop::collection::vec(prop::collection::btree_map(key(), value, 0..40), 1..6);
@@ -47,7 +47,7 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
     })
 }
 
-/// A part of the tree, and whether a key is in it.
+/// Model of a key range.
 #[derive(Clone, Debug)]
 enum RangeSpec {
     All,
@@ -107,8 +107,8 @@ fn memtable(layer: &Layer) -> Rc<Memtable> {
     Rc::new(memtable)
 }
 
-/// The same as tables of a block or two each.
-#[expect(clippy::arc_with_non_send_sync, reason = "this disk stays on its thread")]
+/// Writes a layer as a run of tables with one or two blocks each.
+#[expect(clippy::arc_with_non_send_sync, reason = "the fault disk is confined to one thread")]
 fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
     let records = MergeIter::new(&[memtable(layer)], &[], KeyRange::all(), Direction::Forward);
     let (boundaries, table_bytes) = (Vec::new(), 600);
@@ -123,14 +123,14 @@ fn run(engine: &Engine<FaultDisk>, layer: &Layer) -> Arc<Run<FaultDisk>> {
         boundaries,
         min_table_bytes: 0,
     };
-    let written = block_on(write_tables(&engine.0.table_factory(), records, &output)).expect("a good disk");
-    let opened = block_on(OpenedTables::open(&engine.0, written)).expect("a good disk");
+    let written = block_on(write_tables(&engine.0.table_factory(), records, &output)).expect("no disk error");
+    let opened = block_on(OpenedTables::open(&engine.0, written)).expect("no disk error");
     let live_tables = opened.live_tables();
     opened.keep();
     Arc::new(Run::new(live_tables))
 }
 
-/// The first `memory` layers in memory, the others as runs.
+/// Builds memtables from the first `memory` layers, and runs from the rest.
 fn sources(layers: &[Layer], memory: usize) -> (Vec<Rc<Memtable>>, Vec<Arc<Run<FaultDisk>>>) {
     let options = EngineOptions { block_bytes: 512, ..EngineOptions::default() };
     let engine = block_on(Engine::open(FaultDisk::new(1), "", options)).expect("opens");
@@ -138,7 +138,7 @@ fn sources(layers: &[Layer], memory: usize) -> (Vec<Rc<Memtable>>, Vec<Arc<Run<F
     (memory.iter().map(memtable).collect(), disk.iter().map(|layer| run(&engine, layer)).collect())
 }
 
-/// What a merge of the layers must give: each key from the newest layer that has it, tombstones too.
+/// Returns the expected merge result: each key from the newest layer that has it, tombstones included.
 fn merged(layers: &[Layer], spec: &RangeSpec, direction: Direction) -> Vec<(Key, u64, Option<Vec<u8>>)> {
     let mut all = Layer::new();
     layers.iter().rev().for_each(|layer| all.extend(layer.clone()));
@@ -161,28 +161,28 @@ proptest! {
             let direction = if down { Direction::Reverse } else { Direction::Forward };
             let mut merge = MergeIter::new(&memtables, &runs, spec.to_range(), direction);
             let mut got = Vec::new();
-            // As walks do: without waiting where that is possible.
-            while merge.try_next().unwrap_or_else(|| block_on(merge.next()).expect("a good disk")) {
-                let head = merge.current().expect("it stands at a record");
-                prop_assert!(merge.value().as_deref() == head.record.value);
-                got.push(((head.key.0, head.key.1.to_vec()), head.record.version, head.record.value.map(<[u8]>::to_vec)));
+            // Try the synchronous fast path first, as production callers do.
+            while merge.try_next().unwrap_or_else(|| block_on(merge.next()).expect("no disk error")) {
+                let entry = merge.current().expect("the iterator is at a record");
+                prop_assert!(merge.value().as_deref() == entry.record.value);
+                got.push(((entry.key.0, entry.key.1.to_vec()), entry.record.version, entry.record.value.map(<[u8]>::to_vec)));
             }
             prop_assert_eq!(got, merged(&layers, &spec, direction), "{:?} {:?}", spec, direction);
-            prop_assert!(merge.current().is_none() && !block_on(merge.next()).expect("a good disk"), "the end is the end");
+            prop_assert!(merge.current().is_none() && !block_on(merge.next()).expect("no disk error"), "an exhausted iterator stays exhausted");
         }
     }
 
     #[test]
     fn key_range_contains_and_overlaps_match_the_model(spec in range_spec(), keys in prop::collection::btree_set(key(), 1..30)) {
-        let span = spec.to_range();
+        let range = spec.to_range();
         let keys: Vec<Key> = keys.into_iter().collect();
         for key in &keys {
-            prop_assert_eq!(span.contains(tree_key(key)), spec.contains(key), "{:?}", key);
+            prop_assert_eq!(range.contains(tree_key(key)), spec.contains(key), "{:?}", key);
         }
         for (at, smallest) in keys.iter().enumerate() {
             let any = keys[at..].iter().any(|key| spec.contains(key));
             let largest = &keys[keys.len() - 1];
-            prop_assert!(!any || span.overlaps(tree_key(smallest), tree_key(largest)), "{:?} to {:?}", smallest, largest);
+            prop_assert!(!any || range.overlaps(tree_key(smallest), tree_key(largest)), "{:?} to {:?}", smallest, largest);
         }
     }
 }

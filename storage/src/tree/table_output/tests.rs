@@ -8,10 +8,10 @@ use ringkv_wire::ids::KeyspaceId;
 
 type Key = (u32, &'static str);
 
-/// More than any of these tables has.
+/// A size that no table in these tests reaches.
 const NEVER: u64 = 1 << 30;
 
-/// What a flush cuts at, and the least length of a piece; nothing else cuts.
+/// Returns flush options that split only at `boundaries`.
 fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
     let encoded = |(keyspace, key): &Key| {
         let mut encoded = Vec::new();
@@ -32,7 +32,7 @@ fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions {
     }
 }
 
-/// Writes keys with values of so many bytes, or tombstones, and answers which of them each table holds: its first and its last.
+/// Writes `keys` with values of `value_bytes` (tombstones for `None`). Returns the first and last key of each table.
 fn tables(keys: &[Key], value_bytes: Option<usize>, output: &OutputOptions) -> Vec<(String, String)> {
     let (block_bytes, compression) = (512, crate::sst::block::compression::Compression::None);
     let options =
@@ -61,17 +61,17 @@ const BOUNDARIES: [Key; 6] = [(1, "b"), (1, "c"), (1, "d"), (1, "e"), (1, "f"), 
 #[test]
 fn distant_keys_go_to_separate_tables() {
     let cut = |keys: &[Key], boundaries: &[Key]| tables(keys, Some(3), &output_options(boundaries, NEVER));
-    // As a session table and the keys of a sequence: all tables lie between them.
+    // Like a session table and sequential user keys: all boundaries lie between them.
     assert_eq!(cut(&[(0, "sessions"), (2, "z")], &BOUNDARIES), bounds(&[("sessions", "sessions"), ("z", "z")]));
-    // Half of them is far, less is not.
+    // A gap is large if it spans at least half of the boundaries.
     assert_eq!(cut(&[(1, "a"), (1, "d")], &BOUNDARIES), bounds(&[("a", "a"), ("d", "d")]));
     assert_eq!(cut(&[(1, "a"), (1, "czz")], &BOUNDARIES), bounds(&[("a", "czz")]));
-    // From the last key written, not from the table's first.
+    // The gap is measured from the previous key, not from the table's first key.
     assert_eq!(
         cut(&[(1, "a"), (1, "b"), (1, "c"), (1, "d"), (1, "z")], &BOUNDARIES),
         bounds(&[("a", "d"), ("z", "z")])
     );
-    // One table below is no distance.
+    // A single boundary is never a large gap.
     assert_eq!(cut(&[(1, "a"), (1, "z")], &BOUNDARIES[..1]), bounds(&[("a", "z")]));
     assert_eq!(cut(&[(1, "a"), (1, "z")], &BOUNDARIES[..2]), bounds(&[("a", "a"), ("z", "z")]));
 }
@@ -79,23 +79,19 @@ fn distant_keys_go_to_separate_tables() {
 #[test]
 fn table_above_min_size_ends_at_next_boundary() {
     let keys = [(1, "a"), (1, "a2"), (1, "b"), (1, "b2"), (1, "c"), (1, "d2"), (1, "d3"), (1, "h")];
-    // Values of a block each: what is closed counts.
+    // Each value fills a block, because only finished blocks count toward the table size.
     let cut = |min_table_bytes| tables(&keys, Some(600), &output_options(&BOUNDARIES, min_table_bytes));
     assert_eq!(cut(1), bounds(&[("a", "a2"), ("b", "b2"), ("c", "c"), ("d2", "d3"), ("h", "h")]));
-    assert_eq!(cut(1500), bounds(&[("a", "b2"), ("c", "d3"), ("h", "h")]), "1,200 bytes go on behind b");
-    assert_eq!(cut(NEVER), bounds(&[("a", "d3"), ("h", "h")]), "h is far");
-    assert_eq!(
-        tables(&keys, Some(600), &output_options(&[], 0)),
-        bounds(&[("a", "h")]),
-        "without guards nothing is cut"
-    );
+    assert_eq!(cut(1500), bounds(&[("a", "b2"), ("c", "d3"), ("h", "h")]), "1,200 bytes are too few to split at b");
+    assert_eq!(cut(NEVER), bounds(&[("a", "d3"), ("h", "h")]), "a large gap precedes h");
+    assert_eq!(tables(&keys, Some(600), &output_options(&[], 0)), bounds(&[("a", "h")]), "no split without boundaries");
 }
 
 #[test]
 fn boundaries_are_ordered_by_keyspace_first() {
     let cut = |boundaries: &[Key]| tables(&[(1, "x"), (1, "z"), (2, "a")], Some(600), &output_options(boundaries, 1));
     assert_eq!(cut(&[(2, "")]), bounds(&[("x", "z"), ("a", "a")]));
-    assert_eq!(cut(&[(0, "zz"), (3, "a")]), bounds(&[("x", "a")]), "before and behind all of them");
+    assert_eq!(cut(&[(0, "zz"), (3, "a")]), bounds(&[("x", "a")]), "both boundaries are outside the keys");
 }
 
 #[test]
@@ -105,6 +101,6 @@ fn output_splits_by_size_and_drops_only_bottommost_tombstones() {
     assert_eq!(tables(&keys, Some(600), &compaction), bounds(&[("a", "b"), ("c", "d"), ("e", "e")]));
     assert_eq!(tables(&keys, None, &compaction), bounds(&[("a", "e")]));
     let bottommost = OutputOptions { bottommost: true, ..compaction };
-    assert_eq!(tables(&keys, None, &bottommost), bounds(&[]), "no table for nothing");
-    assert_eq!(tables(&keys, Some(0), &bottommost), bounds(&[("a", "e")]), "an empty value is a value");
+    assert_eq!(tables(&keys, None, &bottommost), bounds(&[]), "empty output creates no table");
+    assert_eq!(tables(&keys, Some(0), &bottommost), bounds(&[("a", "e")]), "an empty value is not a tombstone");
 }

@@ -1,25 +1,26 @@
-//! Where a shard's entries stand, in 8 bytes a batch.
+//! A delta-encoded map from a shard's log indexes to batches, using about 8 bytes per batch.
 //!
-//! Few writes spread over many shards make a span of nearly each entry, millions of them in a long log. So they are counted from the
-//! beginning of a stretch, and no stretch is long: nothing large is ever moved to make room.
+//! When few writes are spread over many shards, nearly every entry needs its own span, and a long WAL has millions of
+//! spans. Spans are therefore stored in groups, as deltas from the group's base. Groups are small, so growing one never
+//! copies a large allocation.
 
 use super::BatchPosition;
 use std::collections::VecDeque;
 
-/// Spans of a stretch.
+/// Maximum number of spans in a group.
 const DELTAS_MAX: usize = 256;
 
-/// Consecutive entries of one shard that begin in one batch.
+/// Consecutive entries of one shard that start in the same batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) start: BatchPosition,
-    /// The batch in which the last of them ends.
+    /// Number of the batch in which the last entry ends.
     pub(crate) end_batch: u64,
 }
 
-/// By how much a span's numbers are above those of its stretch's origin.
+/// A span, stored as differences from the base of its group.
 #[derive(Clone, Copy, Debug, Default)]
 struct SpanDelta {
     offset: u32,
@@ -27,10 +28,10 @@ struct SpanDelta {
     last: u16,
 }
 
-/// Spans of one segment, each of which begins behind the one before. At least one.
+/// One or more consecutive spans in the same segment.
 #[derive(Clone, Debug)]
 struct SpanGroup {
-    /// The entry that it began with; only `first` follows what is removed.
+    /// The entry that started the group. Only `first` changes later, when entries are removed from the front.
     base: Span,
     deltas: Vec<SpanDelta>,
 }
@@ -44,7 +45,7 @@ impl SpanGroup {
         self.deltas.last().map_or(self.base.last, |delta| self.index_of(delta))
     }
 
-    /// How many of its spans end below `index`.
+    /// Returns the number of spans that end below `index`.
     fn count_below(&self, index: u64) -> usize {
         self.deltas.partition_point(|delta| self.index_of(delta) < index)
     }
@@ -63,7 +64,7 @@ impl SpanGroup {
         }
     }
 
-    /// The mark of an entry, if it is the next and near enough.
+    /// Encodes an entry as a delta. Returns `None` unless the entry continues this group and the differences fit.
     fn delta_for(&self, index: u64, at: BatchPosition, end_batch: u64) -> Option<SpanDelta> {
         let base = &self.base;
         let batch = at.number.checked_sub(base.start.number)?;
@@ -77,7 +78,7 @@ impl SpanGroup {
         })
     }
 
-    /// Whether it took the entry.
+    /// Adds an entry, extending the newest span if the batch is the same. Returns `false` if a new group is needed.
     fn push(&mut self, index: u64, at: BatchPosition, end_batch: u64) -> bool {
         let Some(delta) = self.delta_for(index, at, end_batch) else { return false };
         let is_full = self.deltas.len() == DELTAS_MAX;
@@ -90,38 +91,40 @@ impl SpanGroup {
     }
 }
 
-/// A shard's spans by index. Entries of one batch are one span, or two where a stretch could count no further.
+/// A shard's spans, ordered by index. The entries of one batch form one span, unless a delta overflows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Spans {
     groups: VecDeque<SpanGroup>,
 }
 
 impl Spans {
-    /// Index of the first entry.
+    /// Returns the index of the first entry.
     pub(super) fn first(&self) -> Option<u64> {
         self.groups.front().map(|group| group.base.first)
     }
 
-    /// Index of the last entry.
+    /// Returns the index of the last entry.
     pub(super) fn last(&self) -> Option<u64> {
         self.groups.back().map(SpanGroup::last)
     }
 
-    /// Index of the last entry that begins below `segment`.
+    /// Returns the index of the last entry that starts in a segment below `segment`.
     pub(super) fn last_below(&self, segment: u64) -> Option<u64> {
         let below = self.groups.partition_point(|group| group.base.start.segment < segment);
         self.groups.get(below.checked_sub(1)?).map(SpanGroup::last)
     }
 
-    /// Those with entries at `index` and above, in order.
+    /// Iterates over the spans with entries at `index` and above.
     pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = Span> {
-        // By their origins: the marks of each lie elsewhere, in no cache.
+        // Search by base only: the deltas of each group are a separate allocation, and reading them would miss the
+        // cache.
         let started = self.groups.partition_point(|group| group.base.first <= index);
         let groups = self.groups.range(started.saturating_sub(1)..);
         groups.flat_map(move |group| (group.count_below(index)..group.deltas.len()).map(|nth| group.span(nth)))
     }
 
-    /// Adds an entry above all others, which begins at `at` and ends in batch `done`.
+    /// Adds an entry that starts in the batch `start` and ends in `end_batch`. `index` must be above all present
+    /// indexes.
     pub(super) fn push(&mut self, index: u64, start: BatchPosition, end_batch: u64) {
         if !self.groups.back_mut().is_some_and(|group| group.push(index, start, end_batch)) {
             let base = Span { first: index, last: index, start, end_batch };
@@ -137,7 +140,7 @@ impl Spans {
         if let Some(group) = self.groups.back_mut().filter(|group| group.last() >= index) {
             let nth = group.count_below(index - 1);
             group.deltas.truncate(nth + 1);
-            // No more than it was.
+            // The cast is lossless because the delta does not grow.
             group.deltas[nth].last = (index - 1 - group.base.last) as u16;
         }
     }
@@ -159,7 +162,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Index, where it begins, the batch in which it ends.
+    /// `(index, start position, end batch)` of an entry.
     type Entry = (u64, BatchPosition, u64);
 
     fn entries(spans: &Spans, from: u64) -> Vec<Entry> {
@@ -170,9 +173,9 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// So many batches, entries in each, and batches until they end.
+        /// Writes entries: the number of batches, entries per batch, and further batches until each entry ends.
         Write(u64, u64, u64),
-        /// Segments, bytes, batches and indexes that pass.
+        /// Advances the segment, offset, batch number and index by these amounts.
         Skip([u64; 4]),
         RemoveFrom(prop::sample::Index),
         RemoveUpTo(prop::sample::Index),

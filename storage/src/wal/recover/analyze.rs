@@ -1,4 +1,5 @@
-//! What the files of a log say, found without changing any of them: the reading half of a recovery (FORMAT.md §1.5).
+//! The read-only phase of WAL recovery: scans the live segments and checks for corruption (FORMAT.md §1.5, steps 1 to
+//! 4).
 
 use super::inspect::LocatedRecord;
 use super::list_segments::{self, SegmentHeader};
@@ -11,27 +12,28 @@ use crate::wal::record::RecoveryPoint;
 use crate::wal::segment::{self, SegmentFile};
 use std::collections::BTreeMap;
 
-/// A segment of the log as it was walked.
+/// A live segment after its scan.
 pub(super) struct ScannedSegment<F> {
     pub(super) handle: SegmentFile<F>,
-    /// Where its batches end.
+    /// Byte offset of the end of the last accepted batch.
     pub(super) end: u64,
-    /// The batch taken before its first.
+    /// The last batch accepted before this segment.
     pub(super) previous_batch: RecoveryPoint,
 }
 
-/// A log as it was found.
+/// The result of analyzing a WAL.
 pub(super) struct Analysis<F> {
     pub(super) scanner: Scanner,
-    /// Its segments, oldest first.
+    /// The live segments, oldest first.
     pub(super) scanned: Vec<ScannedSegment<F>>,
-    /// The highest batch number in any whole sector.
+    /// The highest batch number in any valid sector.
     pub(super) max_batch: u64,
-    /// Nothing was written or removed yet.
+    /// The report so far. Its `rewritten` and `removed` counts are still 0.
     pub(super) report: RecoveryReport,
 }
 
-/// Walks the log that `files` hold and judges what stands behind it. `heard` hears of every record taken, in order.
+/// Scans the segments `files` and validates the data after the last batch. Calls `on_record` for each accepted record,
+/// in order.
 pub(super) async fn analyze<D: Disk>(
     source: &SegmentDir<'_, D>,
     files: &[u64],
@@ -72,7 +74,8 @@ fn last_recovery_point(scanner: &Scanner) -> RecoveryPoint {
     })
 }
 
-/// Judges what stands behind the last batch: in its segment and in newer files. The highest batch number anywhere.
+/// Checks the data after the last accepted batch, in its segment and in all newer files. Returns the highest batch
+/// number seen.
 async fn check_tails<D: Disk>(
     source: &SegmentDir<'_, D>,
     files: &[u64],
@@ -94,10 +97,10 @@ async fn check_tails<D: Disk>(
     Ok(max_batch)
 }
 
-/// Every segment that the log says it needs must have been walked.
+/// Checks that the scan covered every segment that the WAL declares as needed.
 ///
-/// When none was, the log is new: a first boot ended early, maybe more than once. Had anything ever been acknowledged,
-/// its sectors would be there, whole or rotten, and would have been called damage before.
+/// If no segment was scanned, the WAL is new: the first boot was interrupted, possibly several times. Any acknowledged
+/// batch would have left valid or corrupt sectors, which `check_tails` would already have reported as corruption.
 fn check_no_missing_segments<F>(
     dir: &str,
     headers: &BTreeMap<u64, Option<SegmentHeader>>,
@@ -108,23 +111,23 @@ fn check_no_missing_segments<F>(
     let Some(missing) = first.filter(|first| scanner.oldest < *first).map(|first| first - 1) else { return Ok(()) };
     let got = match headers.get(&missing) {
         None => "no file",
-        Some(None) => "no complete head",
-        Some(Some(_)) => "a head that does not continue the log",
+        Some(None) => "an incomplete segment header",
+        Some(Some(_)) => "a segment header that does not continue the WAL",
     };
     Err(StorageError::Corruption {
         path: format!("{dir}/{}", segment::file_name(missing)),
         offset: 0,
-        expected: format!("all segments from {} on", scanner.oldest),
+        expected: format!("all segments from {} onward", scanner.oldest),
         got: got.to_owned(),
     })
 }
 
-/// Every shard's entries must begin right behind its floor.
+/// Checks that each shard's first entry directly follows its compacted index.
 fn check_first_indexes(dir: &str, scanner: &Scanner) -> Result<(), StorageError> {
     for (shard, log) in &scanner.metadata.shards {
         let next = log.state.compacted_index.saturating_add(1);
         if let Some(first) = log.first_index().filter(|first| *first != next) {
-            let expected = format!("entries of {shard} from {next}");
+            let expected = format!("entries of {shard} to start at index {next}");
             return Err(StorageError::Corruption {
                 path: dir.to_owned(),
                 offset: 0,

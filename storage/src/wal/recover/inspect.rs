@@ -1,4 +1,4 @@
-//! A log read by one who changes nothing of it: what a recovery would find, and every record that it would take.
+//! Read-only inspection of a WAL: reports the state that recovery would return and every record that it would accept.
 
 pub use crate::wal::index::BatchPosition;
 pub use crate::wal::record::{DiskRecord, RecoveryPoint};
@@ -10,49 +10,50 @@ use crate::error::StorageError;
 use crate::wal::Recovered;
 use crate::wal::segment::sector::Seed;
 
-/// A record and where it stands.
+/// A record and its location.
 #[derive(Clone, Copy, Debug)]
 pub struct LocatedRecord<'r> {
-    /// The batch in which it begins.
+    /// The batch in which the record starts.
     pub start: BatchPosition,
-    /// The number of the batch in which it ends: a later one for an entry that was cut into fragments.
+    /// Number of the batch in which the record ends. It differs from the start only for a fragmented entry.
     pub end_batch: u64,
-    /// The record.
+    /// The decoded record.
     pub record: &'r DiskRecord,
 }
 
-/// A segment of the log.
+/// A segment that is part of the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveSegment {
-    /// Its sequence.
+    /// The segment's sequence number.
     pub sequence: u64,
-    /// Where its batches end.
+    /// Byte offset of the end of the last accepted batch.
     pub end: u64,
-    /// Length of its file.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
-/// What a sound log holds.
+/// The contents of an intact WAL.
 #[derive(Debug)]
 pub struct Inspection {
-    /// What a recovery would give. Its report says what was read; nothing was written again or removed.
+    /// The state that recovery would return. The report's `rewritten` and `removed` counts are 0.
     pub recovered: Recovered,
-    /// The segments that make the log, oldest first.
+    /// The live segments, oldest first.
     pub segments: Vec<LiveSegment>,
-    /// Segment files that are no part of it: unborn, void or no longer needed. A recovery removes them.
+    /// Sequence numbers of the uninitialized, superseded and retired segment files. Recovery removes these files.
     pub unused_segments: Vec<u64>,
-    /// Number of the last batch; 0 when there is none.
+    /// Number of the last accepted batch, or 0 if there is none.
     pub last_batch: u64,
-    /// The highest batch that the log itself calls durable. A recovery writes what stands behind it again.
+    /// The highest batch number that a batch header marks as synced. Recovery rewrites the contents of later batches.
     pub synced_batch: u64,
 }
 
-/// Walks the log in `dir` as a recovery does (FORMAT.md §1.5, steps 1 to 4) without writing, making or removing
-/// anything. `heard` hears of every record in order, also of those in front of damage. No process may have the log
-/// open.
+/// Scans the WAL in `dir` like recovery (FORMAT.md §1.5, steps 1 to 4), without changing any file.
+///
+/// Calls `on_record` for each record in order, including the records that precede a corruption. No process may have the
+/// WAL open.
 ///
 /// # Errors
-/// As [`crate::wal::Log::open`].
+/// The same as [`crate::wal::Wal::open`].
 pub async fn inspect<D: Disk>(
     disk: &D,
     dir: &str,
@@ -75,7 +76,7 @@ pub async fn inspect<D: Disk>(
     Ok(Inspection { recovered, segments, unused_segments, last_batch, synced_batch })
 }
 
-/// Name of a segment's file in the log's directory.
+/// Returns the file name of a segment within the WAL directory.
 pub fn segment_name(sequence: u64) -> String {
     crate::wal::segment::file_name(sequence)
 }

@@ -1,4 +1,4 @@
-//! Which segments are born, and which of them make the log.
+//! Reads the segment headers and determines which segments make up the WAL (FORMAT.md §1.5, step 1).
 
 use super::segment_reader::{SegmentDir, SegmentReader};
 use crate::disk::Disk;
@@ -7,14 +7,14 @@ use crate::wal::record::{DiskRecord, RecordPart, RecoveryPoint, decode_parts};
 use crate::wal::segment::batch::{FLAG_FIRST, FLAG_HEADER};
 use std::collections::BTreeMap;
 
-/// A segment's complete head, in short.
+/// A summary of a complete segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Where the log before this segment ends, when a recovery made it.
+    /// Present if recovery created the segment.
     pub(super) recovery_point: Option<RecoveryPoint>,
 }
 
-/// Reads a segment's head; `None`: unborn.
+/// Reads a segment's header. Returns `None` if the header is incomplete, which means that the segment is uninitialized.
 pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Result<Option<SegmentHeader>, StorageError> {
     let (mut offset, mut previous, mut states, mut recovery_point, mut first_batch) = (0, None, 0, None, 0);
     while let Some(batch) = reader.read_batch(offset).await? {
@@ -38,11 +38,11 @@ pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Resul
                     return Ok(Some(SegmentHeader { recovery_point }));
                 }
                 RecordPart::Complete(DiskRecord::HeaderEnd { states: all, first, .. }) => {
-                    let expected = format!("a head of {all} states from batch {first}");
+                    let expected = format!("a segment header with {all} shard states from batch {first}");
                     return Err(reader.corruption(
                         offset,
                         expected,
-                        format!("{states} states from batch {first_batch}"),
+                        format!("{states} shard states from batch {first_batch}"),
                     ));
                 }
                 RecordPart::Complete(_) | RecordPart::Fragment { .. } => {}
@@ -54,7 +54,7 @@ pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Resul
     Ok(None)
 }
 
-/// Surveys all segments. The value is `None` for an unborn one.
+/// Reads the header of every segment. Uninitialized segments map to `None`.
 pub(super) async fn read_headers<D: Disk>(
     source: &SegmentDir<'_, D>,
     sequences: &[u64],
@@ -67,13 +67,15 @@ pub(super) async fn read_headers<D: Disk>(
     Ok(out)
 }
 
-/// The segments that make the log, oldest first: from the newest born one back, each to the one before it, or to the one its
-/// cut names.
+/// Returns the live segments, oldest first.
+///
+/// The search goes backward from the newest initialized segment. A segment's predecessor is the segment named by its
+/// recovery point, or otherwise the one with the previous sequence number.
 pub(super) fn live_segments(headers: &BTreeMap<u64, Option<SegmentHeader>>) -> Vec<(u64, SegmentHeader)> {
     let initialized = |sequence: &u64| headers.get(sequence).copied().flatten().map(|header| (*sequence, header));
     let mut out: Vec<(u64, SegmentHeader)> = headers.keys().rev().find_map(initialized).into_iter().collect();
     while let Some((sequence, header)) = out.last() {
-        let previous = header.recovery_point.map_or(sequence - 1, |cut| cut.segment);
+        let previous = header.recovery_point.map_or(sequence - 1, |point| point.segment);
         match initialized(&previous).filter(|(previous, _)| previous < sequence) {
             Some(older) => out.push(older),
             None => break,
@@ -90,14 +92,15 @@ mod tests {
     #[test]
     fn live_segments_follow_recovery_points_and_stop_at_a_gap() {
         let regular = Some(SegmentHeader { recovery_point: None });
-        let cut = |segment| Some(SegmentHeader { recovery_point: Some(RecoveryPoint { batch: 1, segment, chain: 0 }) });
+        let recovered =
+            |segment| Some(SegmentHeader { recovery_point: Some(RecoveryPoint { batch: 1, segment, chain: 0 }) });
         let run = |headers: &[(u64, Option<SegmentHeader>)]| -> Vec<u64> {
             live_segments(&headers.iter().copied().collect()).into_iter().map(|(sequence, _)| sequence).collect()
         };
         assert_eq!(run(&[(3, regular), (4, regular), (5, regular), (6, None)]), [3, 4, 5]);
         assert_eq!(run(&[(2, regular), (4, regular), (5, regular)]), [4, 5]);
-        assert_eq!(run(&[(3, regular), (4, regular), (5, cut(3))]), [3, 5], "4 is void");
-        assert_eq!(run(&[(3, regular), (4, cut(0))]), [4]);
+        assert_eq!(run(&[(3, regular), (4, regular), (5, recovered(3))]), [3, 5], "segment 4 is superseded");
+        assert_eq!(run(&[(3, regular), (4, recovered(0))]), [4]);
         assert_eq!(run(&[(3, None)]), [0_u64; 0]);
     }
 }

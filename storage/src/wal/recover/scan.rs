@@ -1,4 +1,4 @@
-//! Reading the log from its oldest segment to where it ends, and judging what stands behind (FORMAT.md §1.5).
+//! Replays the WAL's batches in order, and distinguishes a torn tail from corruption (FORMAT.md §1.5, steps 2 to 4).
 
 use super::inspect::LocatedRecord;
 use super::list_segments::SegmentHeader;
@@ -15,12 +15,12 @@ use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
-/// All that can be in flight behind the last batch of a segment.
+/// Maximum number of bytes that can be in flight after the last durable batch.
 const IN_FLIGHT_BYTES: u64 = (IN_FLIGHT_MAX * BATCH_BYTES_MAX) as u64;
-/// Bytes judged at a time.
+/// Read size for the tail check.
 const TAIL_CHUNK_BYTES: u64 = 256 << 10;
 
-/// A batch that was taken.
+/// A batch that the scan accepted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AcceptedBatch {
     pub(super) number: u64,
@@ -28,19 +28,19 @@ pub(super) struct AcceptedBatch {
     pub(super) chain: u32,
 }
 
-/// An entry and the batch in which it ends.
+/// An entry and the number of the batch in which it ends.
 pub(super) type EntryWithBatch = (Entry, u64);
 
-/// What the batches taken so far amount to.
+/// The state built from the batches accepted so far.
 pub(super) struct Scanner {
     pub(super) metadata: LogMetadata,
     pub(super) entries: BTreeMap<ShardId, Vec<EntryWithBatch>>,
     pub(super) accepted: Vec<AcceptedBatch>,
-    /// Highest batch number that a taken header calls durable.
+    /// The highest batch number that an accepted batch header marks as synced.
     pub(super) synced: u64,
-    /// The oldest segment needed, as the log says.
+    /// The oldest segment needed, according to the latest record that names one.
     pub(super) oldest: u64,
-    /// Shards that went, and in which batch.
+    /// Removed shards, each with the number of the batch that removed it.
     pub(super) removed_shards: Vec<(ShardId, u64)>,
     assembler: Assembler<BatchPosition>,
 }
@@ -58,13 +58,15 @@ impl Scanner {
         }
     }
 
-    /// Number of the last batch taken; 0 when none was.
+    /// Returns the number of the last accepted batch, or 0 if there is none.
     pub(super) fn last_batch(&self) -> u64 {
         self.accepted.last().map_or(0, |accepted| accepted.number)
     }
 
-    /// Walks one segment up to the batch `until`, or to its end; where the first byte not taken stands. `None`: the segment
-    /// does not continue the log.
+    /// Scans one segment up to the batch `until`, or up to the first batch that does not continue the WAL.
+    ///
+    /// Returns the end offset of the last accepted batch, or `None` if the segment contributed no batch. Failing to
+    /// reach `until` is corruption.
     pub(super) async fn scan_segment<D: Disk>(
         &mut self,
         reader: &mut SegmentReader<D>,
@@ -87,13 +89,16 @@ impl Scanner {
             chain: accepted.chain,
         });
         if let Some(point) = until.filter(|point| Some(*point) != reached) {
-            let (expected, got) =
-                (format!("batch {}, known synced", point.batch), format!("the log's end: {reached:?}"));
+            let (expected, got) = (
+                format!("batch {}, which is known to be synced", point.batch),
+                format!("the end of the WAL after {reached:?}"),
+            );
             return Err(reader.corruption(offset, expected, got));
         }
         Ok((offset > 0).then_some(offset))
     }
 
+    /// Returns whether `batch` follows the last accepted batch. A matching number with a wrong chain is corruption.
     fn continues<D: Disk>(
         &self,
         batch: &Batch,
@@ -102,7 +107,7 @@ impl Scanner {
         reader: &SegmentReader<D>,
     ) -> Result<bool, StorageError> {
         let Some(last) = self.accepted.last() else { return Ok(true) };
-        // Behind a cut, which was reached, numbers jump.
+        // Batch numbers jump after a recovery point. The scan of the previous segment has already reached that point.
         let next = if offset == 0 && header.recovery_point.is_some() { batch.number } else { last.number + 1 };
         if batch.number != next || batch.number <= last.number {
             return Ok(false);
@@ -110,7 +115,8 @@ impl Scanner {
         if batch.prev_chain == last.chain {
             return Ok(true);
         }
-        let (expected, got) = (format!("chain {:#010x} before it", last.chain), format!("{:#010x}", batch.prev_chain));
+        let (expected, got) =
+            (format!("previous chain checksum {:#010x}", last.chain), format!("{:#010x}", batch.prev_chain));
         Err(reader.corruption(offset, expected, got))
     }
 
@@ -123,7 +129,8 @@ impl Scanner {
     ) -> Result<(), StorageError> {
         let at = BatchPosition { segment: reader.sequence, offset, number: batch.number };
         self.synced = self.synced.max(batch.synced);
-        let corruption = |got: String| reader.corruption(offset, format!("records of batch {}", batch.number), got);
+        let corruption =
+            |got: String| reader.corruption(offset, format!("valid records in batch {}", batch.number), got);
         for part in decode_parts(batch.records.clone(), batch.count).map_err(|e| corruption(e.to_string()))? {
             match part {
                 RecordPart::Complete(record) => {
@@ -160,7 +167,7 @@ impl Scanner {
             }
         }
         if !self.metadata.apply(record) {
-            return Err(format!("{record:?} of a shard without state"));
+            return Err(format!("{record:?} for a shard without a state record"));
         }
         let shard = match record {
             DiskRecord::Shard { state, .. } => state.shard,
@@ -175,12 +182,12 @@ impl Scanner {
 
     fn apply_entry(&mut self, entry: Entry, start: BatchPosition, end_batch: u64) -> Result<(), String> {
         let Some(log) = self.metadata.shards.get_mut(&entry.shard) else {
-            return Err(format!("an entry of {}, which has no state", entry.shard));
+            return Err(format!("an entry of {}, which has no state record", entry.shard));
         };
-        // The first one seen may follow entries in segments that are gone: the floors that say so come later.
+        // The first entry seen may follow entries in retired segments. The record that compacts those comes later.
         let next = log.first_index().map(|_| log.last_index().saturating_add(1));
         if entry.index <= log.state.compacted_index || next.is_some_and(|next| entry.index > next) {
-            return Err(format!("{} index {}, where {next:?} comes next", entry.shard, entry.index));
+            return Err(format!("{} index {} when the next index is {next:?}", entry.shard, entry.index));
         }
         log.append(entry.index, entry.term, start, end_batch);
         let entries = self.entries.entry(entry.shard).or_default();
@@ -199,35 +206,36 @@ fn hard_state_of(record: &DiskRecord) -> Option<(ShardId, HardState)> {
     }
 }
 
-/// Drops what the shard's log no longer holds.
+/// Removes from `entries` those that were truncated or compacted from `log`.
 fn trim(log: &ShardLog, entries: &mut Vec<EntryWithBatch>) {
     let (first, last) = (log.first_index().unwrap_or(u64::MAX), log.last_index());
     entries.retain(|(entry, _)| (first..=last).contains(&entry.index));
 }
 
-/// What the bytes behind the last batch taken turned out to be.
+/// The result of checking the data after the last accepted batch.
 #[derive(Default)]
 pub(super) struct Tail {
-    /// Highest batch number seen in any whole sector.
+    /// The highest batch number in any valid sector.
     pub(super) max_batch: u64,
-    /// First sector of a later batch, if any: there was an unfinished tail.
+    /// Index of the first sector that belongs to a later batch. Such a sector indicates a torn tail.
     pub(super) torn_sector: Option<u64>,
-    /// A rotten sector that nobody needs, unless a later batch stands in the same segment.
+    /// The first corrupt sector beyond the in-flight range. It matters only in a newer segment that holds a later
+    /// batch.
     distant_corruption: Option<StorageError>,
 }
 
-/// Where the log ends.
+/// The end of the accepted batches, relative to the segment being checked.
 #[derive(Clone, Copy)]
 pub(super) struct WalEnd {
-    /// The segment's bytes from here on are to be judged.
+    /// Byte offset at which the check starts.
     pub(super) offset: u64,
-    /// The last batch taken.
+    /// Number of the last accepted batch.
     pub(super) last_batch: u64,
-    /// It stands in this segment.
+    /// Whether that batch is in this segment.
     pub(super) in_this_segment: bool,
 }
 
-/// Judges a segment's bytes behind the end: a tail, or damage.
+/// Checks every sector from `end.offset` to the end of the segment. Fails unless a crash can explain all of them.
 pub(super) async fn check_tail<D: Disk>(reader: &SegmentReader<D>, end: WalEnd) -> Result<Tail, StorageError> {
     let mut tail = Tail::default();
     let left = reader.size.saturating_sub(end.offset);
@@ -241,7 +249,8 @@ pub(super) async fn check_tail<D: Disk>(reader: &SegmentReader<D>, end: WalEnd) 
             at += SECTOR_BYTES as u64;
         }
         if sectors.is_empty() {
-            // Batches follow each other: in a segment without a later batch nothing that far was ever one.
+            // Batches are contiguous, so a distant corrupt sector can be live data only in a newer segment that holds a
+            // later batch.
             return match tail
                 .distant_corruption
                 .take()
@@ -266,19 +275,19 @@ impl Tail {
         match sector::classify(sector, index as u32, reader.seed) {
             SectorState::Zero => {}
             SectorState::Corrupt { expected, got } => {
-                let got = format!("crc {got:#010x}: rot, or the sector of another store");
-                let corruption = reader.corruption(at, format!("a sector of this log with crc {expected:#010x}"), got);
+                let got = format!("crc {got:#010x}: the sector is corrupt or belongs to another store");
+                let corruption = reader.corruption(at, format!("a sector of this WAL with crc {expected:#010x}"), got);
                 if at < end.offset + IN_FLIGHT_BYTES {
                     return Err(corruption);
                 }
-                // Behind what may be in flight: old bytes that rot there harm nobody.
+                // Beyond the in-flight range, the sector normally holds stale data, whose corruption is harmless.
                 self.distant_corruption.get_or_insert(corruption);
             }
             SectorState::Misdirected { index: found_index } => {
                 return Err(reader.corruption(
                     at,
                     format!("sector {index}"),
-                    format!("sector {found_index}: misdirected"),
+                    format!("sector {found_index} (misdirected write)"),
                 ));
             }
             SectorState::Valid { number, starts_batch } => {
@@ -288,7 +297,8 @@ impl Tail {
                 }
                 self.torn_sector = self.torn_sector.or(Some(index));
                 if end.in_this_segment && number > end.last_batch + IN_FLIGHT_MAX as u64 {
-                    let expected = format!("batch {}, synced before {number} was begun", end.last_batch + 1);
+                    let expected =
+                        format!("batch {}, which was synced before batch {number} started", end.last_batch + 1);
                     return Err(reader.corruption(at, expected, format!("a sector of batch {number}")));
                 }
                 if starts_batch && at.is_multiple_of(PAGE_BYTES as u64) {
@@ -300,7 +310,7 @@ impl Tail {
     }
 }
 
-/// A batch behind the end must not know of synced batches that were not found, nor belong elsewhere.
+/// Checks that a batch header in the tail belongs to this segment and does not mark a missing batch as synced.
 fn check_tail_header<D: Disk>(
     reader: &SegmentReader<D>,
     at: u64,
@@ -310,12 +320,12 @@ fn check_tail_header<D: Disk>(
 ) -> Result<(), StorageError> {
     match batch::header_claim(sector, reader.sequence) {
         HeaderClaim::Synced(synced) if synced > last => {
-            let expected = format!("batch {} before it: batch {number} says {synced} was synced", last + 1);
-            Err(reader.corruption(at, expected, format!("batch {last} as the last one")))
+            let expected = format!("batch {}, because batch {number} marks batch {synced} as synced", last + 1);
+            Err(reader.corruption(at, expected, format!("a WAL that ends at batch {last}")))
         }
         HeaderClaim::OtherSegment(segment) => {
             let expected = format!("a batch of segment {}", reader.sequence);
-            Err(reader.corruption(at, expected, format!("batch {number} of segment {segment}: misdirected")))
+            Err(reader.corruption(at, expected, format!("batch {number} of segment {segment} (misdirected write)")))
         }
         HeaderClaim::Synced(_) | HeaderClaim::None => Ok(()),
     }

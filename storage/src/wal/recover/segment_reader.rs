@@ -1,4 +1,4 @@
-//! A segment file, read from its start piece by piece, as far as needed.
+//! Buffered sequential reader of segment files, used by recovery.
 
 use crate::disk::{Disk, DiskBuf, OpenMode};
 use crate::error::{DiskError, StorageError};
@@ -6,20 +6,20 @@ use crate::wal::segment;
 use crate::wal::segment::batch::{self, Batch, Decoded, PAGE_BYTES, VERSION};
 use crate::wal::segment::sector::Seed;
 
-/// What is read at once: little of a file of which only the head is wanted, then more and more.
+/// Minimum and maximum read size. Reads grow with the offset, so reading only a segment header stays cheap.
 const READ_BYTES: (usize, usize) = (64 << 10, 1 << 20);
 
-/// Where segments are read.
+/// A directory of segments.
 pub(super) struct SegmentDir<'a, D: Disk> {
     pub(super) disk: &'a D,
     pub(super) dir: &'a str,
     pub(super) seed: Seed,
-    /// Who goes on with the log opens its files for writing.
+    /// `Write` for recovery, which keeps using the files, and `Read` for inspection.
     pub(super) mode: OpenMode,
 }
 
 impl<D: Disk> SegmentDir<'_, D> {
-    /// The sequences of the segment files, ascending.
+    /// Returns the sequence numbers of the segment files in ascending order.
     pub(super) async fn list(&self) -> Result<Vec<u64>, DiskError> {
         let names = self.disk.list(self.dir).await?;
         let mut files: Vec<u64> = names.iter().filter_map(|name| segment::parse_sequence(name)).collect();
@@ -36,22 +36,22 @@ impl<D: Disk> SegmentDir<'_, D> {
     }
 }
 
-/// One segment.
+/// Reads the batches of one segment in order.
 pub(super) struct SegmentReader<D: Disk> {
     disk: D,
     pub(super) file: D::File,
     pub(super) path: String,
     pub(super) sequence: u64,
-    /// Length of the file.
+    /// File size in bytes.
     pub(super) size: u64,
-    /// Bytes from `base` on; those before have been taken.
+    /// Buffered file contents, starting at offset `base`.
     bytes: Vec<u8>,
     base: u64,
     pub(super) seed: Seed,
 }
 
 impl<D: Disk> SegmentReader<D> {
-    /// Reads at `at` into `buf`; the bytes that the file holds there, none behind its end.
+    /// Reads into `buf` at offset `at` and returns the byte count, which is 0 if `at` is unaligned or past the end.
     pub(super) async fn read(&self, at: u64, buf: DiskBuf) -> Result<(usize, DiskBuf), DiskError> {
         if at >= self.size || !at.is_multiple_of(PAGE_BYTES as u64) {
             return Ok((0, buf));
@@ -61,7 +61,7 @@ impl<D: Disk> SegmentReader<D> {
         Ok((got?.min(left).min(buf.len()), buf))
     }
 
-    /// Reads the next piece and forgets what stands before `offset`. `false`: there is no more.
+    /// Buffers the next chunk and discards the bytes before `offset`. Returns `false` at the end of the file.
     async fn read_next_chunk(&mut self, offset: u64) -> Result<bool, DiskError> {
         let at = self.base + self.bytes.len() as u64;
         let (min, max) = READ_BYTES;
@@ -74,7 +74,9 @@ impl<D: Disk> SegmentReader<D> {
         Ok(got > 0)
     }
 
-    /// The batch at `offset`, verified by itself; `None` when no whole one stands there. Never before one asked for earlier.
+    /// Reads and verifies the batch at `offset`. Returns `None` if no complete batch starts there.
+    ///
+    /// `offset` must not decrease between calls.
     pub(super) async fn read_batch(&mut self, offset: u64) -> Result<Option<Batch>, StorageError> {
         loop {
             let data = self.bytes.get((offset - self.base) as usize..).unwrap_or_default();
@@ -93,7 +95,7 @@ impl<D: Disk> SegmentReader<D> {
                     known: u32::from(VERSION),
                 }),
                 Decoded::ChecksumMismatch { expected, got } => {
-                    Err(self.corruption(offset, format!("chain {expected:#010x}"), format!("{got:#010x}")))
+                    Err(self.corruption(offset, format!("chain checksum {expected:#010x}"), format!("{got:#010x}")))
                 }
             };
         }

@@ -1,4 +1,6 @@
-//! A batch: what one aligned write and one sync make durable (FORMAT.md §1.2).
+//! Encoding of WAL batches. A batch is the unit of group commit: one aligned write and one sync (FORMAT.md §1.2).
+//!
+//! Each batch header holds a chain checksum, which covers the batch and the chain checksum of its predecessor.
 
 use super::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES, SectorState, Seed};
 use crate::disk::DiskBuf;
@@ -8,20 +10,20 @@ use ringkv_wire::entry::{ENTRY_HEADER_BYTES, Entry};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Largest batch, sectors included.
+/// Maximum size of a batch on disk, including sector trailers.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Batches start and end on multiples of this.
+/// Alignment of the start and end of a batch.
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// Format version this build writes, and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 pub(crate) const VERSION: u16 = 1;
-/// The batch belongs to its segment's head.
+/// The batch is part of its segment's header.
 pub(crate) const FLAG_HEADER: u16 = 1;
 /// The batch is the first of its segment.
 pub(crate) const FLAG_FIRST: u16 = 2;
 const MAGIC: [u8; 4] = *b"RKLB";
 const HEADER_BYTES: usize = 64;
 const CHAINED_BYTES: usize = 48;
-/// An entry is not cut for the sake of fewer bytes than this.
+/// Minimum size of a fragment, except for an entry's last one.
 const FRAGMENT_BYTES_MIN: usize = 2048;
 const SECTORS_PER_PAGE: usize = PAGE_BYTES / SECTOR_BYTES;
 
@@ -44,17 +46,17 @@ struct BatchHeader {
 const _: () = assert!(size_of::<BatchHeader>() == HEADER_BYTES);
 const _: () = assert!(std::mem::offset_of!(BatchHeader, chain) == CHAINED_BYTES);
 
-/// What became of putting an entry into a batch.
+/// The result of adding an entry to a batch.
 pub(crate) enum PutResult {
-    /// Its last byte is in.
+    /// The rest of the entry was added.
     Done,
-    /// This many bytes of it are in; the batch is full.
+    /// The batch is full. The value is the number of the entry's bytes written so far, including earlier batches.
     Partial(usize),
-    /// Nothing was put: go on in the next batch.
+    /// Nothing was added. Continue in the next batch.
     Full,
 }
 
-/// A batch being filled: header's place, then records.
+/// A batch under construction. The payload holds space for the header, followed by the records.
 pub(crate) struct BatchBuilder {
     payload: Vec<u8>,
     records: u32,
@@ -66,12 +68,12 @@ fn capacity_of(bytes: usize) -> usize {
 }
 
 impl BatchBuilder {
-    /// An empty batch that will take at most `bytes` on disk.
+    /// Creates an empty batch that occupies at most `bytes` on disk.
     pub(crate) fn new(bytes: usize) -> BatchBuilder {
         BatchBuilder { payload: vec![0; HEADER_BYTES], records: 0, capacity: capacity_of(bytes) }
     }
 
-    /// Takes memory for entries of so many bytes, as far as they fit: to grow step by step would copy all of them once more.
+    /// Reserves memory for `bytes` of entries, up to the batch's capacity, to avoid copying on reallocation.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.payload.reserve(self.remaining().min(bytes + bytes / ENTRY_HEADER_BYTES * RECORD_HEADER_BYTES));
     }
@@ -84,7 +86,7 @@ impl BatchBuilder {
         self.capacity.saturating_sub(self.payload.len())
     }
 
-    /// Puts a record that is not an entry; `false` when it does not fit.
+    /// Adds a record other than an entry. Returns `false` if the record does not fit.
     pub(crate) fn put(&mut self, record: &DiskRecord) -> bool {
         let bytes = record.encode();
         if bytes.len() > self.remaining() {
@@ -95,8 +97,9 @@ impl BatchBuilder {
         true
     }
 
-    /// Puts an entry, of which `done` bytes are in batches before. It is cut only when it is larger than a whole batch of
-    /// `batch_bytes`.
+    /// Adds an entry whose first `written` bytes are already in earlier batches.
+    ///
+    /// The remainder is split only if it would not fit in an empty batch of `batch_bytes`.
     pub(crate) fn put_entry(&mut self, entry: &Entry, written: usize, batch_bytes: usize) -> PutResult {
         let remaining = entry.encoded_bytes() - written;
         let fits_one = RECORD_HEADER_BYTES + remaining <= capacity_of(batch_bytes) - HEADER_BYTES;
@@ -122,18 +125,20 @@ impl BatchBuilder {
     }
 }
 
-/// The stream of batches: what the next one continues.
+/// The state that links consecutive batches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchStream {
     /// Number of the next batch.
     pub(crate) next_number: u64,
-    /// Chain of the batch before it.
+    /// Chain checksum of the previous batch.
     pub(crate) chain: u32,
     pub(crate) seed: Seed,
 }
 
 impl BatchStream {
-    /// Closes a batch for `offset` of `segment`: the bytes to write. `synced`: the highest number known durable.
+    /// Encodes the next batch for `offset` of `segment`, and returns the bytes to write.
+    ///
+    /// `synced` is the highest batch number known to be durable.
     pub(crate) fn seal(
         &mut self,
         builder: BatchBuilder,
@@ -179,7 +184,8 @@ impl BatchStream {
     }
 }
 
-/// A batch read back and verified by itself: sectors, header, chain. Whether it continues the log is for the reader to say.
+/// A decoded batch whose sectors, header and chain checksum are valid. The caller checks that it follows its
+/// predecessor.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch {
     pub(crate) number: u64,
@@ -187,29 +193,29 @@ pub(crate) struct Batch {
     pub(crate) flags: u16,
     pub(crate) prev_chain: u32,
     pub(crate) chain: u32,
-    /// Bytes on disk.
+    /// Size on disk.
     pub(crate) bytes: u64,
     pub(crate) records: Bytes,
     pub(crate) count: u32,
 }
 
-/// What stands at a place where a batch may begin.
+/// The result of decoding at a possible batch start.
 pub(crate) enum Decoded {
     Batch(Batch),
-    /// Nothing, something older, or only a part.
+    /// No complete batch of this segment: zeros, stale data, a torn batch or a corrupt sector.
     Absent,
-    /// The batch goes on behind the bytes given.
+    /// The batch extends past the given bytes.
     NeedMore,
-    /// A newer format version.
+    /// The batch has a newer format version.
     UnsupportedVersion(u16),
-    /// All its sectors are whole and it still does not add up: no tear does that.
+    /// All sectors are valid but the chain checksum is wrong. A torn write cannot cause this.
     ChecksumMismatch {
         expected: u32,
         got: u32,
     },
 }
 
-/// The header in a whole sector that opens a batch of `segment`, checked against its place.
+/// A batch header from a valid sector, consistent with its position, and the batch's size on disk.
 struct ValidHeader {
     header: BatchHeader,
     bytes: usize,
@@ -239,7 +245,7 @@ fn decode_header(
     Ok((valid_size && records_fit && consistent).then_some(ValidHeader { header, bytes }))
 }
 
-/// Opens the batch at the start of `image`, which was read from `offset` of `segment`.
+/// Decodes the batch at the start of `data`, which was read from `offset` of `segment`.
 pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Decoded {
     let (sectors, _) = data.as_chunks::<SECTOR_BYTES>();
     let first = (offset / SECTOR_BYTES as u64) as u32;
@@ -251,10 +257,10 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
     };
     let number = header.number.get();
     let Some(sectors) = sectors.get(..bytes / SECTOR_BYTES) else { return Decoded::NeedMore };
-    let ours = |(at, sector)| {
+    let in_batch = |(at, sector)| {
         sector::classify(sector, first + at as u32, seed) == SectorState::Valid { number, starts_batch: at == 0 }
     };
-    if !sectors.iter().enumerate().all(ours) {
+    if !sectors.iter().enumerate().all(in_batch) {
         return Decoded::Absent;
     }
     let mut payload: Vec<u8> = Vec::with_capacity(sectors.len() * PAYLOAD_BYTES);
@@ -277,17 +283,17 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
     })
 }
 
-/// What the first sector of a batch that was not taken says.
+/// The claim made by the header of a batch that recovery did not accept.
 pub(crate) enum HeaderClaim {
-    /// Nothing that makes sense.
+    /// The sector holds no plausible batch header.
     None,
-    /// It opens a batch that says everything up to this number was synced.
+    /// All batches up to this number were synced.
     Synced(u64),
-    /// It opens a batch of another segment.
+    /// The batch belongs to the segment with this sequence number.
     OtherSegment(u64),
 }
 
-/// Reads the claim of a whole sector that opens a batch.
+/// Reads the claim from a valid sector that starts a batch.
 pub(crate) fn header_claim(sector: &[u8; SECTOR_BYTES], segment: u64) -> HeaderClaim {
     let Ok((header, _)) = BatchHeader::read_from_prefix(sector) else { return HeaderClaim::None };
     if header.magic != MAGIC || header.number.get() != sector::batch_number(sector) {

@@ -1,17 +1,20 @@
-//! A sector of 512 bytes proves itself: which batch, which place, whole or not (FORMAT.md §1.1).
+//! Checksummed 512-byte WAL sectors (FORMAT.md §1.1).
+//!
+//! Each sector ends with its batch number, its index in the segment, and a CRC. A torn write leaves only valid or zero
+//! sectors, so recovery can distinguish it from corruption and from a misdirected write.
 
-/// Bytes of a sector: what a disk writes whole or not at all.
+/// Size of a sector, the unit that a disk writes atomically.
 pub(crate) const SECTOR_BYTES: usize = 512;
-/// Bytes of it that carry a batch.
+/// Number of bytes of batch data in a sector.
 pub(crate) const PAYLOAD_BYTES: usize = 496;
 const NUMBER_OFFSET: usize = 496;
 const INDEX_OFFSET: usize = 504;
 const CRC_OFFSET: usize = 508;
-/// Set in the index of a batch's first sector: no bytes of a client can pass for a batch header.
+/// Set in the index of a batch's first sector, so that client data cannot be mistaken for a batch header.
 const BATCH_START_BIT: u32 = 1 << 31;
 const _: () = assert!(CRC_OFFSET + 4 == SECTOR_BYTES && PAYLOAD_BYTES == NUMBER_OFFSET);
 
-/// Where the checksum of this store's sectors starts: a sector of another store is not whole here.
+/// The initial CRC value for a store's sectors. It makes the sectors of another store fail verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seed(u32);
 
@@ -21,16 +24,17 @@ impl Seed {
     }
 }
 
-/// What a sector turns out to be.
+/// The classification of a sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SectorState {
     /// Never written.
     Zero,
-    /// Written, here, for this batch; `opens`: its first sector.
+    /// Intact and at the right position. `number` is the batch number, and `starts_batch` marks the batch's first
+    /// sector.
     Valid { number: u64, starts_batch: bool },
-    /// Neither: rot, or another store's.
+    /// The checksum is wrong: the sector is corrupt or belongs to another store.
     Corrupt { expected: u32, got: u32 },
-    /// Whole, but written for another place.
+    /// Intact, but written for sector `index`.
     Misdirected { index: u32 },
 }
 
@@ -38,12 +42,12 @@ fn u32_at(sector: &[u8; SECTOR_BYTES], at: usize) -> u32 {
     u32::from_le_bytes([sector[at], sector[at + 1], sector[at + 2], sector[at + 3]])
 }
 
-/// Batch number as the sector says it, verified or not.
+/// Returns the sector's batch number without verifying the checksum.
 pub(crate) fn batch_number(sector: &[u8; SECTOR_BYTES]) -> u64 {
     u64::from(u32_at(sector, NUMBER_OFFSET)) | u64::from(u32_at(sector, NUMBER_OFFSET + 4)) << 32
 }
 
-/// Fills in number, place and checksum around the payload that is already there.
+/// Writes the batch number, index and checksum after the payload already in `sector`.
 pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, starts_batch: bool, seed: Seed) {
     assert!(number != 0);
     assert!(index < BATCH_START_BIT);
@@ -54,7 +58,7 @@ pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, sta
     sector[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Judges a sector read from place `index` of its segment.
+/// Classifies a sector that was read from position `index` of its segment.
 pub(crate) fn classify(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> SectorState {
     if *sector == [0; SECTOR_BYTES] {
         return SectorState::Zero;

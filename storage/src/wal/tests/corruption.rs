@@ -1,3 +1,5 @@
+//! Tests that the WAL detects corruption and distinguishes it from a torn tail.
+
 use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use crate::disk::{Disk, DiskBuf, OpenMode};
 use crate::error::StorageError;
@@ -7,7 +9,7 @@ use crate::wal::testing::{entry, entry_record, indexes, open, options, segments,
 use crate::wal::{Record, Wal, WalOptions};
 use ringkv_wire::ids::ShardId;
 
-/// A log of ten entries in ten batches, closed; the file they are in.
+/// Writes 10 entries in 10 batches and closes the WAL. Returns the disk and the segment's path.
 fn wal_with_ten_entries(seed: u64) -> (FaultDisk, String) {
     let disk = FaultDisk::new(seed);
     let wal = with_shards(&disk, 1);
@@ -18,7 +20,7 @@ fn wal_with_ten_entries(seed: u64) -> (FaultDisk, String) {
     (disk, file)
 }
 
-/// Offsets of the batches in a segment file: (number, first byte, bytes).
+/// Returns `(number, offset, size)` of each batch in a segment file.
 fn batches(disk: &FaultDisk, file: &str) -> Vec<(u64, u64, u64)> {
     let bytes = disk.peek(file).unwrap();
     let mut out: Vec<(u64, u64, u64)> = Vec::new();
@@ -36,7 +38,7 @@ fn corruption_location(disk: &FaultDisk) -> (String, u64) {
     match open(disk) {
         Err(StorageError::Corruption { path, offset, .. }) => (path, offset),
         Err(other) => panic!("{other}"),
-        Ok((_, recovered)) => panic!("opened with {:?}", indexes(&recovered, 1)),
+        Ok((_, recovered)) => panic!("expected corruption, but the WAL opened with {:?}", indexes(&recovered, 1)),
     }
 }
 
@@ -62,7 +64,7 @@ fn torn_tail_is_truncated_whichever_sector_is_missing() {
     let disk = disk.crash_power();
     let (number, first, bytes) = *batches(&disk, &file).last().unwrap();
     for torn in 0..bytes / SECTOR_BYTES as u64 {
-        // The sector is as it was before the write.
+        // Restore the sector's contents from before the write.
         let copy = disk.fork(torn);
         assert!(copy.poke(&file, first + torn * SECTOR_BYTES as u64, &[0; SECTOR_BYTES]));
         let (_, recovered) = open(&copy).unwrap();
@@ -129,7 +131,7 @@ fn runtime_reads_verify_checksums() {
                 assert_eq!(read.len(), 30);
             }
             (Fault::BitFlip, Err(StorageError::Corruption { .. })) => assert!(wal.poison_error().is_none()),
-            // One bit of what was read rotted, where no batch was asked for.
+            // The flipped bit was in readahead data outside the requested batches.
             (Fault::BitFlip, Ok(read)) => assert!(read.iter().zip(1..).all(|(e, i)| *e == entry(1, i, 1, 3000))),
             (fault, other) => panic!("{fault:?}: {other:?}"),
         }
@@ -151,7 +153,7 @@ fn missing_segment_is_corruption_unless_it_was_recycled() {
     for file in &files[..live - 1] {
         let copy = disk.fork(1);
         block_on(crate::disk::Disk::remove(&copy, file)).unwrap();
-        assert!(matches!(open(&copy), Err(StorageError::Corruption { .. })), "{file} is gone");
+        assert!(matches!(open(&copy), Err(StorageError::Corruption { .. })), "missing {file} was not detected");
     }
     let (wal, _) = open(&disk.fork(2)).unwrap();
     wal.set_flushed_index(ShardId(1), 60);
@@ -176,15 +178,15 @@ fn distant_corruption_in_an_unused_segment_is_ignored() {
         seal(&mut sector, number, (offset / SECTOR_BYTES as u64) as u32, false, Seed::new(&[7; 16]));
         assert!(disk.poke(&spare, offset, &sector));
     };
-    // Old bytes of a recycled segment, one sector of them rotten.
+    // A corrupt sector far into the stale data of a recycled segment is ignored.
     let far = disk.fork(1);
     put(&far, FAR, last - 1);
     assert!(far.flip_bit(&spare, FAR + 100, 1));
     assert_eq!(indexes(&open(&far.fork(1)).unwrap().1, 1).len(), 10);
-    // Where a later batch stands in the segment it may have been one, too.
+    // If the segment holds a later batch, the corrupt sector may have been live data.
     put(&far, 4096, last + 1);
     assert_eq!(corruption_location(&far), (spare.clone(), FAR));
-    // The first batch of the segment would stand here.
+    // A corrupt sector near the start may belong to the segment's first batches.
     let near = disk.fork(2);
     put(&near, 4096, last - 1);
     assert!(near.flip_bit(&spare, 4196, 1));
@@ -221,7 +223,7 @@ fn failed_open_modifies_no_file() {
 
 #[test]
 fn client_bytes_are_never_mistaken_for_a_batch_header() {
-    // A body full of what a batch header looks like, torn in the middle.
+    // Tear the write of an entry whose body is filled with fake batch headers.
     let disk = FaultDisk::new(11);
     let wal = with_shards(&disk, 1);
     let mut fake = entry(1, 1, 1, 12_000);

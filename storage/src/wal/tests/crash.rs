@@ -1,3 +1,5 @@
+//! Randomized and exhaustive crash tests, checked against the reference model.
+
 use super::model::History;
 use crate::disk::fault::{Fault, FaultDisk, FaultFile, Faults, block_on};
 use crate::disk::{Disk, DiskBuf, Mapped, OpenMode};
@@ -12,7 +14,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// Draws what happens next.
+/// Seeded RNG for the workload.
 struct TestRng(ChaCha8Rng);
 
 impl TestRng {
@@ -21,7 +23,7 @@ impl TestRng {
     }
 }
 
-/// A random record that fits behind all that was committed.
+/// Returns a random record that is valid after all records appended so far.
 fn random_record(history: &History, rng: &mut TestRng) -> Record {
     let shard = ShardId(1 + rng.below(4) as u32);
     let Some(model) = history.latest.shards.get(&shard) else { return Record::ShardState(shard_state(shard.0)) };
@@ -35,8 +37,8 @@ fn random_record(history: &History, rng: &mut TestRng) -> Record {
             Record::HardState { shard, generation: Generation(1), hard }
         }
         14..17 => {
-            // A snapshot: ahead of the log, at an entry it holds, or at one it has with another term. What is flushed is
-            // committed: no snapshot is older.
+            // A snapshot: past the end of the log, at a matching entry, or at an entry with another term. Flushed
+            // entries are committed, so a snapshot is never older than the flushed index.
             let flushed = history.flushed.get(&shard).copied().unwrap_or(0).max(model.compacted.0);
             let compacted = flushed + 1 + rng.below((model.last_index() + 3).saturating_sub(flushed).max(1));
             let compacted_term = model.term_of(compacted).filter(|_| rng.below(2) == 0).unwrap_or(term + 1);
@@ -60,7 +62,7 @@ fn random_record(history: &History, rng: &mut TestRng) -> Record {
 
 type Pending = (usize, Pin<Box<dyn Future<Output = Result<(), StorageError>>>>);
 
-/// Polls all; when one is done, so are all before it. `false`: the log is gone.
+/// Polls all pending appends and checks that they complete in order. Returns `false` if an append failed.
 fn poll_pending(pending: &mut Vec<Pending>, history: &mut History) -> Result<bool, String> {
     let mut context = Context::from_waker(Waker::noop());
     let (mut alive, mut ready) = (true, 0);
@@ -73,7 +75,7 @@ fn poll_pending(pending: &mut Vec<Pending>, history: &mut History) -> Result<boo
         }
     });
     history.acknowledged = history.acknowledged.max(ready);
-    // A poll of a later one may have completed an earlier one that was polled before.
+    // Poll earlier appends again: polling a later one may have completed them.
     let mut waiting = pending.iter_mut().take_while(|(upto, _)| *upto < ready);
     if waiting.any(|(_, future)| alive && future.as_mut().poll(&mut context).is_pending()) {
         return Err("acknowledged out of order".to_owned());
@@ -82,7 +84,7 @@ fn poll_pending(pending: &mut Vec<Pending>, history: &mut History) -> Result<boo
     Ok(alive)
 }
 
-/// Commits at random until the log is gone, or long enough.
+/// Runs 300 random steps, or stops early when an append fails.
 fn run_workload<D: Disk>(
     wal: &Wal<D>,
     disk: &FaultDisk,
@@ -106,10 +108,11 @@ fn run_workload<D: Disk>(
             rewrite_random_entries(wal, history, rng);
         }
         if rng.below(10) == 0 {
-            // Only what is acknowledged is flushed; here: what all agree on, once nothing is pending.
+            // Only acknowledged entries may be flushed, so flush only when no append is pending.
             flush(wal, history, rng, pending.is_empty());
         }
-        // A segment that cannot be prepared lets votes pass and not entries: what is in the log is then no prefix.
+        // Run maintenance without faults, so that segment preparation succeeds and the WAL stays a prefix of the
+        // history.
         disk.set_faults(Faults::default());
         let mut context = Context::from_waker(Waker::noop());
         let future = maintain.get_or_insert_with(|| Box::pin(wal.maintain()));
@@ -124,7 +127,7 @@ fn run_workload<D: Disk>(
     Ok(())
 }
 
-/// The last entries of a shard are to go along: nobody notices.
+/// Requests a rewrite of a random shard's last entries, which must not change the recovered state.
 fn rewrite_random_entries<D: Disk>(wal: &Wal<D>, history: &History, rng: &mut TestRng) {
     let shard = ShardId(1 + rng.below(4) as u32);
     let Some(model) = history.latest.shards.get(&shard) else { return };
@@ -147,14 +150,14 @@ fn flush<D: Disk>(wal: &Wal<D>, history: &mut History, rng: &mut TestRng, idle: 
     }
 }
 
-/// Errors that the disk reports.
+/// Returns a random set of faults that the disk reports as errors.
 fn reported_faults(rng: &mut TestRng) -> Faults {
     let kinds = [Fault::FailedSync, Fault::TornWrite, Fault::ShortWrite, Fault::Eio];
     let kind = kinds[rng.below(4) as usize];
     Faults { path: String::new(), rates: vec![(kind, 0.02), (Fault::FailedSync, 0.02)] }
 }
 
-/// One life of a store, from a seed: work, end somehow, recover, maybe end in that, again.
+/// Runs 8 cycles of recovery, workload and crash. Recovery may crash too. Returns the number of rewritten entries.
 fn run_seed<D: Disk>(seed: u64, wrap: impl Fn(FaultDisk) -> D) -> Result<u64, String> {
     let mut rng = TestRng(ChaCha8Rng::seed_from_u64(seed));
     let mut disk = FaultDisk::new(seed);
@@ -181,7 +184,7 @@ fn run_seed<D: Disk>(seed: u64, wrap: impl Fn(FaultDisk) -> D) -> Result<u64, St
         }
         disk = match rng.below(6) {
             0 | 1 => disk.crash_process(),
-            // Opened again in the same process: writes of the log before are still on their way.
+            // Reopen in the same process, with writes of the previous instance still in flight.
             2 if !disk.is_down() => disk,
             _ => disk.crash_power(),
         };
@@ -195,11 +198,11 @@ fn any_crash_recovers_a_prefix_with_all_acknowledged_records() {
     let failed: Vec<&String> = runs.iter().filter_map(|run| run.as_ref().err()).collect();
     assert!(failed.is_empty(), "{failed:#?}");
     let rewritten: u64 = runs.iter().flatten().sum();
-    assert!(rewritten > 100, "{rewritten} entries went along into later segments");
+    assert!(rewritten > 100, "only {rewritten} entries were rewritten");
 }
 
-/// Found by the test above: killed before the first head was synced and again in the recovery, then power loss, which leaves
-/// two unborn segments and nothing else. That is a new log, not a damaged one.
+/// The process dies before the first segment header is synced, dies again during recovery, and then power fails. Only 2
+/// uninitialized segments remain, which must open as an empty WAL and not as corruption.
 #[test]
 fn first_boot_interrupted_twice_yields_an_empty_wal() {
     let mut uninitialized = 0;
@@ -223,7 +226,7 @@ fn canary_disk_that_skips_syncs_fails_the_crash_test() {
     assert!((0..60).any(|seed| run_seed(seed, NoSync).is_err()));
 }
 
-/// The same small life, crashed at every change, and its recovery crashed at every change.
+/// Crashes a fixed script at each disk mutation, and then crashes its recovery at each disk mutation.
 #[test]
 fn survives_a_crash_at_every_write_including_during_recovery() {
     for n in 0.. {
@@ -232,10 +235,10 @@ fn survives_a_crash_at_every_write_including_during_recovery() {
         disk.crash_after_writes(n);
         run_script(&disk, &mut history);
         if !disk.is_down() {
-            assert!(n > 50, "the script makes {n} changes");
+            assert!(n > 50, "the script makes only {n} disk mutations");
             return;
         }
-        // Crashing the recovery too at each of its changes takes its time: for every third.
+        // Crashing recovery at each mutation is slow, so do it only for every third `n`.
         for kind in 0..2 {
             let crash = |disk: &FaultDisk| if kind == 0 { disk.crash_power() } else { disk.crash_process() };
             let crashed = crash(&disk.fork(n));
@@ -254,7 +257,7 @@ fn survives_a_crash_at_every_write_including_during_recovery() {
     }
 }
 
-/// Two segments' worth, with a truncation, a snapshot, a large entry and a recycled segment.
+/// Writes about 2 segments, including a truncation, a snapshot, a fragmented entry and a recycled segment.
 fn run_script(disk: &FaultDisk, history: &mut History) {
     let Ok((wal, _)) = open(disk) else { return };
     let append = |history: &mut History, records: Vec<Record>| {
@@ -298,7 +301,7 @@ fn run_script(disk: &FaultDisk, history: &mut History) {
     let _ = append(history, records) && block_on(wal.maintain()).is_ok();
 }
 
-/// A disk that never syncs data.
+/// A disk that skips all file syncs.
 #[derive(Clone)]
 struct NoSync(FaultDisk);
 

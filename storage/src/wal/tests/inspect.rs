@@ -1,3 +1,5 @@
+//! Tests of read-only WAL inspection.
+
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::error::StorageError;
 use crate::wal::inspect::{DiskRecord, Inspection, inspect};
@@ -6,15 +8,15 @@ use ringkv_wire::ids::ShardId;
 
 const WAL_DIR: &str = "store-0000/log";
 
-/// Of each entry heard of: shard, index, the batches in which it begins and ends.
+/// `(shard, index, start batch, end batch)` of each visited entry.
 type VisitedEntries = Vec<(u32, u64, u64, u64)>;
 
-/// All files with their bytes.
+/// Returns the path and contents of every file.
 fn file_contents(disk: &FaultDisk) -> Vec<(String, Option<Vec<u8>>)> {
     disk.paths().into_iter().map(|path| (path.clone(), disk.peek(&path))).collect()
 }
 
-/// Inspects the log and sees that nothing changed.
+/// Inspects the WAL and asserts that no file changed.
 fn run_inspect(disk: &FaultDisk) -> (Result<Inspection, StorageError>, VisitedEntries) {
     let (before, mut entries) = (file_contents(disk), VisitedEntries::new());
     let inspection = block_on(inspect(disk, WAL_DIR, [7; 16], |located| {
@@ -22,11 +24,11 @@ fn run_inspect(disk: &FaultDisk) -> (Result<Inspection, StorageError>, VisitedEn
             entries.push((entry.shard.0, entry.index, located.start.number, located.end_batch));
         }
     }));
-    assert!(file_contents(disk) == before, "an inspection changes nothing");
+    assert!(file_contents(disk) == before, "inspection must not modify files");
     (inspection, entries)
 }
 
-/// A log over several segments: truncated, reopened, with an entry in fragments and one never synced.
+/// Builds a multi-segment WAL with a truncation, a reopen, a fragmented entry and an unsynced entry.
 fn disk_with_varied_history() -> FaultDisk {
     let disk = FaultDisk::new(1);
     let wal = with_shards(&disk, 2);
@@ -55,7 +57,7 @@ fn inspection_matches_recovery() {
     assert_eq!((inspection.recovered.report.rewritten, inspection.recovered.report.removed), (0, 0));
     assert!(inspection.segments.len() > 2 && inspection.synced_batch <= inspection.last_batch, "{inspection:?}");
     assert_eq!(indexes(&inspection.recovered, 2).last(), Some(&(40, 5)));
-    // What was truncated and what was written again was heard of too, and an entry in fragments ends in a later batch.
+    // Truncated and rewritten entries are visited too, and a fragmented entry ends in a later batch.
     let of = |shard, index| entries.iter().filter(|visited| (visited.0, visited.1) == (shard, index)).count();
     assert!(of(2, 40) >= 2 && of(2, 60) >= 1, "{entries:?}");
     assert!(entries.iter().any(|(.., start_batch, end_batch)| start_batch < end_batch), "{entries:?}");
@@ -85,7 +87,7 @@ fn torn_tail_is_reported_but_not_truncated() {
         let inspection = run_inspect(&disk).0.unwrap();
         inspection.recovered.report.truncated_at.map(|cut| (disk, cut, inspection))
     });
-    let (disk, (segment, sector), inspection) = torn.expect("one of fifty power cuts tears the write");
+    let (disk, (segment, sector), inspection) = torn.expect("at least 1 of 50 power failures should tear the write");
     assert_eq!(inspection.recovered.shards[0].state.shard, ShardId(1));
     assert_eq!(indexes(&inspection.recovered, 1), [(1, 1)]);
     assert_eq!(segment, inspection.segments.last().unwrap().sequence);

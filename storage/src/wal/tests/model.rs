@@ -1,15 +1,18 @@
-//! What the log must hold: the outcome of some prefix of all records, at least of the acknowledged ones.
+//! Reference model for the crash tests.
+//!
+//! The recovered state must equal the result of a prefix of the appended records that includes all acknowledged
+//! records.
 
 use crate::wal::testing::entry;
 use crate::wal::{HardState, Record, Recovered, ShardState};
 use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
 use std::collections::BTreeMap;
 
-/// One shard after some records.
+/// The expected state of one shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ShardModel {
     pub(super) hard: HardState,
-    /// (term, body bytes) of the entries behind `floor`.
+    /// `(term, body size)` of each entry after `compacted`.
     pub(super) entries: Vec<(u64, usize)>,
     pub(super) compacted: (u64, u64),
 }
@@ -28,7 +31,7 @@ impl ShardModel {
     }
 }
 
-/// Everything after some records.
+/// The expected state of the WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct WalModel {
     pub(super) shards: BTreeMap<ShardId, ShardModel>,
@@ -40,12 +43,12 @@ impl WalModel {
     pub(super) fn apply(&mut self, record: &Record) {
         match record {
             Record::Entry(e) => {
-                let shard = self.shards.get_mut(&e.shard).expect("the driver made it");
+                let shard = self.shards.get_mut(&e.shard).expect("the workload creates the shard first");
                 shard.entries.truncate((e.index - shard.compacted.0 - 1) as usize);
                 shard.entries.push((e.term, e.body.len()));
             }
             Record::HardState { shard, hard, .. } => {
-                self.shards.get_mut(shard).expect("the driver made it").hard = *hard
+                self.shards.get_mut(shard).expect("the workload creates the shard first").hard = *hard
             }
             Record::ShardState(state) => self.apply_state(state),
             Record::ShardRemoved(shard) => drop(self.shards.remove(shard)),
@@ -71,7 +74,7 @@ impl WalModel {
         shard.compacted = compacted;
     }
 
-    /// Why `recovered` is not this world; entries that were flushed may be gone.
+    /// Describes how `recovered` differs from this model, if it does. Flushed entries may have been compacted.
     fn mismatch(&self, recovered: &Recovered, flushed: &BTreeMap<ShardId, u64>) -> Option<String> {
         let actual: Vec<ShardId> = recovered.shards.iter().map(|shard| shard.state.shard).collect();
         if !self.shards.keys().eq(actual.iter()) {
@@ -94,7 +97,7 @@ impl WalModel {
                 || Some(actual.state.compacted_term) != expected.term_of(compacted)
             {
                 return Some(format!(
-                    "{id}: floor {compacted} term {}, {:?} to {max}",
+                    "{id}: compacted index {compacted} with term {}, expected {:?} to {max}",
                     actual.state.compacted_term, expected.compacted
                 ));
             }
@@ -110,19 +113,19 @@ impl WalModel {
     }
 }
 
-/// All records ever committed that may be in the log, and how many of them must be.
+/// The appended records that recovery may find, and the number that it must find.
 #[derive(Clone, Default)]
 pub(super) struct History {
-    /// What is surely durable.
+    /// The state after the last recovery, which is durable.
     base: WalModel,
-    /// Everything committed, acknowledged or not.
+    /// The state after all appended records, acknowledged or not.
     pub(super) latest: WalModel,
-    /// From `base` to `now`.
+    /// The records that lead from `base` to `latest`.
     records: Vec<Record>,
     pub(super) acknowledged: usize,
-    /// Entries that went along into later segments, in all lives.
+    /// Number of entries rewritten, summed over all restarts.
     pub(super) rewritten: u64,
-    /// Highest index that was ever flushed, also before a shard went and came back.
+    /// The highest index ever flushed for each shard, including before the shard was removed and added again.
     pub(super) flushed: BTreeMap<ShardId, u64>,
 }
 
@@ -136,7 +139,7 @@ impl History {
         self.records.extend_from_slice(records);
     }
 
-    /// Finds the prefix that `recovered` is, and goes on from there.
+    /// Finds the prefix that matches `recovered` and makes it the new base.
     pub(super) fn check(&mut self, recovered: &Recovered) -> Result<(), String> {
         let mut model = self.base.clone();
         self.records[..self.acknowledged].iter().for_each(|record| model.apply(record));
@@ -151,9 +154,11 @@ impl History {
         let mismatches: Option<Vec<String>> = mismatches.into_iter().collect();
         if let Some(mismatches) = mismatches {
             let (have, tail) = (self.acknowledged, &self.records[self.acknowledged..]);
-            return Err(format!("no prefix from record {have} on: {mismatches:#?}, committed since: {tail:#?}"));
+            return Err(format!(
+                "no prefix of {have} or more records matches: {mismatches:#?}, unacknowledged: {tail:#?}"
+            ));
         }
-        // What was found once is durable now: recovery wrote it again.
+        // Recovery has made the recovered state durable.
         (self.latest, self.base, self.acknowledged) = (model.clone(), model, 0);
         self.records.clear();
         Ok(())

@@ -1,3 +1,5 @@
+//! Tests of append ordering, group commit, validation and poisoning.
+
 use crate::disk::fault::testing::Tasks;
 use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
 use crate::error::StorageError;
@@ -20,7 +22,7 @@ fn only_small_batches_wait_for_the_batch_in_flight() {
     let (wal, _) = block_on(Wal::open(disk.live_handle(), "store-0000/log", options)).unwrap();
     block_on(wal.append(vec![Record::ShardState(shard_state(1))])).unwrap();
     let count_batches = |first: u64, bytes: usize| {
-        // Longer than it takes until all have been asked for.
+        // Keep the first write in flight until all 8 appends are queued.
         disk.set_yields(100);
         let before = wal.stats().batches;
         let mut tasks = Tasks::new();
@@ -32,8 +34,8 @@ fn only_small_batches_wait_for_the_batch_in_flight() {
         tasks.run();
         wal.stats().batches - before
     };
-    assert_eq!(count_batches(1, 50), 2, "the first one alone, all others together");
-    assert!(count_batches(9, 100 << 10) >= 4, "each is worth a flush of its own");
+    assert_eq!(count_batches(1, 50), 2, "the first append gets its own batch, and the rest share one");
+    assert!(count_batches(9, 100 << 10) >= 4, "large appends must not wait for the batch in flight");
 }
 
 #[test]
@@ -45,7 +47,7 @@ fn concurrent_appends_share_batches_and_keep_their_order() {
     let done = RefCell::new(Vec::new());
     let mut tasks = Tasks::new();
     for index in 1..=60 {
-        // Called in order; polled in another.
+        // The appends are called in order but polled in a different order.
         let append = wal.append(vec![entry_record(1, index, 1, 50)]);
         let done = &done;
         tasks.spawn(async move {
@@ -59,7 +61,7 @@ fn concurrent_appends_share_batches_and_keep_their_order() {
     tasks.run();
     drop(tasks);
     let batches = wal.stats().batches - before;
-    assert!((5..=30).contains(&batches), "60 commits in {batches} batches");
+    assert!((5..=30).contains(&batches), "60 appends in {batches} batches");
     assert_eq!(done.into_inner().len(), 60);
     let (_, recovered) = open(&disk.crash_power()).unwrap();
     assert_eq!(indexes(&recovered, 1), (1..=60).map(|i| (i, 1)).collect::<Vec<_>>());
@@ -93,8 +95,8 @@ fn failed_sync_poisons_the_wal_and_is_never_retried() {
         assert!(block_on(wal.append(vec![vote_record(1, 9)])).is_err());
         assert!(block_on(wal.maintain()).is_err());
         assert!(wal.poison_error().is_some() && wal.stats().poisoned);
-        assert_eq!(disk.writes(), changes, "{fault:?}: nothing is written to a poisoned log");
-        // Reopened without a crash: reads may show what the platter does not hold. What recovery keeps, stays.
+        assert_eq!(disk.writes(), changes, "{fault:?}: a poisoned WAL must not write");
+        // Without a crash, reads may return data that is not on stable storage. Recovery must make that data durable.
         let (wal, recovered) = open(&disk).unwrap();
         let kept = indexes(&recovered, 1);
         assert!(kept.starts_with(&[(1, 1)]), "{kept:?}");
@@ -173,7 +175,7 @@ fn invalid_records_are_rejected_without_side_effects() {
     };
     assert!(
         matches!(rejected(Record::ShardState(snapshot)), StorageError::HardStateRegression { .. }),
-        "a vote is taken back"
+        "withdrawing a vote must be rejected"
     );
     block_on(wal.append(vec![entry_record(1, 2, 1, 10)])).unwrap();
     let (_, recovered) = open(&disk.crash_power()).unwrap();

@@ -1,3 +1,5 @@
+//! Tests of segment recycling, preallocation, entry rewriting and full-disk behavior.
+
 use crate::disk::fault::testing::Tasks;
 use crate::disk::fault::{FaultDisk, OpKind, block_on};
 use crate::wal::testing::{entry, entry_record, indexes, open, options, segments, vote_record, with_shards};
@@ -6,7 +8,7 @@ use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
 
-/// Appends entries from `from` on until the log holds `segments` more, flushing none.
+/// Appends `count` entries of 8,000 bytes to shard 1, starting at index `from`, with maintenance after each.
 fn fill(wal: &Wal<FaultDisk>, from: u64, count: u64) {
     for index in from..from + count {
         block_on(wal.append(vec![entry_record(1, index, 1, 8000)])).unwrap();
@@ -26,7 +28,7 @@ fn oldest_unflushed_reports_the_position_of_each_shard() {
     wal.set_flushed_index(ShardId(2), 2);
     wal.set_flushed_index(ShardId(1), 50);
     let [(1, 51, position)] = pins()[..] else { panic!("{:?}", pins()) };
-    assert!((50 * 8000..50 * 16000).contains(&(wal.position() - position)), "over several segments");
+    assert!((50 * 8000..50 * 16000).contains(&(wal.position() - position)), "the distance spans several segments");
 }
 
 #[test]
@@ -46,14 +48,14 @@ fn segments_are_recycled_unless_pinned_by_unflushed_entries() {
     wal.set_flushed_index(ShardId(2), 1);
     block_on(wal.maintain()).unwrap();
     let reclaimed = wal.stats();
-    // The current one and the one kept for followers.
+    // The current segment and 1 retained segment remain.
     assert_eq!((reclaimed.segments, wal.unflushed_beyond(options().retention_bytes)), (2, vec![]));
     assert_eq!(segments(&disk).len() as u64, reclaimed.segments + reclaimed.prepared);
     let first = wal.first_index(ShardId(1));
     assert!((60..100).contains(&first), "{first}");
     assert!(block_on(wal.read_entries(ShardId(1), first - 1, 1 << 20)).unwrap().is_empty());
     assert_eq!(block_on(wal.read_entries(ShardId(1), first, 1)).unwrap(), [entry(1, first, 1, 8000)]);
-    // Recycled segments never bring old batches back.
+    // Stale batches in recycled segments must not be recovered.
     fill(&wal, 101, 100);
     let first = wal.first_index(ShardId(1));
     let (wal, recovered) = open(&disk.crash_power()).unwrap();
@@ -63,7 +65,7 @@ fn segments_are_recycled_unless_pinned_by_unflushed_entries() {
     assert_eq!(wal.first_index(ShardId(1)), first);
 }
 
-/// A shard without a majority applies nothing, and flushes nothing, for hours.
+/// A shard without a quorum may be unable to apply or flush its entries for hours.
 #[test]
 fn unflushable_entries_are_rewritten_and_pin_no_segment() {
     let disk = FaultDisk::new(1);
@@ -86,13 +88,13 @@ fn unflushable_entries_are_rewritten_and_pin_no_segment() {
     assert_eq!(block_on(wal.read_entries(ShardId(2), 2, 1 << 20)).unwrap(), unapplied()[1..]);
 }
 
-/// Commits wait behind zeros.
+/// Zero-filling a whole segment at once would stall appends.
 #[test]
 fn next_segment_is_preallocated_in_steps() {
     let disk = FaultDisk::new(5);
     let wal = with_shards(&disk, 1);
     let segment_bytes = options().segment_bytes;
-    // In the second one, which began with one in reserve.
+    // Advance to the second segment, which starts with 1 segment in reserve.
     let mut index = 1;
     while wal.stats().segments < 2 {
         fill(&wal, index, 1);
@@ -105,11 +107,11 @@ fn next_segment_is_preallocated_in_steps() {
         fill(&wal, index, 1);
         index += 1;
         let step = zeros() - grown;
-        assert!(step <= segment_bytes / 4, "{step} bytes at once");
+        assert!(step <= segment_bytes / 4, "preallocated {step} bytes in one step");
         steps += usize::from(step > 0);
         grown += step;
     }
-    assert!(steps >= 4, "in {steps} steps");
+    assert!(steps >= 4, "preallocated in only {steps} steps");
     assert_eq!(grown, segment_bytes * 4);
 }
 
@@ -137,7 +139,7 @@ fn reader_prevents_recycling_of_its_segment() {
     tasks.run();
 }
 
-/// Commits that wait for space, each with whether it is done.
+/// Spawns an append and returns whether it completed at once. Otherwise it stays pending in `tasks`.
 fn try_append(wal: &Wal<FaultDisk>, tasks: &mut Tasks<'_>, record: Record) -> bool {
     let (wal, done) = (wal.clone(), Rc::new(Cell::new(false)));
     let done_flag = done.clone();
@@ -162,7 +164,7 @@ fn full_disk_accepts_in_flight_entries_and_votes_then_recovers() {
             block_on(wal.append(vec![entry_record(1, index, 1, 8000)])).unwrap();
             block_on(wal.maintain()).unwrap();
         }
-        // What was under way when it became known: half of this segment, half of the one in reserve.
+        // Entries in flight when the disk filled up may use half of this segment and half of the reserve.
         let segment = options().segment_bytes;
         let in_flight = segment * 3 / 4 / 12_288;
         assert!(in_flight >= 8);
@@ -175,7 +177,7 @@ fn full_disk_accepts_in_flight_entries_and_votes_then_recovers() {
             block_on(wal.maintain()).unwrap();
         }
         assert!(wal.poison_error().is_none() && wal.stats().disk_full && wal.queued_bytes() == 0);
-        // Space comes back from outside, or from a flush.
+        // Space is freed either externally or by a flush.
         if freed_externally {
             disk.set_capacity(None)
         } else {
@@ -193,7 +195,7 @@ fn full_disk_accepts_in_flight_entries_and_votes_then_recovers() {
     }
 }
 
-/// Whoever refuses writes while the log is full does not let it grow either.
+/// The store appends nothing while the WAL is full, so maintenance alone must detect freed space.
 #[test]
 fn idle_wal_on_a_full_disk_detects_freed_space() {
     let disk = FaultDisk::new(3);
@@ -230,8 +232,8 @@ fn append_on_a_full_disk_waits_for_space() {
             }
         }
         assert!(wal.is_full() && wal.queued_bytes() > 8000);
-        assert!(!try_append(&wal, &mut tasks, vote_record(1, 1)), "the order of commits stays");
-        assert_eq!(tasks.poll_all(), 2, "nothing fails");
+        assert!(!try_append(&wal, &mut tasks, vote_record(1, 1)), "a vote must not overtake a waiting entry");
+        assert_eq!(tasks.poll_all(), 2, "both appends must wait, not fail");
         if freed_externally {
             disk.set_capacity(None)
         } else {
@@ -241,7 +243,7 @@ fn append_on_a_full_disk_waits_for_space() {
             block_on(wal.maintain()).unwrap();
             tasks.poll_all();
         }
-        assert_eq!(tasks.poll_all(), 0, "both have found room");
+        assert_eq!(tasks.poll_all(), 0, "both appends must complete");
         assert!(!wal.is_full() && wal.queued_bytes() == 0 && wal.poison_error().is_none());
         let (_, recovered) = open(&disk.crash_power()).unwrap();
         assert_eq!(indexes(&recovered, 1).last(), Some(&(last, 1)));
@@ -302,7 +304,7 @@ fn segment_header_with_many_shards_spans_batches() {
         block_on(wal.maintain()).unwrap();
         block_on(wal.append(vec![entry_record(1, index, 1, 100_000)])).unwrap();
     }
-    // The machine stops at some change of a switch: part of a head is no head, and what it says is synced counts for nothing.
+    // Cut power at each write of a segment switch. A partial header is ignored and must not be marked as synced.
     for stop in 0..12 {
         let copy = disk.fork(stop);
         let (wal, _) = start(&copy);
@@ -326,7 +328,7 @@ fn segment_header_with_many_shards_spans_batches() {
     }
 }
 
-/// Its pieces fill each segment to the end, and are not to be parted by what goes along.
+/// Fragments fill each segment to its end, and rewritten entries must not be placed between the fragments of one entry.
 #[test]
 fn entries_are_rewritten_between_fragmented_entries() {
     let disk = FaultDisk::new(1);
@@ -342,7 +344,7 @@ fn entries_are_rewritten_between_fragmented_entries() {
         }
         wal.set_flushed_index(ShardId(1), index);
         for (shard, _) in wal.unflushed_beyond(options().retention_bytes) {
-            // What is said to be the last entry and is not yet is not taken along.
+            // A request whose `last` does not match the end of the log is ignored.
             wal.rewrite_entries(shard, (1, 2), || unreachable!("the log has no such entry"));
             wal.rewrite_entries(shard, (1, 1), unapplied);
         }
@@ -380,7 +382,7 @@ fn crash_at_any_write_loses_no_rewritten_entry() {
             break;
         }
     }
-    assert!(rewritten >= 9, "{rewritten} went along");
+    assert!(rewritten >= 9, "only {rewritten} entries were rewritten");
 }
 
 #[test]
@@ -394,7 +396,7 @@ fn segment_is_closed_before_it_is_removed() {
     disk.set_latency_model(Rc::new(move |kind| {
         if removing.replace(kind == OpKind::Remove) {
             for open in handles.iter().filter_map(Weak::upgrade) {
-                assert!(observed.paths().contains(&open.path), "{} is open and has no name", open.path);
+                assert!(observed.paths().contains(&open.path), "{} was removed while open", open.path);
             }
         }
         Box::pin(std::future::ready(()))

@@ -1,4 +1,4 @@
-//! Rot in every part of every file of a store of levels: found where it is, and nothing but that is wrong.
+//! Flips bits in every field of every file of a multi-level store, and checks the reported file and offset.
 
 use super::read_all;
 use super::regions::{Regions, of_current, of_edit, of_table};
@@ -11,10 +11,10 @@ use ringkv_storage::sst::block::compression::Compression;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Flips of each part, spread over all places where one of its kind stands.
+/// Maximum number of flips per field, spread over all its occurrences.
 const FLIPS: usize = 12;
 
-/// Half of it gets smaller by compression.
+/// Returns a value that compresses to about 50%.
 fn value(n: u8, round: u8) -> Vec<u8> {
     let mut state = u32::from(n) << 8 | u32::from(round);
     let mut noise = || {
@@ -25,7 +25,7 @@ fn value(n: u8, round: u8) -> Vec<u8> {
     (0..bytes).map(|at| if at % 100 < 50 { noise() } else { n }).collect()
 }
 
-/// Levels 0, 5 and 6; the lower ones stored by `compression`, tombstones above them.
+/// Builds a store with tables in levels 0, 5 and 6, and with tombstones. The lower levels use `compression`.
 fn store(compression: Compression) -> Replica {
     let options = EngineOptions { compression, bottommost_compression: compression, ..levels::options(0) };
     let mut replica = Replica::with_options(FaultDisk::new(1), options);
@@ -33,24 +33,24 @@ fn store(compression: Compression) -> Replica {
         for n in 0..KEYS {
             replica.write(1, &key(n), Some(&value(n, round)));
         }
-        replica.flush().expect("flushes");
-        block_on(replica.tree.compact_fully()).expect("compactions");
+        replica.flush().expect("flush failed");
+        block_on(replica.tree.compact_fully()).expect("compaction failed");
     }
     for round in 2..5u8 {
         for n in 0..3 {
             replica.write(1, &key(round * 20 + n), (n != 1).then(|| value(n, round)).as_deref());
         }
-        replica.flush().expect("flushes");
+        replica.flush().expect("flush failed");
         while round < 4 && replica.tree.needs_compaction() {
-            block_on(replica.tree.compact()).expect("compactions");
+            block_on(replica.tree.compact()).expect("compaction failed");
         }
     }
     let used_levels: BTreeSet<u8> = levels::levels(&replica.disk).into_values().collect();
-    assert_eq!(used_levels, [0, 5, 6].into(), "its levels");
+    assert_eq!(used_levels, [0, 5, 6].into(), "levels in use");
     replica
 }
 
-/// Places of each kind of part: the number of the file and the byte.
+/// The file index and offset of every byte that belongs to each field.
 type OffsetsByField = BTreeMap<&'static str, Vec<(usize, usize)>>;
 
 fn add(offsets: &mut OffsetsByField, file: usize, regions: &Regions) {
@@ -59,7 +59,7 @@ fn add(offsets: &mut OffsetsByField, file: usize, regions: &Regions) {
     }
 }
 
-/// Flips bits all over each kind of part; each flip must be found, in its file, as `found` says.
+/// Flips bits in each field. Each flip must be reported in its file, at an offset that `is_reported_at` accepts.
 fn flip(
     intact: &Replica,
     files: &[String],
@@ -73,9 +73,9 @@ fn flip(
             match read_all(&disk, intact) {
                 Some(StorageError::Corruption { path, offset, .. }) => {
                     assert_eq!(path, files[*file], "{name}: byte {at}");
-                    assert!(is_reported_at(name, *at, offset), "{name}: byte {at} found at {offset}");
+                    assert!(is_reported_at(name, *at, offset), "{name}: byte {at} reported at {offset}");
                 }
-                // Nobody misses it, or it is made again.
+                // A corrupt filter is bypassed, and a corrupt index is rebuilt.
                 None if name.starts_with("filter") || name.starts_with("index") => {}
                 other => panic!("{name}: byte {at} of {}: {other:?}", files[*file]),
             }
@@ -83,13 +83,13 @@ fn flip(
     }
 }
 
-/// What of a file no part covers.
+/// Returns the ranges of a file that belong to no field.
 fn gaps(regions: &Regions, bytes: usize) -> Vec<Range<usize>> {
     let mut sorted: Vec<_> = regions.list.iter().map(|(_, range)| range.clone()).collect();
     sorted.sort_by_key(|range| range.start);
     let (mut gaps, mut end) = (Vec::new(), 0);
     for range in sorted.into_iter().chain(std::iter::once(bytes..bytes)) {
-        assert!(range.start >= end, "parts do not overlap");
+        assert!(range.start >= end, "fields overlap");
         gaps.push(end..range.start);
         end = range.end;
     }
@@ -99,15 +99,15 @@ fn gaps(regions: &Regions, bytes: usize) -> Vec<Range<usize>> {
 
 fn check_every_table_field(compression: Compression, kinds: usize) {
     let (intact, mut offsets) = (store(compression), OffsetsByField::new());
-    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "nothing is wrong before");
+    assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     let files = table_files(&intact.disk);
     for (file, path) in files.iter().enumerate() {
-        let bytes = intact.disk.peek(path).expect("there");
+        let bytes = intact.disk.peek(path).expect("must exist");
         let regions = of_table(&bytes);
         add(&mut offsets, file, &regions);
         for gap in gaps(&regions, bytes.len()) {
-            assert!(bytes[gap.clone()].iter().all(|byte| *byte == 0), "{path}: {gap:?} is in no part");
-            // It means nothing: no reader is harmed.
+            assert!(bytes[gap.clone()].iter().all(|byte| *byte == 0), "{path}: nonzero gap at {gap:?}");
+            // A flip in the padding must not affect reads.
             let disk = intact.disk.fork(gap.start as u64);
             assert!(disk.flip_bit(path, gap.start as u64, 1));
             assert!(read_all(&disk, &intact).is_none(), "{path}: {gap:?}");
@@ -115,7 +115,7 @@ fn check_every_table_field(compression: Compression, kinds: usize) {
     }
     offsets.retain(|_, all| !all.is_empty());
     assert_eq!(offsets.len(), kinds, "{:?}", offsets.keys());
-    // Rot in a block is found at the block, all other at what was checked as a whole.
+    // Corruption in a block is reported at the block's offset. Other corruption is reported at its section's offset.
     flip(&intact, &files, &offsets, |name, at, offset| match name.split_once(':') {
         Some(("block", _)) => offset <= at as u64 && at as u64 - offset < 4096,
         _ => offset > 0,
@@ -135,19 +135,19 @@ fn bit_flips_in_every_field_of_zstd_tables_are_detected() {
 #[test]
 fn bit_flips_in_every_manifest_and_current_field_are_detected() {
     let (intact, mut offsets) = (store(Compression::Lz4), OffsetsByField::new());
-    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("/MANIFEST-")).expect("there");
+    let manifest = intact.disk.paths().into_iter().find(|path| path.contains("/MANIFEST-")).expect("must exist");
     let files = [manifest, format!("{DIR}/CURRENT")];
-    let bytes = intact.disk.peek(&files[0]).expect("there");
+    let bytes = intact.disk.peek(&files[0]).expect("must exist");
     let (mut at, mut edits) = (0, 0);
     while bytes[at..at + 4] == *b"RKME" {
         let (regions, end) = of_edit(&bytes, at);
         let inside = gaps(&regions, end).into_iter().find(|gap| gap.end > at && gap.start >= at);
-        assert_eq!(inside, None, "every byte of an edit is in a part");
+        assert_eq!(inside, None, "every byte of an edit must belong to a field");
         add(&mut offsets, 0, &regions);
         (at, edits) = (end, edits + 1);
     }
     assert!(edits > 6, "{edits} edits");
-    offsets.entry("behind the last edit").or_default().extend((at..bytes.len()).map(|at| (0, at)));
+    offsets.entry("after the last edit").or_default().extend((at..bytes.len()).map(|at| (0, at)));
     add(&mut offsets, 1, &of_current());
     offsets.retain(|_, all| !all.is_empty());
     assert_eq!(offsets.len(), 41, "{:?}", offsets.keys());

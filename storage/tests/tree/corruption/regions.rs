@@ -1,11 +1,11 @@
-//! Where what stands in a file, part by part, as FORMAT.md has it.
+//! Maps the bytes of table, manifest and `CURRENT` files to the fields defined in FORMAT.md.
 
 use crate::levels::footer_of;
 use ringkv_storage::sst::footer::FOOTER_BYTES;
 use ringkv_storage::sst::index::Index;
 use std::ops::Range;
 
-/// Parts of a file by name, in no order; one name stands for all parts of its kind.
+/// The byte ranges of a file's fields, in no particular order. A name repeats for each occurrence of its field.
 #[derive(Default)]
 pub struct Regions {
     pub list: Vec<(&'static str, Range<usize>)>,
@@ -17,7 +17,7 @@ impl Regions {
         self.offset = at;
     }
 
-    /// Parts that stand side by side.
+    /// Adds consecutive fields, given as name and length, at the current offset.
     fn fields(&mut self, fields: &[(&'static str, usize)]) {
         for (name, bytes) in fields {
             self.list.push((name, self.offset..self.offset + bytes));
@@ -30,18 +30,18 @@ fn read_le(bytes: &[u8], at: usize, count: usize) -> usize {
     bytes[at..at + count].iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
 }
 
-/// FORMAT.md §2.1
+/// Block trailer (FORMAT.md §2.1).
 const TRAILER: [(&str, usize); 7] = [
-    ("block: base", 8),
-    ("block: bytes before compression", 4),
+    ("block: base version", 8),
+    ("block: uncompressed length", 4),
     ("block: count", 2),
-    ("block: p", 2),
-    ("block: stored as", 1),
+    ("block: prefix length", 2),
+    ("block: compression type", 1),
     ("block: zero", 3),
     ("block: crc", 4),
 ];
 
-/// FORMAT.md §2.2
+/// Index entry (FORMAT.md §2.2).
 const INDEX_ENTRY: [(&str, usize); 6] = [
     ("index: block offset", 8),
     ("index: block bytes", 4),
@@ -51,10 +51,10 @@ const INDEX_ENTRY: [(&str, usize); 6] = [
     ("index: zero", 2),
 ];
 
-/// FORMAT.md §2.3
+/// Filter partition header (FORMAT.md §2.3).
 const FILTER_PARTITION: [(&str, usize); 3] = [("filter: descriptor", 20), ("filter: bytes", 4), ("filter: start", 8)];
 
-/// FORMAT.md §2.4
+/// Table properties (FORMAT.md §2.4).
 const PROPERTIES: [(&str, usize); 11] = [
     ("properties: entries", 8),
     ("properties: tombstones", 8),
@@ -62,45 +62,45 @@ const PROPERTIES: [(&str, usize); 11] = [
     ("properties: highest version", 8),
     ("properties: key bytes", 8),
     ("properties: value bytes", 8),
-    ("properties: keyspace of the least", 4),
-    ("properties: keyspace of the greatest", 4),
-    ("properties: bytes of the least", 2),
-    ("properties: bytes of the greatest", 2),
+    ("properties: smallest keyspace", 4),
+    ("properties: largest keyspace", 4),
+    ("properties: smallest key length", 2),
+    ("properties: largest key length", 2),
     ("properties: zero", 4),
 ];
 
-/// FORMAT.md §2.5
+/// Table footer (FORMAT.md §2.5).
 const FOOTER: [(&str, usize); 20] = [
     ("footer: magic", 4),
     ("footer: version", 2),
     ("footer: flags", 2),
     ("footer: table id", 16),
     ("footer: file bytes", 8),
-    ("footer: bytes of the blocks", 8),
+    ("footer: data bytes", 8),
     ("footer: index offset", 8),
     ("footer: index bytes", 8),
     ("footer: index entries", 4),
-    ("footer: crc of the index", 4),
+    ("footer: index crc", 4),
     ("footer: filter offset", 8),
     ("footer: filter bytes", 8),
-    ("footer: filter pieces", 4),
-    ("footer: crc of the filter", 4),
+    ("footer: filter partitions", 4),
+    ("footer: filter crc", 4),
     ("footer: properties offset", 8),
     ("footer: properties bytes", 4),
-    ("footer: crc of the properties", 4),
-    ("footer: skip", 2),
+    ("footer: properties crc", 4),
+    ("footer: shared prefix length", 2),
     ("footer: zero", 18),
     ("footer: crc", 4),
 ];
 
-/// A version 2 table; what is in none of the parts is zeros that mean nothing.
+/// Returns the fields of a version 2 table. Bytes outside all fields are zero padding.
 pub fn of_table(bytes: &[u8]) -> Regions {
     let (footer, mut regions) = (footer_of(bytes), Regions::default());
     let section = |range: &Range<u64>| range.start as usize..range.end as usize;
     let index_range = section(&footer.index.range);
-    let index =
-        Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.shared_prefix_bytes).expect("an index");
-    for handle in (0..index.blocks()).map(|number| index.handle(number).expect("a block")) {
+    let index = Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.shared_prefix_bytes)
+        .expect("invalid index");
+    for handle in (0..index.blocks()).map(|number| index.handle(number).expect("invalid block handle")) {
         block(bytes, handle.offset as usize..handle.end() as usize, &mut regions);
     }
     regions.seek(index_range.start);
@@ -117,7 +117,7 @@ pub fn of_table(bytes: &[u8]) -> Regions {
     regions.fields(&[("properties: keys", properties.end - regions.offset)]);
     regions.seek(bytes.len() - FOOTER_BYTES);
     regions.fields(&FOOTER);
-    assert_eq!(regions.offset, bytes.len(), "the footer ends the file");
+    assert_eq!(regions.offset, bytes.len(), "the footer must end the file");
     regions
 }
 
@@ -131,14 +131,14 @@ fn block(bytes: &[u8], range: Range<usize>, regions: &mut Regions) {
             regions.fields(&parts);
             regions.fields(&[("block: entries", trailer - regions.offset)]);
         }
-        1 => regions.fields(&[("block: by LZ4", trailer - range.start)]),
-        2 => regions.fields(&[("block: by Zstandard", trailer - range.start)]),
-        other => panic!("stored as {other}"),
+        1 => regions.fields(&[("block: LZ4 data", trailer - range.start)]),
+        2 => regions.fields(&[("block: Zstandard data", trailer - range.start)]),
+        other => panic!("unknown compression type {other}"),
     }
     regions.fields(&TRAILER);
 }
 
-/// FORMAT.md §3.1
+/// Returns the fields of `CURRENT` (FORMAT.md §3.1).
 pub fn of_current() -> Regions {
     let mut regions = Regions::default();
     regions.fields(&[
@@ -154,7 +154,7 @@ pub fn of_current() -> Regions {
     regions
 }
 
-/// FORMAT.md §3.2
+/// Header of a manifest edit (FORMAT.md §3.2).
 const EDIT: [(&str, usize); 8] = [
     ("edit: magic", 4),
     ("edit: version", 2),
@@ -163,7 +163,7 @@ const EDIT: [(&str, usize); 8] = [
     ("edit: sectors", 4),
     ("edit: record bytes", 4),
     ("edit: records", 4),
-    ("edit: zero behind", 4),
+    ("edit: trailing zero", 4),
 ];
 const TREE: [(&str, usize); 8] = [
     ("tree: shard", 4),
@@ -182,16 +182,16 @@ const TABLE: [(&str, usize); 11] = [
     ("table: run", 8),
     ("table: level", 1),
     ("table: flags", 1),
-    ("table: bytes of the least", 2),
-    ("table: bytes of the greatest", 2),
+    ("table: smallest key length", 2),
+    ("table: largest key length", 2),
     ("table: zero", 2),
-    ("table: keyspace of the least", 4),
-    ("table: keyspace of the greatest", 4),
+    ("table: smallest keyspace", 4),
+    ("table: largest keyspace", 4),
 ];
 const SECTOR: usize = 512;
 const PAYLOAD: usize = 496;
 
-/// The edit of one record that begins at `at` of a manifest; answers where it ends as well.
+/// Returns the fields of the manifest edit at offset `at`, and the offset of its end.
 pub fn of_edit(bytes: &[u8], at: usize) -> (Regions, usize) {
     let sectors = read_le(bytes, at + 16, 4);
     let parts = bytes[at..at + sectors * SECTOR].chunks(SECTOR).map(|sector| &sector[..PAYLOAD]);
@@ -209,11 +209,11 @@ pub fn of_edit(bytes: &[u8], at: usize) -> (Regions, usize) {
             inside.fields(&[("table: keys", keys)]);
         }
     }
-    assert_eq!(inside.offset, 32 + read_le(&payload, 20, 4), "the records end where the head says");
+    assert_eq!(inside.offset, 32 + read_le(&payload, 20, 4), "records must match the length in the header");
     inside.fields(&[("edit: zeros", payload.len() - inside.offset)]);
     let mut regions = Regions::default();
     for (name, range) in inside.list {
-        // Cut at the ends of sectors.
+        // Convert payload offsets to file offsets, skipping the trailer of each sector.
         let in_file = |at: usize| at / PAYLOAD * SECTOR + at % PAYLOAD;
         range.for_each(|byte| regions.list.push((name, at + in_file(byte)..at + in_file(byte) + 1)));
     }

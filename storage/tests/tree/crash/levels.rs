@@ -1,4 +1,5 @@
-//! A crash at every change of the disk while a tree of several levels is flushed, merged, moved and opened.
+//! Crashes a multi-level tree at every disk write of flushes, compactions, trivial moves, recovery and manifest
+//! rotation.
 
 use super::crash;
 use crate::harness::{Replica, flush_point, open_with, scan_all};
@@ -9,23 +10,23 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
-/// A tree whose flushes carry so much that the manifest has to move soon.
+/// A second tree, whose large flush records fill the manifest quickly.
 const OTHER_SHARD: ShardId = ShardId(9);
 
-/// What the script did, seen from the manifest.
+/// Counts the kinds of compaction that the script caused, as seen in the manifest.
 #[derive(Debug, Default)]
 struct Coverage {
-    /// Tables that went to another level as they were.
+    /// Tables that changed level without being rewritten (trivial moves).
     moved: usize,
-    /// Merges into the level between, and into the last one.
+    /// Compactions into level 5.
     to_middle_level: usize,
     to_last_level: usize,
-    /// Merges that left tombstones out.
+    /// Compactions that dropped tombstones.
     dropped_tombstones: usize,
 }
 
 impl Coverage {
-    /// Does the most urgent merge and looks at what it did.
+    /// Runs the most urgent compaction and records its kind.
     fn compact(&mut self, replica: &Replica) -> Result<(), StorageError> {
         let before = (levels(&replica.disk), tombstones(&replica.disk));
         block_on(replica.tree.compact())?;
@@ -42,7 +43,7 @@ impl Coverage {
     }
 }
 
-/// Flushes of a few neighbours each, and all merges that they want.
+/// Repeatedly flushes 3 adjacent keys and runs all compactions that become due.
 fn script(
     replica: &mut Replica,
     mut compact: impl FnMut(&Replica) -> Result<(), StorageError>,
@@ -54,7 +55,7 @@ fn script(
             replica.write(1, &key(round * 7 + n), (!deleted).then_some(value.as_slice()));
         }
         if round == 5 {
-            // Where nothing lies below.
+            // No lower table overlaps this key, so its table can be moved.
             replica.write(7, b"alone", Some(b"in its keyspace"));
         }
         replica.flush()?;
@@ -69,21 +70,21 @@ fn compact(replica: &Replica) -> Result<(), StorageError> {
     block_on(replica.tree.compact())
 }
 
-/// Everything durable is there, nothing else is, and the tree goes on: a flush, its merges, a power loss.
+/// Checks that recovery finds exactly the expected data, and that the tree survives another flush and power loss.
 fn assert_recovers(replica: &mut Replica, disk: FaultDisk) {
-    replica.reopen(disk).expect("recovers");
+    replica.reopen(disk).expect("recovery failed");
     replica.check();
     assert_no_orphans(&replica.disk);
     replica.write(1, &key(64), Some(b"after the crash"));
-    replica.flush().expect("flushes");
+    replica.flush().expect("flush failed");
     while replica.tree.needs_compaction() {
-        compact(replica).expect("compactions");
+        compact(replica).expect("compaction failed");
     }
-    replica.reopen(replica.disk.crash_power()).expect("recovers");
+    replica.reopen(replica.disk.crash_power()).expect("recovery failed");
     replica.check();
 }
 
-/// Another one from the same past, whose disk stops after so many changes.
+/// Forks `base` onto a disk that halts after `writes` changes.
 fn fork_with_crash(base: &Replica, seed: u64, writes: u64) -> Replica {
     let replica = base.fork(seed);
     replica.disk.crash_after_writes(writes);
@@ -93,7 +94,7 @@ fn fork_with_crash(base: &Replica, seed: u64, writes: u64) -> Replica {
 #[test]
 fn script_covers_every_kind_of_compaction() {
     let (mut replica, mut coverage) = (base().fork(1), Coverage::default());
-    script(&mut replica, |replica| coverage.compact(replica)).expect("a good disk");
+    script(&mut replica, |replica| coverage.compact(replica)).expect("the script must succeed without faults");
     replica.check();
     assert!(
         coverage.moved >= 3
@@ -130,18 +131,18 @@ fn recovers_from_a_crash_at_every_write_of_recovery() {
         for writes in 0.. {
             let power = (first + writes) % 2 == 0;
             let mut replica = fork_with_crash(&base, first * 100 + writes, first);
-            script(&mut replica, compact).expect_err("the machine stops");
+            script(&mut replica, compact).expect_err("the disk must halt during the script");
             let mut disk = crash(&replica.disk, !power);
             let mut opened = true;
-            // The second opening stops somewhere else than the first.
+            // Crash the second recovery at a different point than the first.
             for stop in [writes, writes / 2] {
                 disk.crash_after_writes(stop);
                 opened = open_with(&disk, options(500 + stop)).is_ok();
-                assert!(opened || disk.is_down(), "nothing but the crash fails");
+                assert!(opened || disk.is_down(), "recovery failed without a crash");
                 crashes += u64::from(disk.is_down());
                 disk = crash(&disk, power);
             }
-            replica.reopen(disk).expect("recovers");
+            replica.reopen(disk).expect("recovery failed");
             replica.check();
             assert_no_orphans(&replica.disk);
             if opened && writes > 8 {
@@ -156,16 +157,16 @@ fn manifest(replica: &Replica) -> Option<String> {
     replica.disk.paths().into_iter().find(|path| path.contains("/MANIFEST-"))
 }
 
-/// Fills the manifest up to where the next edit moves to a fresh one.
+/// Fills the manifest so that the next edit rotates it.
 fn fill_manifest(replica: &Replica) {
     let other = replica.engine.tree(OTHER_SHARD);
     let before = manifest(replica);
     for index in 1..=6 {
         other.put(index, KeyspaceId(1), b"other", Bytes::copy_from_slice(&index.to_le_bytes()));
         let config = Bytes::from(vec![index as u8; 200_000]);
-        block_on(other.flush(FlushPoint { config, ..flush_point(index) }, Vec::new())).expect("flushes");
+        block_on(other.flush(FlushPoint { config, ..flush_point(index) }, Vec::new())).expect("flush failed");
     }
-    assert_eq!(manifest(replica), before, "the next one moves");
+    assert_eq!(manifest(replica), before, "the manifest rotated too early");
 }
 
 #[test]
@@ -180,7 +181,7 @@ fn recovers_from_a_crash_at_every_write_of_manifest_rotation() {
             replica.disk.crash_after_writes(writes);
             replica.write(1, &key(3), Some(b"moves the manifest"));
             if replica.flush().is_ok() && !replica.disk.is_down() {
-                assert_ne!(manifest(&replica), before, "it moved");
+                assert_ne!(manifest(&replica), before, "the manifest must rotate");
                 break;
             }
             crashes += 1;
@@ -188,7 +189,7 @@ fn recovers_from_a_crash_at_every_write_of_manifest_rotation() {
             assert_recovers(&mut replica, disk);
             let other = replica.engine.tree(OTHER_SHARD);
             assert_eq!(other.flushed().map(|at| (at.index, at.config.len())), Some((6, 200_000)));
-            assert_eq!(scan_all(&other).expect("readable").len(), 1);
+            assert_eq!(scan_all(&other).expect("read failed").len(), 1);
         }
         assert!(crashes >= 12, "{crashes} crashes");
     }

@@ -1,4 +1,4 @@
-//! The bytes that rest do not depend on the disk: the same history makes the same files on each of them.
+//! Tests that the same history produces byte-identical files on every `Disk` implementation.
 
 use super::block_on;
 use crate::harness::{DIR, flush_point, options, session_records};
@@ -18,14 +18,14 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 const SHARDS: u32 = 3;
 const ROUNDS: u64 = 36;
-/// Writes of a round, to each tree.
+/// Number of writes per round and tree.
 const WRITES: u64 = 40;
 
 fn engine_options(boot: u64) -> EngineOptions {
     EngineOptions { runs_max: 2, table_bytes: 4096, ..options(77 + boot) }
 }
 
-/// What write number `n` of a tree is: some keys come again and again, some go, some values get smaller by compression.
+/// Returns write `n` of a tree. The writes include overwrites, deletes, and both compressible and random values.
 fn write(shard: u32, n: u64) -> (KeyspaceId, [u8; 8], Option<Bytes>) {
     let mixed = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(17 + shard);
     let key = (mixed % (400 + u64::from(shard) * 50)).to_be_bytes();
@@ -34,10 +34,10 @@ fn write(shard: u32, n: u64) -> (KeyspaceId, [u8; 8], Option<Bytes>) {
     (KeyspaceId(1 + (mixed >> 60) as u32 % 2), key, (!n.is_multiple_of(7)).then(|| value.collect()))
 }
 
-/// Rounds of writes to several trees, flushes, merges over levels, and an opening in the middle.
+/// Writes to several trees with flushes and multi-level compactions, and reopens the engine halfway.
 async fn write_history<D: Disk>(disk: &D) {
     for boot in 0..2 {
-        let engine = Engine::open(disk.clone(), DIR, engine_options(boot)).await.expect("opens");
+        let engine = Engine::open(disk.clone(), DIR, engine_options(boot)).await.expect("open failed");
         for round in boot * ROUNDS / 2..(boot + 1) * ROUNDS / 2 {
             for shard in 0..SHARDS {
                 let (tree, first) = (engine.tree(ShardId(shard)), round * WRITES + 1);
@@ -49,14 +49,14 @@ async fn write_history<D: Disk>(disk: &D) {
                 }
                 tree.flush(flush_point(first + WRITES - 1), session_records(first + WRITES - 1))
                     .await
-                    .expect("flushes");
+                    .expect("flush failed");
                 while tree.needs_compaction() {
-                    tree.compact().await.expect("compactions");
+                    tree.compact().await.expect("compaction failed");
                 }
             }
         }
         if boot == 1 {
-            engine.tree(ShardId(0)).compact_fully().await.expect("compactions");
+            engine.tree(ShardId(0)).compact_fully().await.expect("compaction failed");
         }
     }
 }
@@ -64,12 +64,12 @@ async fn write_history<D: Disk>(disk: &D) {
 async fn read_all<D: Disk>(disk: &D) -> Files {
     let mut files = Files::new();
     for dir in [DIR.to_owned(), format!("{DIR}/tables")] {
-        for name in disk.list(&dir).await.expect("listed").into_iter().filter(|name| name != "tables") {
+        for name in disk.list(&dir).await.expect("list failed").into_iter().filter(|name| name != "tables") {
             let path = format!("{dir}/{name}");
-            let file = disk.open(&path, OpenMode::Read).await.expect("opens");
-            let size = disk.size(&file).await.expect("a size") as usize;
+            let file = disk.open(&path, OpenMode::Read).await.expect("open failed");
+            let size = disk.size(&file).await.expect("cannot get the file size") as usize;
             let (read, buf) = disk.read_at(&file, 0, DiskBuf::zeroed(size)).await;
-            assert_eq!(read.expect("readable"), size, "{path}");
+            assert_eq!(read.expect("read failed"), size, "{path}");
             files.insert(path, buf.to_vec());
         }
     }
@@ -89,15 +89,19 @@ fn assert_same(expected: &Files, got: &Files, context: &str) {
     }
 }
 
-/// On the fault disk: what all others must make as well.
+/// Returns the files produced on the fault disk, as the reference for all other disks.
 fn expected() -> Files {
     let disk = FaultDisk::new(1);
     let files = block_on(produce_files(disk.clone()));
-    let trees = block_on(read_trees(&disk, DIR, true)).expect("a manifest");
+    let trees = block_on(read_trees(&disk, DIR, true)).expect("cannot read the manifest");
     let levels: BTreeSet<u8> = trees.values().flat_map(|tree| &tree.tables).map(|table| table.level).collect();
-    assert!(trees.len() as u32 == SHARDS && levels.len() > 1, "several trees and levels: {levels:?}");
+    assert!(trees.len() as u32 == SHARDS && levels.len() > 1, "expected several trees and levels: {levels:?}");
     let tables = files.keys().filter(|path| path.ends_with(".sst")).count();
-    assert!(tables > 20 && files.len() == tables + 2, "{tables} tables, one manifest, CURRENT: {:?}", files.keys());
+    assert!(
+        tables > 20 && files.len() == tables + 2,
+        "expected tables ({tables}), one manifest and CURRENT: {:?}",
+        files.keys()
+    );
     files
 }
 
@@ -107,8 +111,8 @@ fn files_are_identical_for_any_io_order() {
     for seed in [2, 3] {
         let disk = FaultDisk::new(seed);
         disk.set_yields(seed as u32);
-        assert_same(&expected, &block_on(produce_files(disk.clone())), "operations that take their time");
-        // Nothing of it was in the page cache only. Names that were removed may come back until the next opening.
+        assert_same(&expected, &block_on(produce_files(disk.clone())), "with reordered I/O");
+        // All files must be durable. Removed files may reappear until the next open, so ignore them.
         let mut left = block_on(read_all(&disk.crash_power()));
         left.retain(|path, _| expected.contains_key(path));
         assert_same(&expected, &left, "after a power loss");
@@ -117,18 +121,18 @@ fn files_are_identical_for_any_io_order() {
 
 #[test]
 fn files_are_identical_on_the_posix_and_uring_disks() {
-    let (expected, dir) = (expected(), tempfile::tempdir().expect("a directory"));
-    let disk = PosixDisk::open(dir.path()).expect("opens");
-    assert_same(&expected, &block_on(produce_files(disk)), "the plain disk");
+    let (expected, dir) = (expected(), tempfile::tempdir().expect("cannot create a temporary directory"));
+    let disk = PosixDisk::open(dir.path()).expect("open failed");
+    assert_same(&expected, &block_on(produce_files(disk)), "POSIX disk");
     let uring = match Uring::new(UringOptions { submissions: 16, completions: 64 }) {
         Ok(uring) => uring,
-        Err(error) => return skipped("the same bytes on the uring disk", error),
+        Err(error) => return skipped("identical files on the io_uring disk", error),
     };
-    let dir = tempfile::tempdir().expect("a directory");
-    let disk = UringDisk::open(dir.path(), uring.clone()).expect("opens");
+    let dir = tempfile::tempdir().expect("cannot create a temporary directory");
+    let disk = UringDisk::open(dir.path(), uring.clone()).expect("open failed");
     if !disk.direct() {
-        return skipped("the same bytes on the uring disk", "O_DIRECT is refused");
+        return skipped("identical files on the io_uring disk", "O_DIRECT is not supported");
     }
-    assert_same(&expected, &uring.block_on(produce_files(disk)).expect("the ring turns"), "the uring disk");
-    uring.shutdown().expect("shuts down");
+    assert_same(&expected, &uring.block_on(produce_files(disk)).expect("io_uring failed"), "io_uring disk");
+    uring.shutdown().expect("io_uring shutdown failed");
 }

@@ -1,5 +1,6 @@
-//! Making what was found durable, and clearing away what is not part of the log. May end anywhere and begin again: the
-//! same records are found.
+//! Last recovery step: makes the recovered records durable and removes everything that is not part of the journal.
+//!
+//! This step can be interrupted at any point. The next recovery finds the same records.
 
 use super::scan::MappedSegment;
 use super::{LiveSegment, Position, ScanResult, SegmentListing, Segments};
@@ -11,10 +12,10 @@ use crate::disk::OpenMode;
 use crate::disk::files::Root;
 use crate::error::{DiskError, StorageError};
 
-/// Bytes written again at once.
+/// Size of one write when frames are rewritten.
 const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 
-/// Writes again what nothing proves to be durable, cuts off what is void, removes files; answers what stays.
+/// Rewrites frames not known to be durable, truncates torn tails and removes unneeded files. Returns the live segments.
 pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResult) -> Result<Segments, StorageError> {
     let mut segments = Segments::default();
     for (at, segment) in listing.segments.iter().enumerate() {
@@ -24,14 +25,14 @@ pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResu
                 let (path, first_seq) = (segment.path.clone(), segment.activation.first_seq);
                 segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
-            // Nothing in it, but until the next one is durable it may be the only one whose head says that there is a log. Who wrote that
-            // may have died before it was synced.
+            // Keep an empty segment: until the next one is durable, it may have the only active header. Sync that
+            // header, because its writer may have crashed before the sync.
             Some(_) => {
                 sync_header(&root.open_file(&segment.path, OpenMode::Write)?)?;
                 let (path, first_seq, bytes) = (segment.path.clone(), segment.activation.first_seq, segment.bytes);
                 segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
-            // Void. It must be gone before a segment is begun that claims its numbers.
+            // This segment follows a torn tail. Remove it before a new segment reuses its sequence numbers.
             None => root.remove(&segment.path)?,
         }
     }
@@ -42,10 +43,10 @@ pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResu
     Ok(segments)
 }
 
-/// Makes the frames of `member` up to `end` durable and cuts the file behind them; answers its length.
+/// Makes the frames of `segment` up to offset `end` durable, and truncates the file after them. Returns the file size.
 ///
-/// What nothing proves to be durable is written again, the same bytes to the same place: after a failed sync of a process
-/// before, the page cache shows what the disk may not hold, and a sync alone would say that all is well.
+/// Frames after `synced` are rewritten in place. If a sync failed in an earlier process, the page cache can hold clean
+/// pages that never reached the disk, and a plain sync would wrongly succeed.
 fn make_durable(root: &Root, segment: &ActiveSegment, end: usize, synced: Position) -> Result<u64, DiskError> {
     let file = root.open_file(&segment.path, OpenMode::Write)?;
     let bytes = end.next_multiple_of(4096) as u64;
@@ -54,20 +55,20 @@ fn make_durable(root: &Root, segment: &ActiveSegment, end: usize, synced: Positi
         let mut at = first_unsynced_offset(mapped.bytes(), segment, end, synced);
         while at < end {
             let step = REWRITE_CHUNK_BYTES.min(end - at);
-            // Copied first: the system would read the page that it writes.
+            // Copy first, or the kernel would read from the same page that it is writing.
             let copy = mapped.bytes()[at..at + step].to_vec();
             file.write_at(at as u64, &copy)?;
             at += step;
         }
     }
     if file.size()? > bytes {
-        file.file.set_len(bytes).map_err(|e| file.error("cut", e))?;
+        file.file.set_len(bytes).map_err(|e| file.error("truncate", e))?;
     }
     file.sync()?;
     file.size()
 }
 
-/// Where the first frame begins that ends behind the record `synced`.
+/// Returns the offset of the first frame that holds a record after `synced`.
 fn first_unsynced_offset(bytes: &[u8], segment: &ActiveSegment, end: usize, synced: Position) -> usize {
     let mut at = HEADER_BYTES;
     while at < end {

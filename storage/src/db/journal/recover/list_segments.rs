@@ -1,4 +1,4 @@
-//! Which files there are, and what their heads make of them. Changes nothing.
+//! First recovery step: lists the segment files and classifies them by their headers. It modifies nothing.
 
 use crate::db::journal::header::{Activation, HEADER_BYTES, SegmentHeader};
 use crate::db::journal::segment::{DIR, parse_file_name, path, temp_path};
@@ -6,26 +6,26 @@ use crate::disk::OpenMode;
 use crate::disk::files::Root;
 use crate::error::StorageError;
 
-/// A segment whose records are needed, or void.
+/// An activated segment that may hold unflushed records.
 pub(super) struct ActiveSegment {
     pub path: String,
-    /// Length of the file.
+    /// File size.
     pub bytes: u64,
     pub salt: u32,
     pub activation: Activation,
-    /// First record of the next segment: this one ends before it. None: the last one.
+    /// First sequence number of the next segment, or `None` for the last segment.
     pub end_seq: Option<u64>,
 }
 
-/// What was found.
+/// The classified files of the journal directory.
 pub(super) struct SegmentListing {
-    /// Segments with records behind the flushed ones, oldest first.
+    /// Segments that may hold unflushed records, oldest first.
     pub segments: Vec<ActiveSegment>,
-    /// Finished files without such records.
+    /// Segments that are unused or hold only flushed records.
     pub obsolete: Vec<String>,
-    /// Files that were never finished.
+    /// Temporary files of segments whose creation was interrupted.
     pub unfinished: Vec<String>,
-    /// Larger than that of any file.
+    /// A segment number above that of every file.
     pub next_number: u64,
 }
 
@@ -35,13 +35,13 @@ struct SegmentFile {
     header: SegmentHeader,
 }
 
-/// Reads every head.
+/// Reads and validates all segment headers.
 pub(super) fn list_segments(root: &Root, flushed_seq: u64) -> Result<SegmentListing, StorageError> {
     let mut numbers: Vec<(u64, bool)> = root.list(DIR)?.iter().filter_map(|name| parse_file_name(name)).collect();
     numbers.sort_unstable();
     let newest = numbers.last().map_or(0, |(number, _)| *number);
     let Some(next_number) = newest.checked_add(1).filter(|next| *next < u64::MAX / 2) else {
-        return Err(corruption(&path(newest), 0, "a number that has a next one".to_owned(), newest.to_string()));
+        return Err(corruption(&path(newest), 0, "a segment number below 2^63 - 2".to_owned(), newest.to_string()));
     };
     let mut files = Vec::new();
     let mut unfinished = Vec::new();
@@ -67,7 +67,7 @@ fn read_header(root: &Root, number: u64) -> Result<SegmentFile, StorageError> {
     Ok(SegmentFile { bytes: file.size()?, path, header })
 }
 
-/// Puts the segments in use one behind the other, by number, and sorts out those without records that are needed.
+/// Chains the active segments in number order. Returns those that may hold unflushed records, and all others.
 fn chain_segments(
     found: Vec<SegmentFile>,
     flushed_seq: u64,
@@ -80,10 +80,11 @@ fn chain_segments(
             continue;
         };
         if end_seq.is_some_and(|end_seq| activation.first_seq > end_seq) {
-            let expected = format!("a first record up to {}, as the next segment has", end_seq.unwrap_or_default());
+            let expected =
+                format!("a first record of at most {}, where the next segment starts", end_seq.unwrap_or_default());
             return Err(corruption(&found.path, 24, expected, activation.first_seq.to_string()));
         }
-        // The next one begins where this one does, or behind flushed records only.
+        // A segment is not needed if it is empty, or if all records before the next segment are flushed.
         let needed = end_seq.is_none_or(|end_seq| activation.first_seq < end_seq && end_seq - 1 > flushed_seq);
         if needed {
             segments.push(ActiveSegment {
@@ -102,17 +103,19 @@ fn chain_segments(
     Ok((segments, obsolete))
 }
 
-/// The log must begin where the tables end, or before. Without a segment in use nothing may have been flushed: the newest
-/// one is never given up, and its head is durable before an older one is.
+/// Checks that there is no gap between the tables and the start of the journal.
+///
+/// If any record was flushed, an active segment must exist. The newest segment is never released, and its header is
+/// synced before an older segment is released.
 fn check_start(segments: &[ActiveSegment], obsolete: &[SegmentFile], flushed_seq: u64) -> Result<(), StorageError> {
     match segments.first() {
         Some(first) if first.activation.first_seq - 1 > flushed_seq => {
-            let expected = format!("record {}, the first that no table holds, or one before", flushed_seq + 1);
+            let expected = format!("a first record of at most {}, the first unflushed one", flushed_seq + 1);
             Err(corruption(&first.path, 24, expected, first.activation.first_seq.to_string()))
         }
         None if flushed_seq > 0 => {
-            let expected = format!("a segment in use, since records up to {flushed_seq} were flushed");
-            Err(corruption(DIR, 0, expected, format!("{} files, none in use", obsolete.len())))
+            let expected = format!("an active segment, because records up to {flushed_seq} were flushed");
+            Err(corruption(DIR, 0, expected, format!("{} files, none active", obsolete.len())))
         }
         _ => Ok(()),
     }

@@ -1,4 +1,6 @@
-//! Reading the frames, up to the end of the log or to damage. Changes nothing.
+//! Second recovery step: replays frames up to the end of the journal, and tells a torn tail from corruption.
+//!
+//! This step modifies nothing.
 
 use super::list_segments::{ActiveSegment, SegmentListing, corruption};
 use super::{Position, ReplayFn};
@@ -10,34 +12,34 @@ use crate::error::{DiskError, StorageError};
 use memmap2::{Advice, Mmap, MmapOptions};
 use std::io;
 
-/// What of a member is part of the log.
+/// The extent of the valid journal.
 pub(super) struct ScanResult {
-    /// Where the frames end, per member that holds a part of the log; the members behind those are void.
+    /// End offset of the valid frames in each listed segment. Segments without an entry follow a torn tail.
     pub end_offsets: Vec<usize>,
-    /// The last record.
+    /// Sequence number of the last valid record.
     pub last_seq: u64,
-    /// Every record up to this one is proved durable.
+    /// All records up to this position are known to be durable.
     pub synced: Position,
 }
 
-/// A segment's file in memory, read only.
+/// A read-only mapping of a segment file.
 pub(super) struct MappedSegment {
     map: Mmap,
 }
 
 impl MappedSegment {
-    /// Reads all of `path`: an error of the device is an error here.
+    /// Maps `path` and reads all its pages, so that a device error is returned here instead of raising SIGBUS later.
     pub fn load(root: &Root, path: &str) -> Result<MappedSegment, DiskError> {
         let file = root.open_file(path, OpenMode::Read)?;
-        // SAFETY: nobody but this opening, which holds the database's lock, writes or cuts a file of the log, and this one
-        // is cut only behind the frames that were taken, when nobody looks there any more. All pages are brought in below,
-        // where an error of the device is answered. An outsider who cuts the file ends the process by SIGBUS; the next
-        // opening finds what was done.
+        // SAFETY: only this recovery, which holds the database lock, writes or truncates journal files. It truncates a
+        // file only after the accepted frames, when those bytes are no longer accessed. All pages are populated below,
+        // where a device error is returned. If an outside process truncates the file, this process dies of SIGBUS, and
+        // the next open recovers.
         let map = unsafe { MmapOptions::new().map(&file.file) }.map_err(|e| file.error("map", e))?;
         match map.advise(Advice::PopulateRead) {
-            // Before Linux 5.14.
+            // Linux before 5.14 does not support this advice.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
-            // It says only that some page is not to be had.
+            // `madvise` reports only that some page is unreadable, so read the file to find the cause and offset.
             Err(e) => return Err(find_read_error(&file)?.unwrap_or_else(|| file.error("read", e))),
             Ok(()) => {}
         }
@@ -49,8 +51,10 @@ impl MappedSegment {
     }
 }
 
-/// Takes every whole frame in unbroken order and tells `apply` of the records behind `flushed_seq`. Where that ends before
-/// the log does, looks at all that stands behind for proof that it may not end there.
+/// Accepts consecutive valid frames and passes the records after `flushed_seq` to `apply`.
+///
+/// At the first invalid frame, the rest of the journal is searched for evidence that the missing record was durable.
+/// With such evidence the gap is corruption; without it, a torn tail.
 pub(super) fn scan(
     root: &Root,
     listing: &SegmentListing,
@@ -74,7 +78,7 @@ pub(super) fn scan(
     Ok(ScanResult { end_offsets, last_seq: scanner.next_seq - 1, synced: Position(scanner.synced) })
 }
 
-/// Why a file cannot be read, and where.
+/// Reads `file` in chunks and returns the first read error, if any.
 fn find_read_error(file: &OpenFile) -> Result<Option<DiskError>, DiskError> {
     let (bytes, mut chunk) = (file.size()?, vec![0; 64 << 10]);
     let read = |at: u64| file.read_at(at, &mut chunk).err();
@@ -82,16 +86,16 @@ fn find_read_error(file: &OpenFile) -> Result<Option<DiskError>, DiskError> {
 }
 
 struct Scanner<'w, 'a> {
-    /// The record that comes next.
+    /// Sequence number of the next expected record.
     next_seq: u64,
-    /// The highest mark seen.
+    /// The highest sync watermark seen.
     synced: u64,
     flushed_seq: u64,
     apply: &'w mut ReplayFn<'a>,
 }
 
 impl Scanner<'_, '_> {
-    /// Takes the frames of one segment; answers where they end.
+    /// Replays the frames of one segment and returns the offset at which they end.
     fn scan_segment(&mut self, segment: &ActiveSegment, bytes: &[u8]) -> Result<usize, StorageError> {
         let mut at = HEADER_BYTES;
         while segment.end_seq != Some(self.next_seq) {
@@ -103,7 +107,7 @@ impl Scanner<'_, '_> {
         Ok(at.min(bytes.len()))
     }
 
-    /// Takes one frame. Its checks hold, so it is what was written here; what does not fit is no power cut's work.
+    /// Validates and replays one frame. Its checksums match, so any inconsistency is corruption, not a torn write.
     fn replay_frame(
         &mut self,
         segment: &ActiveSegment,
@@ -121,8 +125,8 @@ impl Scanner<'_, '_> {
             ));
         }
         if header.synced >= header.first_seq {
-            let expected = format!("a mark before record {}", header.first_seq);
-            return Err(corruption(path, at, expected, format!("synced up to {}", header.synced)));
+            let expected = format!("a sync watermark below record {}", header.first_seq);
+            return Err(corruption(path, at, expected, format!("watermark {}", header.synced)));
         }
         let limit = segment.end_seq.unwrap_or(u64::MAX / 2);
         let Some(next_seq) = header.next_seq().filter(|next| *next <= limit) else {
@@ -146,21 +150,28 @@ impl Scanner<'_, '_> {
         for (seq, op) in (header.first_seq..).zip(0..header.ops) {
             let Some(decoded) = decode_op(&mut rest) else {
                 let offset = at + FRAME_HEADER_BYTES + (body.len() - rest.len());
-                return Err(corruption(&segment.path, offset, format!("op {op} of {}", header.ops), "none".to_owned()));
+                return Err(corruption(
+                    &segment.path,
+                    offset,
+                    format!("operation {op} of {}", header.ops),
+                    "invalid bytes".to_owned(),
+                ));
             };
             if seq > self.flushed_seq {
                 (self.apply)(seq, decoded)?;
             }
         }
         if !rest.is_empty() {
-            let got = format!("{} bytes more", rest.len());
-            return Err(corruption(&segment.path, at, format!("{} ops", header.ops), got));
+            let got = format!("{} trailing bytes", rest.len());
+            return Err(corruption(&segment.path, at, format!("{} operations", header.ops), got));
         }
         Ok(())
     }
 }
 
-/// Whether the log may end at `end` of `member`: not when anything behind proves that the next record was durable.
+/// Checks that the journal may end at offset `end` of `segment`.
+///
+/// Returns a corruption error if a later frame or segment header shows that the next record was durable.
 fn check_torn_tail(
     root: &Root,
     scanner: &Scanner<'_, '_>,
@@ -177,18 +188,21 @@ fn check_torn_tail(
     }
     match proof {
         Some((synced_seq, path)) if synced_seq >= scanner.next_seq => {
-            let expected = format!("record {}: {path} says that all up to {synced_seq} were durable", scanner.next_seq);
-            Err(corruption(&segment.path, end, expected, "no whole frame".to_owned()))
+            let expected =
+                format!("record {} ({path} shows that records up to {synced_seq} were synced)", scanner.next_seq);
+            Err(corruption(&segment.path, end, expected, "no valid frame".to_owned()))
         }
         _ => Ok(()),
     }
 }
 
-/// The highest mark of any frame of `member` at or behind `from`, wherever one stands: the chain is broken here.
+/// Returns the highest sync watermark of any frame header at or after `from`.
+///
+/// The frame chain is broken here, so every aligned offset is tried.
 fn max_synced_seq(bytes: &[u8], from: usize, segment: &ActiveSegment) -> Option<u64> {
     let first_seq = segment.activation.first_seq;
     let frames = (from..bytes.len()).step_by(FRAME_ALIGN).filter_map(|at| FrameHeader::read(bytes, at, segment.salt));
-    // A check that holds by chance does not also carry numbers of this segment.
+    // Guard against an accidental CRC match: the sequence numbers must also be possible for this segment.
     let is_plausible = |header: &FrameHeader| {
         header.synced < header.first_seq
             && header.first_seq >= first_seq

@@ -1,4 +1,4 @@
-//! Append, open again, rotate, release, fail.
+//! Tests of appending, reopening, segment rotation and release, and failure handling.
 
 use super::harness::{OwnedOp, SEGMENT_BYTES, TestJournal, copy_journal, numbered_put, recover, segment_files};
 use crate::db::journal::Position;
@@ -14,7 +14,7 @@ fn seqs(found: &[(u64, OwnedOp)]) -> Vec<u64> {
 
 #[test]
 fn records_are_replayed_with_their_sequence_numbers() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, before) = TestJournal::open(dir.path(), 0).expect("opened");
     assert_eq!(before, []);
     let batch = [
@@ -34,12 +34,12 @@ fn records_are_replayed_with_their_sequence_numbers() {
 
 #[test]
 fn segments_rotate_and_are_released() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for seq in 1..=100 {
         let (before, fits) = (journal.state.bytes(), journal.writer.has_capacity(&[numbered_put(seq, 1000).op()]));
         journal.put(1000);
-        assert_eq!(journal.state.bytes() == before, fits, "only without room another segment is taken");
+        assert_eq!(journal.state.bytes() == before, fits, "the writer rotates exactly when the segment is full");
         if seq % 30 == 0 {
             journal.state.prepare().expect("prepared");
         }
@@ -59,7 +59,7 @@ fn segments_rotate_and_are_released() {
 
 #[test]
 fn reopening_without_writes_adds_no_segments() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     for seq in 1..20 {
         let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
         journal.put(10);
@@ -67,13 +67,13 @@ fn reopening_without_writes_adds_no_segments() {
         assert_eq!(recover(dir.path(), 0).expect("opened").1, seq);
         assert_eq!(recover(dir.path(), 0).expect("opened").1, seq);
     }
-    let bytes: u64 = segment_files(dir.path()).iter().map(|file| file.metadata().expect("looked").len()).sum();
+    let bytes: u64 = segment_files(dir.path()).iter().map(|file| file.metadata().expect("metadata").len()).sum();
     assert_eq!(bytes, 19 * 4096 + 2 * SEGMENT_BYTES);
 }
 
 #[test]
 fn oversized_batch_gets_its_own_segment() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     journal.state.prepare().expect("prepared");
     journal.put(10);
@@ -90,7 +90,7 @@ fn oversized_batch_gets_its_own_segment() {
 
 #[test]
 fn failed_sync_poisons_the_journal() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let fails = Box::new(move |segment: &crate::db::journal::segment::Segment, range| {
@@ -102,7 +102,7 @@ fn failed_sync_poisons_the_journal() {
     let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
     let first = journal.put(10);
     journal.state.sync_to(first).expect("synced");
-    journal.state.sync_to(first).expect("synced before");
+    journal.state.sync_to(first).expect("already durable");
     assert_eq!(calls.load(Ordering::Relaxed), 2);
     let second = journal.put(10);
     assert!(!journal.state.is_poisoned());
@@ -110,7 +110,7 @@ fn failed_sync_poisons_the_journal() {
         assert!(matches!(journal.state.sync_to(position), Err(StorageError::Poisoned { .. })));
     }
     assert!(journal.state.is_poisoned());
-    // Whoever looked before that sync failed, and has the next turn, does not ask the system again.
+    // A thread that checked before the failure and takes the sync lock next must not retry the sync.
     assert!(matches!(journal.state.sync_appended(), Err(StorageError::Poisoned { .. })));
     assert!(matches!(journal.writer.append(3, &[]), Err(StorageError::Poisoned { .. })));
     assert!(matches!(journal.state.release(0), Ok(())));
@@ -119,10 +119,10 @@ fn failed_sync_poisons_the_journal() {
     assert_eq!(recover(dir.path(), 0).expect("opened").1, 2);
 }
 
-/// What is given up is not written to the disk before, nor what was written since.
+/// Releasing syncs neither the released frames nor the frames written after them.
 #[test]
 fn releasing_segments_syncs_only_one_header() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let synced = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&synced);
     let counts = Box::new(move |segment: &crate::db::journal::segment::Segment, range: std::ops::Range<usize>| {
@@ -135,22 +135,22 @@ fn releasing_segments_syncs_only_one_header() {
         journal.put(1000);
     }
     journal.state.release(40).expect("released");
-    assert!(journal.state.bytes() < 3 * SEGMENT_BYTES, "some are given up");
+    assert!(journal.state.bytes() < 3 * SEGMENT_BYTES, "some segments were released");
     assert_eq!(synced.load(Ordering::Relaxed) - opened, 512);
     journal.state.sync_to(Position(60)).expect("synced");
     let later = synced.load(Ordering::Relaxed) - opened - 512;
-    assert!((20_000..40_000).contains(&later), "{later} bytes of what is left");
+    assert!((20_000..40_000).contains(&later), "synced {later} bytes; expected only the remaining segments");
 }
 
 #[test]
 fn poisoned_journal_releases_no_segments() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let fails = Box::new(|segment: &crate::db::journal::segment::Segment, range: std::ops::Range<usize>| {
-        // The head of the opening, and what comes after the failure, as a system does that told of it once.
+        // Header syncs succeed even after the failure, like on a kernel that reports a write error only once.
         if range.end > 8000 { Err(io::Error::from_raw_os_error(5)) } else { segment.sync_pages(range) }
     });
     let (mut journal, _) = TestJournal::open_with_sync(dir.path(), 0, fails).expect("opened");
-    let last = (0..60).map(|_| journal.put(1000)).last().expect("some");
+    let last = (0..60).map(|_| journal.put(1000)).last().expect("not empty");
     assert!(journal.state.sync_to(last).is_err());
     let before = segment_files(dir.path());
     assert!(matches!(journal.state.release(40), Err(StorageError::Poisoned { .. })));
@@ -159,26 +159,26 @@ fn poisoned_journal_releases_no_segments() {
 
 #[test]
 fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for _ in 0..40 {
         journal.put(1000);
     }
     journal.state.prepare().expect("prepared");
     journal.state.release(40).expect("released");
-    // What is ready is taken, so that a spare's turn comes; in place of its next name stands what no file replaces.
+    // Use up the prepared segments so that a spare is recycled next. A directory at its new name fails the rename.
     while journal.state.bytes() < 2 * SEGMENT_BYTES {
         journal.put(1000);
     }
-    let newest = segment_files(dir.path()).pop().expect("a file");
+    let newest = segment_files(dir.path()).pop().expect("segment file");
     let number =
-        u64::from_str_radix(&newest.file_name().expect("a name").to_string_lossy()[..16], 16).expect("a number");
+        u64::from_str_radix(&newest.file_name().expect("file name").to_string_lossy()[..16], 16).expect("number");
     let obstacle = dir.path().join(format!("log/{:016x}.wal", number + 1));
-    std::fs::create_dir(&obstacle).expect("made");
+    std::fs::create_dir(&obstacle).expect("created");
     let before = segment_files(dir.path()).len();
     assert!(journal.state.prepare().is_err());
-    assert_eq!(segment_files(dir.path()).len(), before - 1, "nobody would have removed it");
-    journal.state.prepare().expect("made anew");
+    assert_eq!(segment_files(dir.path()).len(), before - 1, "the unusable spare must be removed");
+    journal.state.prepare().expect("the retry creates a new segment");
     std::fs::remove_dir(&obstacle).expect("removed");
     for _ in 0..40 {
         journal.put(1000);
@@ -190,14 +190,14 @@ fn unusable_spare_is_removed_and_the_retry_creates_a_segment() {
 
 #[test]
 fn recycled_segments_are_zeroed_and_unused_ones_removed_on_close() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for _ in 0..40 {
         journal.put(1000);
     }
     let before = segment_files(dir.path()).len();
     journal.state.release(40).expect("released");
-    assert!(segment_files(dir.path()).len() + 1 >= before, "files are kept");
+    assert!(segment_files(dir.path()).len() + 1 >= before, "released files are kept as spares");
     journal.state.prepare().expect("prepared");
     let ready = segment_files(dir.path()).split_off(1);
     assert_eq!(ready.len(), journal.state.prepared_counts().0);
@@ -205,14 +205,14 @@ fn recycled_segments_are_zeroed_and_unused_ones_removed_on_close() {
         assert!(std::fs::read(file).expect("read")[512..].iter().all(|byte| *byte == 0));
     }
     journal.writer.close();
-    assert_eq!(segment_files(dir.path()).len(), 1, "the one with records");
+    assert_eq!(segment_files(dir.path()).len(), 1, "only the segment with records remains");
     assert_eq!(recover(dir.path(), 40).expect("opened").1, 40);
 }
 
-/// After a failed sync the page cache shows what the disk may not hold: only writing it again makes it durable.
+/// After a failed sync, the page cache can hold data that is not on disk. Only rewriting it makes it durable.
 #[test]
 fn recovery_rewrites_only_frames_not_known_to_be_durable() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for _ in 0..10 {
         journal.put(1000);
@@ -220,18 +220,18 @@ fn recovery_rewrites_only_frames_not_known_to_be_durable() {
     drop(journal);
     let unsynced = copy_journal(dir.path());
     let file = segment_files(unsynced.path())[0].clone();
-    // As a recovery leaves it: what is cut shows in the time of the file too.
+    // Truncate the file as recovery would, because a truncation would also change the modification time.
     let open = std::fs::OpenOptions::new().write(true).open(&file).expect("opened");
-    open.set_len(12 << 10).expect("cut");
+    open.set_len(12 << 10).expect("truncated");
     let long_ago = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
     let written = || {
-        let before = file.metadata().and_then(|data| data.modified()).expect("a time") != long_ago;
+        let before = file.metadata().and_then(|data| data.modified()).expect("mtime") != long_ago;
         open.set_modified(long_ago).expect("set");
         before
     };
     written();
     assert_eq!(recover(unsynced.path(), 0).expect("opened").1, 10);
-    assert!(written(), "the same bytes to the same place");
+    assert!(written(), "unsynced frames are rewritten in place");
     assert_eq!(recover(unsynced.path(), 0).expect("opened").1, 10);
-    assert!(!written(), "the next segment's head is the proof");
+    assert!(!written(), "the next segment's header shows that the frames are durable");
 }

@@ -1,4 +1,4 @@
-//! Bytes that are not what was written: the same records, fewer behind what is known durable, or damage.
+//! Tests with corrupted journal files. Recovery must report corruption or return a prefix with all synced records.
 
 use super::harness::{
     OwnedOp, Recovered, SEGMENT_BYTES, TestJournal, copy_journal, numbered_put, recover, segment_files,
@@ -11,9 +11,9 @@ use tempfile::TempDir;
 
 const VALUE_BYTES: usize = 300;
 
-/// Records up to `synced` are durable, and a frame behind says so; then come some until `last`.
+/// Writes a journal with records up to `last`. Those up to `synced` are durable, and an empty frame records that.
 fn write_journal(synced: u64, last: u64) -> TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for _ in 0..synced {
         journal.put(VALUE_BYTES);
@@ -30,10 +30,10 @@ fn expected(last: u64) -> Vec<(u64, OwnedOp)> {
     (1..=last).map(|seq| (seq, numbered_put(seq, VALUE_BYTES))).collect()
 }
 
-/// Changes the file at `path` of a copy of `dir` and opens it.
+/// Copies `dir`, applies `change` to the copy of the file `path`, and recovers the copy.
 fn recover_modified(dir: &Path, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Recovered {
     let copy = copy_journal(dir);
-    let path = copy.path().join("log").join(path.file_name().expect("a name"));
+    let path = copy.path().join("log").join(path.file_name().expect("file name"));
     let mut bytes = std::fs::read(&path).expect("read");
     change(&mut bytes);
     std::fs::write(&path, bytes).expect("written");
@@ -44,7 +44,7 @@ fn is_corruption(result: &Recovered) -> bool {
     matches!(result, Err(StorageError::Corruption { .. }))
 }
 
-/// `found` is damage, or a prefix that holds all up to `synced`.
+/// Returns whether `result` is a corruption error, or a prefix that includes all records up to `synced`.
 fn is_prefix_or_corruption(result: &Recovered, synced: u64) -> bool {
     match result {
         Ok((records, last)) => *last >= synced && *records == expected(*last),
@@ -59,12 +59,12 @@ fn bit_flip_is_detected_or_loses_only_unsynced_records() {
     assert!(files.len() >= 3);
     let mut corruptions = 0;
     for file in &files {
-        let bytes = std::fs::metadata(file).expect("looked").len() as usize;
+        let bytes = std::fs::metadata(file).expect("metadata").len() as usize;
         for at in (0..HEADER_BYTES).chain((HEADER_BYTES..bytes).step_by(37)) {
             let result = recover_modified(dir.path(), file, |bytes| bytes[at] ^= 1 << (at % 8));
             assert!(is_prefix_or_corruption(&result, 100), "{file:?} at {at}: {result:?}");
             corruptions += u64::from(is_corruption(&result));
-            // All of the head counts, and so does each body.
+            // Any flip in the 64 used bytes of the segment header must be detected.
             assert!(at >= 64 || is_corruption(&result), "{file:?} at {at}");
         }
     }
@@ -80,10 +80,10 @@ fn truncation_loses_only_the_truncated_frames() {
     for at in from..=from + 3 * frame {
         let last = 20 + (at - from) as u64 / frame as u64;
         let truncated = recover_modified(dir.path(), file, |bytes| bytes.truncate(at));
-        assert_eq!(truncated.expect("opened"), (expected(last), last), "cut at {at}");
+        assert_eq!(truncated.expect("opened"), (expected(last), last), "truncated at {at}");
         let zeroed = recover_modified(dir.path(), file, |bytes| bytes[at..].fill(0));
         assert!(is_prefix_or_corruption(&zeroed, last), "{at}: {zeroed:?}");
-        // A frame may end in zeros of its own.
+        // One more frame can survive if its last bytes were zero anyway.
         assert!(zeroed.expect("opened").1 <= last + 1);
     }
 }
@@ -93,7 +93,7 @@ fn hole_is_corruption_if_synced_and_a_torn_tail_otherwise() {
     let dir = write_journal(100, 110);
     let files = segment_files(dir.path());
     for (at, file) in files.iter().enumerate() {
-        let bytes = std::fs::metadata(file).expect("looked").len() as usize;
+        let bytes = std::fs::metadata(file).expect("metadata").len() as usize;
         for page in (4096..bytes).step_by(4096) {
             let result = recover_modified(dir.path(), file, |bytes| bytes[page..page + 4096].fill(0));
             assert!(is_prefix_or_corruption(&result, 100), "{file:?} at {page}");
@@ -108,22 +108,22 @@ fn missing_synced_segment_is_corruption() {
     let files = segment_files(dir.path());
     for file in &files[..files.len() - 1] {
         let copy = copy_journal(dir.path());
-        std::fs::remove_file(copy.path().join("log").join(file.file_name().expect("a name"))).expect("removed");
+        std::fs::remove_file(copy.path().join("log").join(file.file_name().expect("file name"))).expect("removed");
         let result = recover(copy.path(), 0);
         assert!(is_corruption(&result), "{file:?}: {result:?}");
     }
-    let empty = tempfile::tempdir().expect("a directory");
-    assert!(is_corruption(&recover(empty.path(), 5)), "records were flushed, so there was a log");
+    let empty = tempfile::tempdir().expect("temp dir");
+    assert!(is_corruption(&recover(empty.path(), 5)), "flushed records imply that a journal existed");
     assert_eq!(recover(dir.path(), 0).expect("opened").1, 110);
 }
 
 #[test]
 fn renamed_segment_is_corruption() {
-    // The second one is behind the last then; the last one is where it was.
+    // Renaming the second segment changes the order. Renaming the last one keeps the order but not the number.
     for back in [false, true] {
         let dir = write_journal(100, 110);
         let mut files = segment_files(dir.path());
-        let moved = if back { files.pop().expect("a file") } else { files.remove(1) };
+        let moved = if back { files.pop().expect("segment file") } else { files.remove(1) };
         std::fs::rename(moved, dir.path().join("log/00000000000000ff.wal")).expect("renamed");
         assert!(is_corruption(&recover(dir.path(), 0)));
     }
@@ -164,7 +164,7 @@ fn frame_at_the_wrong_offset_is_rejected() {
     let dir = write_journal(10, 10);
     let frame = 32 + 12 + 8 + VALUE_BYTES;
     let file = &segment_files(dir.path())[0];
-    // The mark behind the last record, again where the next frame would be: taken, it would be proof of what it says.
+    // Move the final empty frame to the last record's offset. If accepted there, its watermark would imply corruption.
     let moved = recover_modified(dir.path(), file, |bytes| {
         let marker = HEADER_BYTES + 10 * frame;
         bytes.copy_within(marker..marker + 32, marker - frame);
@@ -174,10 +174,10 @@ fn frame_at_the_wrong_offset_is_rejected() {
     assert!(SEGMENT_BYTES as usize > HEADER_BYTES + 11 * frame);
 }
 
-/// No frame says so here: the head of the next segment alone does.
+/// No frame has a watermark for these records. Only the next segment's header shows that they were durable.
 #[test]
 fn hole_in_records_synced_by_recovery_is_corruption() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("temp dir");
     let (mut journal, _) = TestJournal::open(dir.path(), 0).expect("opened");
     for _ in 0..10 {
         journal.put(VALUE_BYTES);

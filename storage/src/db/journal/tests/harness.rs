@@ -1,4 +1,4 @@
-//! A log in a directory of its own, and what it holds.
+//! Test helpers that open, write and recover a journal in a temporary directory.
 
 use crate::db::journal::segment::{Segment, SyncPages};
 use crate::db::journal::{JournalOptions, JournalState, JournalWriter, Op, Position, open};
@@ -35,7 +35,7 @@ impl OwnedOp {
     }
 }
 
-/// What an opening found: records behind the flushed ones, then the last number.
+/// The result of a recovery: the unflushed records and the last sequence number.
 pub type Recovered = Result<(Vec<(u64, OwnedOp)>, u64), StorageError>;
 
 thread_local! {
@@ -49,7 +49,7 @@ pub fn options(segment_bytes: u64) -> JournalOptions {
     JournalOptions { segment_bytes, prepared_segments: 1, seed }
 }
 
-/// An open log.
+/// An open journal.
 pub struct TestJournal {
     pub writer: JournalWriter,
     pub state: Arc<JournalState>,
@@ -66,7 +66,7 @@ impl TestJournal {
         flushed_seq: u64,
         sync_pages: SyncPages,
     ) -> Result<(TestJournal, Vec<(u64, OwnedOp)>), StorageError> {
-        let root = Root::open(dir).expect("a directory");
+        let root = Root::open(dir).expect("temp dir");
         let mut records = Vec::new();
         let mut apply = |seq, op: Op<'_>| {
             records.push((seq, OwnedOp::from_op(&op)));
@@ -84,21 +84,21 @@ impl TestJournal {
         position
     }
 
-    /// One put of `bytes`, told apart by its number.
+    /// Appends a [`numbered_put`] with a value of `bytes`.
     pub fn put(&mut self, bytes: usize) -> Position {
         let op = numbered_put(self.next_seq, bytes);
         self.append(&[op])
     }
 }
 
-/// The put that record `seq` is in tests that need no other.
+/// Returns a put whose key and value are derived from `seq`.
 pub fn numbered_put(seq: u64, bytes: usize) -> OwnedOp {
     OwnedOp::put(&seq.to_be_bytes(), &vec![seq as u8 | 1; bytes])
 }
 
-/// Opens, looks and closes.
+/// Opens the journal, collects its records and drops it.
 pub fn recover(dir: &Path, flushed_seq: u64) -> Recovered {
-    let root = Root::open(dir).expect("a directory");
+    let root = Root::open(dir).expect("temp dir");
     let mut records = Vec::new();
     let mut apply = |seq, op: Op<'_>| {
         records.push((seq, OwnedOp::from_op(&op)));
@@ -108,20 +108,20 @@ pub fn recover(dir: &Path, flushed_seq: u64) -> Recovered {
     Ok((records, last))
 }
 
-/// The segment files, in order.
+/// Returns the paths of the segment files, sorted.
 pub fn segment_files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
-        std::fs::read_dir(dir.join("log")).expect("listed").map(|entry| entry.expect("an entry").path()).collect();
+        std::fs::read_dir(dir.join("log")).expect("listed").map(|entry| entry.expect("dir entry").path()).collect();
     files.sort_unstable();
     files
 }
 
-/// A copy of a log's directory.
+/// Copies the journal in `dir` to a new temporary directory.
 pub fn copy_journal(dir: &Path) -> tempfile::TempDir {
-    let copy = tempfile::tempdir().expect("a directory");
-    std::fs::create_dir(copy.path().join("log")).expect("made");
+    let copy = tempfile::tempdir().expect("temp dir");
+    std::fs::create_dir(copy.path().join("log")).expect("created");
     for file in segment_files(dir) {
-        std::fs::copy(&file, copy.path().join("log").join(file.file_name().expect("a name"))).expect("copied");
+        std::fs::copy(&file, copy.path().join("log").join(file.file_name().expect("file name"))).expect("copied");
     }
     copy
 }

@@ -1,4 +1,4 @@
-//! Any bytes at all: never a panic, never more than was written.
+//! Fuzz tests with arbitrary bytes. Recovery must never panic or return a record that was not written.
 
 use super::harness::{SEGMENT_BYTES, copy_journal, recover, segment_files};
 use super::power::{Machine, one_in, random_op};
@@ -8,7 +8,7 @@ use crate::error::StorageError;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// Bytes of all kinds: small numbers as lengths have them, and noise.
+/// Returns either uniformly random bytes, or small values that resemble length fields.
 fn noise(rng: &mut ChaCha8Rng, bytes: usize) -> Vec<u8> {
     let mut out = vec![0; bytes];
     rng.fill_bytes(&mut out);
@@ -18,7 +18,7 @@ fn noise(rng: &mut ChaCha8Rng, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Writes a frame head over the start of `frame` whose checks hold for all of it.
+/// Writes a header with valid checksums over the start of `frame`.
 fn write_frame_header(frame: &mut [u8], offset: usize, salt: u32, ops: u32, first_seq: u64, synced: u64) {
     let body = &frame[FRAME_HEADER_BYTES..];
     let (crc, bytes) = (crc32c::crc32c_append(salt, body), body.len() as u32);
@@ -46,7 +46,7 @@ fn decoders_survive_random_bytes() {
     }
 }
 
-/// A frame of one put whose checks hold, with so many ops as it says, `more` behind the put.
+/// Returns a frame with valid checksums whose body is one put followed by `more`. Its header claims `ops` operations.
 fn put_frame(ops: u32, first_seq: u64, synced: u64, more: &[u8]) -> Vec<u8> {
     let mut frame = vec![0; FRAME_HEADER_BYTES];
     frame.extend_from_slice(&[1, 0, 1, 0, 7, 0, 0, 0, 1, 0, 0, 0, b'k', b'v']);
@@ -58,7 +58,7 @@ fn put_frame(ops: u32, first_seq: u64, synced: u64, more: &[u8]) -> Vec<u8> {
 #[test]
 fn one_inconsistent_frame_field_is_corruption() {
     let header = SegmentHeader { number: 1, salt: 9, activation: Some(Activation { first_seq: 1, synced: 0 }) };
-    assert_eq!(recover_one_frame(header, &put_frame(1, 1, 0, &[])).expect("a frame as it should be"), 1);
+    assert_eq!(recover_one_frame(header, &put_frame(1, 1, 0, &[])).expect("valid frame"), 1);
     let wrong = [
         put_frame(1, 2, 0, &[]),
         put_frame(1, 1, 1, &[]),
@@ -77,10 +77,10 @@ fn one_inconsistent_frame_field_is_corruption() {
     }
 }
 
-/// A log of one segment with `head`, and one frame behind it.
+/// Recovers a journal of one segment that consists of `header` and `frame`.
 fn recover_one_frame(header: SegmentHeader, frame: &[u8]) -> Result<u64, StorageError> {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::create_dir(dir.path().join("log")).expect("made");
+    let dir = tempfile::tempdir().expect("temp dir");
+    std::fs::create_dir(dir.path().join("log")).expect("created");
     let mut bytes = header.encode().to_vec();
     bytes.extend_from_slice(frame);
     bytes.resize(SEGMENT_BYTES as usize, 0);
@@ -106,7 +106,7 @@ fn valid_checksums_with_invalid_fields_are_corruption() {
     }
     let mut marker = vec![0; FRAME_HEADER_BYTES];
     write_frame_header(&mut marker, HEADER_BYTES, header.salt, 0, 1, 0);
-    assert_eq!(recover_one_frame(header, &marker).expect("a frame as it should be"), 0);
+    assert_eq!(recover_one_frame(header, &marker).expect("valid frame"), 0);
 }
 
 #[test]

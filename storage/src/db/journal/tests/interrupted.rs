@@ -1,4 +1,4 @@
-//! A recovery that ends half way and begins again finds the same.
+//! Tests that an interrupted and restarted recovery finds the same records.
 
 use super::harness::{OwnedOp, TestJournal, copy_journal, options, recover, segment_files};
 use super::power::{Machine, file_name, one_in, random_op};
@@ -20,24 +20,24 @@ fn read_contents(dir: &Path) -> DirContents {
 }
 
 fn write_contents(state: &DirContents) -> TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::create_dir(dir.path().join("log")).expect("made");
+    let dir = tempfile::tempdir().expect("temp dir");
+    std::fs::create_dir(dir.path().join("log")).expect("created");
     for (name, bytes) in state {
         std::fs::write(dir.path().join("log").join(name), bytes).expect("written");
     }
     dir
 }
 
-/// Takes the new head back from every segment that `before` does not have: it was not durable yet.
+/// Resets every segment that is not in `before` to the prepared state, as if its activation had not been durable.
 fn deactivate_new_segments(before: &DirContents, after: &mut DirContents) {
     for (name, bytes) in after.iter_mut().filter(|(name, _)| !before.contains_key(*name)) {
-        let number = u64::from_str_radix(&name[..16], 16).expect("a number");
-        let header = SegmentHeader::decode(bytes, name, number).expect("a head");
+        let number = u64::from_str_radix(&name[..16], 16).expect("number");
+        let header = SegmentHeader::decode(bytes, name, number).expect("valid header");
         bytes[..HEADER_BYTES].copy_from_slice(&SegmentHeader { activation: None, ..header }.encode());
     }
 }
 
-/// A recovery that came as far as its last sync, which failed.
+/// Runs a recovery whose last sync fails, and returns the resulting files.
 fn interrupted_recovery(before: &DirContents, flushed_seq: u64) -> DirContents {
     let dir = write_contents(before);
     let fails = Box::new(|_: &_, _| Err(io::Error::from_raw_os_error(5)));
@@ -46,7 +46,7 @@ fn interrupted_recovery(before: &DirContents, flushed_seq: u64) -> DirContents {
     read_contents(dir.path())
 }
 
-/// A power cut's image with records in several segments, and tables up to some record.
+/// Returns the files after a power loss during a random workload, and the flushed sequence number.
 fn random_crash_image(rng: &mut ChaCha8Rng) -> (DirContents, u64) {
     let mut machine = Machine::new();
     for _ in 0..20 + rng.next_u64() % 60 {
@@ -74,9 +74,9 @@ fn interrupted_recovery_yields_the_same_records() {
         let mut after = interrupted_recovery(&before, flushed_seq);
         assert_eq!(recover_contents(&after, flushed_seq), expected, "seed {seed}, killed");
         deactivate_new_segments(&before, &mut after);
-        assert_eq!(recover_contents(&after, flushed_seq), expected, "seed {seed}, power cut");
+        assert_eq!(recover_contents(&after, flushed_seq), expected, "seed {seed}, power loss");
         for _ in 0..8 {
-            // Per file: as it was, or as it became. A file that was renamed is in one place.
+            // Choose the old or the new state for each file. A renamed file exists under at least one of its names.
             let mut mixed = DirContents::new();
             for (name, bytes) in &before {
                 match after.get(name) {
@@ -92,7 +92,7 @@ fn interrupted_recovery_yields_the_same_records() {
                 let created = after.iter().filter(|(name, _)| !before.contains_key(*name));
                 mixed.extend(created.map(|(name, bytes)| (name.clone(), bytes.clone())));
             }
-            assert_eq!(recover_contents(&mixed, flushed_seq), expected, "seed {seed}, half done");
+            assert_eq!(recover_contents(&mixed, flushed_seq), expected, "seed {seed}, partially applied");
         }
     }
 }
@@ -117,7 +117,7 @@ fn replay_error_leaves_the_files_unchanged() {
     let (before, flushed_seq, records) = (read_contents(machine.dir.path()), 0, 40_usize);
     for accepted in [0, 1, records - 1] {
         let dir = write_contents(&before);
-        let root = Root::open(dir.path()).expect("a directory");
+        let root = Root::open(dir.path()).expect("temp dir");
         let mut left: usize = accepted;
         let mut apply = |_, _: Op<'_>| {
             left = left.checked_sub(1).ok_or(DiskError::NotFound { path: "memory".to_owned() })?;
@@ -139,13 +139,13 @@ fn frames_after_a_torn_write_are_not_resurrected() {
         let mut machine = Machine::new();
         machine.append(&[value(1)]);
         machine.sync();
-        // Record 2 is lost, 3 and 4 are on the disk behind it.
+        // Tear record `lost + 1` of 3. Any later record stays intact on disk.
         let hole = HEADER_BYTES + lost * 4052;
         for fill in 2..=3 {
             machine.append(&[value(fill)]);
         }
         let mut torn = read_contents(machine.dir.path());
-        let first = torn.first_entry().expect("a file").into_mut();
+        let first = torn.first_entry().expect("segment file").into_mut();
         first[hole + 100..hole + 200].fill(0);
         let dir = write_contents(&torn);
         let (mut journal, records) = TestJournal::open(dir.path(), 0).expect("opened");

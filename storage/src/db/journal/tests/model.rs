@@ -1,4 +1,4 @@
-//! Any life of a log, opened again at any point, holds what was written.
+//! Property test: any sequence of appends, syncs, flushes, restarts and power losses recovers the expected records.
 
 use super::harness::OwnedOp;
 use super::power::Machine;

@@ -1,4 +1,4 @@
-//! A machine that loses its power: of what was not synced, any mix of sectors is there.
+//! Power-loss simulation. Each unsynced sector independently keeps its old or its new contents.
 
 use super::harness::{OwnedOp, SEGMENT_BYTES, TestJournal, segment_files};
 use crate::db::journal::Position;
@@ -16,17 +16,17 @@ use tempfile::TempDir;
 
 const PAGE_BYTES: usize = 4096;
 
-/// What the disk holds for sure, per file name.
+/// The durable contents of each file, by name.
 pub type DurableFiles = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 
-/// A running log, with what it wrote and what its disk holds.
+/// An open journal, with a model of the written records and of the durable disk contents.
 pub struct Machine {
     pub dir: TempDir,
     pub journal: TestJournal,
     durable: DurableFiles,
-    /// Name of each file, by its number in the file system, when it was last looked at.
+    /// The last seen name of each inode, which is used to detect recycled files.
     names_by_inode: RefCell<BTreeMap<u64, String>>,
-    /// Record n + 1 at n.
+    /// All written records. Index `n` holds sequence number `n + 1`.
     pub written: Vec<OwnedOp>,
     pub synced_seq: u64,
     pub flushed_seq: u64,
@@ -36,12 +36,12 @@ pub fn one_in(rng: &mut ChaCha8Rng, n: u64) -> bool {
     rng.next_u64().is_multiple_of(n)
 }
 
-/// A sync that tells `durable` of the pages it wrote.
+/// Returns a sync hook that copies the synced pages to `durable`.
 pub fn recording_sync(dir: &Path, durable: &DurableFiles) -> SyncPages {
     let (dir, durable) = (dir.to_owned(), Arc::clone(durable));
     Box::new(move |segment: &Segment, range: std::ops::Range<usize>| {
         let current = std::fs::read(dir.join(&segment.path))?;
-        let name = segment.path.rsplit('/').next().expect("a name").to_owned();
+        let name = segment.path.rsplit('/').next().expect("file name").to_owned();
         let mut durable = durable.lock().expect("no panic");
         let on_disk = durable.entry(name).or_insert_with(|| vec![0; current.len()]);
         on_disk.resize(current.len(), 0);
@@ -53,16 +53,16 @@ pub fn recording_sync(dir: &Path, durable: &DurableFiles) -> SyncPages {
 
 impl Machine {
     pub fn new() -> Machine {
-        Machine::boot(tempfile::tempdir().expect("a directory"), Vec::new(), 0, 0)
+        Machine::boot(tempfile::tempdir().expect("temp dir"), Vec::new(), 0, 0)
     }
 
-    /// Opens what is in `dir`: all that was synced of `written` must be there, and nothing else.
+    /// Opens the journal in `dir`, and checks that it holds a prefix of `written` that includes all synced records.
     pub fn boot(dir: TempDir, mut written: Vec<OwnedOp>, synced_seq: u64, flushed_seq: u64) -> Machine {
         let durable = DurableFiles::default();
         let (journal, records) =
             TestJournal::open_with_sync(dir.path(), flushed_seq, recording_sync(dir.path(), &durable)).expect("opened");
         let last = journal.next_seq - 1;
-        assert!(last >= synced_seq.max(flushed_seq), "{last} of {synced_seq} and {flushed_seq}");
+        assert!(last >= synced_seq.max(flushed_seq), "recovered {last}, synced {synced_seq}, flushed {flushed_seq}");
         written.truncate(last as usize);
         let expected: Vec<(u64, OwnedOp)> = (1..).zip(written.clone()).skip(flushed_seq as usize).collect();
         assert_eq!(records, expected);
@@ -73,18 +73,18 @@ impl Machine {
         machine
     }
 
-    /// Files that the disk does not know are whole on it: they were made, and synced, by the driver.
+    /// Adds new files to the model as fully durable, because segment creation syncs them.
     fn mark_new_files_durable(&self) {
         let (mut durable, mut known) = (self.durable.lock().expect("no panic"), self.names_by_inode.borrow_mut());
         let current: Vec<_> = segment_files(self.dir.path());
         let names: Vec<String> = current.iter().map(|path| file_name(path)).collect();
         for (path, name) in current.iter().zip(&names) {
-            let before = known.insert(path.metadata().expect("a file").ino(), name.clone());
+            let before = known.insert(path.metadata().expect("segment file").ino(), name.clone());
             if durable.contains_key(name) {
                 continue;
             }
             let mut bytes = std::fs::read(path).expect("read");
-            // A file used again: its head was synced, and the disk has its old frames, whatever memory shows.
+            // In a recycled file only the header was synced. The disk still holds the old frames.
             if let Some(old) = before.and_then(|before| durable.get(&before)) {
                 bytes[HEADER_BYTES..].copy_from_slice(&old[HEADER_BYTES..]);
             }
@@ -112,7 +112,7 @@ impl Machine {
         self.synced_seq = last;
     }
 
-    /// Tables hold all up to `seq`, durable.
+    /// Simulates a durable flush of all records up to `seq`.
     pub fn flush(&mut self, seq: u64) {
         self.flushed_seq = seq.max(self.flushed_seq);
         self.synced_seq = self.synced_seq.max(self.flushed_seq);
@@ -120,7 +120,7 @@ impl Machine {
         self.mark_new_files_durable();
     }
 
-    /// One step of somebody's life.
+    /// Performs one random operation.
     pub fn step(&mut self, rng: &mut ChaCha8Rng) {
         match rng.next_u64() % 20 {
             0..2 => self.sync(),
@@ -137,10 +137,10 @@ impl Machine {
         }
     }
 
-    /// What is on the disk after a power cut: of each sector that was not synced, the old or the new one.
+    /// Returns a possible disk state after a power loss: each unsynced sector has its old or its new contents.
     pub fn crash_image(&self, rng: &mut ChaCha8Rng) -> TempDir {
-        let image = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir(image.path().join("log")).expect("made");
+        let image = tempfile::tempdir().expect("temp dir");
+        std::fs::create_dir(image.path().join("log")).expect("created");
         let block = if one_in(rng, 2) { PAGE_BYTES } else { 512 };
         let keep = rng.next_u64() % 5;
         let durable = self.durable.lock().expect("no panic");
@@ -158,13 +158,13 @@ impl Machine {
         image
     }
 
-    /// The power goes and comes back.
+    /// Simulates a power loss and a restart.
     pub fn crash(self, rng: &mut ChaCha8Rng) -> Machine {
         let image = self.crash_image(rng);
         Machine::boot(image, self.written, self.synced_seq, self.flushed_seq)
     }
 
-    /// The process is killed: all that was appended is there.
+    /// Simulates a process kill and a restart. All appended records must survive.
     pub fn kill(self) -> Machine {
         let all = self.written.len() as u64;
         drop(self.journal);
@@ -173,7 +173,7 @@ impl Machine {
 }
 
 pub fn file_name(path: &Path) -> String {
-    path.file_name().expect("a name").to_string_lossy().into_owned()
+    path.file_name().expect("file name").to_string_lossy().into_owned()
 }
 
 pub fn random_op(rng: &mut ChaCha8Rng) -> OwnedOp {
@@ -209,7 +209,7 @@ fn old_frames_of_a_recycled_segment_are_never_replayed() {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let mut machine = Machine::new();
     let put = |machine: &mut Machine| machine.append(&[OwnedOp::put(b"key", &[5; 1000])]);
-    // Frames of one size: those of each use stand where those of the last one stood.
+    // All frames have the same size, so new frames land at the offsets of the old ones.
     for round in 0..8 {
         for _ in 0..40 {
             put(&mut machine);
@@ -222,7 +222,7 @@ fn old_frames_of_a_recycled_segment_are_never_replayed() {
             machine = machine.crash(&mut rng);
         }
     }
-    assert!(segment_files(machine.dir.path()).len() <= 4, "files are used again");
+    assert!(segment_files(machine.dir.path()).len() <= 4, "segment files are recycled");
 }
 
 #[test]
@@ -243,10 +243,10 @@ fn power_loss_always_recovers_a_prefix() {
         let after = Machine::boot(image, machine.written.clone(), machine.synced_seq, machine.flushed_seq);
         lasts.insert(after.journal.next_seq);
     }
-    assert!(lasts.len() > 5, "the cuts are of many kinds: {lasts:?}");
+    assert!(lasts.len() > 5, "too few distinct outcomes: {lasts:?}");
 }
 
-/// What stays must be known by its own head before those in front of it are used again.
+/// The header of the oldest remaining segment must be durable before older segments are recycled.
 #[test]
 fn power_loss_after_release_leaves_an_active_segment() {
     let mut rng = ChaCha8Rng::seed_from_u64(11);
@@ -256,7 +256,7 @@ fn power_loss_after_release_leaves_an_active_segment() {
     }
     let all = machine.written.len() as u64;
     machine.flush(all);
-    // The spare becomes a segment that nobody uses yet.
+    // This recycles the spare into a prepared segment.
     machine.append(&[]);
     for _ in 0..30 {
         let image = machine.crash_image(&mut rng);

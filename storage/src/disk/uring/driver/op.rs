@@ -1,4 +1,4 @@
-//! Futures of entries that complete once.
+//! Futures for single-shot io_uring operations.
 
 use super::{Completion, OpId, OpOwner, Uring};
 use io_uring::squeue::Entry;
@@ -8,41 +8,42 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// What came of an [`Op`].
+/// The output of an [`Op`].
 #[derive(Debug)]
 pub struct OpResult<T> {
-    /// The system call's result. Negative: an error number.
+    /// The operation's return value, or the negated `errno` on failure.
     pub result: i32,
-    /// What it kept alive.
+    /// The resources that the operation owned while in flight.
     pub resources: T,
 }
 
 impl<T> OpResult<T> {
-    /// The result as the system's error.
+    /// Converts the return value to a `Result` and drops the resources.
     pub fn ok(self) -> Result<i32, std::io::Error> {
         to_result(self.result)
     }
 }
 
-/// A completion's result, or the error it carries.
+/// Converts a completion's return value to a `Result`. A negative value is the negated `errno`.
 pub fn to_result(result: i32) -> Result<i32, std::io::Error> {
     if result < 0 { Err(std::io::Error::from_raw_os_error(-result)) } else { Ok(result) }
 }
 
-/// Resolves when the operation has completed. Dropping it cancels nothing: what the operation keeps alive stays with the ring
-/// until then.
-#[must_use = "an operation is watched by polling it"]
+/// A future that resolves when its operation completes.
+///
+/// Dropping it does not cancel the operation. The driver keeps the resources alive until the completion.
+#[must_use = "await the operation to get its result"]
 pub struct Op<T> {
     shared: Rc<Shared<T>>,
     id: OpId,
 }
 
 struct Shared<T> {
-    /// While there is no `result` the kernel may be using it: nobody else touches it.
+    /// The kernel may use the resources until `result` is set, so nothing else may access them before then.
     resources: UnsafeCell<Option<T>>,
     result: Cell<Option<i32>>,
     waker: Cell<Option<Waker>>,
-    /// Whether the result is a new descriptor, to be closed when nobody takes it.
+    /// True if the result is a new file descriptor, which must be closed if the result is never taken.
     returns_fd: bool,
 }
 
@@ -52,7 +53,8 @@ impl<T> Drop for Shared<T> {
             && self.returns_fd
             && self.resources.get_mut().is_some()
         {
-            // SAFETY: the kernel opened it for this operation, and what was kept was not taken, so neither was the result.
+            // SAFETY: The kernel opened the descriptor for this operation. The resources are still here, so the future
+            // never returned the descriptor and it has no other owner.
             drop(unsafe { OwnedFd::from_raw_fd(result) });
         }
     }
@@ -60,7 +62,7 @@ impl<T> Drop for Shared<T> {
 
 impl<T: 'static> OpOwner for Shared<T> {
     fn complete(self: Rc<Self>, _tag: u32, completion: Completion) {
-        assert!(completion.last, "an operation's entry completes once");
+        assert!(completion.last, "a single-shot operation must complete exactly once");
         self.result.set(Some(completion.result));
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -69,22 +71,24 @@ impl<T: 'static> OpOwner for Shared<T> {
 }
 
 impl Uring {
-    /// Pushes the entry that `make` builds over what `keep` owns, at the place where it stays.
+    /// Moves `resources` to a stable address, calls `build` to create an entry from them, and pushes the entry.
     ///
     /// # Safety
-    /// The entry points only at memory and descriptors owned by the `T` it was shown (inside it or on its heap) or living
-    /// as long as the process; it is not multishot.
+    /// The entry must not be multishot. It must point only at memory and descriptors that `resources` owns (inline or
+    /// on the heap) or that live as long as the process.
     pub unsafe fn op<T: 'static>(&self, resources: T, build: impl FnOnce(&mut T) -> Entry) -> Op<T> {
-        // SAFETY: the caller's.
+        // SAFETY: The caller upholds the same contract.
         unsafe { self.single_shot(resources, false, build) }
     }
 
-    /// As [`Ring::op`] for an entry whose result is a new descriptor: closed when the future is dropped before it gave it.
+    /// Like [`Uring::op`], for an entry that returns a new file descriptor.
+    ///
+    /// The descriptor is closed if the future is dropped before returning it.
     ///
     /// # Safety
-    /// As for [`Ring::op`].
+    /// The same as for [`Uring::op`].
     pub unsafe fn op_with_fd_result<T: 'static>(&self, resources: T, build: impl FnOnce(&mut T) -> Entry) -> Op<T> {
-        // SAFETY: the caller's.
+        // SAFETY: The caller upholds the same contract.
         unsafe { self.single_shot(resources, true, build) }
     }
 
@@ -96,9 +100,10 @@ impl Uring {
     ) -> Op<T> {
         let (resources, result, waker) = (UnsafeCell::new(Some(resources)), Cell::new(None), Cell::new(None));
         let shared = Rc::new(Shared { resources, result, waker, returns_fd });
-        // SAFETY: nothing else refers to the cell yet.
-        let entry = build(unsafe { (*shared.resources.get()).as_mut() }.expect("put there above"));
-        // SAFETY: `shared` owns `keep` in place and touches it only after the last completion; the rest is the caller's.
+        // SAFETY: Nothing else refers to the cell yet.
+        let entry = build(unsafe { (*shared.resources.get()).as_mut() }.expect("the resources were stored above"));
+        // SAFETY: `shared` keeps the resources at a fixed address and accesses them only after the completion. The
+        // caller guarantees that the entry points at nothing else.
         let id = unsafe { self.push(entry, shared.clone(), 0) };
         Op { shared, id }
     }
@@ -112,22 +117,21 @@ impl<T> Future for Op<T> {
             self.shared.waker.set(Some(cx.waker().clone()));
             return Poll::Pending;
         };
-        // SAFETY: the entry has completed, so the kernel is done with it, and the ring's owner reference does not touch it.
-        let resources =
-            unsafe { (*self.shared.resources.get()).take() }.expect("an operation is not polled after it was ready");
+        // SAFETY: The entry has completed, so the kernel no longer uses the resources. The driver never accesses them.
+        let resources = unsafe { (*self.shared.resources.get()).take() }.expect("operation polled after completion");
         Poll::Ready(OpResult { result, resources })
     }
 }
 
 impl<T> Op<T> {
-    /// The same operation, given up by the kernel when the future is dropped: for waits on others that may never end.
+    /// Makes dropping the future cancel the operation. Use this for operations that may wait forever.
     pub fn cancel_on_drop(self, uring: &Uring) -> CancelOnDrop<T> {
         CancelOnDrop { op: self, uring: uring.clone() }
     }
 }
 
-/// See [`Op::cancel_on_drop`].
-#[must_use = "dropping it cancels it"]
+/// An [`Op`] that is canceled when dropped. See [`Op::cancel_on_drop`].
+#[must_use = "dropping this future cancels the operation"]
 pub struct CancelOnDrop<T> {
     op: Op<T>,
     uring: Uring,
@@ -143,7 +147,7 @@ impl<T> Future for CancelOnDrop<T> {
 
 impl<T> Drop for CancelOnDrop<T> {
     fn drop(&mut self) {
-        // Nothing happens when it has completed.
+        // This does nothing if the operation has already completed.
         self.uring.cancel(self.op.id);
     }
 }

@@ -1,9 +1,9 @@
-//! Who waits for which completion.
+//! Generational slab that maps the user data of each entry in flight to its owner.
 
 use super::{IGNORED, OpOwner};
 use std::rc::Rc;
 
-/// Slots of entries in flight. A slot's user data is its index and how often it was used.
+/// The owners of all entries in flight. User data is `generation << 32 | slot index`.
 #[derive(Default)]
 pub(super) struct Slab {
     slots: Vec<Slot>,
@@ -21,17 +21,17 @@ struct Occupant {
 }
 
 impl Slab {
-    /// Takes an owner in; answers its user data.
+    /// Stores an owner and returns the user data for its entry.
     pub fn insert(&mut self, owner: Rc<dyn OpOwner>, tag: u32) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot { generation: 0, occupant: None });
             (self.slots.len() - 1) as u32
         });
         let slot = &mut self.slots[index as usize];
-        assert!(slot.occupant.is_none(), "a free slot holds nothing");
+        assert!(slot.occupant.is_none(), "a slot on the free list is occupied");
         slot.occupant = Some(Occupant { owner, tag });
         let data = u64::from(slot.generation) << 32 | u64::from(index);
-        assert!(data != IGNORED, "the ignored user data is never given out");
+        assert!(data != IGNORED, "user data collides with IGNORED");
         data
     }
 
@@ -40,12 +40,12 @@ impl Slab {
         if u64::from(slot.generation) != data >> 32 { None } else { slot.occupant.as_mut() }
     }
 
-    /// Owner and tag of a completion; the last one frees the slot. None for ignored entries.
+    /// Returns the owner and tag for a completion, or `None` for [`IGNORED`]. The last completion frees the slot.
     pub fn complete(&mut self, data: u64, last: bool) -> Option<(Rc<dyn OpOwner>, u32)> {
         if data == IGNORED {
             return None;
         }
-        let occupant = self.occupant_mut(data).expect("the kernel completes only what is in flight");
+        let occupant = self.occupant_mut(data).expect("completion for an entry that is not in flight");
         if !last {
             return Some((occupant.owner.clone(), occupant.tag));
         }

@@ -8,7 +8,7 @@ fn small_uring() -> Option<Uring> {
     match Uring::new(UringOptions { submissions: 8, completions: 16 }) {
         Ok(uring) => Some(uring),
         Err(error) => {
-            skipped("the ring", error);
+            skipped("io_uring driver", error);
             None
         }
     }
@@ -16,13 +16,13 @@ fn small_uring() -> Option<Uring> {
 
 fn pipe() -> (OwnedFd, File) {
     let mut ends = [0; 2];
-    // SAFETY: `ends` takes two descriptors.
+    // SAFETY: `ends` has space for 2 descriptors.
     assert_eq!(unsafe { libc::pipe2(ends.as_mut_ptr(), libc::O_CLOEXEC) }, 0);
-    // SAFETY: both are new and nobody else's.
+    // SAFETY: Both descriptors are new and have no other owner.
     unsafe { (OwnedFd::from_raw_fd(ends[0]), File::from_raw_fd(ends[1])) }
 }
 
-/// Counts how many of it are alive.
+/// Counts its live instances in a shared cell.
 struct LiveCounter(Rc<Cell<i32>>);
 impl LiveCounter {
     fn new(count: &Rc<Cell<i32>>) -> LiveCounter {
@@ -40,14 +40,14 @@ type ReadResources = (OwnedFd, Box<[u8; 4]>, LiveCounter);
 
 fn read(uring: &Uring, from: OwnedFd, alive: LiveCounter) -> Op<ReadResources> {
     let resources = (from, Box::new([0; 4]), alive);
-    // SAFETY: descriptor and buffer are owned by `keep`.
+    // SAFETY: `resources` owns the descriptor and the buffer.
     unsafe {
         uring.op(resources, |(fd, buf, _)| opcode::Read::new(types::Fd(fd.as_raw_fd()), buf.as_mut_ptr(), 4).build())
     }
 }
 
 fn nop(uring: &Uring) -> Op<()> {
-    // SAFETY: the entry points at nothing.
+    // SAFETY: The entry points at nothing.
     unsafe { uring.op((), |()| opcode::Nop::new().build()) }
 }
 
@@ -57,8 +57,8 @@ fn operation_returns_its_resources() {
     let alive = Rc::default();
     let (from, mut to) = pipe();
     let reading = read(&uring, from, LiveCounter::new(&alive));
-    to.write_all(b"abcd").expect("a pipe takes four bytes");
-    let done = uring.block_on(reading).expect("the ring runs");
+    to.write_all(b"abcd").expect("pipe write failed");
+    let done = uring.block_on(reading).expect("io_uring failed");
     assert_eq!(done.result, 4);
     assert_eq!(*done.resources.1, *b"abcd");
     assert_eq!(alive.get(), 1);
@@ -72,11 +72,11 @@ fn buffer_of_a_dropped_future_lives_until_completion() {
     let alive = Rc::default();
     let (from, mut to) = pipe();
     drop(read(&uring, from, LiveCounter::new(&alive)));
-    uring.poll().expect("the ring runs");
-    assert_eq!((alive.get(), uring.in_flight()), (1, 1), "the kernel still has it");
-    to.write_all(b"abcd").expect("a pipe takes four bytes");
+    uring.poll().expect("io_uring failed");
+    assert_eq!((alive.get(), uring.in_flight()), (1, 1), "the buffer must live while the read is in flight");
+    to.write_all(b"abcd").expect("pipe write failed");
     while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("the ring runs");
+        uring.poll_blocking().expect("io_uring failed");
     }
     assert_eq!(alive.get(), 0);
 }
@@ -85,16 +85,16 @@ fn buffer_of_a_dropped_future_lives_until_completion() {
 fn full_submission_and_completion_queues_lose_nothing() {
     let Some(uring) = small_uring() else { return };
     let mut all: Vec<_> = (0..500).map(|_| nop(&uring)).collect();
-    uring.0.enter(0, true).expect("the ring runs");
-    assert_eq!(uring.in_flight(), 500, "16 completions fit, the others wait in the kernel or in memory");
+    uring.0.enter(0, true).expect("io_uring failed");
+    assert_eq!(uring.in_flight(), 500, "completions beyond the 16 that fit must not be lost");
     let mut polls = 0;
     while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("the ring runs");
+        uring.poll_blocking().expect("io_uring failed");
         polls += 1;
         assert!(polls < 1000);
     }
     for op in all.drain(..) {
-        assert_eq!(uring.block_on(op).expect("done").result, 0);
+        assert_eq!(uring.block_on(op).expect("io_uring failed").result, 0);
     }
 }
 
@@ -104,12 +104,12 @@ fn drop_cancels_and_waits_for_operations_in_flight() {
     let alive = Rc::default();
     let (from, to) = pipe();
     let reading = read(&uring, from, LiveCounter::new(&alive));
-    uring.poll().expect("the ring runs");
+    uring.poll().expect("io_uring failed");
     drop(reading);
     let (unsubmitted, other) = pipe();
     drop(read(&uring, unsubmitted, LiveCounter::new(&alive)));
     drop(uring);
-    assert_eq!(alive.get(), 0, "both were cancelled, then freed");
+    assert_eq!(alive.get(), 0, "both reads must be canceled and freed");
     drop((to, other));
 }
 
@@ -119,9 +119,9 @@ fn operations_after_shutdown_are_cancelled() {
     let alive = Rc::default();
     let (from, to) = pipe();
     let reading = read(&uring, from, LiveCounter::new(&alive));
-    uring.shutdown().expect("the ring empties");
-    assert_eq!(uring.block_on(reading).expect("done").result, -libc::ECANCELED);
-    assert_eq!(uring.block_on(nop(&uring)).expect("done").result, -libc::ECANCELED);
+    uring.shutdown().expect("io_uring shutdown failed");
+    assert_eq!(uring.block_on(reading).expect("io_uring failed").result, -libc::ECANCELED);
+    assert_eq!(uring.block_on(nop(&uring)).expect("io_uring failed").result, -libc::ECANCELED);
     drop(to);
 }
 
@@ -138,16 +138,16 @@ fn cancel_ends_a_wait() {
     let (from, to) = pipe();
     let recorder = Rc::new(CompletionRecorder(Cell::new(None), from));
     let poll = opcode::PollAdd::new(types::Fd(recorder.1.as_raw_fd()), libc::POLLIN as u32).build();
-    // SAFETY: the descriptor is owned by `heard`.
+    // SAFETY: `recorder` owns the descriptor.
     let ticket = unsafe { uring.push(poll, recorder.clone(), 9) };
-    uring.poll().expect("the ring runs");
+    uring.poll().expect("io_uring failed");
     uring.cancel(ticket);
     while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("the ring runs");
+        uring.poll_blocking().expect("io_uring failed");
     }
     assert_eq!(recorder.0.get(), Some(Completion { result: -libc::ECANCELED, flags: 0, last: true }));
     uring.cancel(ticket);
-    assert!(uring.poll().expect("the ring runs").is_idle(), "a finished entry is not cancelled");
+    assert!(uring.poll().expect("io_uring failed").is_idle(), "canceling a finished entry must do nothing");
     drop(to);
 }
 
@@ -157,37 +157,37 @@ fn armed_eventfd_signals_completions() {
     let alive = Rc::default();
     let (from, mut to) = pipe();
     let reading = read(&uring, from, LiveCounter::new(&alive));
-    uring.poll().expect("the ring runs");
-    assert!(uring.arm().expect("the ring runs").is_idle());
-    let eventfd = uring.eventfd().expect("a descriptor is left");
+    uring.poll().expect("io_uring failed");
+    assert!(uring.arm().expect("io_uring failed").is_idle());
+    let eventfd = uring.eventfd().expect("cannot duplicate the eventfd");
     let readable = || {
         let mut poll = libc::pollfd { fd: eventfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: one entry is passed.
+        // SAFETY: The pointer refers to exactly one `pollfd`.
         unsafe { libc::poll(&mut poll, 1, 1000) == 1 }
     };
-    to.write_all(b"abcd").expect("a pipe takes four bytes");
+    to.write_all(b"abcd").expect("pipe write failed");
     assert!(readable());
     uring.disarm();
-    assert_eq!(uring.poll().expect("the ring runs").completed, 1);
-    assert_eq!(uring.block_on(reading).expect("done").result, 4);
+    assert_eq!(uring.poll().expect("io_uring failed").completed, 1);
+    assert_eq!(uring.block_on(reading).expect("io_uring failed").result, 4);
 }
 
 #[test]
 fn unclaimed_descriptor_is_closed() {
     let Some(uring) = small_uring() else { return };
     let (from, mut to) = pipe();
-    let name = std::ffi::CString::new(format!("/proc/self/fd/{}", from.as_raw_fd())).expect("no zeros");
-    // SAFETY: the name is on the heap, owned by the operation.
+    let name = std::ffi::CString::new(format!("/proc/self/fd/{}", from.as_raw_fd())).expect("the path has no NUL byte");
+    // SAFETY: The entry points only at the path, which the operation owns.
     let opening = unsafe {
         uring.op_with_fd_result(name, |name| opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), name.as_ptr()).build())
     };
     while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("the ring runs");
+        uring.poll_blocking().expect("io_uring failed");
     }
     drop(from);
-    assert!(to.write_all(b"a").is_ok(), "the operation holds another reading end");
+    assert!(to.write_all(b"a").is_ok(), "the operation must hold a second read end");
     drop(opening);
-    assert!(to.write_all(b"a").is_err(), "and closed it");
+    assert!(to.write_all(b"a").is_err(), "dropping the operation must close that read end");
 }
 
 #[test]
@@ -196,10 +196,10 @@ fn cancel_on_drop_cancels_the_operation() {
     let alive = Rc::default();
     let (from, to) = pipe();
     let waiting = read(&uring, from, LiveCounter::new(&alive)).cancel_on_drop(&uring);
-    uring.poll().expect("the ring runs");
+    uring.poll().expect("io_uring failed");
     drop(waiting);
     while uring.in_flight() > 0 {
-        uring.poll_blocking().expect("the ring runs");
+        uring.poll_blocking().expect("io_uring failed");
     }
     assert_eq!(alive.get(), 0);
     drop(to);
@@ -213,14 +213,17 @@ fn wait_timeout_returns_on_completion_or_timeout() {
     let mut context = Context::from_waker(Waker::noop());
     assert!(reading.as_mut().poll(&mut context).is_pending());
     assert_eq!(
-        uring.wait_timeout(Duration::from_secs(60)).expect("the ring runs").submitted,
+        uring.wait_timeout(Duration::from_secs(60)).expect("io_uring failed").submitted,
         1,
-        "it does not sleep over a push"
+        "queued entries must be submitted without sleeping"
     );
-    assert!(uring.wait_timeout(Duration::from_millis(20)).expect("the ring runs").is_idle(), "nothing has come");
-    to.write_all(b"abcd").expect("a pipe takes four bytes");
+    assert!(
+        uring.wait_timeout(Duration::from_millis(20)).expect("io_uring failed").is_idle(),
+        "the wait must time out"
+    );
+    to.write_all(b"abcd").expect("pipe write failed");
     while reading.as_mut().poll(&mut context).is_pending() {
-        let stats = uring.wait_timeout(Duration::from_secs(60)).expect("the ring runs");
-        assert!(!stats.is_idle(), "woken by the completion, long before its time");
+        let stats = uring.wait_timeout(Duration::from_secs(60)).expect("io_uring failed");
+        assert!(!stats.is_idle(), "the completion must end the wait before the timeout");
     }
 }

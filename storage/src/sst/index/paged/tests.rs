@@ -7,23 +7,23 @@ use crate::sst::reader::pinned::Pinning;
 use proptest::prelude::*;
 use std::sync::Arc;
 
-/// The same with nothing of it in memory.
+/// Returns a handle to `table` with neither its index nor its filter pinned.
 fn unpinned(table: &Table<FaultDisk>) -> Arc<Table<FaultDisk>> {
     let paged = block_on(table.with_pinning(Pinning::Nothing)).unwrap();
     assert!(paged.index().is_none() && paged.filter().is_none());
     paged
 }
 
-/// One entry a block, so that the index has several pages of each kind.
+/// Returns entries that each fill a block, so that the index has several prefix pages and entry pages.
 fn multi_page_entries() -> Entries {
     let key = |n: u32| (KeyspaceId(1), format!("{:06}", n * 10).into_bytes());
     (0..1200).map(|n| (key(n), (1, Some(vec![n as u8; 600])))).collect()
 }
 
-/// Every key there, and some that are not, between the least and the greatest.
+/// Returns all stored keys, plus absent keys between the smallest and the largest one.
 fn probes(entries: &Entries) -> Vec<(KeyspaceId, Vec<u8>)> {
-    let behind = entries.keys().rev().skip(1).map(|(keyspace, key)| (*keyspace, [key.as_slice(), b"5"].concat()));
-    entries.keys().cloned().chain(behind).collect()
+    let absent = entries.keys().rev().skip(1).map(|(keyspace, key)| (*keyspace, [key.as_slice(), b"5"].concat()));
+    entries.keys().cloned().chain(absent).collect()
 }
 
 proptest! {
@@ -61,7 +61,7 @@ fn multi_page_index_is_read_and_cached_per_page() {
         for cache in [&cache, &none] {
             assert_eq!(Some(block_on(paged.find_paged(cache, key)).unwrap()), expected, "{key:?}");
         }
-        assert_eq!(paged.find_cached(&cache, key), expected, "pages that were read are kept");
+        assert_eq!(paged.find_cached(&cache, key), expected, "pages must be cached after a read");
         assert_eq!(paged.find_cached(&none, key), None);
     }
 }
@@ -71,7 +71,7 @@ fn index_page_corrupted_after_verification_is_rebuilt() {
     let (entries, cache) = (multi_page_entries(), BlockCache::new(0, 1));
     let pinned = table(&entries, Compression::Lz4);
     let first = pinned.footer().index.range.start;
-    // A prefix, and a place; with a rotten block beside it nothing can be made again.
+    // Case 1 corrupts a prefix. Case 2 corrupts an entry and also a data block, which prevents a rebuild.
     for (at, block) in [17, 1200 * PREFIX_BYTES as u64 + 24 * 700 + 3].into_iter().zip([None, Some(40_000)]) {
         let disk = FaultDisk::new(1);
         let (table, mut detected) = (unpinned(&table_on(&disk, &entries, Compression::Lz4)), 0);
@@ -85,7 +85,7 @@ fn index_page_corrupted_after_verification_is_rebuilt() {
             }
         }
         assert_eq!((table.is_corrupt(), table.is_degraded()), (block.is_some(), block.is_none()));
-        assert_eq!(detected > 0, block.is_some(), "{detected} keys of a page");
+        assert_eq!(detected > 0, block.is_some(), "{detected} lookups reported corruption");
     }
 }
 
@@ -93,14 +93,14 @@ fn index_page_corrupted_after_verification_is_rebuilt() {
 fn index_corrupted_before_first_read_is_rebuilt() {
     let (entries, disk) = (multi_page_entries(), FaultDisk::new(1));
     drop(table_on(&disk, &entries, Compression::Lz4));
-    let bytes = disk.peek("t").expect("there");
+    let bytes = disk.peek("t").expect("file exists");
     let footer =
-        crate::sst::footer::Footer::decode(&bytes[bytes.len() - 128..], bytes.len() as u64, "t").expect("sound");
+        crate::sst::footer::Footer::decode(&bytes[bytes.len() - 128..], bytes.len() as u64, "t").expect("valid footer");
     assert!(disk.flip_bit("t", footer.index.range.start + 40_000, 0));
     let table_ref = crate::sst::reader::TableRef { id: footer.id, number: 1, bytes: bytes.len() as u64 };
     let context =
         crate::sst::context::TableContext { budget: crate::sst::context::MemoryBudget::new(0), ..Default::default() };
-    let table = block_on(Table::open(disk, "t".into(), table_ref, 1, &context)).expect("nothing of it is read");
+    let table = block_on(Table::open(disk, "t".into(), table_ref, 1, &context)).expect("open skips the index");
     let got = block_on(table.find_paged(&BlockCache::new(0, 1), (KeyspaceId(1), b"000500")));
     assert_eq!(got.expect("found").number, 50);
     assert!(table.is_degraded() && !table.is_corrupt());
