@@ -1,106 +1,113 @@
-//! What a protocol step wants done. Persist-before-send is a data structure: a vote or an acknowledgement cannot leave
-//! early, because it sits in [`Effects::after_persist`].
+//! Output of a Raft step: the I/O and state-machine work that the caller must perform (like `Ready` in raft-rs).
+//!
+//! The data structure enforces persist-before-send. Votes and append acknowledgments are listed in
+//! [`Effects::after_persist`], apart from the messages that may be sent immediately.
 
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// Something to be made durable, in order.
+/// A record that the caller must write to stable storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Persist {
-    /// An entry. One at or below the log's last index truncates the log there first.
+    /// A log entry. If its index is at or below the last stored index, it replaces the stored log from that index on.
     Entry(Entry),
-    /// Current term and this replica's vote in it.
+    /// The current term and this replica's vote in that term.
     HardState {
         /// Current term.
         term: u64,
-        /// Who got the vote.
+        /// The candidate that received the vote, if any.
         vote: Option<StoreId>,
     },
 }
 
-/// A committed entry.
+/// A committed entry, ready to be applied to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The entry.
     pub entry: Entry,
-    /// The proposal's token, when this replica proposed it in this term; else 0.
+    /// The proposal's token if this replica proposed the entry in its current term as leader; otherwise 0.
     pub token: u64,
 }
 
-/// Answer to [`crate::raft::Input::Read`].
+/// The result of an [`Input::Read`](crate::raft::Input::Read).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// The token given with the read.
+    /// The token that was passed with the read.
     pub token: u64,
-    /// The state at this applied index, or a later one, answers the read.
+    /// The index at which the read may be served, or the reason for its rejection.
     pub index: Result<ReadAt, Rejection>,
 }
 
-/// When and why a read may be answered.
+/// Permission to serve a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadAt {
-    /// Applied index to wait for.
+    /// The read index. The caller serves the read once it has applied the log at least up to this index.
     pub index: u64,
-    /// Granted by the lease (else by a round to a majority).
+    /// `true` if the leader lease confirmed the read, `false` if a ReadIndex heartbeat round did.
     pub lease: bool,
 }
 
-/// Why something was surely not done.
+/// The reason why a proposal or read was rejected. A rejected request had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// Not the leader; who may be.
+    /// This replica is not the leader, or is transferring its leadership.
     NotLeader {
-        /// The leader of this term, when known.
+        /// The store to try next: the known leader of this term, or the target of the leadership transfer.
         hint: Option<StoreId>,
     },
-    /// Too much is uncommitted.
+    /// The leader cannot accept the request: too many uncommitted bytes or pending reads, or a stalled disk.
+    ///
+    /// An oversized entry and an invalid or concurrent configuration change are also rejected this way.
     Busy,
 }
 
-/// Entries that a follower needs and memory no longer holds: read them from the log and give them back as
-/// [`crate::raft::Input::Fetched`].
+/// A request to read entries from disk, because a follower needs them and they are no longer in memory.
+///
+/// The caller returns the entries in [`Input::Fetched`](crate::raft::Input::Fetched).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
-    /// The follower.
+    /// The follower that needs the entries.
     pub to: StoreId,
-    /// First index wanted.
+    /// Index of the first entry to read.
     pub from: u64,
-    /// No more than this.
+    /// Maximum total size of the entries, in encoded bytes.
     pub max_bytes: usize,
 }
 
-/// All that one step wants done, or several steps: lists only grow.
+/// The accumulated output of one or more steps of a single replica. A step never removes items from the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// To the log, in this order.
+    /// Records to write to the WAL, in this order.
     pub persist: Vec<Persist>,
-    /// Number of the newest thing to persist: given back as [`crate::raft::Input::Persisted`] once it and everything before
-    /// it is durable. 0: nothing was ever to be persisted.
+    /// Sequence number of the latest write that the replica has requested, or 0 if it has not requested any.
+    ///
+    /// The caller passes it to [`Input::Persisted`](crate::raft::Input::Persisted) once that write and all earlier ones
+    /// are durable.
     pub persist_seq: u64,
-    /// May leave at once: nothing in it promises durability.
+    /// Messages that may be sent immediately, because they make no promise of durability.
     pub send: Vec<(StoreId, Outgoing)>,
-    /// May leave only when everything up to `ticket` is durable.
+    /// Messages that may be sent only after all writes up to `persist_seq` are durable.
     pub after_persist: Vec<(StoreId, Outgoing)>,
-    /// Committed entries in index order, each exactly once.
+    /// Committed entries to apply, in index order. Each entry is reported exactly once.
     pub apply: Vec<Committed>,
-    /// Reads that may be answered or were refused.
+    /// Reads that were confirmed or rejected.
     pub reads: Vec<ReadState>,
-    /// Tokens of proposals that this replica no longer answers for: their outcome is unknown.
+    /// Tokens of proposals abandoned when the leader stepped down. They may or may not commit later.
     pub dropped: Vec<u64>,
-    /// Tokens of proposals that were surely not made.
+    /// Tokens of rejected proposals, with the reason. These proposals were not appended to the log.
     pub rejected: Vec<(u64, Rejection)>,
-    /// Entries wanted from the log.
+    /// Requests to read entries from disk for lagging followers.
     pub fetch: Vec<Fetch>,
-    /// Followers that the log no longer reaches: they need a snapshot.
+    /// Followers that need a snapshot, because the log no longer has the entries that they lack.
     pub snapshot: Vec<StoreId>,
 }
 
-/// A message with the term it was said in.
+/// An outgoing Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outgoing {
-    /// The sender's term (for a pre-vote: the term it would campaign in).
+    /// The sender's term. A pre-vote request, and a reply that grants it, carry the term of the proposed election.
     pub term: u64,
-    /// What it says.
+    /// The message type and its fields.
     pub body: PeerBody,
 }

@@ -1,7 +1,11 @@
-//! The pure protocol cores of ringkv: Raft, sessions, log time.
+//! The replication protocols of ringkv as pure state machines: Raft and the client session table.
 //!
-//! No I/O, no clock, no global randomness: time and random bits come in as arguments, what is to be done goes out as
-//! [`effects::Effects`]. The simulator runs this very code.
+//! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
+//! - [`effects`] defines the work that a Raft step asks its caller to perform.
+//! - [`sessions`] deduplicates retried writes.
+//!
+//! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
+//! runs the same code as the server, deterministically.
 
 pub mod effects;
 pub mod raft;

@@ -1,7 +1,17 @@
-//! Raft as a pure state machine: one group's replica (Ongaro and Ousterhout 2014; Ongaro's thesis 2014).
+//! One replica of a Raft group, as a pure state machine. Each shard is one group.
 //!
-//! [`Raft::step`] takes an [`Input`], the time and random bits, and says in [`Effects`] what it wants done. Nothing is
-//! awaited: what is persisted is reported back by [`Input::Persisted`], and only then counts.
+//! [`Raft::step`] takes an [`Input`], the current time and random bits, and appends the resulting work to [`Effects`].
+//! A step never blocks. The caller writes records asynchronously and reports them with [`Input::Persisted`]; the
+//! replica treats a record as durable only after that report.
+//!
+//! Beyond basic Raft, the implementation has pre-vote, check-quorum, leadership transfer, ReadIndex and lease reads,
+//! pipelined appends, learners and joint-consensus quorums. Every entry also carries *log time*, a monotonic per-shard
+//! clock that drives session expiry (`wire/PROTOCOL.md` §8).
+//!
+//! Comments cite two sources:
+//!
+//! - "Raft §n": Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm (Extended Version)*, 2014.
+//! - "Dissertation §n": Ongaro, *Consensus: Bridging Theory and Practice*, 2014.
 
 mod counters;
 mod election;
@@ -21,7 +31,7 @@ pub use counters::RaftCounters;
 pub use input::{InitialState, Input};
 pub use status::{PeerStatus, ProgressState, RaftStatus, Role};
 
-use crate::effects::{Effects, Persist, ReadState, Rejection};
+use crate::effects::{Committed, Effects, Persist, ReadState, Rejection};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -30,14 +40,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// One millisecond in nanoseconds.
 const MS: u64 = 1_000_000;
-/// Terms beyond this are nonsense: a message that claims one is ignored.
+/// Largest accepted term. A message with a larger term is ignored, so term arithmetic cannot overflow.
 const TERM_MAX: u64 = 1 << 60;
-/// Indexes likewise.
+/// Largest accepted `prev_index` in an append, so index arithmetic cannot overflow.
 const INDEX_MAX: u64 = 1 << 60;
-/// A write to the log that takes longer than this counts as hanging.
+/// The disk counts as stalled when a WAL write has been pending for longer than this.
 const DISK_STALL_NS: u64 = 500 * MS;
 
-/// One replica of one group.
+/// One replica of a Raft group. See the [module documentation](self) for how to drive it.
 #[derive(Debug)]
 pub struct Raft {
     me: StoreId,
@@ -49,30 +59,32 @@ pub struct Raft {
     leader: Option<StoreId>,
     stopped: bool,
     log: log::Log,
-    /// Configurations with their indexes: the last one at or below the commit index, then later ones. The last is active.
+    /// Configurations with their log indexes: the latest committed one, then any uncommitted ones. The last one is
+    /// active. The older ones allow a rollback if the log is truncated.
     configs: VecDeque<(u64, Configuration)>,
     commit: u64,
-    /// As [`Raft::set_applied`] was told.
+    /// The last value passed to [`Raft::set_applied`], or `u64::MAX` if there was none.
     applied: u64,
-    /// Encoded bytes behind the commit index.
+    /// Encoded size of the entries after the commit index.
     uncommitted_bytes: usize,
     unstable: unstable::Unstable,
     timer: election::ElectionTimer,
-    /// Answers to this (pre-)candidacy.
+    /// Votes in the current election or pre-vote; `true` means granted.
     votes: BTreeMap<StoreId, bool>,
     leader_state: leader::LeaderState,
     log_time: log_time::LogTime,
     counters: RaftCounters,
-    /// Time and chance of the present step.
+    /// The time of the current step.
     now: Now,
+    /// The random bits of the current step.
     random: u64,
 }
 
 impl Raft {
-    /// Begins from what was restored. `random`: 64 fresh bits.
+    /// Creates a follower from recovered state. `random` must be 64 fresh random bits.
     ///
-    /// A restored state that contradicts itself (a gap, terms that go back, an applied index beyond the log) makes a replica
-    /// that is retired from the start: it must be repaired, not guessed at.
+    /// If the state is inconsistent (a gap in the log, decreasing terms, an undecodable configuration, or an applied
+    /// index past the end of the log), the replica starts out stopped and needs repair. See [`Raft::is_stopped`].
     pub fn new(initial: InitialState, now: Now, random: u64) -> Raft {
         let consistent = initial.is_consistent();
         let applied = initial.applied.max(initial.compacted_index);
@@ -86,11 +98,13 @@ impl Raft {
             }
             log.push(entry);
         }
+        // The commit index is not persisted (dissertation §3.8). Applied entries are known to be committed.
         let commit = applied.min(log.last_index());
         while configs.get(1).is_some_and(|next| next.0 <= commit) {
             configs.pop_front();
         }
-        // Entries of a term that the hard state does not know cannot be; but if so, nobody gets a vote in it.
+        // The log should never have a later term than the hard state. If it does, the vote in that term is unknown, so
+        // assume a vote for this replica: that rules out voting twice.
         let log_term_ahead = log.last_term() > initial.term;
         let (term, vote) =
             if log_term_ahead { (log.last_term(), Some(initial.me)) } else { (initial.term, initial.vote) };
@@ -122,8 +136,10 @@ impl Raft {
         raft
     }
 
-    /// Takes one input and appends to `out` what it wants done. `random`: 64 fresh bits. `out` may hold the effects of
-    /// earlier steps of this replica, so that appends of one turn share messages; it must not hold another group's.
+    /// Processes one input and appends the resulting work to `out`. `random` must be 64 fresh random bits.
+    ///
+    /// `out` may contain the effects of earlier steps of this replica, which lets proposals from one event-loop
+    /// iteration share an append message. It must not contain the effects of another group.
     pub fn step(&mut self, now: Now, random: u64, input: Input, out: &mut Effects) {
         self.now = Now { boot_ns: now.boot_ns.max(self.now.boot_ns), wall_ms: now.wall_ms };
         self.random = random;
@@ -153,7 +169,10 @@ impl Raft {
         self.assign_persist_seq(first, hard_state, out);
     }
 
-    /// Numbers what this step gave out to persist; term and vote go first.
+    /// Assigns one persist sequence number to the records that this step added, which start at `out.persist[first]`.
+    ///
+    /// `hard_state` is the term and vote before the step. If they changed, the new values are persisted before the
+    /// step's entries, so the stored log never has a later term than the stored hard state.
     fn assign_persist_seq(&mut self, first: usize, hard_state: (u64, Option<StoreId>), out: &mut Effects) {
         let changed = self.hard_state() != hard_state;
         if changed {
@@ -191,7 +210,8 @@ impl Raft {
             }
             PeerBody::PreVoteReply { granted } if is_voter => self.on_pre_vote_reply(from, term, granted, out),
             PeerBody::VoteReply { granted } if is_voter => self.on_vote_reply(from, term, granted, out),
-            // A leader may come from a configuration that this replica has not met yet (Raft §6).
+            // No membership check: the leader may belong to a configuration that this replica has not received yet
+            // (dissertation §4.1).
             PeerBody::Append { round, prev_index, prev_term, commit, entries } => {
                 let append = follower::AppendRequest { round, prev_index, prev_term, commit, entries };
                 self.on_append(from, term, append, out);
@@ -218,6 +238,26 @@ impl Raft {
         self.trim_log();
     }
 
+    /// Advances the commit index to `index` and reports each newly committed entry in [`Effects::apply`].
+    fn advance_commit(&mut self, index: u64, out: &mut Effects) {
+        assert!(index <= self.log.last_index(), "the commit index must not pass the end of the log");
+        while self.commit < index {
+            let Some(entry) = self.log.get(self.commit + 1).cloned() else { break };
+            self.commit = entry.index;
+            self.uncommitted_bytes -= entry.encoded_bytes();
+            let tokens = &mut self.leader_state.proposals;
+            let own = tokens.front().is_some_and(|own| own.0 == entry.index);
+            let token = if own { tokens.pop_front().map_or(0, |own| own.1) } else { 0 };
+            out.apply.push(Committed { entry, token });
+        }
+        while self.configs.get(1).is_some_and(|next| next.0 <= self.commit) {
+            self.configs.pop_front();
+        }
+        self.trim_log();
+    }
+
+    /// Evicts committed, durable entries from memory. Entries that a follower or the state machine still needs get a
+    /// larger cache budget.
     fn trim_log(&mut self) {
         let min_matched = self.leader_state.peers.values().map(|peer| peer.matched).fold(self.applied, u64::min);
         self.log.trim(self.commit.min(self.unstable.durable_index()), min_matched);
@@ -232,7 +272,7 @@ impl Raft {
         self.stopped = true;
     }
 
-    /// The log's disk hangs.
+    /// Returns whether a WAL write has been pending for longer than [`DISK_STALL_NS`].
     fn is_disk_stalled(&self) -> bool {
         self.unstable.oldest_pending_ns().is_some_and(|since| self.now.boot_ns > since.saturating_add(DISK_STALL_NS))
     }
@@ -241,7 +281,7 @@ impl Raft {
         &self.configs[self.configs.len() - 1]
     }
 
-    /// Boot time in ns at which [`Input::Tick`] is due; `u64::MAX` when never.
+    /// Returns the boot time, in ns, at which the next [`Input::Tick`] is due, or `u64::MAX` if no timer is running.
     pub fn next_deadline_ns(&self) -> u64 {
         match self.role {
             _ if self.stopped => u64::MAX,
@@ -254,73 +294,80 @@ impl Raft {
         }
     }
 
-    /// What it has counted.
+    /// Returns the event counters.
     pub fn counters(&self) -> RaftCounters {
         self.counters
     }
 
-    /// What this replica is now.
+    /// Returns the current role.
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// Current term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// Who leads this term, when known.
+    /// Returns the leader of the current term, if known.
     pub fn leader(&self) -> Option<StoreId> {
         self.leader
     }
 
-    /// Commit index. Every entry up to it was handed out by `apply`, or was restored as applied.
+    /// Returns the commit index. Every entry up to it was reported in [`Effects::apply`], was already applied at
+    /// startup, or is covered by an installed snapshot.
     pub fn commit(&self) -> u64 {
         self.commit
     }
 
-    /// Index of the last entry.
+    /// Returns the index of the last log entry.
     pub fn last_index(&self) -> u64 {
         self.log.last_index()
     }
 
-    /// The term of the entry at `index`, from the floor to the last entry.
+    /// Returns the term of the entry at `index`, or `None` if `index` is below the compacted index or past the end.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.log.term_at(index)
     }
 
-    /// The entry at `index`, when memory holds it: everything that is not applied and durable, and some of the newest.
+    /// Returns the entry at `index` if it is in memory.
+    ///
+    /// Memory holds every entry that is uncommitted or not yet durable, plus a bounded cache of recent entries.
     pub fn entry(&self, index: u64) -> Option<&Entry> {
         self.log.get(index)
     }
 
-    /// The group.
+    /// Returns the shard that this group replicates.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// Whether it may not vote, lead or acknowledge any more.
+    /// Returns whether the replica is stopped, by [`Input::Stop`] or by an inconsistent initial state. A stopped
+    /// replica never votes, leads or acknowledges entries.
     pub fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    /// Whether a snapshot at (`index`, `term`) brings anything: not when the log holds that entry. To be asked right before
-    /// the tree is replaced; when false, it must not be: entries that follow in the log may have been acknowledged.
+    /// Returns whether a snapshot whose last entry is (`index`, `term`) should be installed.
+    ///
+    /// It should not be if `index` is already committed or the log contains that entry. Call this immediately before
+    /// replacing the LSM tree, and keep the tree if the result is `false`: this replica may have acknowledged the
+    /// entries after `index`.
     pub fn needs_snapshot(&self, index: u64, term: u64) -> bool {
         index > self.commit && self.log.term_at(index) != Some(term)
     }
 
-    /// Index and term behind which the log begins.
+    /// Returns the index and term of the last compacted entry. The log starts right after it.
     pub fn compacted(&self) -> (u64, u64) {
         self.log.compacted()
     }
 
-    /// The active configuration and the index of its entry.
+    /// Returns the active configuration, which may be uncommitted, with the index of its entry.
     pub fn config(&self) -> &(u64, Configuration) {
         self.active_config()
     }
 
-    /// What this replica would stamp now if it leads, else the log time last seen; ms.
+    /// Returns the log time in ms: the value that a leader would stamp at `now`, or else that of the last entry.
     pub fn log_time_now(&self, now: Now) -> u64 {
         let seen = self.log.log_time_ms();
         match self.role {
@@ -329,54 +376,64 @@ impl Raft {
         }
     }
 
-    /// Term and vote.
+    /// Returns the current term and the vote cast in it.
     pub fn hard_state(&self) -> (u64, Option<StoreId>) {
         (self.term, self.vote)
     }
 
-    /// Tells the measured scheduling delay of this core: elections slow down when it exceeds a third of the base timeout.
+    /// Reports the measured scheduling delay of the event loop, in ns.
+    ///
+    /// The base election timeout becomes at least 3 times this delay, up to 1 s, so that an overloaded core does not
+    /// cause spurious elections.
     pub fn set_loop_lag(&mut self, lag_ns: u64) {
         self.timer.loop_lag_ns = lag_ns;
     }
 
-    /// Tells how far the state machine is, if that may be behind what was handed out: [`Raft::entry`] keeps the entries after
-    /// `index` for it, as many as for a follower that is behind.
+    /// Reports the applied index, for a state machine that may lag behind [`Effects::apply`].
+    ///
+    /// The entries after `index` then stay available through [`Raft::entry`], within the same 4 MiB cache budget as
+    /// entries kept for a lagging follower.
     pub fn set_applied(&mut self, index: u64) {
         self.applied = index;
     }
 
-    /// Whether a read at `now` would be granted by the lease.
+    /// Returns whether this replica is the leader, has committed an entry in its term, and holds a valid lease at
+    /// `now`.
     pub fn has_lease(&self, now: Now) -> bool {
         self.role == Role::Leader
             && now.boot_ns < self.leader_state.lease_until_ns
             && self.commit >= self.leader_state.term_start
     }
 
-    /// Whether a read that came at `now` may be answered at once, by the lease, from a state that reflects the log up to
-    /// `applied`. That state has all that was acknowledged: what earlier terms acknowledged lies below this term's first entry,
-    /// and this leader applies before it acknowledges (Raft thesis §6.4.1).
+    /// Returns whether a read that arrived at `now` may be served immediately from the state at index `applied`.
+    ///
+    /// This is the fast path for lease reads (dissertation §6.4.1); it needs no step. The lease must be valid, and
+    /// `applied` must have reached the first entry of this term. That state contains every acknowledged write: writes
+    /// of earlier terms precede that entry, and this leader applies a write before acknowledging it. A `true` result is
+    /// counted in [`RaftCounters::reads_by_lease`].
     pub fn read_by_lease(&mut self, now: Now, applied: u64) -> bool {
         let allowed = self.has_lease(now) && applied >= self.leader_state.term_start;
         self.counters.reads_by_lease += u64::from(allowed);
         allowed
     }
 
-    /// Encoded bytes of entries behind the commit index.
+    /// Returns the encoded size, in bytes, of the entries after the commit index.
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes
     }
 
-    /// Encoded bytes of all entries held in memory.
+    /// Returns the encoded size, in bytes, of all entries in memory.
     pub fn memory_bytes(&self) -> usize {
         self.log.bytes()
     }
 
-    /// Boot ns since when this replica leads; `None` when it does not.
+    /// Returns the boot time, in ns, at which this replica became leader, or `None` if it is not the leader.
     pub fn leader_since_ns(&self) -> Option<u64> {
         (self.role == Role::Leader).then_some(self.leader_state.since_ns)
     }
 
-    /// Boot ns when a majority was last heard by this leader; `None` when it does not lead.
+    /// Returns the latest boot time, in ns, since which a quorum has replied, or `None` if this replica is not the
+    /// leader.
     pub fn last_quorum_contact_ns(&self) -> Option<u64> {
         (self.role == Role::Leader).then(|| self.quorum_contact_ns())
     }

@@ -1,9 +1,11 @@
-//! Exactly once: what became of each client's operations (PROTOCOL.md §8).
+//! The client session table, which deduplicates retried writes (Raft dissertation §6.3; `wire/PROTOCOL.md` §8).
 //!
-//! Per client the table keeps the floor, outcomes by sequence, and the highest expiry it accepted. An outcome goes when the
-//! floor or its expiry passes it; the record goes only when log time has passed that highest expiry; nothing is dropped by
-//! count. Every rule looks only at entries and their log times, so the same entries give the same table on every replica.
-//! What is logically gone is swept out of memory a little later, in buckets, and never seen before that.
+//! For each client, the table stores the first open sequence number, the outcomes by sequence number, and the highest
+//! accepted expiry. An outcome is dropped when the first open sequence passes it or when it expires. The client's
+//! record is dropped only when log time reaches its highest expiry. Nothing is evicted by count or size.
+//!
+//! The table depends only on the applied entries and their log times, so it is identical on every replica. Expired data
+//! becomes invisible immediately; its memory is freed slightly later, one time bucket at a time.
 
 mod codec;
 mod record;
@@ -16,51 +18,54 @@ use ringkv_wire::status::Status;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a leader may do with an operation before proposing it.
+/// The leader's decision about an operation before proposing it. Returned by [`Sessions::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeDecision {
-    /// Propose it: apply decides.
+    /// Propose the operation. The final decision is made when the entry is applied.
     Propose,
-    /// It was applied: this is the answer it had.
+    /// The operation was already applied. Reply with this recorded result.
     Duplicate(WriteResult),
-    /// Not to be proposed: `ExpiryWindow`, `BelowFloor`, or `Busy` (the table is over its byte budget).
+    /// Reject the operation with `ExpiryWindow`, `StaleSequence`, or `Busy` (the table has reached its memory budget).
     Reject(Status),
 }
 
-/// What apply does with an operation.
+/// The decision about an operation in a committed entry. Returned by [`Sessions::apply_one`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyDecision {
-    /// Run it. Its outcome (`Ok`, version = the entry's index) is recorded already.
+    /// Execute the operation. Its outcome (`Ok`, with the entry's index as version) is already recorded.
     Execute,
-    /// It ran before: do not run it, answer this.
+    /// The operation was already applied. Skip it and reply with this recorded result.
     Duplicate(WriteResult),
-    /// Do not run it: `ExpiryWindow` or `BelowFloor`.
+    /// Skip the operation and reply with `ExpiryWindow` or `StaleSequence`.
     Reject(Status),
 }
 
-/// Log time of one bucket of the sweep, ms.
+/// Width of one expiry bucket, in ms of log time.
 const EXPIRY_BUCKET_MS: u64 = 4_096;
 
-/// The table of one shard.
+/// The session table of one shard.
 #[derive(Clone, Debug)]
 pub struct Sessions {
     budget_bytes: usize,
     bytes: usize,
-    /// The highest log time seen, ms.
+    /// The highest log time seen, in ms.
     log_time_ms: u64,
     clients: BTreeMap<ClientId, Record>,
-    /// Clients to look at once log time has passed the bucket (expiry / [`SWEEP_MS`]). A client may stand in it in vain.
+    /// Clients to check once log time has passed a bucket, keyed by expiry / [`EXPIRY_BUCKET_MS`]. A bucket may list a
+    /// client that has nothing left to expire.
     expiry_buckets: BTreeMap<u64, BTreeSet<ClientId>>,
 }
 
 impl Sessions {
-    /// An empty table. Beyond `budget_bytes` new operations are refused before they are proposed.
+    /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
     pub fn new(budget_bytes: usize) -> Sessions {
         Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients: BTreeMap::new(), expiry_buckets: BTreeMap::new() }
     }
 
-    /// The leader's question before it proposes. `log_time_ms`: what it would stamp now. Applies the rules of
-    /// [`Sessions::apply_one`] to the table as it is; entries on their way may change what apply says.
+    /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.
+    ///
+    /// This applies the rules of [`Sessions::apply_one`] to the current table without changing it. Entries in flight
+    /// may still lead to a different decision at apply time.
     pub fn check(
         &self,
         client: ClientId,
@@ -78,24 +83,27 @@ impl Sessions {
         }
     }
 
-    /// An entry of this client begins: its floor holds for all its operations. `log_time_ms`: the entry's.
+    /// Starts applying an entry of `client`: advances log time to the entry's `log_time_ms`, and raises the client's
+    /// first open sequence, which holds for all operations of the entry.
     pub fn begin_entry(&mut self, client: ClientId, first_open_seq: u64, log_time_ms: u64) {
         self.set_log_time(log_time_ms);
         let now = self.log_time_ms;
-        // A record whose highest expiry has passed is gone, swept or not.
+        // Treat an expired record as absent, even if its bucket has not been processed yet.
         if self.clients.get(&client).is_some_and(|record| record.highest_expiry_ms <= now) {
             self.remove(client);
         }
         let record = self.clients.entry(client).or_insert_with(|| {
             self.bytes += record::RECORD_BYTES;
-            // Nothing was accepted yet: if nothing is, the next sweep takes it.
+            // List the record in the current bucket, so that it is freed even if no operation is accepted.
             self.expiry_buckets.entry(now / EXPIRY_BUCKET_MS).or_default().insert(client);
             Record::default()
         });
         self.bytes -= record.advance_first_open_seq(first_open_seq);
     }
 
-    /// One operation of the entry, after [`Sessions::begin`] for this client. `index`: the entry's.
+    /// Decides whether to execute one operation of the entry at `index`, and records its outcome if so.
+    ///
+    /// Call [`Sessions::begin_entry`] for the entry first. The memory budget does not apply here.
     pub fn apply_one(
         &mut self,
         client: ClientId,
@@ -118,6 +126,7 @@ impl Sessions {
         });
         self.bytes += record.insert(Outcome { seq, expiry_ms, result });
         let bucket = expiry_ms / EXPIRY_BUCKET_MS;
+        // Consecutive operations usually share a bucket, so most of them skip the set insertion.
         if record.last_bucket != bucket {
             record.last_bucket = bucket;
             self.expiry_buckets.entry(bucket).or_default().insert(client);
@@ -125,7 +134,8 @@ impl Sessions {
         ApplyDecision::Execute
     }
 
-    /// Log time moved on (any entry, also ticks): forgets what it has passed.
+    /// Advances log time and frees expired data. Call it for every applied entry, including `AdvanceTime` entries. A
+    /// time at or below the current one is ignored.
     pub fn set_log_time(&mut self, log_time_ms: u64) {
         if log_time_ms <= self.log_time_ms {
             return;
@@ -154,23 +164,24 @@ impl Sessions {
         }
     }
 
-    /// Memory it takes, roughly.
+    /// Returns the approximate memory usage, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// At half its budget the table asks for ticks, so that log time passes what can go.
+    /// Returns whether the table uses more than half of its budget. The leader should then propose `AdvanceTime`
+    /// entries, so that log time advances and records expire.
     pub fn needs_time_advance(&self) -> bool {
         self.bytes > self.budget_bytes / 2
     }
 
-    /// Records that log time has not passed.
+    /// Returns the records that have not expired.
     fn live_records(&self) -> impl Iterator<Item = (&ClientId, &Record)> {
         self.clients.iter().filter(|(_, record)| record.highest_expiry_ms > self.log_time_ms)
     }
 }
 
-/// The rules, in order: below the floor; known; outside the window; new.
+/// Classifies an operation. The checks run in this order: stale sequence, duplicate, expiry window.
 fn decide(record: Option<&Record>, first_open_seq: u64, seq: u64, expiry_ms: u64, now_ms: u64) -> ApplyDecision {
     let record = record.filter(|record| record.highest_expiry_ms > now_ms);
     if seq < record.map_or(first_open_seq, |record| record.first_open_seq.max(first_open_seq)) {
@@ -180,7 +191,7 @@ fn decide(record: Option<&Record>, first_open_seq: u64, seq: u64, expiry_ms: u64
     if let Some(outcome) = existing {
         return ApplyDecision::Duplicate(outcome.result);
     }
-    // Expiry in (L, L + window].
+    // The expiry must be in (log time, log time + window].
     if expiry_ms <= now_ms || expiry_ms - now_ms > EXPIRY_WINDOW_MS {
         return ApplyDecision::Reject(Status::ExpiryWindow);
     }

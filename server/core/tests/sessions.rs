@@ -1,4 +1,4 @@
-//! The session table: every rule of PROTOCOL.md §8, equal bytes for equal entries, and hostile bytes.
+//! Session table tests: the rules of `wire/PROTOCOL.md` §8, canonical encoding, and decoding of corrupt input.
 
 use proptest::prelude::*;
 use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
@@ -13,7 +13,7 @@ fn table() -> Sessions {
     Sessions::new(1 << 20)
 }
 
-/// One entry with one operation.
+/// Applies an entry that contains one operation.
 fn put(
     table: &mut Sessions,
     client: ClientId,
@@ -38,11 +38,7 @@ fn duplicate_operation_returns_the_recorded_result() {
     assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 1_000, 7), ApplyDecision::Execute);
     assert_eq!(t.check(ALICE, 1, 1, 61_000, 1_500), ProposeDecision::Duplicate(ok(7)));
     assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 9), ApplyDecision::Duplicate(ok(7)));
-    assert_eq!(
-        put(&mut t, BOB, 1, 1, 61_000, 2_000, 10),
-        ApplyDecision::Execute,
-        "another client's sequence is its own"
-    );
+    assert_eq!(put(&mut t, BOB, 1, 1, 61_000, 2_000, 10), ApplyDecision::Execute, "sequence numbers are per client");
 }
 
 #[test]
@@ -71,12 +67,12 @@ fn stale_sequence_is_rejected() {
     assert_eq!(
         put(&mut t, ALICE, 1, 5, 50_000, 1_000, 3),
         ApplyDecision::Reject(Status::StaleSequence),
-        "a floor never sinks"
+        "the first open sequence never decreases"
     );
     assert_eq!(
         put(&mut t, ALICE, 9, 8, 50_000, 1_000, 4),
         ApplyDecision::Reject(Status::StaleSequence),
-        "its own floor"
+        "the entry's own first open sequence applies"
     );
     assert_eq!(put(&mut t, ALICE, 9, 9, 50_000, 1_000, 5), ApplyDecision::Execute);
 }
@@ -91,13 +87,9 @@ fn outcomes_expire_individually_and_the_record_with_the_last() {
     assert_eq!(
         t.check(ALICE, 0, 2, 100_000, 89_999),
         ProposeDecision::Reject(Status::StaleSequence),
-        "the record still holds"
+        "the record has not expired yet"
     );
-    assert_eq!(
-        t.check(ALICE, 0, 2, 100_000, 90_000),
-        ProposeDecision::Propose,
-        "log time has passed its highest expiry"
-    );
+    assert_eq!(t.check(ALICE, 0, 2, 100_000, 90_000), ProposeDecision::Propose, "the record has expired");
     t.set_log_time(90_000);
     assert_eq!(t.encode(), {
         let mut empty = table();
@@ -105,7 +97,7 @@ fn outcomes_expire_individually_and_the_record_with_the_last() {
         empty.encode()
     });
     t.set_log_time(100_000);
-    assert_eq!(t.bytes(), 0, "swept out");
+    assert_eq!(t.bytes(), 0, "the expired record must be freed");
 }
 
 #[test]
@@ -129,13 +121,17 @@ fn full_table_rejects_new_operations_but_serves_duplicates() {
         assert_eq!(
             put(&mut t, ALICE, 1, index, 50_000, 1_000, index),
             ApplyDecision::Execute,
-            "apply never refuses for room"
+            "apply must ignore the memory budget"
         );
     }
     assert_eq!(t.check(ALICE, 1, index + 1, 50_000, 1_000), ProposeDecision::Reject(Status::Busy));
     assert_eq!(t.check(ALICE, 1, 1, 50_000, 1_000), ProposeDecision::Duplicate(ok(1)));
     put(&mut t, ALICE, index + 1, index + 1, 50_000, 1_000, index + 1);
-    assert_eq!(t.check(ALICE, 1, index + 2, 50_000, 1_000), ProposeDecision::Propose, "the floor made room");
+    assert_eq!(
+        t.check(ALICE, 1, index + 2, 50_000, 1_000),
+        ProposeDecision::Propose,
+        "raising the first open sequence frees memory"
+    );
 }
 
 #[test]
@@ -146,14 +142,15 @@ fn log_time_is_monotonic() {
     assert_eq!(put(&mut t, ALICE, 1, 1, 50_000, 1_000, 1), ApplyDecision::Reject(Status::ExpiryWindow));
 }
 
-/// (client, floor, sequence, lifetime, time passed)
+/// (client, first open sequence, sequence, TTL in ms, elapsed ms)
 type Step = (u8, u64, u64, u64, u64);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec((0..4u8, 0..20u64, 0..24u64, 0..130_000u64, 0..9_000u64), 0..120)
 }
 
-/// Applies steps; `swept`: also as a leader does, that advances by ticks in between.
+/// Applies `steps` as entries, starting at index `from`. With `ticks`, also advances log time before each entry, as an
+/// `AdvanceTime` entry would.
 fn run(table: &mut Sessions, steps: &[Step], mut now: u64, from: u64, ticks: bool) -> (Vec<ApplyDecision>, u64) {
     let mut decisions = Vec::new();
     for (i, &(client, first_open_seq, seq, ttl_ms, elapsed_ms)) in steps.iter().enumerate() {
@@ -171,7 +168,7 @@ proptest! {
     fn decoded_table_behaves_like_the_original(before in steps(), after in steps()) {
         let mut original = table();
         let (_, now) = run(&mut original, &before, 0, 1, false);
-        let mut restored = Sessions::decode(&original.encode(), 1 << 20).expect("own bytes");
+        let mut restored = Sessions::decode(&original.encode(), 1 << 20).expect("an encoded table decodes");
         prop_assert_eq!(restored.encode(), original.encode());
         let (a, _) = run(&mut original, &after, now, 1_000, false);
         let (b, _) = run(&mut restored, &after, now, 1_000, true);
@@ -184,7 +181,7 @@ proptest! {
 
     #[test]
     fn no_operation_runs_twice(all in steps()) {
-        // While its outcome may be asked for: with one expiry per sequence, fixed at the first attempt.
+        // As in the real client, each sequence number keeps the expiry of its first attempt.
         let mut t = table();
         let mut ran = std::collections::BTreeSet::new();
         let mut now = 1_000;
@@ -192,7 +189,7 @@ proptest! {
             now += elapsed_ms;
             let expiry = 60_000 + seq * 5_000;
             if put(&mut t, ClientId([client; 16]), first_open_seq.min(seq), seq, expiry, now, i as u64) == ApplyDecision::Execute {
-                prop_assert!(ran.insert((client, seq)), "sequence {} of {} ran twice", seq, client);
+                prop_assert!(ran.insert((client, seq)), "sequence {} of client {} was executed twice", seq, client);
             }
         }
     }
@@ -205,7 +202,7 @@ proptest! {
         let at = at % bytes.len();
         bytes[at] ^= with;
         if let Ok(mut read) = Sessions::decode(&bytes, 1 << 20) {
-            prop_assert_eq!(read.encode(), bytes.clone(), "what is read is what was written");
+            prop_assert_eq!(read.encode(), bytes.clone(), "accepted input must re-encode to the same bytes");
             read.set_log_time(u64::MAX);
         }
         bytes.truncate(cut % (bytes.len() + 1));

@@ -1,30 +1,31 @@
-//! What a replica has counted since it was made: for operators, and for whoever must know what a test has reached.
+//! Raft event counters, for monitoring and for checking which code paths a test reached.
 
-/// Counted since the replica was made. All only grow.
+/// Event counts since the replica was created. No counter ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftCounters {
-    /// Elections won. Many in a short time: leaders are lost, or the network is too slow for the timeouts.
+    /// Elections won. A fast rise means that leaders are failing, or that the network is too slow for the timeouts.
     pub elections_won: u64,
-    /// Candidacies that ended by a timeout: votes were split, or too few voters were there.
+    /// Elections that timed out, because of a split vote or too few reachable voters.
     pub elections_timed_out: u64,
-    /// Pre-votes refused to others (thesis §9.6): somebody could not hear a leader that lives, or lacked entries.
+    /// Pre-vote requests that this replica rejected (dissertation §9.6). Typically the sender lost contact with a live
+    /// leader, or its log was out of date.
     pub pre_votes_rejected: u64,
-    /// Leaderships that this replica was asked to take over and stood for (thesis §3.10).
+    /// Elections started in response to a leadership transfer (dissertation §3.10).
     pub leader_transfers_received: u64,
-    /// Times that a conflicting tail of the log was cut off: another leader's entries that never were committed.
+    /// Truncations of the log that removed conflicting, uncommitted entries of an earlier leader.
     pub log_conflicts_truncated: u64,
-    /// Leaderships given up because no majority answered any more.
+    /// Times this replica stepped down as leader because a quorum stopped replying.
     pub quorums_lost: u64,
-    /// Questions for reads that were answered by the lease.
+    /// Read requests confirmed by the leader lease.
     pub reads_by_lease: u64,
-    /// Questions for reads that were answered by a round of heartbeats.
+    /// Read requests confirmed by a ReadIndex heartbeat round.
     pub reads_by_read_index: u64,
-    /// Questions for reads that the lease would have answered, had it not expired.
+    /// Read requests that fell back to ReadIndex because the lease had expired.
     pub leases_expired: u64,
 }
 
 impl RaftCounters {
-    /// Each with its name.
+    /// Returns every counter as a (field name, value) pair.
     pub fn named(&self) -> [(&'static str, u64); 9] {
         let RaftCounters {
             elections_won,

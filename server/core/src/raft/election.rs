@@ -1,4 +1,11 @@
-//! Elections: pre-vote, vote, the 150 ms of silence they need, stepping down (Raft §5.2, §5.4.1; thesis §9.6, §6.4.1).
+//! Leader election (Raft §5.2, §5.4.1) with pre-vote (dissertation §9.6).
+//!
+//! When its election timer fires, a voter first runs a pre-vote, which changes no term or vote. It starts a real
+//! election only if a quorum would vote for it.
+//!
+//! A replica grants no vote within 150 ms of a message from the leader (dissertation §4.2.3), except in a leadership
+//! transfer. Lease reads depend on this rule (dissertation §6.4.1). A restart loses the time of the last message, so a
+//! replica also grants no vote in its first 150 ms.
 
 use super::{MS, Raft, Role, quorum};
 use crate::effects::{Effects, Outgoing, ReadState, Rejection};
@@ -6,26 +13,28 @@ use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// Least election timeout; the greatest is twice this. Also: no vote within this time of hearing a leader, nor of the start.
-/// The lease ([`super::read_index::LEASE_NS`]) is shorter by what clocks may drift.
+/// Minimum election timeout. Also the time after leader contact, or after startup, during which no vote is granted.
+///
+/// The lease ([`super::read_index::LEASE_NS`]) is shorter by a margin for clock drift.
 pub(super) const ELECTION_TIMEOUT_NS: u64 = 150 * MS;
-/// Elections are never scaled beyond this base timeout.
+/// Upper bound of the scaled base timeout.
 const ELECTION_TIMEOUT_NS_MAX: u64 = 1_000 * MS;
-/// A tick that comes later than this found this core asleep: it has probably missed the leader, not the leader it.
+/// A tick this much past its deadline means that the local event loop stalled. The leader is probably still alive, with
+/// its heartbeats unread.
 const LATE_TICK_NS: u64 = 50 * MS;
 
-/// When elections may and must be.
+/// The randomized election timer, and the timestamps that restrict voting. All times are boot times.
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
     pub started_ns: u64,
-    /// When a leader of this replica's term was last heard, whatever happened since.
+    /// When the last message from a then-current leader arrived. Role and term changes do not clear it.
     pub leader_contact_ns: Option<u64>,
     pub deadline_ns: u64,
-    /// Measured scheduling delay of this core.
+    /// Measured scheduling delay of the event loop.
     pub loop_lag_ns: u64,
-    /// Candidacies whose time ran out since a leader was last heard.
+    /// Number of elections that timed out since a leader was last known.
     pub timeouts: u32,
-    /// The present deadline was already put off once because the tick came late.
+    /// Whether a late tick has already postponed the current deadline once.
     deferred: bool,
 }
 
@@ -41,8 +50,10 @@ impl ElectionTimer {
         }
     }
 
-    /// The base timeout: scaled up when the scheduling delay exceeds a third of it, and with each candidacy whose time was too short:
-    /// a vote takes two writes to disks, which may be slow.
+    /// Returns the base timeout. The actual timeout is drawn from `base..2 * base`.
+    ///
+    /// The base doubles after each election that timed out, because an election needs 2 sequential disk writes and the
+    /// disks may be slow. It is also at least 3 times the scheduling delay.
     pub fn base_timeout_ns(&self) -> u64 {
         (ELECTION_TIMEOUT_NS << self.timeouts.min(3))
             .max(self.loop_lag_ns.saturating_mul(3))
@@ -57,7 +68,8 @@ impl ElectionTimer {
 }
 
 impl Raft {
-    /// Whether a live leader, or this replica's own recent start, forbids a vote.
+    /// Returns whether recent leader contact or a recent startup forbids voting. A leadership `transfer` overrides only
+    /// the first condition.
     fn must_ignore_votes(&self, transfer: bool) -> bool {
         let now = self.now.boot_ns;
         let within = |since: u64| now < since.saturating_add(ELECTION_TIMEOUT_NS);
@@ -65,6 +77,7 @@ impl Raft {
         within(self.timer.started_ns) || (leader_alive && !transfer)
     }
 
+    /// Returns whether a candidate's log is at least as up to date as the local log (Raft §5.4.1).
     fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
         (last_term, last_index) >= (self.log.last_term(), self.log.last_index())
     }
@@ -82,7 +95,7 @@ impl Raft {
             return self.reset_timer();
         }
         if now > self.timer.deadline_ns.saturating_add(LATE_TICK_NS) && !self.timer.deferred {
-            // Let what waits in the sockets speak first.
+            // Postpone the election once, so that heartbeats waiting in the socket buffers are processed first.
             self.timer.deadline_ns = now + LATE_TICK_NS + self.random % LATE_TICK_NS;
             self.timer.deferred = true;
             return;
@@ -90,7 +103,7 @@ impl Raft {
         self.pre_campaign(out);
     }
 
-    /// Asks whether a majority would vote, and changes nothing yet.
+    /// Starts a pre-vote: asks the voters whether they would vote for this replica, without incrementing the term.
     fn pre_campaign(&mut self, out: &mut Effects) {
         let timed_out = u32::from(self.role == Role::Candidate);
         self.counters.elections_timed_out += u64::from(timed_out);
@@ -106,30 +119,33 @@ impl Raft {
         self.tally_votes(out);
     }
 
-    /// Stands for election. `transfer`: the leader asked for it, or is this replica itself after a failed transfer; in
-    /// either case that leader's lease is gone for good, so that voters need not wait.
+    /// Starts an election in the next term.
+    ///
+    /// `transfer` is set if the leader sent `TimeoutNow`, or if this replica was the leader and its transfer failed. In
+    /// both cases the old leader has revoked its lease, so voters need not wait for it to expire.
     pub(super) fn campaign(&mut self, transfer: bool, out: &mut Effects) {
-        assert!(self.role != Role::Leader, "a leader resigns first");
+        assert!(self.role != Role::Leader, "a leader must step down before it campaigns");
         self.role = Role::Candidate;
         self.leader = None;
         self.term += 1;
         self.vote = Some(self.me);
         self.reset_timer();
-        // The own vote counts once it is durable: see `persisted`.
+        // The candidate's own vote counts only once it is durable; see `count_own_vote`.
         self.votes.clear();
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         let request = PeerBody::Vote { last_index, last_term, transfer };
-        // Only once term, vote and the log it boasts of are durable: else a restart could stand again in the same term with
-        // a shorter log, and win by the answers given to the longer one.
+        // Send the requests only once the term, the vote and the advertised log are durable. Otherwise the replica
+        // could restart with a shorter log, campaign in the same term, and win with votes granted for the longer log.
         out.after_persist.extend(self.to_voters(self.term, &request));
     }
 
+    /// Addresses a copy of `body` to every other voter.
     fn to_voters(&self, term: u64, body: &PeerBody) -> Vec<(StoreId, Outgoing)> {
         let others = quorum::voters(&self.active_config().1).into_iter().filter(|&to| to != self.me);
         others.map(|to| (to, Outgoing { term, body: body.clone() })).collect()
     }
 
-    /// The own vote became durable, perhaps.
+    /// Counts the candidate's own vote if it has become durable.
     pub(super) fn count_own_vote(&mut self, out: &mut Effects) {
         if self.role == Role::Candidate && self.unstable.durable_hard_state() == (self.term, Some(self.me)) {
             self.votes.insert(self.me, true);
@@ -143,7 +159,8 @@ impl Raft {
         let possible = quorum::has_majority(config, |store| self.votes.get(&store) != Some(&false));
         match self.role {
             Role::PreCandidate if won => self.campaign(false, out),
-            // Others may be enough, but who leads a term must never stand in it a second time.
+            // The other votes may form a quorum alone, but the own vote must be durable too. Otherwise this replica
+            // could restart and lead the same term twice.
             Role::Candidate if won && self.votes.contains_key(&self.me) => self.become_leader(out),
             Role::PreCandidate | Role::Candidate if !possible => self.role = Role::Follower,
             _ => {}
@@ -151,7 +168,11 @@ impl Raft {
     }
 
     fn become_leader(&mut self, out: &mut Effects) {
-        assert_eq!(self.unstable.durable_hard_state(), (self.term, Some(self.me)), "a leader's own vote is durable");
+        assert_eq!(
+            self.unstable.durable_hard_state(),
+            (self.term, Some(self.me)),
+            "the leader's own vote must be durable"
+        );
         self.counters.elections_won += 1;
         self.timer.timeouts = 0;
         self.role = Role::Leader;
@@ -160,14 +181,15 @@ impl Raft {
         self.leader_state.check_quorum_from_ns = self.now.boot_ns.saturating_add(2 * self.timer.base_timeout_ns());
         self.log_time.start_term(self.log.log_time_ms(), self.now);
         self.sync_peers();
+        // Committing a no-op entry also commits the entries of earlier terms (Raft §5.4.2, §8).
         self.append_as_leader(EntryKind::Empty, bytes::Bytes::new(), 0, 0, out);
         self.broadcast_heartbeat(out);
         self.broadcast_append(out);
     }
 
-    /// Follows `leader`, or nobody yet, in `term` (at least the present one).
+    /// Becomes a follower in `term`, which must not be below the current term. `leader` is `None` if unknown.
     pub(super) fn become_follower(&mut self, term: u64, leader: Option<StoreId>, out: &mut Effects) {
-        assert!(term >= self.term, "terms never go back");
+        assert!(term >= self.term, "the term must not decrease");
         if term > self.term {
             self.term = term;
             self.vote = None;
@@ -180,7 +202,7 @@ impl Raft {
         self.role = Role::Follower;
     }
 
-    /// Gives up leading: tokens and reads are answered, whoever waits for them need not wait for an election.
+    /// Gives up leadership. Pending proposals and reads fail immediately, so clients need not wait for an election.
     pub(super) fn step_down(&mut self, out: &mut Effects) {
         assert_eq!(self.role, Role::Leader);
         self.role = Role::Follower;
@@ -198,7 +220,8 @@ impl Raft {
         let granted =
             term > self.term && !self.must_ignore_votes(transfer) && self.is_up_to_date(last_index, last_term);
         self.counters.pre_votes_rejected += u64::from(!granted);
-        // A promise for the asked term changes nothing; a refusal tells the own term, so that a latecomer learns it.
+        // A grant echoes the proposed term and changes no state. A rejection carries the local term, so that a lagging
+        // sender learns it.
         let term = if granted { term } else { self.term };
         out.send.push((from, Outgoing { term, body: PeerBody::PreVoteReply { granted } }));
     }
@@ -209,7 +232,7 @@ impl Raft {
             return self.send(from, PeerBody::VoteReply { granted: false }, out);
         }
         if self.must_ignore_votes(transfer) {
-            // Not even the term is taken: it would depose a live leader.
+            // Do not adopt the term either: that would depose a live leader.
             return;
         }
         if term > self.term {

@@ -1,14 +1,15 @@
-//! Following: appends, heartbeats, snapshots (Raft §5.3, §7).
+//! The follower side of replication: appends (Raft §5.3), heartbeats, snapshot installation and log compaction (Raft
+//! §7).
 
 use super::log::Log;
 use super::{INDEX_MAX, Raft, Role};
-use crate::effects::{Committed, Effects, Outgoing};
+use crate::effects::{Effects, Outgoing};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// An append, taken apart.
+/// The fields of a [`PeerBody::Append`].
 pub(super) struct AppendRequest {
     pub round: u64,
     pub prev_index: u64,
@@ -18,7 +19,9 @@ pub(super) struct AppendRequest {
 }
 
 impl Raft {
-    /// Takes `from` as the leader of `term` (not below the own). False when this term has another one.
+    /// Accepts `from` as the leader of `term`, which must not be below the current term, and resets the election timer.
+    ///
+    /// Returns `false` if the term already has a different leader.
     fn accept_leader(&mut self, from: StoreId, term: u64, out: &mut Effects) -> bool {
         if term == self.term && (self.role == Role::Leader || self.leader.is_some_and(|leader| leader != from)) {
             return false;
@@ -46,13 +49,15 @@ impl Raft {
     pub(super) fn on_append(&mut self, from: StoreId, term: u64, append: AppendRequest, out: &mut Effects) {
         if term < self.term {
             let hint = (self.log.last_index(), self.log.last_term());
-            // Its round is the old term's: a leader of this one may have sent a round of the same number.
+            // Reply with round 0. The request's round belongs to an old term, and the leader of the current term may
+            // have sent a round with the same number.
             return self.send(from, self.reject(0, hint), out);
         }
         if !self.is_well_formed(term, &append) || !self.accept_leader(from, term, out) {
             return;
         }
         let AppendRequest { round, prev_index, prev_term, commit, entries } = append;
+        // Consistency check (Raft §5.3). Entries below the commit index are known to match, and may be compacted.
         if prev_index >= self.commit && self.log.term_at(prev_index) != Some(prev_term) {
             let hint = self.log.find_conflict_by_term(prev_index, prev_term);
             return self.send(from, self.reject(round, hint), out);
@@ -62,7 +67,8 @@ impl Raft {
             return;
         }
         self.advance_commit(commit.min(last_new), out);
-        // What is committed here is in every later leader's log (Raft §5.4), so an old append is answered with that.
+        // Committed entries are in the log of every later leader (Raft §5.4), so even a stale append can be
+        // acknowledged up to the commit index.
         let index = last_new.max(self.commit);
         let body = PeerBody::AppendReply { round, accepted: true, index, term: 0, wall_ms: self.now.wall_ms };
         out.after_persist.push((from, Outgoing { term: self.term, body }));
@@ -72,6 +78,8 @@ impl Raft {
         PeerBody::AppendReply { round, accepted: false, index, term, wall_ms: self.now.wall_ms }
     }
 
+    /// Validates an append: consecutive entries of this shard, with non-decreasing log times, non-decreasing terms of
+    /// at most `term`, and decodable configurations.
     fn is_well_formed(&self, term: u64, append: &AppendRequest) -> bool {
         let mut prev = (append.prev_index, append.prev_term, 0);
         append.prev_index <= INDEX_MAX
@@ -87,11 +95,12 @@ impl Raft {
             })
     }
 
-    /// Appends what is new, cutting off what conflicts. False, and nothing changed, when that would cut what is committed,
-    /// or terms or log time would go back.
+    /// Appends the new entries, after truncating any conflicting suffix of the log.
+    ///
+    /// Returns `false` and changes nothing if that would remove a committed entry, or decrease the term or log time.
     fn append_entries(&mut self, entries: Vec<Entry>, out: &mut Effects) -> bool {
         let conflicts = |entry: &&Entry| self.log.term_at(entry.index).is_some_and(|term| term != entry.term);
-        // Below the floor terms are not known; what is there is committed.
+        // Entries below the compacted index have no known term. They are committed, so they never conflict.
         let Some(first_new) = entries.iter().position(|e| e.index > self.log.last_index() || conflicts(&e)) else {
             return true;
         };
@@ -107,35 +116,18 @@ impl Raft {
         true
     }
 
+    /// Removes the entries from index `from` on, and rolls back any configurations among them (dissertation §4.1).
     fn truncate(&mut self, from: u64) {
         if from > self.log.last_index() {
             return;
         }
-        assert!(from > self.commit, "what is committed is never cut off");
+        assert!(from > self.commit, "committed entries must never be truncated");
         self.counters.log_conflicts_truncated += 1;
         self.uncommitted_bytes -= self.log.truncate(from);
         self.unstable.on_truncated(from - 1);
         while self.configs.len() > 1 && self.configs.back().is_some_and(|config| config.0 >= from) {
             self.configs.pop_back();
         }
-    }
-
-    /// Commits up to `index` and hands the entries out, each once.
-    pub(super) fn advance_commit(&mut self, index: u64, out: &mut Effects) {
-        assert!(index <= self.log.last_index(), "what is committed is in the log");
-        while self.commit < index {
-            let Some(entry) = self.log.get(self.commit + 1).cloned() else { break };
-            self.commit = entry.index;
-            self.uncommitted_bytes -= entry.encoded_bytes();
-            let tokens = &mut self.leader_state.proposals;
-            let own = tokens.front().is_some_and(|own| own.0 == entry.index);
-            let token = if own { tokens.pop_front().map_or(0, |own| own.1) } else { 0 };
-            out.apply.push(Committed { entry, token });
-        }
-        while self.configs.get(1).is_some_and(|next| next.0 <= self.commit) {
-            self.configs.pop_front();
-        }
-        self.trim_log();
     }
 
     pub(super) fn on_snapshot_installed(
@@ -150,11 +142,12 @@ impl Raft {
             return;
         }
         if self.role == Role::Leader {
-            // A leader that lacks what is committed is one of an older term, soon to be deposed.
+            // A leader that lacks committed entries belongs to an old term and would soon be deposed.
             self.become_follower(self.term, None, out);
         }
-        // The log on disk begins anew behind the snapshot. What follows on its last entry may have been acknowledged: it is
-        // kept (Raft §7) and written again. Anything else contradicts what is committed.
+        // The log on disk restarts after the snapshot. If the log contains the snapshot's last entry, the entries after
+        // it may have been acknowledged, so keep them (Raft §7) and persist them again. Otherwise they conflict with
+        // the committed log.
         let matches_log = self.log.term_at(index) == Some(term);
         let kept = if matches_log { self.log.slice(index + 1, usize::MAX) } else { Vec::new() };
         self.log = Log::new(at, log_time_ms);
@@ -164,7 +157,7 @@ impl Raft {
         self.commit = index;
         self.uncommitted_bytes = 0;
         if term > self.term {
-            // Also the votes go that were counted in an older term.
+            // This also discards the votes counted in the older term.
             self.become_follower(term, None, out);
         }
         for entry in kept {

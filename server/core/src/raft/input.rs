@@ -1,4 +1,4 @@
-//! How a replica begins, and what it is told.
+//! Inputs of the Raft state machine: the recovered state at startup, and the events passed to each step.
 
 use bytes::Bytes;
 use ringkv_wire::entry::{Entry, EntryKind};
@@ -6,119 +6,128 @@ use ringkv_wire::ids::{Generation, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// Who this replica is and how it begins.
+/// A replica's identity and the state recovered from disk. Passed to [`Raft::new`](crate::raft::Raft::new).
 #[derive(Clone, Debug)]
 pub struct InitialState {
-    /// This replica's store.
+    /// The store that hosts this replica.
     pub me: StoreId,
-    /// The group.
+    /// The shard that the group replicates.
     pub shard: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// Term as last persisted.
+    /// The last persisted term.
     pub term: u64,
-    /// Vote as last persisted.
+    /// The last persisted vote.
     pub vote: Option<StoreId>,
-    /// The log begins behind this index.
+    /// Index of the last compacted entry. The log starts right after it.
     pub compacted_index: u64,
-    /// The floor's term.
+    /// Term of the last compacted entry.
     pub compacted_term: u64,
-    /// Index and content of the configuration at or below the floor.
+    /// The latest configuration known from compacted or applied entries, with its log index.
     pub config: (u64, Configuration),
-    /// Everything up to this index is in the tree; redo begins behind it. At least the floor.
+    /// Index up to which the LSM tree reflects the log; replay starts after it. At least `compacted_index`.
     pub applied: u64,
-    /// Log time at `applied`, ms.
+    /// Log time at `applied`, in ms.
     pub log_time_ms: u64,
-    /// The log, from floor + 1 without gaps. Where the tree is ahead of the log (a crash between installing a snapshot and
-    /// logging its floor), the floor is the tree's index, and entries are given only if the log holds that very entry.
+    /// The log, without gaps, starting at `compacted_index + 1`.
+    ///
+    /// A crash between installing a snapshot and recording it in the WAL leaves the tree ahead of the log. In that case
+    /// `compacted_index` must be the tree's index, and later entries may be passed only if the stored log contains the
+    /// snapshot's last entry.
     pub entries: Vec<Entry>,
 }
 
-/// What a step is told.
+/// An event for [`Raft::step`](crate::raft::Raft::step).
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time passed.
+    /// Checks the timers. Due at [`Raft::next_deadline_ns`](crate::raft::Raft::next_deadline_ns).
     Tick,
-    /// A message of this group, from a store that said a proper hello.
+    /// A message for this group, from a store that has completed the handshake.
     Message {
         /// The sender.
         from: StoreId,
         /// The sender's term.
         term: u64,
-        /// What it says.
+        /// The message type and its fields.
         body: PeerBody,
     },
-    /// Append this to the log, if leading. Answered through `apply` with the token, `dropped`, or `refused`.
+    /// Proposes an entry. The token comes back in the `apply`, `dropped` or `rejected` list of the effects.
     Propose {
-        /// What the body is.
+        /// The type of the entry.
         kind: EntryKind,
         /// The entry's body.
         body: Bytes,
-        /// Its CRC-32C.
+        /// CRC-32C of the body.
         body_crc: u32,
-        /// Given back; not 0.
+        /// Identifies the proposal in the effects. Must not be 0.
         token: u64,
     },
-    /// A read came in. Answered through `reads`, perhaps in a later step.
+    /// Requests a linearizable read. The result appears in the `reads` list of the effects, possibly in a later step.
     Read {
-        /// Given back.
+        /// Identifies the read in the effects.
         token: u64,
-        /// By a round even when a lease holds.
+        /// Forces a ReadIndex round even if the lease is valid.
         read_index: bool,
     },
-    /// Everything to persist up to this ticket is durable.
+    /// Reports that all writes up to and including `persist_seq` are durable.
     Persisted {
-        /// The ticket.
+        /// A value of [`Effects::persist_seq`](crate::effects::Effects::persist_seq).
         persist_seq: u64,
     },
-    /// Entries of a [`crate::effects::Fetch`], possibly none when the log no longer holds them.
+    /// Returns the entries requested by a [`Fetch`](crate::effects::Fetch).
     Fetched {
-        /// The follower.
+        /// The follower that needs the entries.
         to: StoreId,
-        /// Consecutive entries from the index asked for.
+        /// Consecutive entries from the requested index. Empty if the WAL no longer has them, which triggers a
+        /// snapshot.
         entries: Vec<Entry>,
     },
-    /// The log was reclaimed up to and including this index (at most the applied one).
+    /// Reports that the log on disk was compacted up to and including `index`.
     LogCompacted {
-        /// The new floor.
+        /// The new compacted index. Must not exceed the applied index.
         index: u64,
     },
-    /// A snapshot for this follower came to an end: installed up to `index`, or failed (0). Without one, the follower is asked
-    /// again after 10 s whether it still needs it; [`crate::effects::Effects::snapshot`] may then name it once more.
+    /// Reports that a snapshot transfer to a follower has finished or failed.
+    ///
+    /// The leader probes the follower again 1 s after a failure, or 10 s after the request if no report arrives. The
+    /// follower may then reappear in [`Effects::snapshot`](crate::effects::Effects::snapshot).
     SnapshotDone {
         /// The follower.
         to: StoreId,
-        /// Installed up to here.
+        /// Last index of the installed snapshot, or 0 if the transfer failed.
         index: u64,
     },
-    /// This replica's tree was replaced by a snapshot that [`crate::raft::Raft::needs_snapshot`] asked for, durably. In the
-    /// same turn, before this step's effects, the log is told to begin behind it and to forget all older entries.
+    /// Reports that a snapshot has durably replaced this replica's LSM tree.
+    ///
+    /// The caller must first check [`Raft::needs_snapshot`](crate::raft::Raft::needs_snapshot). In the same event-loop
+    /// iteration, before persisting this step's effects, it must reset the stored log to start after the snapshot,
+    /// discarding all earlier records.
     SnapshotInstalled {
-        /// Everything up to here is in the tree.
+        /// Index of the last entry that the snapshot covers.
         index: u64,
-        /// Its term.
+        /// Term of that entry.
         term: u64,
-        /// Log time at that index, ms.
+        /// Log time of that entry, in ms.
         log_time_ms: u64,
-        /// The configuration at that index, with its own index.
+        /// The configuration in effect at that entry, with its own log index.
         config: (u64, Configuration),
     },
-    /// Hand leadership to this voter, or to the most advanced one.
+    /// Starts a leadership transfer (dissertation §3.10). Ignored unless this replica is the leader.
     TransferLeader {
-        /// To whom.
+        /// The target voter, or `None` for the voter with the most up-to-date log.
         to: Option<StoreId>,
     },
-    /// This store may not lead or vote any more: its log is poisoned, or it shuts down.
+    /// Stops the replica permanently, because the store's WAL has failed or the store is shutting down.
     Stop,
 }
 
-/// The configuration that an entry carries.
+/// Returns the configuration in `entry`, or `None` if the entry has another kind or cannot be decoded.
 pub(super) fn decode_configuration(entry: &Entry) -> Option<Configuration> {
     (entry.kind == EntryKind::Configuration).then(|| Configuration::decode(entry.body.clone()).ok()).flatten()
 }
 
 impl InitialState {
-    /// Whether it can be: no gap, terms and log that fit, readable configurations.
+    /// Checks that the log has no gaps, decreasing terms or undecodable configurations, and that it reaches `applied`.
     pub(super) fn is_consistent(&self) -> bool {
         let mut last = (self.compacted_index, self.compacted_term);
         let contiguous = self.entries.iter().all(|entry| {

@@ -1,4 +1,8 @@
-//! Leading: proposing, feeding followers, counting what they hold (Raft §5.3, §5.4.2).
+//! The leader side of replication: proposals, appends, the commit rule (Raft §5.3, §5.4.2) and check-quorum.
+//!
+//! Appends are batched and pipelined (dissertation §10.2.2). The leader sends them in parallel with its own disk write,
+//! and counts its own copy only once that write is durable (dissertation §10.2.1). A lagging follower is served from
+//! memory if possible, then from the WAL, and otherwise with a snapshot.
 
 use super::progress::{APPEND_BYTES_MAX, Progress};
 use super::{MS, ProgressState, Raft, Role, quorum};
@@ -11,63 +15,64 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Encoded bytes of entries behind the commit index; beyond it new proposals are refused. Without a majority they stay for as long as that takes,
-/// and a store's log of the usual size takes so many along into its next segment.
+/// Limit on the encoded size of uncommitted entries. Proposals beyond it are rejected.
+///
+/// Without a quorum these entries stay indefinitely, so the limit is an amount that a WAL of the usual size can rewrite
+/// into its next segment.
 const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
-/// A failed snapshot is tried again after this.
+/// Delay before a failed snapshot transfer is retried.
 const SNAPSHOT_RETRY_NS: u64 = 1_000 * MS;
-/// A snapshot of which nothing is heard is asked about after this.
+/// Time after which the leader probes a follower again if its snapshot transfer has reported no result.
 const SNAPSHOT_TIMEOUT_NS: u64 = 10_000 * MS;
-/// Entries asked of the log are asked for again after this.
+/// Time after which an unanswered [`Fetch`] is issued again.
 const FETCH_RETRY_NS: u64 = 2_000 * MS;
-/// A leader whose tick came later than this was asleep.
+/// A tick this much past its deadline means that the leader's own event loop stalled.
 const LATE_TICK_NS: u64 = 100 * MS;
-/// A follower silent for this long is not worth reading the log or shipping tables for.
+/// The leader starts no WAL read or snapshot transfer for a follower that has been silent for this long.
 const PEER_INACTIVE_NS: u64 = 1_000 * MS;
 
-/// A read that waits.
+/// A ReadIndex request that is waiting for confirmation.
 #[derive(Debug)]
 pub(super) struct PendingRead {
     pub token: u64,
-    /// The round that confirms it: sent after the read came.
+    /// The heartbeat round that confirms the read: the first one sent after the read arrived.
     pub round: u64,
-    /// The index to be committed.
+    /// The read index. It must be committed before the read is released.
     pub index: u64,
 }
 
-/// To whom leadership is being handed.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaderTransfer {
     pub to: StoreId,
     pub deadline_ns: u64,
-    /// TimeoutNow was sent.
     pub timeout_now_sent: bool,
 }
 
-/// What only a leader knows; gone when it steps down.
+/// Volatile leader state. It is reset when the leader steps down.
 #[derive(Debug, Default)]
 pub(super) struct LeaderState {
-    /// Index of the first entry of the own term.
+    /// Index of the first entry of this leader's term.
     pub term_start: u64,
     pub since_ns: u64,
     pub peers: BTreeMap<StoreId, Progress>,
-    /// (index, token) of own proposals that are not committed, in order.
+    /// (index, token) of the uncommitted proposals, in index order.
     pub proposals: VecDeque<(u64, u64)>,
-    /// The newest round.
+    /// Number of the latest heartbeat round sent.
     pub round: u64,
-    /// (round, boot ns of its sending) of rounds that no majority has answered.
+    /// (round, send time in boot ns) of the rounds that a quorum has not acknowledged yet.
     pub sent_rounds: VecDeque<(u64, u64)>,
-    /// The newest round that a majority has answered.
+    /// The latest round that a quorum has acknowledged.
     pub confirmed_round: u64,
-    /// The newest round that covers reads.
+    /// The latest round sent on behalf of pending reads.
     pub read_round: u64,
-    /// In order of round and of index.
+    /// Pending reads, ordered by both round and index.
     pub reads: VecDeque<PendingRead>,
     pub lease_until_ns: u64,
-    /// TimeoutNow was sent: no lease any more in this term.
+    /// Set once `TimeoutNow` is sent. The leader takes no further lease in this term.
     pub lease_revoked: bool,
     pub heartbeat_due_ns: u64,
-    /// Not to be deposed for want of answers before this, boot ns.
+    /// Boot time before which check-quorum does not make the leader step down.
     pub check_quorum_from_ns: u64,
     pub transfer: Option<LeaderTransfer>,
 }
@@ -85,7 +90,7 @@ impl Raft {
             return out.rejected.push((token, Rejection::NotLeader { hint }));
         }
         let bytes = ENTRY_HEADER_BYTES + body.len();
-        // Half of the room is enough for the largest: others, who need less, would always be before it.
+        // Count a large entry as at most half of the limit. Otherwise a stream of small proposals would starve it.
         let full = self.uncommitted_bytes + bytes.min(UNCOMMITTED_BYTES_MAX / 2) > UNCOMMITTED_BYTES_MAX;
         if full
             || self.is_disk_stalled()
@@ -98,7 +103,8 @@ impl Raft {
         self.broadcast_append(out);
     }
 
-    /// One configuration change at a time, and only one that can be read.
+    /// Allows a configuration entry only if the previous one is committed, and the new one decodes and has voters.
+    /// Entries of other kinds are always allowed.
     fn is_config_change_allowed(&self, kind: EntryKind, body: &Bytes) -> bool {
         kind != EntryKind::Configuration
             || (self.active_config().0 <= self.commit
@@ -123,7 +129,7 @@ impl Raft {
         self.push_entry(Entry { shard, generation, term, index, log_time_ms, kind, body, body_crc }, out);
     }
 
-    /// Appends to the own log. A configuration holds as soon as it is appended (Raft §6).
+    /// Appends to the local log and requests the write. A configuration takes effect immediately (Raft §6).
     pub(super) fn push_entry(&mut self, entry: Entry, out: &mut Effects) {
         if entry.kind == EntryKind::Configuration
             && let Ok(config) = Configuration::decode(entry.body.clone())
@@ -136,7 +142,7 @@ impl Raft {
         self.log.push(entry);
     }
 
-    /// One peer per member of the active configuration.
+    /// Adds and removes [`Progress`] trackers to match the members of the active configuration.
     pub(super) fn sync_peers(&mut self) {
         if self.role != Role::Leader {
             return;
@@ -149,7 +155,8 @@ impl Raft {
         }
     }
 
-    /// Lends a peer out together with the rest of the replica.
+    /// Runs `run` with mutable access to one follower's progress and shared access to the rest of the replica. The
+    /// follower is absent from `peers` during the call.
     pub(super) fn with_peer(&mut self, store: StoreId, run: impl FnOnce(&Raft, &mut Progress)) {
         if let Some(mut peer) = self.leader_state.peers.remove(&store) {
             run(self, &mut peer);
@@ -165,7 +172,9 @@ impl Raft {
         self.leader_state.peers = peers;
     }
 
-    /// Sends a follower what it lacks and has room for. `ask`: an empty append when there is nothing to send.
+    /// Sends a follower the entries that it lacks, as far as flow control allows.
+    ///
+    /// With `send_if_empty`, a follower in the `Probe` state gets an append even if there are no entries to send.
     pub(super) fn replicate_to(&self, to: StoreId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
         if self.is_disk_stalled() || peer.state == ProgressState::Snapshot || peer.paused {
             return;
@@ -195,14 +204,16 @@ impl Raft {
         }
         let next = peer.next;
         self.send_append(to, peer, entries, out);
-        // It counts as sent only once it is answered.
+        // A probe does not advance `next`; only its acknowledgment does.
         peer.next = next;
         peer.paused = true;
         peer.last_progress_ns = self.now.boot_ns;
     }
 
-    /// Appends within one turn share a message: what follows on the newest one joins it while it is still in the effects.
+    /// Adds new entries to the follower's latest append if that message is still in `out`, so that the proposals of one
+    /// event-loop iteration share a message.
     fn extend_open_append(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+        // The caller may have drained `out` since then, so verify that the slot still holds that append.
         let (at, bytes) = peer.open_append;
         let capacity = APPEND_BYTES_MAX.saturating_sub(bytes);
         let Some((receiver, Outgoing { term, body })) = out.send.get_mut(at) else { return };
@@ -221,7 +232,8 @@ impl Raft {
         }
     }
 
-    /// Sends `entries` (consecutive, from `peer.next`), or none: the question whether the logs match before `peer.next`.
+    /// Sends `entries`, which must be consecutive from `peer.next`. An empty append only checks that the logs match
+    /// before `peer.next`.
     pub(super) fn send_append(&self, to: StoreId, peer: &mut Progress, entries: Vec<Entry>, out: &mut Effects) {
         let prev_index = peer.next - 1;
         let Some(prev_term) = self.log.term_at(prev_index) else { return };
@@ -269,6 +281,7 @@ impl Raft {
             if entries.is_empty() {
                 return raft.request_snapshot(to, peer, out);
             }
+            // The log or `peer.next` may have changed during the read. Keep only the prefix that still matches.
             let from = peer.next;
             let fits = |(at, entry): (u64, &Entry)| {
                 entry.index == from + at && raft.log.term_at(entry.index) == Some(entry.term)
@@ -298,6 +311,7 @@ impl Raft {
         });
     }
 
+    /// Handles an append reply. `result` is the matched index, or the follower's (index, term) hint on a rejection.
     pub(super) fn on_append_reply(
         &mut self,
         from: StoreId,
@@ -335,20 +349,20 @@ impl Raft {
     }
 
     fn on_append_rejected(&self, from: StoreId, peer: &mut Progress, index: u64, term: u64, out: &mut Effects) {
-        // A follower never gives up what it acknowledged, so a hint below that is an old one.
+        // A follower never loses acknowledged entries, so a hint below `matched` is stale.
         if index < peer.matched || peer.state == ProgressState::Snapshot {
             return;
         }
         let compacted = self.log.compacted();
         let next = if index <= compacted.0 && (index, term) != compacted {
-            // At or below the floor, and not what the floor holds: only a snapshot helps.
+            // The logs diverge in the compacted prefix. Set `next` inside it, which triggers a snapshot.
             index.min(compacted.0)
         } else {
             self.log.find_conflict_by_term(index, term).0 + 1
         };
         let next = next.max(peer.matched + 1).min(self.log.last_index() + 1);
         if peer.state == ProgressState::Probe && next >= peer.next {
-            // One of several refusals of the same thing.
+            // The hint makes no progress: it is a duplicate of a rejection that was already handled.
             return;
         }
         peer.reset_state(ProgressState::Probe);
@@ -356,7 +370,8 @@ impl Raft {
         self.replicate_to(from, peer, true, out);
     }
 
-    /// Commits what a majority holds durably; only an entry of the own term by counting (Raft §5.4.2).
+    /// Commits the entries that are durable on a quorum. Only an entry of the current term is committed by counting
+    /// replicas (Raft §5.4.2).
     pub(super) fn maybe_commit(&mut self, out: &mut Effects) {
         let (me, durable) = (self.me, self.unstable.durable_index());
         let match_index = |store: StoreId| {
@@ -372,10 +387,12 @@ impl Raft {
     pub(super) fn tick_leader(&mut self, late_ns: u64, out: &mut Effects) {
         let now = self.now.boot_ns;
         if late_ns > LATE_TICK_NS {
-            // This core slept: let the answers that wait in the sockets speak first.
+            // The event loop stalled. Postpone check-quorum, so that replies waiting in the socket buffers are
+            // processed first.
             self.leader_state.check_quorum_from_ns =
                 self.leader_state.check_quorum_from_ns.max(now.saturating_add(self.timer.base_timeout_ns()));
         }
+        // Check-quorum (dissertation §6.2): step down if no quorum has replied for 2 base timeouts.
         if now >= self.leader_state.check_quorum_from_ns
             && now > self.quorum_contact_ns().saturating_add(2 * self.timer.base_timeout_ns())
         {
@@ -388,7 +405,7 @@ impl Raft {
         }
     }
 
-    /// When a majority was last heard, boot ns.
+    /// Returns the latest boot time, in ns, since which a quorum has replied.
     pub(super) fn quorum_contact_ns(&self) -> u64 {
         let last_contact = |store: StoreId| {
             if store == self.me {

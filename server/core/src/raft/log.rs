@@ -1,32 +1,35 @@
-//! The replica's log as Raft sees it: recent entries in memory, older ones only as runs of equal terms.
+//! The in-memory view of the Raft log.
+//!
+//! Recent entries are held in full. For older entries, which remain on disk, only the terms are kept, run-length
+//! encoded. That is enough for the consistency check and for conflict search.
 
 use ringkv_wire::entry::Entry;
 use std::collections::VecDeque;
 
-/// Entries kept in memory for followers that are a little behind, encoded bytes. What is not yet applied and durable is
-/// kept beyond it.
+/// Cache budget, in encoded bytes, for entries that a lagging follower or the state machine still needs. Entries that
+/// are uncommitted or not yet durable are kept even beyond it.
 pub(super) const CACHE_BYTES_MAX: usize = 4 << 20;
-/// The same while nobody is known to lack them: for who may lead next. More would only push all that comes in through memory that no
-/// cache of the processor holds, with megabytes for each shard.
+/// Cache budget for entries that no replica is known to need. They are useful only after a leader change. A larger
+/// budget, multiplied by the number of shards, would cycle all writes through memory outside the CPU caches.
 const REPLICATED_CACHE_BYTES_MAX: usize = 128 << 10;
 
-/// The log behind `floor`.
+/// The log after the compacted index.
 #[derive(Debug)]
 pub(super) struct Log {
-    /// Index and term behind which the log on disk begins.
+    /// Index and term of the last compacted entry.
     compacted: (u64, u64),
-    /// (first index, term) of each run of equal terms, covering floor + 1 ..= last.
+    /// (first index, term) of each run of equal terms, covering `compacted.0 + 1..=last`.
     term_runs: VecDeque<(u64, u64)>,
-    /// The newest entries without a gap, up to the last.
+    /// The entries in memory: a contiguous suffix of the log.
     entries: VecDeque<Entry>,
     last: u64,
     bytes: usize,
-    /// Log time at the entry before the first one in memory.
+    /// Log time of the entry before the first one in memory.
     trimmed_log_time_ms: u64,
 }
 
 impl Log {
-    /// An empty log behind `floor` (index, term), whose entry was stamped `log_time_ms`.
+    /// Creates an empty log that starts after the entry `compacted` (index, term), whose log time is `log_time_ms`.
     pub fn new(compacted: (u64, u64), log_time_ms: u64) -> Log {
         Log {
             compacted,
@@ -50,27 +53,27 @@ impl Log {
         self.term_runs.back().map_or(self.compacted.1, |run| run.1)
     }
 
-    /// Encoded bytes in memory.
+    /// Returns the encoded size of the entries in memory.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The first index in memory; last + 1 when there is none.
+    /// Returns the index of the first entry in memory, or `last_index() + 1` if there is none.
     pub fn first_in_memory(&self) -> u64 {
         self.last + 1 - self.entries.len() as u64
     }
 
-    /// Log time of the last entry.
+    /// Returns the log time of the last entry.
     pub fn log_time_ms(&self) -> u64 {
         self.entries.back().map_or(self.trimmed_log_time_ms, |entry| entry.log_time_ms)
     }
 
-    /// Log time of the entry before `index`, which is in memory or follows on what is not.
+    /// Returns the log time of the entry before `index`. `index` must be at least `first_in_memory()`.
     pub fn log_time_before(&self, index: u64) -> u64 {
         self.get(index - 1).map_or(self.trimmed_log_time_ms, |entry| entry.log_time_ms)
     }
 
-    /// The term at `index`: known from the floor to the last entry.
+    /// Returns the term at `index`, which is known from the compacted index through the last entry.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.compacted.0 {
             return Some(self.compacted.1);
@@ -82,8 +85,9 @@ impl Log {
         self.term_runs.get(after.checked_sub(1)?).map(|run| run.1)
     }
 
-    /// The greatest index at or below `index` whose term is at most `term`, with its term: where two logs may still agree,
-    /// found by runs instead of by steps (Raft §5.3, the accelerated back-off). The floor at the least.
+    /// Returns the highest (index, term) that is at most `index` and `term`: the last point where two logs may match.
+    ///
+    /// The search skips whole terms (the backtracking optimization of Raft §5.3). It stops at the compacted entry.
     pub fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
         let mut index = index.min(self.last);
         if index <= self.compacted.0 {
@@ -101,16 +105,16 @@ impl Log {
         self.compacted
     }
 
-    /// An entry in memory.
+    /// Returns the entry at `index` if it is in memory.
     pub fn get(&self, index: u64) -> Option<&Entry> {
         let at = index.checked_sub(self.first_in_memory())?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Appends the next entry.
+    /// Appends an entry, which must have the next index.
     pub fn push(&mut self, entry: Entry) {
-        assert_eq!(entry.index, self.last + 1, "a log has no gaps");
-        assert!(entry.term >= self.last_term(), "terms never go back in a log");
+        assert_eq!(entry.index, self.last + 1, "log indexes must be consecutive");
+        assert!(entry.term >= self.last_term(), "terms in the log must not decrease");
         if self.term_runs.back().is_none_or(|run| run.1 != entry.term) {
             self.term_runs.push_back((entry.index, entry.term));
         }
@@ -119,9 +123,9 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Removes the entries from `index` on. They must be in memory. Gives their encoded bytes.
+    /// Removes the entries from `index` on, which must be in memory, and returns their encoded size.
     pub fn truncate(&mut self, index: u64) -> usize {
-        assert!(index >= self.first_in_memory(), "only what is in memory is ever truncated");
+        assert!(index >= self.first_in_memory(), "only entries in memory can be truncated");
         let before = self.bytes;
         while self.last >= index {
             let Some(entry) = self.entries.pop_back() else { break };
@@ -134,7 +138,9 @@ impl Log {
         before - self.bytes
     }
 
-    /// Consecutive entries in memory from `from` on: at most `max_bytes` encoded, at least one when there is one.
+    /// Returns consecutive entries starting at `from`, or none if that entry is not in memory.
+    ///
+    /// Their encoded size is at most `max_bytes`, except that the first entry is always included.
     pub fn slice(&self, from: u64, max_bytes: usize) -> Vec<Entry> {
         let Some(skip) = from.checked_sub(self.first_in_memory()) else { return Vec::new() };
         let mut bytes = 0;
@@ -149,13 +155,14 @@ impl Log {
         slice
     }
 
-    /// Encoded bytes of the entries behind `index` that are in memory.
+    /// Returns the encoded size of the entries in memory after `index`.
     pub fn bytes_after(&self, index: u64) -> usize {
         self.entries.iter().rev().take_while(|entry| entry.index > index).map(Entry::encoded_bytes).sum()
     }
 
-    /// Forgets the content of old entries at or below `up_to` (applied and durable) while memory is over its budget. Nobody
-    /// waits for those up to `spare`.
+    /// Evicts the oldest entries while the cache exceeds its budget, but none after `up_to` (committed and durable).
+    ///
+    /// Entries up to `replicated` are not known to be needed, so the smaller budget applies to them.
     pub fn trim(&mut self, up_to: u64, replicated: u64) {
         let budget =
             |entry: &Entry| if entry.index <= replicated { REPLICATED_CACHE_BYTES_MAX } else { CACHE_BYTES_MAX };
@@ -164,7 +171,7 @@ impl Log {
         }
     }
 
-    /// The log on disk now begins behind `index`.
+    /// Records that the log on disk now starts after `index`.
     pub fn compact_to(&mut self, index: u64) {
         let Some(term) = self.term_at(index) else { return };
         self.compacted = (index, term);
@@ -248,7 +255,7 @@ mod tests {
         log.trim(50, 20);
         assert_eq!(log.first_in_memory(), 21);
         log.trim(30, u64::MAX);
-        assert_eq!(log.first_in_memory(), 31, "what is not applied stays");
+        assert_eq!(log.first_in_memory(), 31, "unapplied entries must stay in memory");
         log.trim(50, u64::MAX);
         assert_eq!(log.first_in_memory(), 49);
     }
@@ -260,11 +267,11 @@ mod tests {
             log.push(entry(index, index / 3, 1 << 20));
         }
         log.trim(4, 0);
-        assert_eq!(log.first_in_memory(), 5, "what is not applied stays, whatever the budget");
+        assert_eq!(log.first_in_memory(), 5, "unapplied entries must stay in memory, even over budget");
         log.trim(10, 0);
         assert!(log.bytes() <= CACHE_BYTES_MAX);
         assert_eq!((log.term_at(2), log.log_time_ms()), (Some(0), 100));
-        assert_eq!(log.slice(9, 1).len(), 1, "one entry at least");
+        assert_eq!(log.slice(9, 1).len(), 1, "a slice must contain at least one entry");
         assert!(log.slice(2, 1 << 30).is_empty());
     }
 }

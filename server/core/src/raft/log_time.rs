@@ -1,8 +1,8 @@
-//! Log time: a shard's own clock, carried by its entries, never going back (PROTOCOL.md §8).
+//! Log time: a monotonic per-shard clock that the leader stamps on every entry (`wire/PROTOCOL.md` §8).
 //!
-//! A leader stamps max(previous, C), where C is the lower median of the active voters' wall clocks. Until a majority has
-//! answered in its term, and while C is behind, log time advances at half the rate of its boot-time clock. So one wrong
-//! clock moves nothing and stops nothing.
+//! The leader stamps `max(previous, C)`, where `C` is the lower median of the active voters' wall clocks. Until a
+//! quorum has reported its clocks in this term, and whenever `C` lags, log time advances at half the rate of the
+//! leader's boot clock. A single wrong clock can therefore neither push log time forward nor stop it.
 
 use super::quorum;
 use ringkv_wire::ids::{Now, StoreId};
@@ -12,35 +12,36 @@ use std::collections::BTreeMap;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// A leader's view of log time.
+/// The leader's state for computing log time.
 #[derive(Debug, Default)]
 pub(super) struct LogTime {
-    /// Log time was this ..
+    /// Log time at `base_boot_ns`.
     base_ms: u64,
-    /// .. at this boot time.
+    /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
-    /// Wall clocks that came with this term's heartbeat answers, and when they came.
+    /// Each peer's wall clock from its latest heartbeat reply in this term, with the local boot time of arrival.
     peer_clocks: BTreeMap<StoreId, Now>,
-    /// When it was last computed, boot ns, and what it was then: it holds for [`HOLDS_NS`]. 0: nothing does.
+    /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
     cached: Cell<(u64, u64)>,
 }
 
-/// What is asked for so close together is equal, which is allowed and saves computing medians: each entry and each answer tells it.
+/// How long a computed log time is reused. Every entry and every reply needs one, and equal values are allowed, so
+/// caching saves most median computations.
 const CACHE_TTL_NS: u64 = 500_000;
 
 impl LogTime {
-    /// A term begins: `log_time_ms` is the last entry's.
+    /// Resets the state for a new term. `log_time_ms` is the log time of the last entry.
     pub fn start_term(&mut self, log_time_ms: u64, now: Now) {
         *self = LogTime { base_ms: log_time_ms, base_boot_ns: now.boot_ns, ..LogTime::default() };
     }
 
-    /// A voter's wall clock came with a heartbeat answer of this term.
+    /// Records the wall clock from a heartbeat reply of this term.
     pub fn record_peer_clock(&mut self, from: StoreId, wall_ms: u64, now: Now) {
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
     }
 
-    /// What the leader `me` would stamp now.
+    /// Returns the log time that the leader `me` would stamp at `now`.
     pub fn at(&self, me: StoreId, config: &Configuration, now: Now) -> u64 {
         self.cached_or_compute(me, config, now).1
     }
@@ -56,22 +57,22 @@ impl LogTime {
         self.cached.get()
     }
 
-    /// As [`LogTime::at`], and never less again.
+    /// Like [`LogTime::at`], but also makes the result the lower bound of all later values.
     pub fn stamp(&mut self, me: StoreId, config: &Configuration, now: Now) -> u64 {
         let (at_ns, at) = self.cached_or_compute(me, config, now);
         let elapsed_ms = at_ns.saturating_sub(self.base_boot_ns) / 2 / NS_PER_MS;
         if at > self.base_ms.saturating_add(elapsed_ms) {
-            // Pulled forward by the clocks: from here on.
+            // The wall clocks pulled log time forward. Restart the half-rate advance from this point.
             self.base_boot_ns = at_ns;
         } else {
-            // Whole milliseconds only, so that frequent stamps lose no time.
+            // Consume whole milliseconds only, so that frequent stamps do not lose the remainder.
             self.base_boot_ns += elapsed_ms * 2 * NS_PER_MS;
         }
         self.base_ms = at;
         at
     }
 
-    /// The lower median of the wall clocks known, once they are a majority's. In a joint configuration the lesser of both.
+    /// Returns the lower median of the known wall clocks, each extrapolated to `now`, or `None` without a quorum.
     fn median(&self, me: StoreId, config: &Configuration, now: Now) -> Option<u64> {
         let clock = |store: StoreId| {
             if store == me {
@@ -107,7 +108,7 @@ mod tests {
         assert_eq!(
             time.stamp(ME, &three_voters(), now(200, 900_200)),
             900_150,
-            "the lower of the two clocks, advanced"
+            "expected the lower of the two clocks, plus the elapsed time"
         );
     }
 
@@ -145,7 +146,7 @@ mod tests {
             assert!(stamp >= last);
             last = stamp;
         }
-        assert_eq!(last, 51_000, "frequent stamps lose no time");
+        assert_eq!(last, 51_000, "frequent stamps must not slow log time");
         assert_eq!(time.stamp(ME, &three_voters(), now(2_001, 0)), 51_000);
     }
 
@@ -163,7 +164,7 @@ mod tests {
                 last = stamp;
             }
         }
-        assert!((50_999..=51_000).contains(&last), "half of two seconds: {last}");
+        assert!((50_999..=51_000).contains(&last), "expected an advance of 1 s in 2 s, got log time {last}");
     }
 
     #[test]

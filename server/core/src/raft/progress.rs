@@ -1,43 +1,43 @@
-//! How a leader feeds one follower (Raft §5.3; etcd-io/raft tracker).
+//! Per-follower replication progress and flow control (Raft §5.3), modeled on the `tracker` package of etcd-io/raft.
 
 use super::ProgressState;
 use std::collections::VecDeque;
 
-/// Entries of one append, encoded bytes, unless a single one is larger.
+/// Maximum encoded size of the entries in one append. A larger entry is sent alone.
 pub(super) const APPEND_BYTES_MAX: usize = 128 << 10;
-/// Appends on their way to one follower.
+/// Maximum number of appends in flight to one follower.
 const IN_FLIGHT_MESSAGES_MAX: usize = 64;
-/// Bytes on their way to one follower.
+/// No further append is sent to a follower while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// With this many appends on their way a new one waits until it is worth it, or an answer comes.
+/// With this many appends in flight, new entries wait for an acknowledgment or for [`BATCH_ENTRIES_MIN`] entries.
 const BATCH_FROM_IN_FLIGHT: usize = 4;
-/// Entries that are worth an append even then.
+/// Number of unsent entries that ends the wait for a larger batch.
 const BATCH_ENTRIES_MIN: u64 = 256;
 
-/// A follower, as its leader sees it in this term.
+/// The leader's view of one follower in the current term.
 #[derive(Debug)]
 pub(super) struct Progress {
     pub state: ProgressState,
-    /// Its log is durable and equal to the leader's up to here.
+    /// The follower's log is durable and matches the leader's up to this index (`matchIndex`).
     pub matched: u64,
-    /// The next index to send.
+    /// The next index to send (`nextIndex`).
     pub next: u64,
-    /// In `Probe`: an append is on its way; the next heartbeat answer lets another one go.
+    /// In the `Probe` state: a probe is in flight. A later heartbeat reply allows another one.
     pub paused: bool,
-    /// (last index, bytes) of the appends on their way.
+    /// (last index, encoded bytes) of each append in flight.
     in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
-    /// The greatest round it answered.
+    /// The highest round that the follower has acknowledged.
     pub acked_round: u64,
-    /// When it last answered, boot ns.
+    /// Boot time of the follower's last reply.
     pub last_contact_ns: u64,
-    /// When `matched` last rose or it was last asked again, boot ns.
+    /// Boot time from which retransmission timeouts run: when `matched` last rose, or a probe or first append was sent.
     pub last_progress_ns: u64,
-    /// When entries were last asked of the log for it and have not come, boot ns.
+    /// Boot time of the outstanding WAL read for this follower, if any.
     pub fetch_started_ns: Option<u64>,
-    /// In `Snapshot`: when to look again, boot ns.
+    /// In the `Snapshot` state: the boot time at which to probe again.
     pub snapshot_retry_ns: u64,
-    /// Where in the present effects its newest append stands, and the bytes of its entries: more may join it.
+    /// (position in `Effects::send`, encoded bytes) of the latest append, to which more entries may be added.
     pub open_append: (usize, usize),
 }
 
@@ -59,24 +59,24 @@ impl Progress {
         }
     }
 
-    /// Whether another append may be on its way.
+    /// Returns whether the in-flight limits allow another append.
     pub fn has_capacity(&self) -> bool {
         self.in_flight.len() < IN_FLIGHT_MESSAGES_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
     }
 
-    /// Whether `unsent` entries should rather wait for company.
+    /// Returns whether the `unsent` entries should wait to form a larger batch.
     pub fn should_batch(&self, unsent: u64) -> bool {
         self.in_flight.len() >= BATCH_FROM_IN_FLIGHT && unsent < BATCH_ENTRIES_MIN
     }
 
-    /// An append up to `last` is on its way.
+    /// Records that an append ending at index `last` was sent.
     pub fn on_sent(&mut self, last: u64, bytes: usize) {
         self.in_flight.push_back((last, bytes));
         self.in_flight_bytes += bytes;
         self.next = last + 1;
     }
 
-    /// The newest append on its way grew.
+    /// Records that the latest append grew by `bytes` and now ends at index `last`.
     pub fn extend_last_sent(&mut self, last: u64, bytes: usize) {
         if let Some(newest) = self.in_flight.back_mut() {
             *newest = (last, newest.1 + bytes);
@@ -85,7 +85,7 @@ impl Progress {
         self.next = last + 1;
     }
 
-    /// It has everything up to `index`.
+    /// Records that the follower has acknowledged all entries up to `index`.
     pub fn on_ack(&mut self, index: u64, now_ns: u64) {
         if index > self.matched {
             self.matched = index;
@@ -97,7 +97,7 @@ impl Progress {
         }
     }
 
-    /// Changes how it is fed; what was on its way no longer counts.
+    /// Switches to `state` and forgets the appends and the WAL read in flight.
     pub fn reset_state(&mut self, state: ProgressState) {
         self.state = state;
         self.paused = false;

@@ -1,4 +1,4 @@
-//! Majorities, in simple and in joint configurations (Raft §6): a joint one needs both.
+//! Quorum calculations. In a joint configuration, a quorum is a majority of each of the two voter sets (Raft §6).
 
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::config::{Configuration, Replica};
@@ -9,12 +9,12 @@ fn voter_sets(config: &Configuration) -> impl Iterator<Item = &[Replica]> {
     [Some(config.voters.as_slice()), outgoing].into_iter().flatten()
 }
 
-/// Whether `store` votes.
+/// Returns whether `store` is a voter in either voter set.
 pub(super) fn is_voter(config: &Configuration, store: StoreId) -> bool {
     voter_sets(config).flatten().any(|replica| replica.store == store)
 }
 
-/// Every voter once, in order.
+/// Returns all voters, sorted and deduplicated.
 pub(super) fn voters(config: &Configuration) -> Vec<StoreId> {
     let mut stores: Vec<_> = voter_sets(config).flatten().map(|replica| replica.store).collect();
     stores.sort_unstable();
@@ -22,12 +22,12 @@ pub(super) fn voters(config: &Configuration) -> Vec<StoreId> {
     stores
 }
 
-/// Whether `store` votes or learns.
+/// Returns whether `store` is a voter or a learner.
 pub(super) fn is_member(config: &Configuration, store: StoreId) -> bool {
     is_voter(config, store) || config.learners.iter().any(|replica| replica.store == store)
 }
 
-/// Voters and learners, each once, in order.
+/// Returns all voters and learners, sorted and deduplicated.
 pub(super) fn members(config: &Configuration) -> Vec<StoreId> {
     let mut stores = voters(config);
     stores.extend(config.learners.iter().map(|replica| replica.store));
@@ -36,13 +36,13 @@ pub(super) fn members(config: &Configuration) -> Vec<StoreId> {
     stores
 }
 
-/// Whether those for whom `yes` holds are a majority.
+/// Returns whether the voters for which `granted` is true form a quorum.
 pub(super) fn has_majority(config: &Configuration, granted: impl Fn(StoreId) -> bool) -> bool {
     !config.voters.is_empty()
         && voter_sets(config).all(|set| set.iter().filter(|replica| granted(replica.store)).count() > set.len() / 2)
 }
 
-/// The greatest value that a majority has reached; 0 when nobody votes.
+/// Returns the highest value that a quorum has reached, or 0 if there are no voters.
 pub(super) fn quorum_value(config: &Configuration, value: impl Fn(StoreId) -> u64) -> u64 {
     if config.voters.is_empty() {
         return 0;
@@ -55,7 +55,8 @@ pub(super) fn quorum_value(config: &Configuration, value: impl Fn(StoreId) -> u6
     voter_sets(config).map(of).min().unwrap_or(0)
 }
 
-/// The lower median of the values known, once they are a majority's; in a joint configuration the lesser of both.
+/// Returns the lower median of the known values, or `None` unless a quorum has a value. In a joint configuration,
+/// returns the smaller of the two medians.
 pub(super) fn lower_median(config: &Configuration, value: impl Fn(StoreId) -> Option<u64>) -> Option<u64> {
     if config.voters.is_empty() {
         return None;
@@ -101,7 +102,7 @@ mod tests {
         assert_eq!(quorum_value(&joint, |store| u64::from(store.node.0)), 2);
         assert!(!has_majority(&joint, |store| store.node.0 >= 3));
         assert!(has_majority(&joint, |store| (2..=5).contains(&store.node.0)));
-        assert!(!has_majority(&config(&[], &[1]), |_| true), "nobody votes, nobody wins");
+        assert!(!has_majority(&config(&[], &[1]), |_| true), "a configuration without voters has no quorum");
         assert_eq!(voters(&config(&[1, 2], &[2, 3])).len(), 3);
     }
 }

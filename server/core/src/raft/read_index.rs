@@ -1,5 +1,8 @@
-//! Rounds: numbered heartbeats. A round that a majority answered proves that nobody led a later term when it was sent; it
-//! carries the lease and confirms the reads that came before it (Raft §8; thesis §6.4).
+//! Linearizable reads by ReadIndex (Raft §8; dissertation §6.4) and by leader lease (dissertation §6.4.1).
+//!
+//! Both build on *rounds*, which are numbered heartbeat broadcasts. When a quorum acknowledges a round, no later term
+//! had a leader at the time the round was sent. The acknowledgment confirms all reads that arrived before that time,
+//! and extends the lease, measured from that time.
 
 use super::leader::PendingRead;
 use super::{MS, ProgressState, Raft, Role, quorum};
@@ -7,23 +10,25 @@ use crate::effects::{Effects, ReadAt, ReadState, Rejection};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// The lease ends this long after the send time of the round that a majority answered: the least election timeout less 20%
-/// for the drift of clocks.
+/// Lease duration, measured from the send time of the latest confirmed round. It is the minimum election timeout less a
+/// 20% margin for clock drift.
 pub(super) const LEASE_NS: u64 = 120 * MS;
-const _: () = assert!(LEASE_NS * 5 <= super::election::ELECTION_TIMEOUT_NS * 4, "the lease ends before anyone votes");
-/// Time between heartbeats.
+const _: () =
+    assert!(LEASE_NS * 5 <= super::election::ELECTION_TIMEOUT_NS * 4, "the lease must end before voting starts");
+/// Heartbeat interval.
 pub(super) const HEARTBEAT_NS: u64 = 30 * MS;
-/// Rounds remembered while nobody answers; the lease of an older one has long ended.
+/// Maximum number of unconfirmed rounds whose send time is kept. A lease from an older round would have expired.
 const ROUNDS_MAX: usize = 256;
-/// Reads waiting for a round; more are refused.
+/// Maximum number of pending reads. Further reads are rejected.
 const PENDING_READS_MAX: usize = 64 << 10;
-/// Nothing heard of appends that should have arrived: ask again.
+/// Time without an acknowledgment after which the leader checks whether appends were lost.
 const APPEND_TIMEOUT_NS: u64 = 60 * MS;
 
 impl Raft {
-    /// Sends the next round. Not while the log's disk hangs: then someone else shall lead.
+    /// Sends the next heartbeat round. A leader with a stalled disk sends nothing, so that another replica takes over.
     pub(super) fn broadcast_heartbeat(&mut self, out: &mut Effects) {
-        // On a grid common to all groups of a store, so that they beat in one turn and share messages.
+        // Align to a multiple of the interval, so that all groups of a store send their heartbeats in the same
+        // event-loop iteration and share frames.
         self.leader_state.heartbeat_due_ns = (self.now.boot_ns / HEARTBEAT_NS + 1) * HEARTBEAT_NS;
         if self.is_disk_stalled() {
             return;
@@ -38,14 +43,15 @@ impl Raft {
             self.leader_state.read_round = round;
         }
         for (&to, peer) in &self.leader_state.peers {
-            // A follower may hold other entries behind what it has acknowledged.
+            // Cap the commit index: after `matched`, the follower's log may differ from the leader's.
             let commit = self.commit.min(peer.matched);
             self.send(to, PeerBody::Heartbeat { round, commit }, out);
         }
         self.update_confirmed_round(out);
     }
 
-    /// Someone answered: the lease may last longer, reads may be granted, the next round may be due.
+    /// Recomputes the latest round that a quorum has acknowledged. If it advanced, extends the lease, releases reads,
+    /// and starts another round for reads that arrived in the meantime.
     fn update_confirmed_round(&mut self, out: &mut Effects) {
         let (me, state) = (self.me, &self.leader_state);
         let acked = |store: StoreId| {
@@ -71,7 +77,7 @@ impl Raft {
         }
     }
 
-    /// Answers the reads whose round is confirmed and whose index is committed.
+    /// Releases the reads whose round is confirmed and whose index is committed.
     pub(super) fn release_confirmed_reads(&mut self, out: &mut Effects) {
         while let Some(read) = self.leader_state.reads.front() {
             if read.round > self.leader_state.confirmed_round || read.index > self.commit {
@@ -99,17 +105,18 @@ impl Raft {
         }
         let had_lease = self.leader_state.lease_until_ns > 0 && self.now.boot_ns >= self.leader_state.lease_until_ns;
         self.counters.leases_expired += u64::from(!read_index && had_lease);
-        // Before an entry of the own term is committed nobody knows what is (Raft §8): that entry's index is awaited.
+        // A new leader does not know the true commit index until the first entry of its term commits (Raft §8), so the
+        // read waits at least for that entry.
         let index = self.commit.max(self.leader_state.term_start);
         let read = PendingRead { token, round: self.leader_state.round + 1, index };
         self.leader_state.reads.push_back(read);
         if self.leader_state.read_round <= self.leader_state.confirmed_round {
-            // No round of reads is on its way; else this one waits for its answer, together with others.
+            // No read round is in flight, so start one. Otherwise this read is batched into the round after it.
             self.broadcast_heartbeat(out);
         }
     }
 
-    /// A follower answered something of this term.
+    /// Records that a follower replied in this term and acknowledged `round`.
     pub(super) fn on_round_ack(&mut self, from: StoreId, round: u64, out: &mut Effects) {
         let now_ns = self.now.boot_ns;
         let newest = self.leader_state.round;
@@ -121,6 +128,8 @@ impl Raft {
         self.update_confirmed_round(out);
     }
 
+    /// Handles a heartbeat reply, which also drives retransmission. `wall_ms` is the follower's wall clock, or `None`
+    /// if the follower rejected the heartbeat.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         from: StoreId,
@@ -136,26 +145,28 @@ impl Raft {
         if !self.leader_state.peers.contains_key(&from) {
             return;
         }
+        // Fix the current log time as a lower bound first, because the new sample may lower the median.
         self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
         self.log_time.record_peer_clock(from, wall_ms, self.now);
         self.on_round_ack(from, round, out);
         self.with_peer(from, |raft, peer| {
             let (now, last) = (raft.now.boot_ns, raft.log.last_index());
             match peer.state {
-                // The probe may still be on its way to the disk over there.
+                // The follower may still be persisting the last probe.
                 ProgressState::Probe if now < peer.last_progress_ns.saturating_add(HEARTBEAT_NS) => {}
                 ProgressState::Probe => {
                     peer.paused = false;
                     raft.replicate_to(from, peer, peer.next > last && peer.matched < last, out);
                 }
                 ProgressState::Snapshot if now >= peer.snapshot_retry_ns => {
-                    // It may have what it needs by now: its answer to a probe tells.
+                    // The follower may have caught up by now. Probe it to find out.
                     peer.reset_state(ProgressState::Probe);
                     peer.next = last + 1;
                     raft.replicate_to(from, peer, true, out);
                 }
                 ProgressState::Snapshot => {}
                 ProgressState::Replicate | ProgressState::Fetch => {
+                    // If appends were lost, the follower rejects an empty one, and its hint restarts replication.
                     let lost =
                         peer.next > peer.matched + 1 && now >= peer.last_progress_ns.saturating_add(APPEND_TIMEOUT_NS);
                     if lost {

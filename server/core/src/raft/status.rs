@@ -1,92 +1,93 @@
-//! What a replica tells about itself, for display.
+//! A point-in-time view of a replica's state, for status output and tests.
 
 use super::Raft;
 use ringkv_wire::ids::StoreId;
 
-/// What a replica is.
+/// The Raft role of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It follows, or waits for someone to follow. Learners and retired replicas are followers for good.
+    /// Follows a leader, or waits for one. Learners and stopped replicas are always followers.
     #[default]
     Follower,
-    /// It asks whether it would be elected (Raft thesis §9.6).
+    /// Runs a pre-vote (dissertation §9.6).
     PreCandidate,
-    /// It stands for election.
+    /// Runs an election.
     Candidate,
-    /// It leads its term.
+    /// Leads the current term.
     Leader,
 }
 
-/// How a leader feeds a follower.
+/// The way in which the leader replicates to a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProgressState {
-    /// One append at a time, until the logs meet.
+    /// Sends one append at a time, until the point where the logs match is found.
     #[default]
     Probe,
-    /// Appends pipelined, from memory.
+    /// Pipelines appends from memory.
     Replicate,
-    /// Appends pipelined, from the log on disk: the follower is behind what memory holds.
+    /// Pipelines appends read from the WAL, because the follower needs entries that are no longer in memory.
     Fetch,
-    /// The log does not reach it: it waits for a snapshot.
+    /// Waits for a snapshot transfer, because the follower needs entries that are no longer in the log.
     Snapshot,
 }
 
-/// A follower, as its leader sees it.
+/// The leader's view of one follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The follower.
     pub store: StoreId,
-    /// How it is fed.
+    /// The replication state.
     pub state: ProgressState,
-    /// Its log is durable and equal to the leader's up to this index.
+    /// The follower's log is durable and matches the leader's up to this index.
     pub matched: u64,
     /// The next index to send.
     pub next: u64,
-    /// Boot ns of its last answer in this term; 0: none.
+    /// Boot time, in ns, of the follower's last reply in this term. Before the first reply, the time at which the
+    /// leader began tracking the follower.
     pub last_contact_ns: u64,
 }
 
-/// A replica, for display.
+/// The state of a replica, as returned by [`Raft::status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// What it is.
+    /// The current role.
     pub role: Role,
-    /// It may not vote, lead or acknowledge any more.
+    /// Whether the replica is stopped; see [`Raft::is_stopped`].
     pub stopped: bool,
     /// Current term.
     pub term: u64,
-    /// Who leads, when known.
+    /// The leader, if known.
     pub leader: Option<StoreId>,
     /// Commit index.
     pub commit: u64,
     /// Index of the last entry.
     pub last_index: u64,
-    /// Index of the last entry that is durable here.
+    /// Index of the last entry that is durable on this replica.
     pub durable_index: u64,
-    /// The log begins behind this index.
+    /// Index of the last compacted entry.
     pub compacted_index: u64,
-    /// Index of the active configuration.
+    /// Log index of the active configuration.
     pub config_index: u64,
-    /// Log time last stamped or seen, ms.
+    /// Log time of the last entry, in ms.
     pub log_time_ms: u64,
-    /// Boot ns at which the lease ends; 0: none.
+    /// Boot time, in ns, at which the lease expires; 0 if there is no lease.
     pub lease_until_ns: u64,
-    /// Boot ns since when this replica leads; 0: it does not.
+    /// Boot time, in ns, at which this replica became leader; 0 if it is not the leader.
     pub leader_since_ns: u64,
-    /// Encoded bytes of entries behind the commit index.
+    /// Encoded size of the entries after the commit index.
     pub uncommitted_bytes: usize,
-    /// Encoded bytes of entries held in memory.
+    /// Encoded size of the entries in memory.
     pub memory_bytes: usize,
-    /// Reads that wait for a round.
+    /// Number of reads waiting for ReadIndex confirmation.
     pub pending_reads: usize,
-    /// To whom leadership is being handed.
+    /// Target of the leadership transfer in progress, if any.
     pub transfer_to: Option<StoreId>,
-    /// The followers, when leading.
+    /// The followers and learners. Empty unless this replica is the leader.
     pub peers: Vec<PeerStatus>,
 }
 
 impl Raft {
-    /// Everything, for display.
+    /// Returns the replica's current state.
     pub fn status(&self) -> RaftStatus {
         let peers = self.leader_state.peers.iter().map(|(&store, peer)| PeerStatus {
             store,

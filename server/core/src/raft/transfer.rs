@@ -1,5 +1,8 @@
-//! Handing leadership over (Raft thesis §3.10). The lease is dropped before TimeoutNow is sent, and never taken again in
-//! that term.
+//! Leadership transfer (dissertation §3.10).
+//!
+//! The leader stops accepting proposals, waits until the target has the whole log, and sends it `TimeoutNow`. The
+//! target's election bypasses the voting delay that protects the lease. The leader therefore revokes its lease before
+//! sending `TimeoutNow`, and takes no new lease in that term.
 
 use super::leader::LeaderTransfer;
 use super::{Raft, Role, quorum};
@@ -26,7 +29,7 @@ impl Raft {
         self.maybe_send_timeout_now(out);
     }
 
-    /// Tells the receiver to stand, once it holds the whole log.
+    /// Sends `TimeoutNow` to the transfer target once the target has acknowledged the whole log.
     pub(super) fn maybe_send_timeout_now(&mut self, out: &mut Effects) {
         let last = self.log.last_index();
         let Some(transfer) = self.leader_state.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent) else {
@@ -42,6 +45,7 @@ impl Raft {
         self.send(to, PeerBody::TimeoutNow, out);
     }
 
+    /// Aborts the transfer if its deadline has passed.
     pub(super) fn tick_transfer(&mut self, out: &mut Effects) {
         let Some(transfer) = self.leader_state.transfer else { return };
         if self.now.boot_ns < transfer.deadline_ns {
@@ -49,7 +53,7 @@ impl Raft {
         }
         self.leader_state.transfer = None;
         if transfer.timeout_now_sent {
-            // The lease of this term is gone for good: a new term brings a new one.
+            // The lease is revoked for the rest of this term. Start a new term to make lease reads possible again.
             self.step_down(out);
             self.campaign(true, out);
         }

@@ -1,21 +1,24 @@
-//! What has been given out to be persisted, and what of it is durable.
+//! Tracks the writes that the replica has requested but that are not durable yet.
+//!
+//! Each step that produces records gets a persist sequence number. The caller reports these numbers as its writes
+//! complete, which advances the durable index and the durable hard state.
 
 use ringkv_wire::ids::StoreId;
 use std::collections::VecDeque;
 
-/// One ticket that is not durable yet.
+/// The records of one step, not yet durable.
 #[derive(Debug)]
 struct PendingPersist {
     persist_seq: u64,
-    /// Once durable, the log is durable up to here: clipped when entries are truncated, so that an old promise says nothing
-    /// about new entries in the same places.
+    /// The log is durable up to this index once the write completes; 0 if the write has no entries. Truncation lowers
+    /// it, so that an old write does not vouch for new entries at the same indexes.
     last_index: u64,
-    /// Term and vote, when this ticket changed them.
+    /// The term and vote, if this write changes them.
     hard_state: Option<(u64, Option<StoreId>)>,
     since_ns: u64,
 }
 
-/// Tickets of one replica: numbers of things to persist, in order.
+/// The pending writes of one replica, in order, and the state known to be durable.
 #[derive(Debug)]
 pub(super) struct Unstable {
     last_seq: u64,
@@ -25,38 +28,38 @@ pub(super) struct Unstable {
 }
 
 impl Unstable {
-    /// Everything restored is durable.
+    /// Creates a tracker for recovered state, all of which is durable.
     pub fn new(last_index: u64, hard_state: (u64, Option<StoreId>)) -> Unstable {
         Unstable { last_seq: 0, pending: VecDeque::new(), durable_index: last_index, durable_hard_state: hard_state }
     }
 
-    /// The newest ticket; 0 when there was none.
+    /// Returns the latest persist sequence number, or 0 if none was assigned.
     pub fn last_seq(&self) -> u64 {
         self.last_seq
     }
 
-    /// This replica's own entries are durable up to here.
+    /// Returns the index up to which the local log is durable.
     pub fn durable_index(&self) -> u64 {
         self.durable_index
     }
 
-    /// Term and vote that are durable.
+    /// Returns the durable term and vote.
     pub fn durable_hard_state(&self) -> (u64, Option<StoreId>) {
         self.durable_hard_state
     }
 
-    /// Since when the oldest ticket waits, boot ns.
+    /// Returns the boot time, in ns, at which the oldest pending write was requested.
     pub fn oldest_pending_ns(&self) -> Option<u64> {
         self.pending.front().map(|pending| pending.since_ns)
     }
 
-    /// A step gave something out: the log then ended at `last_index`; `hard` when term or vote changed.
+    /// Registers a write that contains entries up to `last_index` and, optionally, a new term and vote.
     pub fn push(&mut self, last_index: u64, hard_state: Option<(u64, Option<StoreId>)>, now_ns: u64) {
         self.last_seq += 1;
         self.pending.push_back(PendingPersist { persist_seq: self.last_seq, last_index, hard_state, since_ns: now_ns });
     }
 
-    /// Everything up to `ticket` is durable. A ticket that was never issued counts as the newest one.
+    /// Marks all writes up to `persist_seq` as durable. A number above the latest one covers all pending writes.
     pub fn on_persisted(&mut self, persist_seq: u64) {
         while self.pending.front().is_some_and(|pending| pending.persist_seq <= persist_seq) {
             let Some(done) = self.pending.pop_front() else { break };
@@ -65,7 +68,7 @@ impl Unstable {
         }
     }
 
-    /// The entries behind `index` are gone from the log: neither what is durable nor what will be says anything about them.
+    /// Records that the entries after `index` were removed. No completed or pending write covers those indexes now.
     pub fn on_truncated(&mut self, index: u64) {
         self.durable_index = self.durable_index.min(index);
         for pending in &mut self.pending {
@@ -73,7 +76,7 @@ impl Unstable {
         }
     }
 
-    /// A snapshot at `index` was installed, and is durable.
+    /// Records that a snapshot up to `index` was durably installed.
     pub fn on_snapshot_installed(&mut self, index: u64) {
         self.durable_index = self.durable_index.max(index);
     }

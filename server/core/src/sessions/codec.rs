@@ -1,5 +1,7 @@
-//! The table as bytes: sealed into the tree with each flush, part of every snapshot (FORMAT.md §5). Equal tables give
-//! equal bytes, whatever of what has passed is still in memory.
+//! Serialization of the session table (`storage/FORMAT.md` §5).
+//!
+//! The encoded table is written to the LSM tree with every flush, so it is part of every snapshot. The encoding is
+//! canonical: it omits expired data that is still in memory, so logically equal tables have equal bytes.
 
 use super::record::{Outcome, Record};
 use super::{EXPIRY_BUCKET_MS, Sessions};
@@ -10,13 +12,13 @@ use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
 const VERSION: u32 = 1;
-/// Bytes of a client without outcomes: id, floor, highest expiry, number of outcomes.
+/// Encoded size of a client without outcomes: ID, first open sequence, highest expiry, outcome count.
 const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
-/// Bytes of an outcome: sequence, expiry, version, status.
+/// Encoded size of an outcome: sequence, expiry, version, status.
 const OUTCOME_BYTES: usize = 8 + 8 + 8 + 1;
 
 impl Sessions {
-    /// Equal tables give equal bytes.
+    /// Serializes the table. Logically equal tables produce equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.clients.len() * CLIENT_BYTES + 16);
         out.put_u32(VERSION);
@@ -38,20 +40,26 @@ impl Sessions {
         out
     }
 
-    /// Reads an encoded table. Refuses what [`Sessions::encode`] would not have written: other versions, wrong order,
-    /// what has passed, bytes behind the end.
+    /// Deserializes a table and gives it a memory budget of `budget_bytes`.
+    ///
+    /// # Errors
+    /// Returns a [`WireError`] for any input that [`Sessions::encode`] cannot produce: another version, unsorted or
+    /// expired items, truncated input, or trailing bytes.
     pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
         if version != VERSION {
-            return Err(WireError::InvalidValue { what: "version of a session table", got: u64::from(version) });
+            return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
         }
         let mut table = Sessions::new(budget_bytes);
         table.log_time_ms = r.u64()?;
-        for _ in 0..r.count("clients of a session table", CLIENT_BYTES)? {
+        for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
             let (client, record) = decode_record(&mut r, table.log_time_ms)?;
             if table.clients.last_key_value().is_some_and(|(last, _)| *last >= client) {
-                return Err(WireError::InvalidValue { what: "order of clients", got: table.clients.len() as u64 });
+                return Err(WireError::InvalidValue {
+                    what: "session table client order",
+                    got: table.clients.len() as u64,
+                });
             }
             table.insert_decoded(client, record);
         }
@@ -59,7 +67,7 @@ impl Sessions {
         Ok(table)
     }
 
-    /// Takes a decoded record in, and into the sweep: by each bucket in which something of it ends.
+    /// Adds a decoded record, and lists it in every bucket in which some part of it expires.
     fn insert_decoded(&mut self, client: ClientId, mut record: Record) {
         let mut buckets: Vec<u64> = record.outcomes().map(|outcome| outcome.expiry_ms / EXPIRY_BUCKET_MS).collect();
         buckets.push(record.highest_expiry_ms / EXPIRY_BUCKET_MS);
@@ -78,19 +86,19 @@ fn decode_record(r: &mut Reader, log_time_ms: u64) -> Result<(ClientId, Record),
     let (first_open_seq, highest) = (r.u64()?, r.u64()?);
     let mut record = Record::new(first_open_seq, highest);
     if highest <= log_time_ms {
-        return Err(WireError::InvalidValue { what: "highest expiry of a client", got: highest });
+        return Err(WireError::InvalidValue { what: "highest expiry of a session", got: highest });
     }
     let mut next = record.first_open_seq;
-    for _ in 0..r.count("outcomes of a client", OUTCOME_BYTES)? {
+    for _ in 0..r.count("session outcome count", OUTCOME_BYTES)? {
         let (seq, expiry_ms, version, status) = (r.u64()?, r.u64()?, r.u64()?, r.u8()?);
         if seq < next {
-            return Err(WireError::InvalidValue { what: "order of outcomes", got: seq });
+            return Err(WireError::InvalidValue { what: "session outcome order", got: seq });
         }
         if expiry_ms <= log_time_ms || expiry_ms > highest {
-            return Err(WireError::InvalidValue { what: "expiry of an outcome", got: expiry_ms });
+            return Err(WireError::InvalidValue { what: "session outcome expiry", got: expiry_ms });
         }
         let known = Status::from_u8(status);
-        let status = known.ok_or(WireError::InvalidValue { what: "status of an outcome", got: u64::from(status) })?;
+        let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
         record.insert(Outcome { seq, expiry_ms, result: WriteResult { status, version } });
         next = seq.saturating_add(1);
     }

@@ -1,14 +1,14 @@
-//! What the table keeps of one client.
+//! The session table's record of one client.
 
 use ringkv_wire::msg::client::WriteResult;
 use std::collections::VecDeque;
 
-/// Memory of a record without outcomes, with its places in the maps, roughly.
+/// Approximate memory usage of a record without outcomes, including its map entries.
 pub(super) const RECORD_BYTES: usize = 160;
-/// Memory of an outcome, roughly.
+/// Approximate memory usage of one outcome.
 const OUTCOME_BYTES: usize = size_of::<Outcome>() + 8;
 
-/// What became of one operation.
+/// The recorded result of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Outcome {
     pub seq: u64,
@@ -18,13 +18,13 @@ pub(super) struct Outcome {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
-    /// The lowest sequence that may still be asked about.
+    /// The lowest sequence number that the client may still retry.
     pub first_open_seq: u64,
-    /// The highest expiry of any operation accepted.
+    /// The highest expiry of any accepted operation.
     pub highest_expiry_ms: u64,
-    /// By sequence.
+    /// Sorted by sequence number.
     outcomes: VecDeque<Outcome>,
-    /// The bucket of the sweep it was last put in.
+    /// The expiry bucket to which the client was last added.
     pub last_bucket: u64,
 }
 
@@ -39,7 +39,7 @@ impl Record {
 
     #[inline]
     fn position(&self, seq: u64) -> usize {
-        // Nearly always at the end: clients count upwards.
+        // Fast path: sequence numbers almost always arrive in increasing order.
         if self.outcomes.back().is_none_or(|last| last.seq < seq) {
             return self.outcomes.len();
         }
@@ -54,7 +54,7 @@ impl Record {
         self.outcomes.iter()
     }
 
-    /// Records an outcome; gives the memory it took.
+    /// Records an outcome, replacing an expired one with the same sequence number. Returns the bytes added.
     pub fn insert(&mut self, outcome: Outcome) -> usize {
         self.highest_expiry_ms = self.highest_expiry_ms.max(outcome.expiry_ms);
         let position = self.position(outcome.seq);
@@ -74,7 +74,7 @@ impl Record {
         }
     }
 
-    /// Gives the memory that became free.
+    /// Raises the first open sequence and drops the outcomes below it. Returns the bytes freed.
     pub fn advance_first_open_seq(&mut self, first_open_seq: u64) -> usize {
         self.first_open_seq = self.first_open_seq.max(first_open_seq);
         let removed = self.outcomes.iter().take_while(|outcome| outcome.seq < self.first_open_seq).count();
@@ -82,7 +82,7 @@ impl Record {
         removed * OUTCOME_BYTES
     }
 
-    /// Gives the memory that became free.
+    /// Drops the outcomes that have expired at `log_time_ms`. Returns the bytes freed.
     pub fn drop_expired(&mut self, log_time_ms: u64) -> usize {
         let before = self.outcomes.len();
         self.outcomes.retain(|outcome| outcome.expiry_ms > log_time_ms);

@@ -1,25 +1,36 @@
-//! Runs a script. Time stands still but for `advance`, `sleep` and `timeout`; messages move by `deliver` and `settle`; what is
-//! written becomes durable by `persist` and `settle`.
+//! Interpreter for the Raft test scripts.
 //!
-//! | command | |
+//! Nothing happens without a command. Time advances only with `advance`, `sleep` and `timeout`. Messages arrive only
+//! with `deliver`, `stabilize` and `advance`, and writes become durable only with `persist`, `stabilize` and `advance`.
+//!
+//! | Command | Effect |
 //! |---|---|
-//! | `boot 3` | three voters with empty disks, 1 s after the epoch of all clocks |
-//! | `boot 2 learner 1` | two voters, a learner |
-//! | `advance 200ms` | time passes; ticks, disks and messages work as they do |
-//! | `sleep 200ms` | time passes and nobody notices yet |
-//! | `timeout 1` | time passes up to 1's deadline; only 1 ticks |
-//! | `deliver [2->1]` | what is queued now arrives (on one link, or everywhere) |
-//! | `drop 1->2` | what is queued on a link is lost |
-//! | `cut 1->2`, `cut 1`, `heal` | links are down, all links of a replica, up again |
-//! | `persist 1 [all]` | the oldest write, or all, of 1 become durable |
-//! | `settle` | disks and messages, until nothing moves; only answers are shown |
-//! | `propose 1 hello`, `propose 1 big 70000 x5` | |
-//! | `configure 1 voters 1,2 [outgoing 2,3]` | proposes a configuration |
-//! | `read 1 [index]`, `transfer 1 [2]`, `retire 1`, `tick 1` | |
-//! | `crash 1 [keep 2]`, `restart 1`, `stop 1`, `cont 1` | |
-//! | `flush 1`, `reclaim 1 5`, `fetched 1 2 [none]`, `ship 1->2`, `shipped 1->2 failed` | |
-//! | `wall 1 +5000` | 1's wall clock jumps, ms |
-//! | `status`, `log 1`, `time 1` | |
+//! | `boot 3` | Starts 3 voters with empty disks. All clocks read 1 s. |
+//! | `boot 2 learner 1` | Starts 2 voters and 1 learner. |
+//! | `advance 200ms` | Advances time while timers, disks and the network run normally. |
+//! | `sleep 200ms` | Advances time without ticking any replica. |
+//! | `timeout 1` | Advances time to the next deadline of replica 1, and ticks only that replica. |
+//! | `tick 1` | Ticks replica 1. |
+//! | `deliver [2->1]` | Delivers the queued messages of all links, or of one link. |
+//! | `drop 1->2` | Discards the queued messages of a link. |
+//! | `partition 1->2`, `partition 1`, `heal` | Takes down one link or all links of a replica; restores all links. |
+//! | `persist 1 [all]` | Makes the oldest write, or all writes, of replica 1 durable. |
+//! | `stabilize` | Persists and delivers until idle. Hides messages and writes. |
+//! | `propose 1 hello`, `propose 1 big 70000 x5` | Proposes a string, or 5 entries of 70,000 bytes. |
+//! | `configure 1 voters 1,2 [outgoing 2,3]` | Proposes a configuration. |
+//! | `read 1 [index]` | Requests a read. `index` forces ReadIndex. |
+//! | `transfer 1 [2]` | Starts a leadership transfer, optionally to a given replica. |
+//! | `stop 1` | Sends `Input::Stop`. |
+//! | `crash 1 [keep 2]`, `restart 1` | Crashes a replica, optionally persisting 2 pending writes; restarts it. |
+//! | `pause 1`, `resume 1` | Freezes and unfreezes a replica, like SIGSTOP and SIGCONT. |
+//! | `flush 1`, `compact 1 5` | Makes the applied state durable; compacts the log up to index 5. |
+//! | `fetched 1 2 [none]` | Completes a WAL read for follower 2 with up to 2 entries, or none. |
+//! | `snapshot 1->2 [failed]` | Completes or fails a snapshot transfer. |
+//! | `wall 1 +5000` | Shifts the wall clock of replica 1, in ms. |
+//! | `status`, `log 1`, `time 1` | Prints the state of all replicas, one replica's log, or its log time. |
+//!
+//! In the output, `3@2` is the entry at index 3 with term 2, `t2` is term 2, `r5` is heartbeat round 5, and `of 1`
+//! names the known leader (`-` for none).
 
 use crate::replica::Replica;
 use crate::show;
@@ -38,16 +49,16 @@ struct World {
     now_ns: u64,
     wall_offset: Vec<i64>,
     nodes: Vec<Replica>,
-    stopped: BTreeSet<usize>,
+    paused: BTreeSet<usize>,
     queue: Vec<(StoreId, StoreId, Outgoing)>,
     cut_links: BTreeSet<(u32, u32)>,
     token: u64,
     lines: Vec<String>,
-    /// Messages and writes are not shown.
+    /// Hides messages and writes from the output.
     quiet: bool,
 }
 
-/// Runs a script; gives it with the output it produces now.
+/// Runs a script and returns its text, with the actual output in place of the golden output.
 pub fn run(script: &str) -> String {
     let mut world = World { now_ns: 1_000 * MS, ..World::default() };
     let mut out = String::new();
@@ -68,7 +79,7 @@ pub fn run(script: &str) -> String {
 }
 
 fn number(word: &str) -> u64 {
-    word.trim_end_matches("ms").parse().unwrap_or_else(|_| panic!("{word} is no number"))
+    word.trim_end_matches("ms").parse().unwrap_or_else(|_| panic!("expected a number, got {word}"))
 }
 
 fn stores(list: &str) -> Vec<StoreId> {
@@ -76,7 +87,7 @@ fn stores(list: &str) -> Vec<StoreId> {
 }
 
 fn link(word: &str) -> (u32, u32) {
-    let (from, to) = word.split_once("->").unwrap_or_else(|| panic!("{word} is no link"));
+    let (from, to) = word.split_once("->").unwrap_or_else(|| panic!("expected a link such as 1->2, got {word}"));
     (number(from) as u32, number(to) as u32)
 }
 
@@ -92,11 +103,11 @@ impl World {
             ["deliver"] => self.deliver(None),
             ["deliver", on] => self.deliver(Some(link(on))),
             ["drop", on] => self.queue.retain(|(from, to, _)| (from.node.0, to.node.0) != link(on)),
-            ["cut", on] => self.cut(on),
+            ["partition", on] => self.partition(on),
             ["heal"] => self.cut_links.clear(),
             ["persist", _] => self.persist(at(1)),
             ["persist", _, "all"] => (0..self.nodes[at(1)].queue.len()).for_each(|_| self.persist(at(1))),
-            ["settle"] => self.quietly(|world| world.run_until_idle()),
+            ["stabilize"] => self.quietly(|world| world.run_until_idle()),
             ["propose", _, "big", bytes, times] => {
                 for _ in 0..number(times.trim_start_matches('x')) {
                     self.propose(at(1), EntryKind::Operations, vec![7; number(bytes) as usize]);
@@ -121,20 +132,20 @@ impl World {
                 let to = rest.first().map(|n| StoreId::new(number(n) as u32, 0));
                 self.step(at(1), Input::TransferLeader { to });
             }
-            ["retire", _] => self.step(at(1), Input::Stop),
+            ["stop", _] => self.step(at(1), Input::Stop),
             ["tick", _] => self.step(at(1), Input::Tick),
             ["crash", _, rest @ ..] => self.nodes[at(1)].crash(rest.get(1).map_or(0, |n| number(n) as usize)),
             ["restart", _] => {
                 let now = self.now(at(1));
                 self.nodes[at(1)].boot(now, 0);
             }
-            ["stop", _] => _ = self.stopped.insert(at(1)),
-            ["cont", _] => _ = self.stopped.remove(&at(1)),
+            ["pause", _] => _ = self.paused.insert(at(1)),
+            ["resume", _] => _ = self.paused.remove(&at(1)),
             ["flush", _] => self.nodes[at(1)].flush_tree(),
-            ["reclaim", _, index] => self.compact_log(at(1), number(index)),
+            ["compact", _, index] => self.compact_log(at(1), number(index)),
             ["fetched", _, to, rest @ ..] => self.fetched(at(1), number(to) as u32, rest.is_empty()),
-            ["ship", on] => self.transfer_snapshot(link(on)),
-            ["shipped", on, "failed"] => {
+            ["snapshot", on] => self.transfer_snapshot(link(on)),
+            ["snapshot", on, "failed"] => {
                 let (from, to) = link(on);
                 self.step(from as usize - 1, Input::SnapshotDone { to: StoreId::new(to, 0), index: 0 });
             }
@@ -142,11 +153,11 @@ impl World {
             ["status"] => self.status(),
             ["log", _] => self.log(at(1)),
             ["time", _] => {
-                let raft = self.nodes[at(1)].raft.as_ref().expect("it runs");
+                let raft = self.nodes[at(1)].raft.as_ref().expect("the replica is running");
                 let (log_time, wall) = (raft.log_time_now(self.now(at(1))), self.now(at(1)).wall_ms);
                 self.lines.push(format!("log time {log_time}, own wall clock {wall}"));
             }
-            _ => panic!("not a command: {command}"),
+            _ => panic!("unknown command: {command}"),
         }
     }
 
@@ -164,7 +175,7 @@ impl World {
             self.nodes.push(Replica::new(store, config.clone()));
             let i = self.nodes.len() - 1;
             let now = self.now(i);
-            // Elections time out after 150, 175, 200 .. ms.
+            // The random bits make the election timeouts 150, 175, 200, ... ms.
             self.nodes[i].boot(now, i as u64 * 25 * MS);
         }
     }
@@ -204,7 +215,7 @@ impl World {
         self.step(i, Input::Propose { kind, body: Bytes::from(body), body_crc: 0, token });
     }
 
-    fn cut(&mut self, on: &str) {
+    fn partition(&mut self, on: &str) {
         if on.contains("->") {
             _ = self.cut_links.insert(link(on));
             return;
@@ -216,9 +227,9 @@ impl World {
     }
 
     fn deliver(&mut self, on: Option<(u32, u32)>) {
-        let (cuts, stopped) = (self.cut_links.clone(), self.stopped.clone());
+        let (cuts, paused) = (self.cut_links.clone(), self.paused.clone());
         let chosen = |from: &StoreId, to: &StoreId| {
-            on.is_none_or(|on| on == (from.node.0, to.node.0)) && !stopped.contains(&(to.node.0 as usize - 1))
+            on.is_none_or(|on| on == (from.node.0, to.node.0)) && !paused.contains(&(to.node.0 as usize - 1))
         };
         let due: Vec<_> = self.queue.extract_if(.., |(from, to, _)| chosen(from, to)).collect();
         for (from, to, message) in due {
@@ -238,20 +249,20 @@ impl World {
 
     fn run_until_idle(&mut self) {
         for _ in 0..1_000 {
-            let running: Vec<usize> = (0..self.nodes.len()).filter(|i| !self.stopped.contains(i)).collect();
+            let running: Vec<usize> = (0..self.nodes.len()).filter(|i| !self.paused.contains(i)).collect();
             let busy = running.iter().any(|&i| !self.nodes[i].queue.is_empty());
-            if !busy && self.queue.iter().all(|(_, to, _)| self.stopped.contains(&(to.node.0 as usize - 1))) {
+            if !busy && self.queue.iter().all(|(_, to, _)| self.paused.contains(&(to.node.0 as usize - 1))) {
                 return;
             }
             running.into_iter().for_each(|i| self.persist(i));
             self.deliver(None);
         }
-        panic!("never quiet");
+        panic!("the group did not become idle within 1,000 rounds");
     }
 
-    /// The next deadline among the running replicas.
+    /// Returns the earliest deadline among the running replicas, with that replica's position.
     fn next_due(&self) -> Option<(u64, usize)> {
-        let running = (0..self.nodes.len()).filter(|i| !self.stopped.contains(i));
+        let running = (0..self.nodes.len()).filter(|i| !self.paused.contains(i));
         running.filter_map(|i| Some((self.nodes[i].raft.as_ref()?.next_deadline_ns(), i))).min()
     }
 
@@ -270,14 +281,14 @@ impl World {
 
     fn timeout(&mut self, i: usize) {
         let due = self.nodes[i].raft.as_ref().map_or(0, |raft| raft.next_deadline_ns());
-        assert!(due < u64::MAX, "it never times out");
+        assert!(due < u64::MAX, "the replica has no timer running");
         self.now_ns = self.now_ns.max(due);
         self.step(i, Input::Tick);
     }
 
     fn compact_log(&mut self, i: usize, index: u64) {
         let node = &mut self.nodes[i];
-        let term = node.disk.get(index).expect("it is durable").term;
+        let term = node.disk.get(index).expect("the entry is durable").term;
         node.disk.compact_to(index, term);
         node.logical.compact_to(index, term);
         self.step(i, Input::LogCompacted { index });
@@ -285,14 +296,15 @@ impl World {
 
     fn fetched(&mut self, i: usize, to: u32, found: bool) {
         let to = StoreId::new(to, 0);
-        let status = self.nodes[i].raft.as_ref().expect("it runs").status();
-        let next = status.peers.iter().find(|peer| peer.store == to).expect("a follower").next;
+        let status = self.nodes[i].raft.as_ref().expect("the replica is running").status();
+        let next =
+            status.peers.iter().find(|peer| peer.store == to).expect("the target is a follower of this leader").next;
         let disk = &self.nodes[i].disk;
         let entries = disk.entries.iter().filter(|entry| found && entry.index >= next).take(2).cloned().collect();
         self.step(i, Input::Fetched { to, entries });
     }
 
-    /// The follower installs the leader's tree, and the leader hears of it.
+    /// Installs the leader's snapshot on the follower, and reports the result to the leader.
     fn transfer_snapshot(&mut self, (from, to): (u32, u32)) {
         let (leader, i) = (from as usize - 1, to as usize - 1);
         self.nodes[leader].flush_tree();
@@ -331,11 +343,6 @@ impl World {
         let node = &self.nodes[i];
         let logical: Vec<_> = node.logical.entries.iter().map(show::entry).collect();
         let (compacted, durable) = (node.logical.compacted, node.disk.last_index());
-        self.lines.push(format!(
-            "behind {}@{}: {}; on disk to {durable}",
-            compacted.0,
-            compacted.1,
-            logical.join(", ")
-        ));
+        self.lines.push(format!("after {}@{}: {}; durable to {durable}", compacted.0, compacted.1, logical.join(", ")));
     }
 }

@@ -1,4 +1,5 @@
-//! Messages and local inputs that no sound peer would send: a replica may ignore them, never panic on them.
+//! Robustness tests: a replica may ignore invalid messages and inputs, but must never panic on them. Also contains
+//! regression tests for unusual message sequences.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -13,7 +14,7 @@ fn store(n: u32) -> StoreId {
     StoreId::new(n, 0)
 }
 
-/// A replica at its very beginning, the first of these.
+/// Returns the empty initial state of store 1 in a group of `voters`.
 fn initial_state(voters: &[StoreId]) -> InitialState {
     InitialState {
         me: store(1),
@@ -30,7 +31,7 @@ fn initial_state(voters: &[StoreId]) -> InitialState {
     }
 }
 
-/// Small numbers that hit something, and absurd ones.
+/// Generates mostly small numbers, which hit real terms and indexes, and some extreme ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0..8u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => Just(1 << 60), 1 => any::<u64>()]
 }
@@ -107,7 +108,7 @@ fn message() -> BoxedStrategy<PeerBody> {
     .boxed()
 }
 
-/// Boxed, else the tree of values takes more stack than a test thread has.
+/// The strategy is boxed because its value tree would otherwise overflow the stack of a test thread.
 fn input() -> BoxedStrategy<Input> {
     prop_oneof![
         3 => Just(Input::Tick),
@@ -149,7 +150,7 @@ proptest! {
             prop_assert!(raft.term() >= term);
             term = raft.term();
             applied = if raft.commit() == installed && installed > applied { installed } else { applied };
-            // What tables say of time is this store's own word, here an absurd one.
+            // The replica trusts a snapshot's log time, which is arbitrary here, so stop checking monotonicity.
             log_time_ms = log_time_ms.filter(|_| installed == 0);
             for committed in &out.apply {
                 prop_assert_eq!(committed.entry.index, applied + 1);
@@ -164,8 +165,8 @@ proptest! {
     }
 }
 
-/// Found by `nothing_panics`: the votes of the older term, the own among them, were still counted, and one unasked-for answer in
-/// the snapshot's term made a leader whose vote in that term was nowhere.
+/// A snapshot that raises the term must discard the votes of the older term. Otherwise one unsolicited vote in the new
+/// term would elect a leader that never persisted its own vote in that term.
 #[test]
 fn snapshot_of_a_later_term_ends_a_candidacy() {
     let voters = [store(1), store(2), store(3)];
@@ -192,8 +193,8 @@ fn snapshot_of_a_later_term_ends_a_candidacy() {
     assert_eq!(raft.role(), Role::Follower);
 }
 
-/// A leader of term 1 is one again in term 3, where a round has the same number: whoever refuses the old append has not answered that one,
-/// and no lease may begin with it.
+/// The leader of term 1 leads again in term 3, where round numbers restart. The rejection of an append from term 1 must
+/// not acknowledge the round with the same number in term 3, because that could start a lease.
 #[test]
 fn round_of_an_older_term_is_not_acknowledged() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
@@ -203,12 +204,12 @@ fn round_of_an_older_term_is_not_acknowledged() {
     out.send.clear();
     let old = PeerBody::Append { round: 5, prev_index: 0, prev_term: 0, commit: 0, entries: Vec::new() };
     raft.step(now, 0, from_second(1, old), &mut out);
-    let [(_, reply)] = &out.send[..] else { panic!("one answer, not {:?}", out.send) };
+    let [(_, reply)] = &out.send[..] else { panic!("expected exactly one reply, got {:?}", out.send) };
     assert!(matches!(reply.body, PeerBody::AppendReply { round: 0, accepted: false, .. }), "{reply:?}");
     assert_eq!(reply.term, 3);
 }
 
-/// Else what expired for one replica would live again for another.
+/// If log time could decrease, data that has expired on one replica could be live on another.
 #[test]
 fn append_with_decreasing_log_time_is_rejected() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
@@ -218,11 +219,12 @@ fn append_with_decreasing_log_time_is_rejected() {
         let prev_term = u64::from(index > 1);
         let body = PeerBody::Append { round: index, prev_index: index - 1, prev_term, commit: 0, entries };
         raft.step(now, 0, Input::Message { from: store(2), term: 1, body }, &mut out);
-        assert_eq!(raft.last_index(), last, "entry {index} of {log_time_ms} ms");
+        assert_eq!(raft.last_index(), last, "entry {index} with log time {log_time_ms} ms");
     }
 }
 
-/// The own vote and another's each take 200 ms to be durable: more than the first election timeouts allow.
+/// The candidate's vote and then a voter's vote each take 200 ms to persist, which exceeds the initial election
+/// timeout. The timeout must back off until an election completes.
 #[test]
 fn slow_disks_eventually_elect_a_leader() {
     let (mut now, voters) = (Now { boot_ns: 1_000_000_000, wall_ms: 0 }, [store(1), store(2), store(3)]);

@@ -1,4 +1,4 @@
-//! What an installed snapshot leaves of the log, and what is kept for the redo behind one.
+//! Tests of the log after a snapshot installation, of inconsistent initial state, and of caching unapplied entries.
 
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Persist};
@@ -19,7 +19,7 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { shard: SHARD, generation, term, index, log_time_ms: index, kind, body, body_crc: 0 }
 }
 
-/// A follower in term 2 with entries 1..=5 of term 1, durable, none known to be committed.
+/// Returns a follower in term 2 with the durable entries 1..=5 of term 1, none of them known to be committed.
 fn follower() -> Raft {
     let initial = InitialState {
         me: StoreId::new(1, 0),
@@ -47,11 +47,11 @@ fn install(raft: &mut Raft, index: u64, term: u64) -> Effects {
 #[test]
 fn entries_after_the_snapshot_are_kept_and_persisted_again() {
     let mut raft = follower();
-    assert!(!raft.needs_snapshot(3, 1), "the log holds that entry");
+    assert!(!raft.needs_snapshot(3, 1), "the log already contains that entry");
     let out = install(&mut raft, 3, 1);
     assert_eq!(out.persist, [entry(4, 1), entry(5, 1)].map(Persist::Entry));
     assert_eq!((raft.compacted(), raft.commit(), raft.last_index()), ((3, 1), 3, 5));
-    assert_eq!(raft.status().durable_index, 3, "durable once it is written again");
+    assert_eq!(raft.status().durable_index, 3, "kept entries are durable only after they are written again");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Raft under test: by scripts, by chance, by absurd messages.
+//! Raft tests: scripts with golden output, a randomized simulation, and property tests with invalid input.
 
 mod driver;
 mod hostile;

@@ -1,6 +1,7 @@
-//! Groups of three and five under loss, reordering, duplication, crashes and pauses, from seeds: Raft's safety properties
-//! are checked at every step, and that the group lives once the faults stop. The canaries are replicas that break one rule;
-//! the checks must catch them.
+//! Randomized simulation of groups of 3 and 5 replicas under message loss, reordering, duplication, crashes and pauses.
+//!
+//! Each seeded run checks Raft's safety properties at every step, and checks liveness after the faults stop. The canary
+//! tests each plant one bug that these checks must catch.
 
 use crate::world::{Canary, World};
 
@@ -23,7 +24,7 @@ fn three_and_five_replicas_are_safe_and_live() {
     eprintln!("{commits} entries, {reads} reads ({leased} by lease), {snapshots} snapshots");
     assert!(
         commits > 5_000 && reads > 5_000 && snapshots > 50,
-        "{commits} entries, {reads} reads, {snapshots} snapshots"
+        "too little coverage: {commits} entries, {reads} reads, {snapshots} snapshots"
     );
 }
 
@@ -57,13 +58,13 @@ fn canary_lost_durable_entry_is_caught() {
 fn assert_caught(canary: Canary) {
     let violation =
         (0..120).find_map(|seed| World::run(seed, 3, STEPS, canary).err().map(|violation| (seed, violation)));
-    let Some((seed, violation)) = violation else { panic!("{canary:?} was not noticed in 120 seeds") };
+    let Some((seed, violation)) = violation else { panic!("{canary:?} was not detected in 120 seeds") };
     eprintln!("{canary:?}: seed {seed}: {violation}");
 }
 
-/// More seeds when asked for: RAFT_SEEDS=from..to.
+/// Returns the seed range from the environment variable `RAFT_SEEDS=from..to`, or `default` if it is not set.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(range) = std::env::var("RAFT_SEEDS") else { return default };
     let (from, to) = range.split_once("..").expect("RAFT_SEEDS=from..to");
-    from.parse().expect("a number")..to.parse().expect("a number")
+    from.parse().expect("a numeric first seed")..to.parse().expect("a numeric end seed")
 }

@@ -1,4 +1,5 @@
-//! One replica on a disk that tells written from durable: what the tests of Raft drive by hand or by chance.
+//! A test replica on a simulated disk that distinguishes pending writes from durable ones. Both the scripts and the
+//! randomized simulation use it.
 
 use ringkv_core::effects::{Effects, Outgoing, Persist};
 use ringkv_core::raft::{InitialState, Input, Raft};
@@ -7,19 +8,19 @@ use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use std::collections::VecDeque;
 
-/// The shard of all tests.
+/// The shard that all tests use.
 pub const SHARD: ShardId = ShardId(1);
 
-/// What a crash leaves.
+/// The durable state, which survives a crash.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub term: u64,
     pub vote: Option<StoreId>,
     pub compacted: (u64, u64),
     pub entries: Vec<Entry>,
-    /// Index, term and log time up to which the tree is durable.
+    /// (index, term, log time) of the last entry that is durable in the state machine.
     pub flushed: (u64, u64, u64),
-    /// The configuration there.
+    /// The configuration at `flushed`.
     pub config: (u64, Configuration),
 }
 
@@ -37,17 +38,17 @@ impl Disk {
             Write::Records(records) => records.iter().for_each(|record| match record {
                 Persist::HardState { term, vote } => (self.term, self.vote) = (*term, *vote),
                 Persist::Entry(entry) => {
-                    assert!(entry.index > self.compacted.0 && entry.index <= self.last_index() + 1, "a gap on disk");
+                    assert!(entry.index > self.compacted.0 && entry.index <= self.last_index() + 1, "gap in the log");
                     self.entries.truncate((entry.index - self.compacted.0 - 1) as usize);
                     self.entries.push(entry.clone());
                 }
             }),
-            // A new beginning: what was there before is void (FORMAT.md §1.3).
+            // A reset invalidates all earlier entries (`storage/FORMAT.md` §1.3).
             Write::Reset { index, term } => (self.compacted, self.entries) = ((*index, *term), Vec::new()),
         }
     }
 
-    /// The log begins behind (index, term); entries that do not follow on it go.
+    /// Makes the log start after (`index`, `term`). If the log lacks that entry, all entries are discarded.
     pub fn compact_to(&mut self, index: u64, term: u64) {
         if index <= self.compacted.0 {
             return;
@@ -61,14 +62,14 @@ impl Disk {
     }
 }
 
-/// Something on its way to the disk.
+/// A disk write.
 #[derive(Clone, Debug)]
 pub enum Write {
     Records(Vec<Persist>),
     Reset { index: u64, term: u64 },
 }
 
-/// One write, and what may leave once it is durable.
+/// A pending write, with the messages to send once it is durable.
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub persist_seq: u64,
@@ -81,14 +82,14 @@ pub struct Replica {
     pub me: StoreId,
     pub disk: Disk,
     pub raft: Option<Raft>,
-    /// Written, not yet durable, in order.
+    /// Writes that are not durable yet, in order.
     pub queue: VecDeque<Batch>,
-    /// The newest ticket that is durable in this life.
+    /// The latest durable persist sequence number since the last boot.
     pub durable_seq: u64,
-    /// Index, term, log time of what was applied in this life, and the configuration there.
+    /// (index, term, log time) of the last applied entry. `config` is the configuration at that entry.
     pub applied: (u64, u64, u64),
     pub config: (u64, Configuration),
-    /// The log as the running replica believes it to be: disk and everything on its way.
+    /// The log as the running replica sees it: the disk plus all pending writes.
     pub logical: Disk,
 }
 
@@ -101,11 +102,11 @@ impl Replica {
         Replica { me, disk, raft: None, queue: VecDeque::new(), durable_seq: 0, applied: flushed, config, logical }
     }
 
-    /// Starts from the disk.
+    /// Starts the replica from its durable state.
     pub fn boot(&mut self, now: Now, random: u64) {
-        assert!(self.raft.is_none(), "it runs already");
+        assert!(self.raft.is_none(), "the replica is already running");
         let (index, term, log_time_ms) = self.disk.flushed;
-        // A tree ahead of the log: the snapshot's floor was not logged yet.
+        // The state machine is ahead of the log: the crash came after a snapshot but before its log reset.
         if index > self.disk.last_index() || self.disk.get(index).is_some_and(|entry| entry.term != term) {
             self.disk.compact_to(index, term);
         }
@@ -131,7 +132,7 @@ impl Replica {
         self.raft = Some(Raft::new(initial, now, random));
     }
 
-    /// Dies; of what was on its way the first `kept` batches reached the disk after all.
+    /// Crashes the replica. The first `kept` pending writes reach the disk, and the rest are lost.
     pub fn crash(&mut self, kept: usize) {
         self.raft = None;
         for batch in self.queue.drain(..).take(kept) {
@@ -139,7 +140,7 @@ impl Replica {
         }
     }
 
-    /// One step. What is to be persisted goes on its way to the disk; the rest is in the effects.
+    /// Runs one step, queues its writes, and returns its effects.
     pub fn step(&mut self, now: Now, random: u64, input: Input) -> Effects {
         let mut out = Effects::default();
         let Some(raft) = &mut self.raft else { return out };
@@ -148,14 +149,15 @@ impl Replica {
         out
     }
 
-    /// Takes what is to be persisted and what was applied out of effects.
+    /// Applies the committed entries, queues the writes, and holds back `after_persist` messages until they may be
+    /// sent.
     pub fn take_effects(&mut self, out: &mut Effects) {
         for committed in &out.apply {
             let entry = &committed.entry;
-            assert_eq!(entry.index, self.applied.0 + 1, "applied in order, once");
+            assert_eq!(entry.index, self.applied.0 + 1, "entries must be applied once, in order");
             self.applied = (entry.index, entry.term, entry.log_time_ms);
             if entry.kind == ringkv_wire::entry::EntryKind::Configuration {
-                let config = Configuration::decode(entry.body.clone()).expect("a configuration");
+                let config = Configuration::decode(entry.body.clone()).expect("a valid configuration");
                 self.config = (entry.index, config);
             }
         }
@@ -171,7 +173,7 @@ impl Replica {
         }
     }
 
-    /// The oldest write on its way becomes durable: gives what may leave now, and the ticket.
+    /// Makes the oldest pending write durable. Returns the persist sequence number and the messages that it releases.
     pub fn sync_one(&mut self) -> Option<(u64, Vec<(StoreId, Outgoing)>)> {
         let batch = self.queue.pop_front()?;
         self.disk.write(&batch.write);
@@ -179,7 +181,7 @@ impl Replica {
         Some((self.durable_seq, batch.after_persist))
     }
 
-    /// The tree becomes durable as far as both it and the log allow.
+    /// Makes the applied state durable, unless it is ahead of the durable log.
     pub fn flush_tree(&mut self) {
         if self.applied.0 <= self.disk.last_index() && self.applied.0 > self.disk.flushed.0 {
             self.disk.flushed = self.applied;
@@ -187,8 +189,9 @@ impl Replica {
         }
     }
 
-    /// Installs a snapshot of another replica's tree: durable at once; the floor goes to the log in order.
-    /// `None`: it is not needed.
+    /// Installs a snapshot. The state machine is durable immediately, and the log reset is queued like any other write.
+    ///
+    /// Returns `None` if the replica is down or does not need the snapshot.
     pub fn install(
         &mut self,
         now: Now,

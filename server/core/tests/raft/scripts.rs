@@ -1,5 +1,7 @@
-//! Raft by scripts: each `tests/scripts/*.txt` drives a few replicas by hand and holds what they said and did. Lines that
-//! begin with `> ` are commands, `#` comments; everything else is golden output. `RINGKV_REWRITE=1` writes it anew.
+//! Data-driven Raft tests. Each `tests/scripts/*.txt` file drives a few replicas step by step and records their output.
+//!
+//! Lines that start with `> ` are commands (see `driver.rs`), and lines that start with `#` are comments. The other
+//! lines are golden output. Set `RINGKV_REWRITE=1` to regenerate it.
 
 use crate::driver;
 use std::path::PathBuf;
@@ -8,21 +10,21 @@ use std::path::PathBuf;
 fn scripts_match_their_golden_output() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<_> = std::fs::read_dir(folder)
-        .expect("the folder of scripts")
-        .map(|entry| entry.expect("a file").path())
+        .expect("the scripts directory is readable")
+        .map(|entry| entry.expect("the directory entry is readable").path())
         .filter(|path| path.extension().is_some_and(|ext| ext == "txt"))
         .collect();
     paths.sort();
-    assert!(paths.len() >= 10, "scripts are missing");
+    assert!(paths.len() >= 10, "expected at least 10 scripts");
     let mut mismatches = Vec::new();
     for path in paths {
-        let golden = std::fs::read_to_string(&path).expect("a script");
+        let golden = std::fs::read_to_string(&path).expect("the script is readable");
         let actual = driver::run(&golden);
         if actual == golden {
             continue;
         }
         if std::env::var_os("RINGKV_REWRITE").is_some() {
-            std::fs::write(&path, actual).expect("to write the script");
+            std::fs::write(&path, actual).expect("the script is writable");
             continue;
         }
         let line = actual.lines().zip(golden.lines()).position(|(a, b)| a != b).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Effects as lines of text.
+//! Formats effects as lines of golden output.
 
 use ringkv_core::effects::{Effects, Outgoing, Persist, Rejection};
 use ringkv_core::raft::{Raft, Role};
@@ -20,7 +20,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Operations if entry.body.len() > 20 => format!("{} bytes", entry.body.len()),
         EntryKind::Operations => String::from_utf8_lossy(&entry.body).into_owned(),
         EntryKind::Configuration => "config".into(),
-        EntryKind::AdvanceTime => "tick".into(),
+        EntryKind::AdvanceTime => "advance-time".into(),
     };
     format!("{}@{} {payload}", entry.index, entry.term)
 }
@@ -34,7 +34,7 @@ fn entries(list: &[Entry]) -> String {
 }
 
 pub fn message(from: StoreId, to: StoreId, out: &Outgoing) -> String {
-    let granted = |yes: &bool| if *yes { "granted" } else { "refused" };
+    let granted = |yes: &bool| if *yes { "granted" } else { "rejected" };
     let flag = |transfer: &bool| if *transfer { " transfer" } else { "" };
     let body = match &out.body {
         PeerBody::PreVote { last_index, last_term, transfer } => {
@@ -49,7 +49,7 @@ pub fn message(from: StoreId, to: StoreId, out: &Outgoing) -> String {
             format!("append r{round} after {prev_index}@{prev_term} {} commit {commit}", entries(list))
         }
         PeerBody::AppendReply { round, accepted: true, index, .. } => format!("append r{round} accepted to {index}"),
-        PeerBody::AppendReply { round, index, term, .. } => format!("append r{round} refused, try {index}@{term}"),
+        PeerBody::AppendReply { round, index, term, .. } => format!("append r{round} rejected, try {index}@{term}"),
         PeerBody::Heartbeat { round, commit } => format!("heartbeat r{round} commit {commit}"),
         PeerBody::HeartbeatReply { round, follows, .. } => {
             format!("heartbeat r{round} {}", if *follows { "follows" } else { "does not follow" })
@@ -59,14 +59,14 @@ pub fn message(from: StoreId, to: StoreId, out: &Outgoing) -> String {
     format!("{}->{} t{} {body}", node(from), node(to), out.term)
 }
 
-fn rejection(refusal: &Rejection) -> String {
-    match refusal {
+fn rejection(reason: &Rejection) -> String {
+    match reason {
         Rejection::NotLeader { hint } => format!("not leader, try {}", optional_node(*hint)),
         Rejection::Busy => "busy".into(),
     }
 }
 
-/// What a step did apart from messages.
+/// Formats all effects of a step except its messages.
 pub fn events(me: StoreId, out: &Effects, lines: &mut Vec<String>) {
     let me = node(me);
     for record in &out.persist {
@@ -78,7 +78,7 @@ pub fn events(me: StoreId, out: &Effects, lines: &mut Vec<String>) {
     client_results(me, out, lines);
 }
 
-/// What the clients see.
+/// Formats applied entries, read and proposal results, and fetch and snapshot requests.
 pub fn client_results(me: u32, out: &Effects, lines: &mut Vec<String>) {
     for committed in &out.apply {
         let token = if committed.token == 0 { String::new() } else { format!(" (token {})", committed.token) };
@@ -90,14 +90,14 @@ pub fn client_results(me: u32, out: &Effects, lines: &mut Vec<String>) {
                 let by = if at.lease { "lease" } else { "round" };
                 format!("{me} read {} granted at {} by {by}", read.token, at.index)
             }
-            Err(reason) => format!("{me} read {} refused: {}", read.token, rejection(reason)),
+            Err(reason) => format!("{me} read {} rejected: {}", read.token, rejection(reason)),
         });
     }
     for token in &out.dropped {
         lines.push(format!("{me} dropped token {token}: outcome unknown"));
     }
     for (token, reason) in &out.rejected {
-        lines.push(format!("{me} refused token {token}: {}", rejection(reason)));
+        lines.push(format!("{me} rejected token {token}: {}", rejection(reason)));
     }
     for fetch in &out.fetch {
         lines.push(format!("{me} fetch for {} from {}", node(fetch.to), fetch.from));

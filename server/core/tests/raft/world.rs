@@ -1,4 +1,4 @@
-//! The world of the model: clocks, network, disks, faults, and what must always hold.
+//! The environment of the randomized Raft simulation: clocks, network, disks, fault injection and invariant checks.
 
 use crate::replica::Replica;
 use bytes::Bytes;
@@ -11,15 +11,15 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use std::collections::BTreeMap;
 
-/// A rule that the canaries break.
+/// A planted bug that the invariant checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Canary {
     Disabled,
-    /// What promises durability leaves at once.
+    /// Messages that promise durability are sent before the write completes.
     SendBeforePersist,
-    /// A crash loses term and vote.
+    /// A crash loses the term and the vote.
     ForgetVote,
-    /// A replica that was stopped answers reads by the time it took before the stop.
+    /// A paused replica serves reads using the clock value from before the pause.
     StaleClock,
     /// A crash loses the last durable entry.
     LoseEntry,
@@ -32,7 +32,7 @@ struct InFlightMessage {
     message: Outgoing,
 }
 
-/// A snapshot on its way: index, term and log time; the configuration with its index.
+/// A snapshot in flight. `at` is the (index, term, log time) of its last entry.
 struct SnapshotTransfer {
     due_ns: u64,
     leader: usize,
@@ -46,14 +46,14 @@ struct Clock {
     wall_offset_ms: u64,
     paused_since_ns: u64,
     paused_until_ns: u64,
-    /// Nothing leaves, nothing arrives.
+    /// Until this time, the network drops all messages from the replica.
     drop_outbound_until_ns: u64,
     drop_inbound_until_ns: u64,
 }
 
 struct PendingRead {
     node: usize,
-    /// The greatest index known committed when it was asked.
+    /// The highest index known to be committed when the read was issued.
     min_index: u64,
 }
 
@@ -71,10 +71,10 @@ pub struct World {
     reads: BTreeMap<u64, PendingRead>,
     proposed: BTreeMap<u64, usize>,
     leaders: BTreeMap<u64, StoreId>,
-    /// What was ever appended as (index, term): the entry and the term before it.
+    /// Every entry ever appended, by (index, term), with the term of its predecessor.
     appended: BTreeMap<(u64, u64), (Entry, u64)>,
     applied: BTreeMap<u64, Entry>,
-    /// Index -> term of entries of which the proposer heard that they are applied.
+    /// Index and term of every entry that its proposer has applied, and so could have acknowledged to a client.
     acknowledged: BTreeMap<u64, u64>,
     pub reads_confirmed: usize,
     pub reads_by_lease: usize,
@@ -85,7 +85,7 @@ pub struct World {
 type CheckResult = Result<(), String>;
 
 impl World {
-    /// Runs one seed; gives what was found wrong.
+    /// Runs one seed. Returns the final state, or a description of the first violation.
     pub fn run(seed: u64, replicas: usize, steps: usize, canary: Canary) -> Result<World, String> {
         let stores: Vec<_> = (1..=replicas as u32).map(|node| StoreId::new(node, 0)).collect();
         let config = Configuration::from_voters(&stores);
@@ -157,7 +157,7 @@ impl World {
         self.nodes[i].boot(now, random);
     }
 
-    /// Time passes, and one or several things happen.
+    /// Advances time by up to 12 ms, then runs the network, timers, disks, clients and fault injection.
     fn run_once(&mut self) -> CheckResult {
         self.now_ns += self.below(12_000_000);
         self.deliver()?;
@@ -188,7 +188,7 @@ impl World {
             self.proposed.insert(token, i);
             self.step(i, Input::Propose { kind: EntryKind::Operations, body, body_crc: 0, token })?;
         }
-        // Everyone is asked, also who only believes to lead.
+        // Send reads to every replica, including deposed leaders that still believe they lead.
         for i in 0..self.nodes.len() {
             let running = self.now_ns >= self.clocks[i].paused_until_ns || self.canary == Canary::StaleClock;
             if running && self.below(3) == 0 {
@@ -212,8 +212,8 @@ impl World {
         Ok(())
     }
 
-    /// What the lease lets a replica answer from at once, be it some entries behind, has all that other leaders acknowledged. (What it
-    /// acknowledges itself it has applied.)
+    /// Checks that any state from which the lease allows an immediate read, even one that lags by a few entries,
+    /// contains all writes acknowledged by other leaders. A leader applies its own writes before it acknowledges them.
     fn check_lease_read(&mut self, i: usize) -> CheckResult {
         let (now, newest) = (self.now(i), self.nodes[i].applied.0);
         let Some(raft) = &mut self.nodes[i].raft else { return Ok(()) };
@@ -221,7 +221,7 @@ impl World {
             let by_others = |(_, term): &(&u64, &u64)| **term != raft.term();
             let missing = self.acknowledged.range(applied + 1..).find(by_others).map(|(index, _)| *index);
             if let Some(index) = missing.filter(|_| raft.read_by_lease(now, applied)) {
-                return Err(format!("a stale read at once: at {applied}, {index} was acknowledged"));
+                return Err(format!("stale lease read: served at index {applied}, but {index} was acknowledged"));
             }
         }
         Ok(())
@@ -240,16 +240,16 @@ impl World {
     }
 
     fn inject_faults(&mut self, i: usize) {
-        // Some seeds are calm enough that a group gets somewhere, some are not.
-        let calm = self.fault_interval;
+        // The fault rate varies by seed, so that some runs make steady progress and others barely do.
+        let interval = self.fault_interval;
         if self.nodes[i].raft.is_none() {
             if self.one_in(20) {
                 self.boot(i);
             }
-        } else if self.one_in(60 * calm) {
+        } else if self.one_in(60 * interval) {
             self.crash(i);
         }
-        if self.one_in(40 * calm) {
+        if self.one_in(40 * interval) {
             let (until, side) = (self.now_ns + self.below(1_000) * 1_000_000, self.below(4));
             if side != 0 {
                 self.clocks[i].drop_outbound_until_ns = until;
@@ -258,7 +258,7 @@ impl World {
                 self.clocks[i].drop_inbound_until_ns = until;
             }
         }
-        if self.one_in(40 * calm) {
+        if self.one_in(40 * interval) {
             let length_ns = self.below(600) * 1_000_000;
             let (now, clock) = (self.now_ns, &mut self.clocks[i]);
             if now >= clock.paused_until_ns {
@@ -351,7 +351,7 @@ impl World {
         }
         let (now, random) = (self.now(i), self.rng.next_u64());
         let mut out = Effects::default();
-        self.nodes[i].raft.as_mut().expect("it runs").step(now, random, input, &mut out);
+        self.nodes[i].raft.as_mut().expect("the replica is running").step(now, random, input, &mut out);
         self.check_appended(i, &out)?;
         if self.canary == Canary::SendBeforePersist {
             let early = std::mem::take(&mut out.after_persist);
@@ -361,12 +361,12 @@ impl World {
         self.handle_effects(i, out)
     }
 
-    /// Looks at what a step did, and lets it happen.
+    /// Checks the effects of a step and carries them out.
     fn handle_effects(&mut self, i: usize, out: Effects) -> CheckResult {
         for committed in &out.apply {
             self.check_applied(i, &committed.entry)?;
             if committed.token != 0 && self.proposed.remove(&committed.token) != Some(i) {
-                return Err(format!("token {} came back from the wrong replica, or twice", committed.token));
+                return Err(format!("token {} was applied twice or on the wrong replica", committed.token));
             }
             if committed.token != 0 {
                 self.acknowledged.insert(committed.entry.index, committed.entry.term);
@@ -374,19 +374,22 @@ impl World {
         }
         for token in out.dropped.iter().chain(out.rejected.iter().map(|(token, _)| token)) {
             if self.proposed.remove(token).is_none() {
-                return Err(format!("token {token} was answered twice"));
+                return Err(format!("token {token} was completed twice"));
             }
         }
         for read_state in &out.reads {
             let Some(read) = self.reads.remove(&read_state.token) else {
-                return Err(format!("read {} was answered twice", read_state.token));
+                return Err(format!("read {} was completed twice", read_state.token));
             };
             if let Ok(at) = read_state.index {
                 self.reads_confirmed += 1;
                 self.reads_by_lease += usize::from(at.lease);
                 if at.index < read.min_index {
                     let (min_index, lease) = (read.min_index, at.lease);
-                    return Err(format!("a stale read: at {}, {min_index} was committed (lease: {lease})", at.index));
+                    return Err(format!(
+                        "stale read: index {}, but {min_index} was committed (lease: {lease})",
+                        at.index
+                    ));
                 }
             }
         }
@@ -413,7 +416,8 @@ impl World {
         self.applied.last_key_value().map_or(0, |(&index, _)| index)
     }
 
-    /// Log matching, by induction: one (index, term) is one entry behind one term. And log time never goes back.
+    /// Checks Log Matching (Raft figure 3) by induction: each (index, term) identifies one entry and one predecessor
+    /// term. Also checks that log time never decreases.
     fn check_appended(&mut self, i: usize, out: &Effects) -> CheckResult {
         let mut before: Option<(u64, u64)> = None;
         for record in &out.persist {
@@ -426,24 +430,24 @@ impl World {
             };
             let (prev_term, prev_log_time) = before.unwrap_or_else(on_disk);
             if entry.log_time_ms < prev_log_time {
-                return Err(format!("log time goes back at {index}"));
+                return Err(format!("log time decreases at index {index}"));
             }
             before = Some((term, entry.log_time_ms));
             let known = self.appended.entry((index, term)).or_insert_with(|| (entry.clone(), prev_term));
             if *known != (entry.clone(), prev_term) {
-                return Err(format!("two entries at index {index} of term {term}"));
+                return Err(format!("two different entries have index {index} and term {term}"));
             }
         }
         Ok(())
     }
 
-    /// State machine safety; and what is applied anywhere is durable on a majority.
+    /// Checks State Machine Safety (Raft figure 3), and that every applied entry is durable on a majority.
     fn check_applied(&mut self, i: usize, entry: &Entry) -> CheckResult {
         let (index, term) = (entry.index, entry.term);
         self.trace.push(format!("{} apply {i} {index} {term} {}", self.now_ns, entry.log_time_ms));
         if let Some(known) = self.applied.get(&index) {
             if known != entry {
-                return Err(format!("two entries applied at {index}: terms {} and {term}", known.term));
+                return Err(format!("different entries applied at index {index}: terms {} and {term}", known.term));
             }
             return Ok(());
         }
@@ -454,12 +458,12 @@ impl World {
         let holders = self.nodes.iter().filter(holds).count();
         self.applied.insert(index, entry.clone());
         if holders * 2 <= self.nodes.len() {
-            return Err(format!("{index} of term {term} applied, durable on {holders} of {}", self.nodes.len()));
+            return Err(format!("applied entry {index}@{term} is durable on only {holders} of {}", self.nodes.len()));
         }
         Ok(())
     }
 
-    /// Election safety and leader completeness.
+    /// Checks Election Safety and Leader Completeness (Raft figure 3).
     fn check_leaders(&mut self) -> CheckResult {
         for node in &self.nodes {
             let Some(raft) = node.raft.as_ref().filter(|raft| raft.role() == Role::Leader) else { continue };
@@ -472,13 +476,13 @@ impl World {
                 index > node.logical.compacted.0 && node.logical.get(index).map(|own| own.term) != Some(entry.term)
             });
             if let Some((index, _)) = missing.filter(|_| newest) {
-                return Err(format!("the leader of term {term} lacks {index}, which was committed"));
+                return Err(format!("the leader of term {term} lacks committed entry {index}"));
             }
         }
         Ok(())
     }
 
-    /// The faults stop: within bounded time someone leads, and everyone applies what is proposed then.
+    /// Stops the faults and checks liveness: within a bounded time, every replica must apply a new proposal.
     fn heal(&mut self) -> CheckResult {
         self.faults = false;
         for i in 0..self.nodes.len() {
@@ -502,6 +506,6 @@ impl World {
         }
         let applied: Vec<_> = self.nodes.iter().map(|node| node.applied.0).collect();
         let status: Vec<_> = self.nodes.iter().filter_map(|node| Some(node.raft.as_ref()?.status())).collect();
-        Err(format!("not alive after the faults stopped: applied {applied:?}, goal {goal}, {status:#?}"))
+        Err(format!("no progress after the faults stopped: applied {applied:?}, goal {goal}, {status:#?}"))
     }
 }
