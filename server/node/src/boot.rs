@@ -1,4 +1,7 @@
-//! From a configuration to a serving node, and to its end.
+//! Node startup: turns a [`Config`] into running cores and hands them to the [`Supervisor`].
+//!
+//! [`run`] resolves the members, locks the data directory, probes the machine, selects the I/O backend, binds all ports
+//! and starts one thread per core. The decisions are pure functions in [`plan`].
 
 pub mod plan;
 pub mod probe;
@@ -8,8 +11,9 @@ use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::boot::store_factory::NodeStoreFactory;
 use crate::cluster::members::Members;
-use crate::config::{Config, ConfigError};
-use crate::data_dir::{DataDir, DirError};
+use crate::config::Config;
+use crate::data_dir::DataDir;
+use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
 use crate::host::mailbox::Mailbox;
@@ -23,48 +27,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-/// Why a node does not serve, or stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    /// The configuration.
-    #[error("configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// The data directory.
-    #[error("data directory: {0}")]
-    Dir(#[from] DirError),
-    /// An address cannot be listened on.
-    #[error("cannot listen on {address}: {source}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The system's word.
-        source: io::Error,
-    },
-    /// A core cannot be started, or the main thread's own runtime.
-    #[error("cannot start {what}: {source}")]
-    Start {
-        /// What.
-        what: &'static str,
-        /// The system's word.
-        source: io::Error,
-    },
-    /// No store is left.
-    #[error("no store is left: {0}")]
-    NoStores(String),
-}
-
-impl NodeError {
-    /// The process's exit code: see the flags' help.
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            NodeError::Config(_) => 2,
-            NodeError::Dir(_) => 3,
-            NodeError::Listen { .. } | NodeError::Start { .. } | NodeError::NoStores(_) => 1,
-        }
-    }
-}
-
-/// Boots the node and serves until it is asked to end. Blocks; signals are taken while it runs.
+/// Starts the node and blocks until it shuts down. Handles SIGTERM and SIGINT once the cores are running.
+///
+/// # Errors
+/// Returns a [`NodeError`] if startup fails, or if all stores exit without a shutdown request.
 pub fn run(config: Config) -> Result<(), NodeError> {
     let open_files = probe::raise_open_files();
     let allowed = affinity::allowed_cpus();
@@ -78,7 +44,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let probes = Probes::run(dir.path());
     let cores = plan::cores(&config, stores, &allowed)?;
     let memlock_bytes = plan::memlock_per_core(&probes, &map.nodes, &own, cores.len());
-    let host = plan::host(config.host, &probes, memlock_bytes)?;
+    let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
     let common_listener = listen(config.listen, BIND_TIMEOUT)?;
     let mut listeners = Vec::new();
     for address in &own.stores {
@@ -108,16 +74,16 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let mut mailboxes: Vec<Mailbox<CoreMessage>> = Vec::new();
     for (number, core) in cores.iter().enumerate() {
         let started = launcher.start(number, core, &listeners);
-        mailboxes.push(started.map_err(|source| NodeError::Start { what: "a core", source })?);
+        mailboxes.push(started.map_err(|source| NodeError::Start { what: "a core thread", source })?);
     }
-    // Each core has descriptors of its own.
+    // Each core has duplicated its listeners. Dropping the launcher's senders lets the channels close with the cores.
     drop((launcher, listeners));
     let supervisor =
         Supervisor { dir, common_listener, cores, mailboxes, limits, exit_on_stdin_close: config.exit_on_stdin_close };
     supervisor.run(opened_rx, exit_rx)
 }
 
-/// What all cores are started with.
+/// The settings shared by all core threads.
 struct CoreLauncher<'a> {
     factory: NodeStoreFactory,
     data_dir: &'a Path,
@@ -129,11 +95,11 @@ struct CoreLauncher<'a> {
 }
 
 impl CoreLauncher<'_> {
-    /// Starts a core; on the plain host when it cannot start on the picked one and nobody insisted.
+    /// Starts a core. If the backend was selected automatically and fails to start, falls back to epoll.
     fn start(&self, number: usize, core: &CorePlan, listeners: &[TcpListener]) -> io::Result<Mailbox<CoreMessage>> {
         match self.start_on(self.host.kind, number, core, listeners) {
             Err(e) if self.host.may_fall_back => {
-                tracing::warn!("core {number} cannot start on host {}, so it starts on plain: {e}", self.host.kind);
+                tracing::warn!("core {number} cannot start on {}; falling back to epoll: {e}", self.host.kind);
                 self.start_on(HostKind::Epoll, number, core, listeners)
             }
             started => started,
@@ -167,11 +133,13 @@ impl CoreLauncher<'_> {
     }
 }
 
-/// How long a node waits for an address that is taken. A process that was killed is gone before the kernel has torn
-/// its rings down, and until then they hold its sockets: a supervisor that restarts it at once would meet itself.
+/// How long to retry binding an address that is in use.
+///
+/// The kernel tears down a killed process's io_uring instances asynchronously, and they hold its sockets until then. A
+/// node that is restarted immediately would otherwise fail to bind its own ports.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Listens on `address`, trying again while somebody else does, for at most `patience`. Blocks.
+/// Binds a non-blocking listener to `address`. Blocks and retries for up to `timeout` while the address is in use.
 fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeError> {
     let since = Instant::now();
     let mut logged = false;
@@ -183,7 +151,7 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
         match listener {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse && since.elapsed() < timeout => {
                 if !logged {
-                    tracing::info!("{address} is in use: trying again for {} s", timeout.as_secs());
+                    tracing::info!("{address} is in use; retrying for up to {} s", timeout.as_secs());
                     logged = true;
                 }
                 std::thread::sleep(Duration::from_millis(20));
@@ -193,14 +161,14 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
     }
 }
 
-/// The one line that says what was found and chosen.
+/// Logs one line with the probe results and the chosen settings. `kvctl demo` parses the I/O backend from it.
 fn log_startup_summary(config: &Config, dir: &DataDir, probes: &Probes, host: &HostPlan, cores: &[CorePlan]) {
     let cpus: Vec<String> = cores.iter().filter_map(|c| c.cpu).map(|cpu| cpu.to_string()).collect();
     let pinned = if cpus.is_empty() { "not pinned".to_owned() } else { format!("pinned to CPU {}", cpus.join(",")) };
     let cluster: ClusterId = dir.identity().cluster;
     tracing::info!(
-        "node {} of cluster {cluster}: {} stores on {} cores, {pinned}, spin {} us; host {host} ({probes}); data in {}; \
-         listening on {}",
+        "node {} of cluster {cluster}: {} stores on {} cores, {pinned}, spin {} us; I/O backend {host} ({probes}); \
+         data in {}; listening on {}",
         config.node.0,
         dir.identity().stores,
         cores.len(),

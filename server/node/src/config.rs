@@ -1,4 +1,4 @@
-//! What a node is told: a TOML file, and flags that win over it.
+//! Node configuration: an optional TOML file, overridden by command-line flags and then validated.
 
 mod file;
 mod flags;
@@ -14,86 +14,89 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Of keyspaces and racks, as the map has them.
+/// Maximum length of a keyspace or rack name. The cluster map's encoding sets this limit.
 const NAME_BYTES_MAX: usize = 255;
 
-/// A configuration that cannot be served, in words for whoever wrote it.
+/// An invalid configuration, with a message for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
 
-/// Which host is asked for.
+/// The I/O backend that the configuration requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum HostChoice {
-    /// The fastest that works here.
+pub enum IoBackendChoice {
+    /// Uses glommio if it works on this machine, and epoll otherwise.
     #[default]
     Auto,
-    /// glommio, or an error.
+    /// Uses glommio (io_uring), and fails to start if it is unavailable.
     Glommio,
-    /// Ordinary system calls.
+    /// Uses epoll and blocking file I/O on helper threads.
     Epoll,
 }
 
-/// How many executor threads, or on which CPUs.
+/// The core threads to start, as a count or as a list of CPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cores {
-    /// So many.
+    /// This number of threads, from 1 to 1024.
     Count(usize),
-    /// One on each of these CPUs.
+    /// One thread on each of these CPUs.
     Cpus(Vec<usize>),
 }
 
-/// Whether executor threads are bound to CPUs.
+/// The policy for pinning core threads to CPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Pin {
-    /// When they fit the allowed CPUs.
+    /// Pins the threads if there is an allowed CPU for each.
     #[default]
     Auto,
-    /// Never.
+    /// Does not pin the threads.
     None,
-    /// To these, in order.
+    /// Pins the threads to these CPUs, in order.
     Cpus(Vec<usize>),
 }
 
-/// A node's configuration, checked.
+/// A node's validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Everything the node keeps.
+    /// The directory that holds all of the node's files.
     pub data_dir: PathBuf,
-    /// Its number.
+    /// The ID of this node, at least 1.
     pub node: NodeId,
-    /// Its common port; store i listens on port + 1 + i unless the member list says otherwise.
+    /// The address of the common port. Store `i` listens on port + 1 + `i`, unless the member list sets its address.
     pub listen: SocketAddr,
-    /// Stores to make at the first boot; afterwards the data directory says.
+    /// The number of stores. It is fixed at the first boot; if `None`, the member entry or the data directory sets it.
     pub stores: Option<u16>,
-    /// Executor threads.
+    /// The core threads. `None` means one per allowed CPU.
     pub cores: Option<Cores>,
-    /// Binding to CPUs.
+    /// The CPU pinning policy.
     pub pin: Pin,
-    /// How long an idle executor looks for work before it sleeps.
+    /// How long an idle core busy-polls before it sleeps.
     pub spin: Duration,
-    /// The host.
-    pub host: HostChoice,
-    /// Other nodes, to ask for the map when no members are listed.
+    /// The requested I/O backend.
+    pub io_backend: IoBackendChoice,
+    /// The nodes to fetch the cluster map from if `members` is empty.
     pub seeds: Vec<SocketAddr>,
-    /// May listen beyond loopback, without encryption.
+    /// Whether the node may listen on a non-loopback address, although traffic is not encrypted.
     pub insecure: bool,
-    /// End when standard input does.
+    /// Whether the node shuts down when standard input closes.
     pub exit_on_stdin_close: bool,
-    /// The cluster; `None`: of this node alone, named at its first boot.
+    /// The cluster ID. If `None`, it comes from a seed or the data directory, or is generated at the first boot.
     pub cluster: Option<ClusterId>,
-    /// All members, this node among them; empty: this node alone.
+    /// All members, including this node. If empty, the node uses its seeds or runs standalone.
     pub members: Vec<Member>,
-    /// The keyspaces.
+    /// The keyspaces; never empty.
     pub keyspaces: Vec<KeyspaceInfo>,
-    /// The pools.
+    /// The pools; never empty.
     pub pools: Vec<PoolInfo>,
     /// Memory and file sizes of each store.
     pub store_limits: StoreLimits,
 }
 
 impl Config {
-    /// Reads the file that `flags` names, lays the flags over it, checks the whole.
+    /// Reads the file named by `flags.config`, if any, applies the flags on top, and validates the result.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed, or if a setting is missing or invalid.
     pub fn load(flags: Flags) -> Result<Config, ConfigError> {
         let file = match &flags.config {
             Some(path) => file::ConfigFile::read(path)?,
@@ -107,20 +110,20 @@ impl Config {
     fn validate(&self) -> Result<(), ConfigError> {
         let invalid = |message: String| Err(ConfigError(message));
         if self.node.0 == 0 {
-            return invalid("node ids count from 1".into());
+            return invalid("the node id must be at least 1".into());
         }
         if !self.insecure && !self.listen.ip().is_loopback() {
             return invalid(format!(
-                "listening on {} without encryption lets anyone who reaches it read and write: listen on 127.0.0.1, or say \
-                 --insecure",
+                "refusing to listen on {}: there is no encryption or authentication, so any client that can connect \
+                 can read and write; listen on 127.0.0.1 or pass --insecure",
                 self.listen
             ));
         }
         if self.listen.port() == 0 {
-            return invalid("listen needs a port: clients and other nodes must know it".into());
+            return invalid("listen needs a port other than 0, so that clients and peers can find the node".into());
         }
         if let Some(stores) = self.stores.filter(|_| self.members.is_empty()) {
-            // Before a new data directory is told of them.
+            // Check the store count now, before it is recorded in a new data directory.
             store_addresses(self.listen, stores)?;
         }
         if !self.members.is_empty() {
@@ -136,23 +139,23 @@ impl Config {
         check_unique("keyspace", self.keyspaces.iter().map(|k| k.id.0))?;
         for pool in &self.pools {
             if pool.replicas == 0 || pool.shard_bits > 16 {
-                return invalid(format!("pool {}: replicas count from 1, shard_bits go up to 16", pool.id));
+                return invalid(format!("pool {}: replicas must be at least 1 and shard_bits at most 16", pool.id));
             }
         }
         for keyspace in &self.keyspaces {
             if keyspace.id.0 == 0 || self.pools.iter().all(|p| p.id != keyspace.pool) {
-                return invalid(format!("keyspace {}: ids count from 1 and its pool must exist", keyspace.name));
+                return invalid(format!("keyspace {}: id must be at least 1 and its pool must exist", keyspace.name));
             }
         }
         let names = self.keyspaces.iter().map(|keyspace| &keyspace.name).chain(self.members.iter().map(|m| &m.rack));
         if let Some(long) = names.into_iter().find(|name| name.len() > NAME_BYTES_MAX) {
-            return invalid(format!("{long:?}: names have at most {NAME_BYTES_MAX} bytes"));
+            return invalid(format!("name {long:?} is too long: at most {NAME_BYTES_MAX} bytes are allowed"));
         }
         if self.store_limits.segment_bytes < 4 << 20 {
-            return invalid("memory.segment_mib: at least 4".into());
+            return invalid("memory.segment_mib must be at least 4".into());
         }
         if self.store_limits.session_bytes == 0 {
-            return invalid("memory.session_mib: at least 1, else no write has room".into());
+            return invalid("memory.session_mib must be at least 1: every write needs a session entry".into());
         }
         Ok(())
     }
@@ -167,8 +170,9 @@ fn check_unique(what: &str, ids: impl Iterator<Item = u32>) -> Result<(), Config
     }
 }
 
+/// Merges the flags over the file and fills in defaults. A list given by flags replaces the file's list.
 fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigError> {
-    let missing = |what: &str| ConfigError(format!("{what} is missing: give --{what} or set it in the --config file"));
+    let missing = |what: &str| ConfigError(format!("{what} is missing: pass --{what} or set it in the --config file"));
     let text = |flag: Option<String>, in_file: Option<String>| flag.or(in_file);
     let listen = flags.listen.or(file.listen).ok_or_else(|| missing("listen"))?;
     let members = match flags.member.is_empty() {
@@ -201,10 +205,11 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         },
         pin: text(flags.pin, file.pin).map_or(Ok(Pin::Auto), |p| parse::pin(&p))?,
         spin: Duration::from_micros(flags.spin_us.or(file.spin_us).unwrap_or(0)),
-        host: text(flags.host, file.host).map_or(Ok(HostChoice::Auto), |h| parse::host(&h))?,
+        io_backend: text(flags.io_backend, file.io_backend)
+            .map_or(Ok(IoBackendChoice::Auto), |b| parse::io_backend(&b))?,
         seeds: if flags.seeds.is_empty() { file.seeds } else { flags.seeds },
         insecure: flags.insecure || file.insecure,
-        exit_on_stdin_close: flags.exit_with_stdin,
+        exit_on_stdin_close: flags.exit_on_stdin_close,
         cluster: text(flags.cluster, file.cluster).map(|c| parse::cluster(&c)).transpose()?,
         members,
         keyspaces,

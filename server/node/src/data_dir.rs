@@ -1,4 +1,7 @@
-//! The data directory: whose it is, and that only one process has it (FORMAT.md §4).
+//! The data directory: its exclusive lock and its identity check (`storage/FORMAT.md` §4).
+//!
+//! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the cluster, the node, the
+//! store count and the key placement, so that a node with other settings cannot open the data by mistake.
 
 mod identity;
 
@@ -12,58 +15,58 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-/// Why a directory is not served.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
-    /// Another process has it.
-    #[error("{dir}: another process has this data directory open ({holder}); stop it first")]
+    /// Another process holds the lock.
+    #[error("{dir} is locked by another process ({holder}); stop that process first")]
     Locked {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// What the lock file says of its holder.
+        /// The content of the lock file (`pid N`), or `unknown`.
         holder: String,
     },
-    /// It belongs to someone else.
-    #[error("{dir} belongs to {theirs}, this is {ours}: use another --data-dir, or the settings it was made with")]
+    /// The directory was created with a different node ID, cluster ID, store count or key placement.
+    #[error("{dir} belongs to {theirs}, not to {ours}; use another --data-dir or restore the original settings")]
     Foreign {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// Who it belongs to.
+        /// A description of the recorded value.
         theirs: String,
-        /// Who asks.
+        /// A description of the configured value.
         ours: String,
     },
-    /// Made by a newer ringkv.
-    #[error("{dir}: format version {got}, this build reads up to {known}: use a newer kvnode")]
+    /// A newer version of ringkv created the directory.
+    #[error("{dir} has format version {got}, but this build supports up to {known}; use a newer kvnode")]
     UnsupportedVersion {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// Its version.
+        /// The version in the identity file.
         got: i64,
-        /// The newest this build reads.
+        /// The newest version that this build reads.
         known: i64,
     },
-    /// Its identity cannot be read, or is not there although stores are.
-    #[error("{dir}: {what}; it is left untouched")]
+    /// The identity file is invalid, or it is missing although stores exist.
+    #[error("{dir}: {what}; no data was modified")]
     Corruption {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
-    /// The system refused.
-    #[error("{path}: {what}: {source}")]
+    /// A file system operation failed.
+    #[error("{path}: cannot {what}: {source}")]
     Io {
-        /// Where.
+        /// The file or directory.
         path: PathBuf,
-        /// What was tried.
+        /// The operation, as a verb phrase.
         what: &'static str,
-        /// The system's word.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// An open data directory; the lock is held until it is dropped.
+/// An open data directory. The lock is held until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -71,21 +74,25 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Who asks for a directory.
+/// The identity that the configuration requires of the data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedIdentity {
-    /// The node.
+    /// The node ID.
     pub node: NodeId,
-    /// The cluster; `None`: whichever the directory says, or a new one.
+    /// The cluster ID. `None` accepts any ID, and gives a new directory a random one.
     pub cluster: Option<ClusterId>,
-    /// The stores it must have; `None`: as many as it has.
+    /// The store count. `None` accepts any count.
     pub stores: Option<u16>,
-    /// The stores to make when it is new and `stores` does not say.
+    /// The store count for a new directory if `stores` is `None`.
     pub stores_if_new: u16,
 }
 
 impl DataDir {
-    /// Opens `path`, making it when it is not there: locks it, reads or writes its identity, refuses what is not ours.
+    /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, too new or different from
+    /// `expected`.
     pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
@@ -106,7 +113,7 @@ impl DataDir {
                     initialized: false,
                     placement: BTreeMap::new(),
                 };
-                identity.write(&path).map_err(fail("write the identity", &path))?;
+                identity.write(&path).map_err(fail("write the identity file", &path))?;
                 identity
             }
         };
@@ -115,17 +122,20 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Whose it is.
+    /// Returns the directory's identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The directory, absolute.
+    /// Returns the directory's canonical path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Records that every store's log exists: from now on a store without one is damage.
+    /// Durably records that every store has created its WAL. Later boots treat a missing WAL as corruption.
+    ///
+    /// # Errors
+    /// Fails if the identity file cannot be written.
     pub fn mark_initialized(&mut self) -> io::Result<()> {
         if self.identity.initialized {
             return Ok(());
@@ -136,9 +146,14 @@ impl DataDir {
         Ok(())
     }
 
-    /// Refuses a map by which keys would be looked for in other shards than they were written to. The first one is noted.
+    /// Checks that `map` routes keys to the same shards as on earlier boots, and records new pools and keyspaces.
+    ///
+    /// # Errors
+    /// [`DirError::Foreign`] if a pool's shard count, or a keyspace's pool or routing, has changed: existing keys would
+    /// be looked up in the wrong shard. [`DirError::Io`] if the identity file cannot be written.
     pub fn check_key_placement(&mut self, map: &ClusterMap) -> Result<(), DirError> {
         let mut identity = self.identity.clone();
+        // These strings are stored in the identity file and compared verbatim, so their wording must not change.
         let pools =
             map.pools.iter().map(|pool| (format!("pool {}", pool.id), format!("{} shards", 1u32 << pool.shard_bits)));
         let keyspaces = map.keyspaces.iter().map(|keyspace| {
@@ -160,7 +175,7 @@ impl DataDir {
         if identity != self.identity {
             identity.write(&self.path).map_err(|source| DirError::Io {
                 path: self.path.clone(),
-                what: "write the identity",
+                what: "write the identity file",
                 source,
             })?;
             self.identity = identity;
@@ -182,7 +197,7 @@ impl DataDir {
         }
         match wants.stores {
             Some(stores) if stores != actual.stores => {
-                foreign(format!("a node of {} stores", actual.stores), format!("one configured with {stores}"))
+                foreign(format!("a node with {} stores", actual.stores), format!("a node with {stores} stores"))
             }
             _ => Ok(()),
         }
@@ -201,25 +216,25 @@ fn lock(dir: &Path) -> Result<File, DirError> {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut holder = String::new();
-            // For the message only.
+            // Best effort: the holder appears only in the error message.
             let _ = file.take(64).read_to_string(&mut holder);
             let holder = if holder.trim().is_empty() { "unknown".into() } else { holder.trim().to_owned() };
             return Err(DirError::Locked { dir: dir.to_owned(), holder });
         }
         Err(e) => return Err(fail("lock")(e.into())),
     }
-    // Who holds it is for the message of others only, and the disk may be full.
+    // Best effort: the PID is only for other processes' error messages, and the disk may be full.
     let _ = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "pid {}", std::process::id()));
     Ok(file)
 }
 
-/// Stores without an identity: someone lost the file, and a new one would make them strangers to themselves.
+/// Fails if `dir` has stores. Their identity file was lost, and their WALs would not open under a new incarnation.
 fn reject_orphan_stores(dir: &Path) -> Result<(), DirError> {
     let names = std::fs::read_dir(dir).map_err(|source| DirError::Io { path: dir.to_owned(), what: "list", source })?;
     for name in names.flatten() {
         let name = name.file_name().to_string_lossy().into_owned();
         if name.starts_with("store-") {
-            let what = format!("{name} is here, but no identity file that says whose it is");
+            let what = format!("{name} exists, but the identity file is missing");
             return Err(DirError::Corruption { dir: dir.to_owned(), what });
         }
     }

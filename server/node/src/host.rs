@@ -1,7 +1,7 @@
-//! The hosts: what runs a core's stores on this machine. The one place that knows which hosts there are.
+//! The I/O backends: implementations of [`Host`] on [`epoll`] and on [`glommio`] (io_uring).
 //!
-//! A host is chosen at boot and then is a type: [`start`] matches on [`HostKind`] once per core, everything behind it is
-//! generic over [`Host`].
+//! The backend is selected at boot. [`start`] matches on [`HostKind`] once per core, and all code below it is generic
+//! over [`Host`], so there is no dynamic dispatch. The other modules here are shared by both backends.
 
 pub mod core_thread;
 pub mod epoll;
@@ -14,29 +14,41 @@ mod socket;
 use crate::host::core_thread::{CoreConfig, StoreExit, StoreFactory};
 use std::io;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 #[cfg(doc)]
 use ringkv_shard::host::Host;
 
-/// The hosts there are.
+/// How long a host's shutdown waits for queued bytes to be sent.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a closing connection may take to send its backlog.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for the remote end to close after the local end has. Dropping a socket with unread bytes sends a
+/// TCP reset, which can make the remote end discard the last bytes that were sent to it.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The available I/O backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostKind {
-    /// epoll and a helper thread for the disk.
+    /// Sockets use epoll, and file I/O runs on helper threads.
     Epoll,
-    /// One glommio executor per core and one io_uring ring in it.
+    /// Each core has one glommio executor, and one io_uring instance for its sockets and files.
     Glommio,
 }
 
 impl std::fmt::Display for HostKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            HostKind::Epoll => "plain",
+            HostKind::Epoll => "epoll",
             HostKind::Glommio => "glommio",
         })
     }
 }
 
-/// Starts a core's thread on the chosen host. It ends when all its stores have.
+/// Starts a core thread on the backend `kind`. The thread exits when all its stores have, and reports each to `ended`.
+///
+/// # Errors
+/// Fails if the thread, its runtime or its disk cannot be set up.
 pub fn start<T: StoreFactory>(
     kind: HostKind,
     core: CoreConfig,

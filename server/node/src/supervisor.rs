@@ -1,8 +1,11 @@
-//! The main thread: the common port, signals, and the order of the node's end.
+//! The main thread of a running node: it serves the common port, handles signals and coordinates shutdown.
+//!
+//! The supervisor reads the hello of each connection to the common port and hands the socket to a store's core. SIGTERM
+//! or SIGINT starts a graceful shutdown. A second signal, or a timeout of 10 s, ends the wait for the stores.
 
-use crate::boot::NodeError;
 use crate::boot::plan::CorePlan;
 use crate::data_dir::DataDir;
+use crate::error::NodeError;
 use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
@@ -18,36 +21,38 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::LocalSet;
 
-/// How long the stores have for their end; what is durable is durable without it.
+/// How long the stores may take to shut down. Durability does not depend on a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node whose cores are running.
+/// Supervises a node whose cores have been started.
 pub struct Supervisor {
-    /// Held until the end.
+    /// The data directory, which stays locked until the supervisor returns.
     pub dir: DataDir,
-    /// The common port, non-blocking.
+    /// The non-blocking listener of the common port.
     pub common_listener: TcpListener,
-    /// Which core has which stores.
+    /// The assignment of stores to cores.
     pub cores: Vec<CorePlan>,
-    /// Where the cores are reached, in the same order.
+    /// The mailbox of each core, in the order of `cores`.
     pub mailboxes: Vec<Mailbox<CoreMessage>>,
-    /// Bounds of connections.
+    /// The connection limits. Only `handshakes_max` applies to the common port.
     pub limits: ConnLimits,
-    /// End when standard input does.
+    /// Whether the node shuts down when standard input closes.
     pub exit_on_stdin_close: bool,
 }
 
-/// Hands connections of the common port to stores.
+/// Hands connections from the common port to stores.
 struct Dispatcher {
-    /// By store number.
+    /// The mailbox of each store's core, indexed by store number.
     stores: Vec<Mailbox<CoreMessage>>,
-    /// Those that have not ended: nobody may be left to take what is handed to the others.
+    /// The stores that have not exited. The core of an exited store may no longer read its mailbox.
     running: RefCell<BTreeSet<u16>>,
     next: Cell<usize>,
 }
 
 impl Dispatcher {
-    /// Who wants a store that is not here, or no more, gets another: it knows how to say so. None when none is left.
+    /// Selects the store for a connection, round-robin for `ANY_STORE`. Returns `None` if no store is running.
+    ///
+    /// A hello for an unknown or exited store goes to another store, which replies with the proper rejection.
     fn pick(&self, hello: &Hello) -> Option<u16> {
         let running = self.running.borrow();
         if hello.target.store != ANY_STORE {
@@ -62,19 +67,25 @@ impl Dispatcher {
         let Some(store) = self.pick(&hello) else { return };
         match stream.into_std() {
             Ok(socket) => self.stores[usize::from(store)].post(CoreMessage::Adopt { store, socket, hello }),
-            Err(e) => tracing::warn!(error = %e, "a connection of the common port is lost"),
+            Err(e) => tracing::warn!(error = %e, "cannot hand over a connection from the common port"),
         }
     }
 }
 
 impl Supervisor {
-    /// Serves until the node is asked to end or no store is left.
+    /// Blocks until the node has shut down or all stores have exited.
+    ///
+    /// `opened` and `ended` receive one message per store when it opens and when it exits.
+    ///
+    /// # Errors
+    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Start`] if the runtime, the
+    /// common port or the signal handlers cannot be set up.
     pub fn run(self, opened: UnboundedReceiver<u16>, ended: UnboundedReceiver<StoreExit>) -> Result<(), NodeError> {
         let start = |source| NodeError::Start { what: "the main thread's runtime", source };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build().map_err(start)?;
         let local = LocalSet::new();
         let result = local.block_on(&runtime, self.serve(opened, ended));
-        // A thread may still be reading standard input.
+        // Do not wait for background threads: one may still be blocked on standard input.
         runtime.shutdown_background();
         result
     }
@@ -109,10 +120,10 @@ impl Supervisor {
             tokio::select! {
                 reason = signals.next() => {
                     if stopping {
-                        tracing::warn!("{reason} again: ending at once");
+                        tracing::warn!("{reason} during shutdown; exiting immediately");
                         break;
                     }
-                    tracing::info!("ending: {reason}");
+                    tracing::info!("shutting down: {reason}");
                     stopping = true;
                     accept_task.abort();
                     self.mailboxes.iter().for_each(|mailbox| mailbox.post(CoreMessage::Shutdown));
@@ -124,38 +135,38 @@ impl Supervisor {
                     }
                 }
                 exit = ended.recv() => {
-                    // A core that dies without a report takes the channel with it.
+                    // The channel closes when all core threads are gone, even if they sent no report.
                     let Some(exit) = exit else { break };
                     dispatcher.running.borrow_mut().remove(&exit.store);
                     if let Err(e) = exit.result {
-                        tracing::error!("store {} ended: {e}", exit.store);
+                        tracing::error!("store {} exited with an error: {e}", exit.store);
                         last_error = e;
                     }
                 }
                 () = &mut deadline => {
                     let running = dispatcher.running.borrow().len();
-                    tracing::warn!("{running} stores did not end within {} s", SHUTDOWN_TIMEOUT.as_secs());
+                    tracing::warn!("{running} stores did not shut down within {} s", SHUTDOWN_TIMEOUT.as_secs());
                     break;
                 }
             }
         }
         if stopping {
-            tracing::info!("ended");
+            tracing::info!("shutdown complete");
             return Ok(());
         }
-        Err(NodeError::NoStores(if last_error.is_empty() { "a core died".into() } else { last_error }))
+        Err(NodeError::NoStores(if last_error.is_empty() { "a core thread died".into() } else { last_error }))
     }
 
     fn on_all_stores_open(&mut self) {
         match self.dir.mark_initialized() {
             Ok(()) => tracing::info!("all stores are open"),
-            // The next start will find it not said, and take a missing log for a first boot, as it would have now.
-            Err(e) => tracing::error!(error = %e, "cannot record in the identity that the stores were made"),
+            // Not fatal: the next start treats a missing WAL as a first boot, just as this start did.
+            Err(e) => tracing::error!(error = %e, "cannot mark the identity file as initialized"),
         }
     }
 }
 
-/// What asks a node to end.
+/// The sources of shutdown requests.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -171,22 +182,22 @@ impl ShutdownSignals {
         })
     }
 
-    /// The next one. Cancelling it loses none.
+    /// Waits for the next request and returns its description. Cancel-safe.
     async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
-            Some(()) = self.stdin.recv() => "standard input has ended",
+            Some(()) = self.stdin.recv() => "standard input closed",
         }
     }
 }
 
-/// Resolves when standard input ends, if that is to count. An ordinary thread waits for it.
+/// Returns a channel that receives one message when standard input closes, or none unless `enabled`.
 fn on_stdin_close(enabled: bool) -> UnboundedReceiver<()> {
     let (closed, receiver) = tokio::sync::mpsc::unbounded_channel();
     if enabled {
         std::thread::spawn(move || {
-            // Whatever is said there is of no interest, and an error is an end too.
+            // Discard the input. A read error counts as a close.
             let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
             let _ = closed.send(());
         });

@@ -1,15 +1,16 @@
-//! What a node reads as text, with bytes wrong: an error or a value that lasts, never a panic. The decoders of bytes have fuzz
-//! targets in tools/fuzz; tools may not import the node, so its two texts are here.
+//! Mutation fuzzing of the configuration file and the identity file: parsing must fail or succeed, but never panic.
+//!
+//! The fuzz targets for binary decoders are in `tools/fuzz`. These two are here because tools may not import `kvnode`.
 
 use kvnode::config::{Config, Flags};
 use kvnode::data_dir::Identity;
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use std::fs;
 
-/// Mutations of each text.
+/// The number of mutations per file.
 const MUTATIONS: u64 = 300;
 
-/// One of many mutations of `text`, always the same for one `number`: bytes overwritten, cut off, repeated, lines swapped.
+/// Mutates `text` deterministically for `seed`: truncates it, overwrites, inserts or repeats bytes, or swaps lines.
 fn mutation(text: &str, seed: u64) -> Vec<u8> {
     let mut rng = seed;
     let mut draw = |n: usize| {
@@ -54,7 +55,7 @@ fn mutated_config_never_panics() {
             }
         }
     }
-    assert!(accepted > 20 && rejected > 20, "the mutations say nothing: {accepted} served, {rejected} refused");
+    assert!(accepted > 20 && rejected > 20, "unbalanced mutations: {accepted} accepted, {rejected} rejected");
 }
 
 #[test]
@@ -88,5 +89,5 @@ fn mutated_identity_round_trips_or_is_rejected() {
             }
         }
     }
-    assert!(read > 20 && rejected > 20, "the mutations say nothing: {read} read, {rejected} refused");
+    assert!(read > 20 && rejected > 20, "unbalanced mutations: {read} accepted, {rejected} rejected");
 }

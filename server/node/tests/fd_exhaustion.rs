@@ -1,6 +1,8 @@
-//! Descriptors run out: the hosts wait, and serve on when there are some again. Alone in its process, whose limit it lowers.
+//! Checks that the hosts survive file descriptor exhaustion and accept connections again afterwards.
+//!
+//! This test has its own binary because it lowers the limit for the whole process.
 
-#[expect(dead_code, reason = "the stand serves more tests than these")]
+#[expect(dead_code, reason = "this test uses only a part of the shared harness")]
 mod harness;
 
 use harness::{Client, TestCore, available_hosts};
@@ -17,11 +19,11 @@ fn accept_resumes_after_fd_exhaustion() {
         let mut client = Client::connect(core.addresses[0]);
         let idle_conns: Vec<_> = (0..8).map(|_| TcpStream::connect(core.addresses[0]).unwrap()).collect();
         client.echo(1, b"before");
-        // The highest number in use, and no more: what is free below it goes to the crowd.
+        // Set the limit just above the descriptors in use. The next connections consume the few that remain.
         let open = std::fs::read_dir("/proc/self/fd").unwrap().count() as u64 + 6;
         setrlimit(Resource::Nofile, Rlimit { current: Some(open), maximum: before.maximum }).unwrap();
         let more: Vec<_> = (0..32).filter_map(|_| TcpStream::connect(core.addresses[0]).ok()).collect();
-        assert!(more.len() < 32, "descriptors have run out");
+        assert!(more.len() < 32, "the descriptors did not run out");
         std::thread::sleep(Duration::from_millis(200));
         for id in 2..20 {
             client.echo(id, b"still served");

@@ -1,4 +1,4 @@
-//! Every host, by itself: a small store that answers frames lives on it, and clients behave badly.
+//! Tests of each host in isolation, with small test stores and misbehaving clients.
 
 mod harness;
 
@@ -34,7 +34,7 @@ fn small_and_large_frames_are_echoed() {
     }
 }
 
-/// Uses its disk, then waits for nothing but the time, and counts how often that came.
+/// A store without network events. It counts returns from `wait` in `opened` and completed disk writes in `closed`.
 #[derive(Clone, Default)]
 struct TimerStore(Arc<Counters>);
 
@@ -43,7 +43,7 @@ impl StoreFactory for TimerStore {
         let counters = self.0.clone();
         with_file(host, store, async move |host, file, stopped| {
             for _ in 0..20 {
-                // Busy with itself, while the host may fall asleep; then waits, and nothing but the time comes.
+                // Stay busy while the host may go to sleep, then wait with only the deadline as a wake-up.
                 for _ in 0..100 {
                     yield_once().await;
                 }
@@ -52,12 +52,12 @@ impl StoreFactory for TimerStore {
             while !stopped.get() {
                 host.wait(host.now().boot_ns + 2_000_000).await;
                 counters.opened.fetch_add(1, Ordering::SeqCst);
-                // A job that ends without any other event, at the disk's time.
+                // Spawn a task that only a disk completion can finish.
                 let (file, after) = (file.clone(), host.clone());
                 let write = async move { after.disk().write_durable(&file, 4096, DiskBuf::zeroed(4096)).await.0 };
                 let (counters, waker) = (counters.clone(), host.clone());
                 host.spawn(async move {
-                    // The last ones may be given up with the core.
+                    // The last writes may be cancelled when the core shuts down.
                     counters.closed.fetch_add(u64::from(write.await.is_ok()), Ordering::SeqCst);
                     waker.wake();
                 });
@@ -66,7 +66,7 @@ impl StoreFactory for TimerStore {
     }
 }
 
-/// A store that has a file, and works until it is asked to stop.
+/// Builds a store that creates a file and then runs `work`, which must return once the stop flag is set.
 fn with_file<H: Host>(
     host: H,
     store: u16,
@@ -88,7 +88,7 @@ fn with_file<H: Host>(
     RunningStore { run: Box::pin(run), stop: Box::new(stop) }
 }
 
-/// Lets others run.
+/// Yields to the executor once.
 async fn yield_once() {
     let mut again = true;
     poll_fn(|cx| {
@@ -113,7 +113,9 @@ fn idle_store_wakes_for_timers_and_tasks() {
 
 const BATCH_DELAY_NS: u64 = 1_000_000;
 
-/// Writes to its disk, says that this has no hurry, and counts its waits, and those in which it was left alone for so long.
+/// A store that writes to disk and requests a batching delay.
+///
+/// It counts all waits in `closed`, and those that lasted at least the delay in `opened`.
 #[derive(Clone, Default)]
 struct BatchingStore(Arc<Counters>);
 
@@ -145,16 +147,20 @@ fn batching_delay_postpones_the_next_poll() {
         core.wait_closed(200);
         let (delayed, waits) =
             (core.counters.opened.load(Ordering::SeqCst), core.counters.closed.load(Ordering::SeqCst));
-        assert!(kind == HostKind::Epoll || delayed * 2 > waits, "{kind:?}: left alone in {delayed} of {waits} waits");
+        assert!(
+            kind == HostKind::Epoll || delayed * 2 > waits,
+            "{kind:?}: only {delayed} of {waits} waits were delayed"
+        );
     }
 }
 
-/// Rests until a turn has brought more than a usual share, and is in a hurry then. From there on it counts bytes (`closed`), and notes
-/// the most of one turn (`backlog`).
+/// A store that requests batching until one iteration delivers more than the normal read quota.
+///
+/// From then on it forbids delays, counts received bytes in `closed`, and records the most per iteration in `backlog`.
 #[derive(Clone, Default)]
 struct Sink(Arc<Counters>);
 
-/// A share, and the piece in which it ends.
+/// The normal read quota, plus room for the chunk that crosses it.
 const NORMAL_QUOTA_BYTES_MAX: u64 = 80 << 10;
 
 impl StoreFactory for Sink {
@@ -190,7 +196,7 @@ fn read_quota_is_larger_only_while_batching() {
             core.counters.closed.load(Ordering::SeqCst) > 20 << 20
         });
         let max_bytes = core.counters.backlog.load(Ordering::SeqCst);
-        assert!(max_bytes <= NORMAL_QUOTA_BYTES_MAX, "{max_bytes} bytes in a hurry");
+        assert!(max_bytes <= NORMAL_QUOTA_BYTES_MAX, "{max_bytes} bytes in one iteration without batching");
     }
 }
 
@@ -213,21 +219,21 @@ fn pipelined_frames_come_back_in_order() {
 fn handshake_timeout_closes_the_connection() {
     for kind in available_hosts() {
         let core = TestCore::start(kind, 1, ConnLimits::default());
-        let mut mute = Client::without_hello(core.addresses[0]);
+        let mut silent = Client::without_hello(core.addresses[0]);
         let mut slow = Client::without_hello(core.addresses[0]);
         let bytes = hello(Role::Client).encode();
         let mut closed = false;
         for byte in bytes {
-            // One byte every 100 ms: it would take 9.6 s.
+            // At one byte per 100 ms, the hello would take 9.6 s.
             closed = slow.socket.write_all(&[byte]).is_err();
             if closed {
                 break;
             }
             std::thread::sleep(Duration::from_millis(100));
         }
-        assert!(closed, "a hello of one byte in 100 ms was waited for");
-        assert!(mute.is_closed());
-        // The store never heard of them.
+        assert!(closed, "the slow handshake did not time out");
+        assert!(silent.is_closed());
+        // Neither connection reached the store.
         assert_eq!(core.counters.opened.load(Ordering::SeqCst), 0);
         Client::connect(core.addresses[0]).echo(1, b"still here");
     }
@@ -246,7 +252,7 @@ fn garbage_instead_of_hello_is_closed() {
             assert!(client.is_closed());
         }
         assert_eq!(core.counters.opened.load(Ordering::SeqCst), 0);
-        // Garbage behind the hello costs its own connection.
+        // Garbage after the hello closes only that connection.
         let mut client = Client::connect(core.addresses[0]);
         client.socket.write_all(&[0xff; 64]).unwrap();
         assert!(client.receive().is_none());
@@ -286,7 +292,7 @@ fn client_limit_rejects_clients_but_admits_peers() {
         let core = TestCore::start(kind, 1, ConnLimits { clients_max: 2, ..ConnLimits::default() });
         let first = Client::connect(core.addresses[0]);
         let _second = Client::connect(core.addresses[0]);
-        // It is told although it has said more than hello, which nobody reads.
+        // The rejection must arrive even though the client sent bytes after its hello that the store never reads.
         let mut third = Client::without_hello(core.addresses[0]);
         let mut bytes = hello(Role::Client).encode().to_vec();
         bytes.resize(200_000, 1);
@@ -318,8 +324,8 @@ fn queued_bytes_are_delivered_before_close() {
     for kind in available_hosts() {
         let core = TestCore::start(kind, 1, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
-        // A request, then the one that is answered by 6 MiB and a close, then bytes that nobody will read: a careless
-        // close would reset the connection and lose the answer.
+        // Send a request, then one that causes a 6 MiB reply and a close, then bytes that the store never reads.
+        // Without a lingering close, the unread bytes would cause a reset and the reply would be lost.
         client.send(Kind::Read, 1, b"first").unwrap();
         client.send(Kind::Status, 2, &(6u32 << 20).to_le_bytes()).unwrap();
         client.send(Kind::Read, 3, &[0; 100_000]).unwrap();
@@ -335,12 +341,12 @@ fn queued_bytes_are_delivered_before_close() {
 #[test]
 fn non_reading_client_gets_backpressure() {
     for kind in available_hosts() {
-        // What is held back of it alone is more than a store takes in at once.
+        // The undelivered input of the non-reading client alone exceeds `received_bytes_pause`.
         let limits =
             ConnLimits { backlog_bytes_pause: 1 << 20, received_bytes_pause: 64 << 10, ..ConnLimits::default() };
         let core = TestCore::start(kind, 1, limits);
         let mut non_reader = Client::connect(core.addresses[0]);
-        // Each asks for 16 KiB: 256 MiB in all, far above the limit, were they all read at once.
+        // Each request asks for 16 KiB. Without backpressure, the 256 MiB of replies would exceed the backlog limit.
         let mut requests = Vec::new();
         (0..16_384).for_each(|id| frame::encode(Kind::Write, id, &(16u32 << 10).to_le_bytes(), &mut requests));
         non_reader.socket.write_all(&requests).unwrap();
@@ -348,7 +354,7 @@ fn non_reading_client_gets_backpressure() {
         for id in 0..100 {
             other.echo(id, b"unharmed");
         }
-        // It may still be served: slow is no crime. Dropping it ends it.
+        // The slow client stays connected until it disconnects by itself.
         assert_eq!(core.counters.closed.load(Ordering::SeqCst), 0, "{kind}");
         drop(non_reader);
         core.wait_closed(1);
@@ -377,18 +383,18 @@ fn dial_reports_opened_or_closed() {
     for kind in available_hosts() {
         let core = TestCore::start(kind, 2, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
-        // Another store: both sides see the connection.
+        // Dial another store: both ends report the connection.
         client.send(Kind::Map, 1, core.addresses[1].to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         wait_until(|| core.counters.opened.load(Ordering::SeqCst) == 3);
-        // Nobody listens there.
+        // Dial a port without a listener.
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         client.send(Kind::Map, 2, unreachable.to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         core.wait_closed(1);
-        // Somebody listens and never answers.
-        let mute = TcpListener::bind("127.0.0.1:0").unwrap();
-        client.send(Kind::Map, 3, mute.local_addr().unwrap().to_string().as_bytes()).unwrap();
+        // Dial a listener that never replies.
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        client.send(Kind::Map, 3, silent.local_addr().unwrap().to_string().as_bytes()).unwrap();
         client.receive().unwrap();
         core.wait_closed(2);
         client.echo(4, b"still here");
@@ -403,12 +409,12 @@ fn core_adopts_a_handed_over_connection() {
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
         socket.set_nonblocking(true).unwrap();
-        // What the client said behind its hello is still in the socket.
+        // Bytes that the client sent after its hello are still in the socket.
         client.send(Kind::Read, 1, b"early").unwrap();
         core.mailbox.post(CoreMessage::Adopt { store: 1, socket, hello: hello(Role::Client) });
         assert_eq!(client.read_hello().from.store, 1);
         assert_eq!(&client.receive().unwrap().body[..], b"early");
-        // A store that is not here: closed.
+        // A connection for an unknown store is closed.
         let mut client = Client::without_hello(listener.local_addr().unwrap());
         let (socket, _) = listener.accept().unwrap();
         core.mailbox.post(CoreMessage::Adopt { store: 9, socket, hello: hello(Role::Client) });

@@ -1,8 +1,8 @@
-//! The kvnode process: how it starts, refuses, and ends.
+//! Tests of the `kvnode` process: startup, rejected settings, exit codes and shutdown.
 
 mod node;
 
-use node::{CLUSTER, HOSTS, Node, NodeEnv, handshake};
+use node::{CLUSTER, IO_BACKENDS, Node, NodeEnv, handshake};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus};
 use ringkv_wire::ids::StoreId;
 use std::net::TcpStream;
@@ -16,16 +16,16 @@ fn logs_startup_summary_and_exits_cleanly_on_sigterm() {
     assert_eq!(code, 0, "{log}");
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("io_uring")).collect();
     assert_eq!(lines.len(), 1, "{log}");
-    for word in ["host plain", "O_DIRECT", "locked memory", "2 stores", "pinned"] {
+    for word in ["; I/O backend epoll", "O_DIRECT", "locked memory", "2 stores", "pinned"] {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
 }
 
 #[test]
 fn exits_when_stdin_closes() {
-    for host in HOSTS {
+    for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(1);
-        let mut node = Node::start(&env, &["--exit-with-stdin", "--host", host]);
+        let mut node = Node::start(&env, &["--exit-on-stdin-close", "--io-backend", io_backend]);
         node.close_stdin();
         let (code, log) = node.wait();
         assert_eq!(code, 0, "{log}");
@@ -35,9 +35,15 @@ fn exits_when_stdin_closes() {
 #[test]
 fn restarts_with_a_different_core_count() {
     let env = NodeEnv::new(2);
-    // A data directory made by one host is served by the other.
-    for (cores, host) in [("2", HOSTS[0]), ("1", HOSTS[1]), ("4", HOSTS[1]), ("2", HOSTS[0]), ("1", HOSTS[0])] {
-        let node = Node::start(&env, &["--cores", cores, "--host", host]);
+    // Each backend must open a data directory that the other one wrote.
+    for (cores, io_backend) in [
+        ("2", IO_BACKENDS[0]),
+        ("1", IO_BACKENDS[1]),
+        ("4", IO_BACKENDS[1]),
+        ("2", IO_BACKENDS[0]),
+        ("1", IO_BACKENDS[0]),
+    ] {
+        let node = Node::start(&env, &["--cores", cores, "--io-backend", io_backend]);
         for store in 0..2 {
             let (_socket, reply) = handshake(env.store_address(store), StoreId::new(1, store)).unwrap();
             assert_eq!(
@@ -55,9 +61,9 @@ fn restarts_with_a_different_core_count() {
 
 #[test]
 fn common_port_reaches_every_store() {
-    for host in HOSTS {
+    for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(2);
-        let node = Node::start(&env, &["--cores", "1", "--host", host]);
+        let node = Node::start(&env, &["--cores", "1", "--io-backend", io_backend]);
         for store in [0, 1] {
             let (_socket, reply) = handshake(env.common_address(), StoreId::new(1, store)).unwrap();
             assert_eq!((reply.status, reply.from), (HandshakeStatus::Accepted, StoreId::new(1, store)));
@@ -73,13 +79,13 @@ fn common_port_reaches_every_store() {
 
 #[test]
 fn common_port_skips_exited_stores() {
-    for host in HOSTS {
+    for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(2);
-        let args = ["--cores", "2", "--host", host];
+        let args = ["--cores", "2", "--io-backend", io_backend];
         Node::start(&env, &args).terminate();
         std::fs::remove_dir_all(env.data_dir().join("store-0001/log")).unwrap();
         let node = Node::spawn(&env, &args);
-        while !node.log().contains("store 1 ended") || handshake(env.store_address(0), StoreId::new(1, 0)).is_none() {
+        while !node.log().contains("store 1 exited") || handshake(env.store_address(0), StoreId::new(1, 0)).is_none() {
             std::thread::sleep(Duration::from_millis(20));
         }
         for _ in 0..4 {
@@ -108,7 +114,7 @@ fn a_node_learns_the_members_from_a_seed() {
     }
     let reply = reply.unwrap();
     assert_eq!((reply.from, reply.cluster.to_string()), (StoreId::new(2, 0), CLUSTER.to_owned()));
-    // A node that is not among them is not served.
+    // A node that is not a member fails to start.
     let third = NodeEnv::new(1);
     let (code, log) = Node::spawn_as(&third, &["--node-id", "3", "--seeds", &seed]).wait();
     assert_eq!(code, 2, "{log}");
@@ -156,7 +162,7 @@ fn bad_settings_and_used_ports_are_rejected() {
     assert_eq!(code, 2, "{log}");
     assert!(log.contains("--insecure"), "{log}");
     let (code, log) = Node::spawn_standalone(&env, &["--stores", "0"]).wait();
-    assert_eq!((code, env.data_dir().exists()), (2, false), "a mistake spoils no directory: {log}");
+    assert_eq!((code, env.data_dir().exists()), (2, false), "invalid settings must not create the directory: {log}");
     let taken = std::net::TcpListener::bind(env.store_address(0)).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
     assert_eq!(code, 1, "{log}");
@@ -171,11 +177,11 @@ fn node_survives_fd_exhaustion() {
     std::thread::sleep(Duration::from_millis(300));
     let before = node.cpu_ticks();
     std::thread::sleep(Duration::from_millis(700));
-    // 100 ticks a second: a spinning accept would have used about 70.
+    // At 100 ticks per second, a spinning accept loop would use about 70.
     let used = node.cpu_ticks() - before;
     assert!(used < 35, "{used} ticks");
     drop(idle_conns);
-    // The connections without hello go at the latest after 2 s; then there is room again.
+    // Pending handshakes time out within 2 s, which frees their descriptors.
     let mut accepted = false;
     for _ in 0..100 {
         match handshake(env.store_address(0), StoreId::new(1, 0)) {

@@ -1,27 +1,27 @@
-//! Which core runs which stores, where, and with how much: pure decisions of the boot.
+//! Startup decisions as pure functions: store placement, CPU pinning, the I/O backend and resource limits.
 
 use crate::boot::probe::Probes;
-use crate::config::{Config, ConfigError, Cores, HostChoice, Pin};
+use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
 use ringkv_wire::ring::topology::Member;
 
-/// Locked memory that an executor on io_uring asks for, bytes; and the least it works with.
+/// Locked memory per glommio executor, in bytes: the preferred amount, and below it the minimum.
 const MEMLOCK_BYTES: u64 = 2 << 20;
 const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
-/// Descriptors kept back for files, links between stores, administrators.
+/// File descriptors reserved for data files, peer connections and admin connections.
 const DESCRIPTORS_RESERVED: u64 = 512;
 
-/// One executor thread.
+/// The plan for one core thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorePlan {
-    /// The CPU it is bound to.
+    /// The CPU to pin the thread to, if any.
     pub cpu: Option<usize>,
-    /// Its stores.
+    /// The numbers of the stores that run on the thread.
     pub stores: Vec<u16>,
 }
 
-/// How many executor threads the configuration asks for.
+/// Returns the configured number of core threads. The default is one per CPU in `allowed`.
 pub fn requested_cores(config: &Config, allowed: &[usize]) -> usize {
     match &config.cores {
         Some(Cores::Count(n)) => *n,
@@ -30,17 +30,22 @@ pub fn requested_cores(config: &Config, allowed: &[usize]) -> usize {
     }
 }
 
-/// Spreads `stores` stores over the cores. Cores that would have none are left out.
+/// Assigns `stores` stores to core threads round-robin and selects a CPU for each thread.
+///
+/// The result has at most one thread per store. `allowed` lists the CPUs that the process may use.
+///
+/// # Errors
+/// Fails if the configured CPU list is too short or names a CPU that is not in `allowed`.
 pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<CorePlan>, ConfigError> {
     let count = requested_cores(config, allowed).clamp(1, usize::from(stores).max(1));
     let cpus = match (&config.pin, &config.cores) {
         (Pin::None, _) => Vec::new(),
         (Pin::Cpus(cpus), _) | (Pin::Auto, Some(Cores::Cpus(cpus))) => {
             if cpus.len() < count {
-                return Err(ConfigError(format!("pin: {} CPUs for {count} executor threads", cpus.len())));
+                return Err(ConfigError(format!("pin: {} CPUs listed for {count} core threads", cpus.len())));
             }
             if let Some(cpu) = cpus.iter().find(|cpu| !allowed.contains(cpu)) {
-                return Err(ConfigError(format!("CPU {cpu} is not among those this process may use: {allowed:?}")));
+                return Err(ConfigError(format!("CPU {cpu} is not in this process's affinity mask {allowed:?}")));
             }
             cpus.clone()
         }
@@ -51,22 +56,24 @@ pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<Core
     Ok((0..count).map(|core| CorePlan { cpu: cpus.get(core).copied(), stores: stores_of(core) }).collect())
 }
 
-/// The locked memory that each executor on io_uring may have: the user's limit is shared by all nodes of this machine that
-/// run under it, told by their addresses.
+/// Returns the locked-memory budget of each glommio executor, in bytes (at most 2 MiB).
+///
+/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among all members that have this node's IP address. Each
+/// of them is assumed to run `executors` executors.
 pub fn memlock_per_core(probes: &Probes, members: &[Member], own: &Member, executors: usize) -> u64 {
     let Some(limit) = probes.lockable_bytes else { return MEMLOCK_BYTES };
-    let neighbours = members.iter().filter(|m| m.address.ip() == own.address.ip()).count().max(1);
-    (limit / (neighbours * executors.max(1)) as u64).min(MEMLOCK_BYTES)
+    let colocated_nodes = members.iter().filter(|m| m.address.ip() == own.address.ip()).count().max(1);
+    (limit / (colocated_nodes * executors.max(1)) as u64).min(MEMLOCK_BYTES)
 }
 
-/// The host that was picked.
+/// The selected I/O backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPlan {
-    /// Which.
+    /// The host implementation to start.
     pub kind: HostKind,
-    /// Why it is not the fastest, when nobody asked for this one.
+    /// The reason why automatic selection chose epoll instead of glommio.
     pub fallback_reason: Option<String>,
-    /// A core that cannot start on it may start on the plain one.
+    /// Whether a core that fails to start on this backend may fall back to epoll.
     pub may_fall_back: bool,
 }
 
@@ -79,27 +86,34 @@ impl std::fmt::Display for HostPlan {
     }
 }
 
-/// Picks the host; an error when what was asked for cannot be.
-pub fn host(choice: HostChoice, probes: &Probes, memlock_bytes: u64) -> Result<HostPlan, ConfigError> {
+/// Selects the I/O backend. `memlock_bytes` is the result of [`memlock_per_core`].
+///
+/// # Errors
+/// Fails if `choice` is glommio but io_uring is unavailable or `memlock_bytes` is below 512 KiB.
+pub fn host(choice: IoBackendChoice, probes: &Probes, memlock_bytes: u64) -> Result<HostPlan, ConfigError> {
     let fast = match &probes.uring {
-        Err(_) => Err("io_uring is refused".to_owned()),
-        Ok(()) if memlock_bytes < MEMLOCK_BYTES_MIN => {
-            Err(format!("each executor could lock {} KiB and takes {}", memlock_bytes >> 10, MEMLOCK_BYTES_MIN >> 10))
-        }
+        Err(_) => Err("io_uring is unavailable".to_owned()),
+        Ok(()) if memlock_bytes < MEMLOCK_BYTES_MIN => Err(format!(
+            "each core may lock only {} KiB but needs {} KiB",
+            memlock_bytes >> 10,
+            MEMLOCK_BYTES_MIN >> 10
+        )),
         Ok(()) => Ok(HostKind::Glommio),
     };
     let (kind, fallback_reason) = match (choice, fast) {
-        (HostChoice::Epoll, _) => (HostKind::Epoll, None),
-        (HostChoice::Auto, Err(fallback_reason)) => (HostKind::Epoll, Some(fallback_reason)),
-        (HostChoice::Auto | HostChoice::Glommio, Ok(kind)) => (kind, None),
-        (HostChoice::Glommio, Err(e)) => {
-            return Err(ConfigError(format!("host glommio cannot be: {e} ({probes}); --host plain always works")));
+        (IoBackendChoice::Epoll, _) => (HostKind::Epoll, None),
+        (IoBackendChoice::Auto, Err(fallback_reason)) => (HostKind::Epoll, Some(fallback_reason)),
+        (IoBackendChoice::Auto | IoBackendChoice::Glommio, Ok(kind)) => (kind, None),
+        (IoBackendChoice::Glommio, Err(e)) => {
+            return Err(ConfigError(format!("cannot use glommio: {e} ({probes}); use --io-backend epoll")));
         }
     };
-    Ok(HostPlan { kind, fallback_reason, may_fall_back: choice == HostChoice::Auto && kind != HostKind::Epoll })
+    Ok(HostPlan { kind, fallback_reason, may_fall_back: choice == IoBackendChoice::Auto && kind != HostKind::Epoll })
 }
 
-/// Bounds of each store's connections, by the open files this process may have.
+/// Returns per-store connection limits that fit the process's limit of `open_files` descriptors.
+///
+/// Pending handshakes and clients each get half of a store's share, but at least 16 and at most the default.
 pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     let per_store = open_files.saturating_sub(DESCRIPTORS_RESERVED) / u64::from(stores.max(1));
     let limits = ConnLimits::default();
@@ -128,7 +142,7 @@ mod tests {
         assert_eq!(plan("", 2, &[0, 1]), [(Some(0), vec![0]), (Some(1), vec![1])]);
         assert_eq!(plan("--cores 1", 4, &[3, 5]), [(Some(3), vec![0, 1, 2, 3])]);
         assert_eq!(plan("--cores 2", 3, &[0, 1]), [(Some(0), vec![0, 2]), (Some(1), vec![1])]);
-        // New cores stay empty until a store is added: they are not started.
+        // Cores without a store are not started.
         assert_eq!(plan("--cores 4", 2, &[0, 1]).len(), 2);
     }
 
@@ -137,7 +151,7 @@ mod tests {
         assert_eq!(plan("--pin none", 2, &[0, 1]), [(None, vec![0]), (None, vec![1])]);
         assert_eq!(plan("--pin 1,0", 2, &[0, 1]), [(Some(1), vec![0]), (Some(0), vec![1])]);
         assert_eq!(plan("--cores 1,", 2, &[0, 1]), [(Some(1), vec![0, 1])]);
-        // More executors than CPUs: not pinned.
+        // With more threads than CPUs, no thread is pinned.
         assert_eq!(plan("--cores 2", 2, &[0]), [(None, vec![0]), (None, vec![1])]);
         assert!(cores(&config("--pin 1"), 2, &[0, 1]).is_err());
         assert!(cores(&config("--pin 7"), 1, &[0, 1]).is_err());
@@ -157,13 +171,13 @@ mod tests {
         assert_eq!(memlock_per_core(&probes(None), &members, &members[0], 2), MEMLOCK_BYTES);
         assert_eq!(memlock_per_core(&probes(Some(8 << 20)), &members, &members[0], 2), 2 << 20);
         assert_eq!(memlock_per_core(&probes(Some(2 << 20)), &members, &members[0], 2), 512 << 10);
-        let low_memlock = host(HostChoice::Auto, &probes(Some(64 << 10)), 64 << 10).unwrap();
+        let low_memlock = host(IoBackendChoice::Auto, &probes(Some(64 << 10)), 64 << 10).unwrap();
         assert_eq!(low_memlock.kind, HostKind::Epoll);
-        assert!(low_memlock.to_string().contains("because each executor could lock 64 KiB"), "{low_memlock}");
-        assert!(host(HostChoice::Glommio, &probes(Some(64 << 10)), 64 << 10).is_err());
+        assert!(low_memlock.to_string().contains("because each core may lock only 64 KiB"), "{low_memlock}");
+        assert!(host(IoBackendChoice::Glommio, &probes(Some(64 << 10)), 64 << 10).is_err());
         let forbidden = Probes { uring: Err("EPERM".into()), ..probes(None) };
-        assert_eq!(host(HostChoice::Auto, &forbidden, MEMLOCK_BYTES).unwrap().kind, HostKind::Epoll);
-        assert!(host(HostChoice::Glommio, &forbidden, MEMLOCK_BYTES).unwrap_err().to_string().contains("EPERM"));
+        assert_eq!(host(IoBackendChoice::Auto, &forbidden, MEMLOCK_BYTES).unwrap().kind, HostKind::Epoll);
+        assert!(host(IoBackendChoice::Glommio, &forbidden, MEMLOCK_BYTES).unwrap_err().to_string().contains("EPERM"));
     }
 
     #[test]

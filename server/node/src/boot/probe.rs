@@ -1,20 +1,20 @@
-//! What this machine lets us do, each thing found out by doing it.
+//! Runtime detection of io_uring, `O_DIRECT` and resource limits. Features are tested by using them.
 
 use std::path::Path;
 
-/// What was found.
+/// The results of probing the machine.
 #[derive(Clone, Debug)]
 pub struct Probes {
-    /// io_uring with the features that a fast host needs (kernel 6.1), or the system's word.
+    /// `Ok` if io_uring has the features that the glommio host needs (Linux 6.1), otherwise the OS error text.
     pub uring: Result<(), String>,
-    /// A file in the data directory was written and read with O_DIRECT.
+    /// Whether a file in the data directory could be written and read with `O_DIRECT`.
     pub direct_io: bool,
-    /// Bytes that may be locked in memory; `None`: any number.
+    /// The locked-memory limit in bytes, or `None` if there is no limit.
     pub lockable_bytes: Option<u64>,
 }
 
 impl Probes {
-    /// Probes, with real files in `data_dir`.
+    /// Runs all probes. The `O_DIRECT` probe creates a temporary file in `data_dir`.
     pub fn run(data_dir: &Path) -> Probes {
         Probes {
             uring: probe_uring(),
@@ -38,21 +38,24 @@ impl std::fmt::Display for Probes {
     }
 }
 
-/// Whether io_uring can be used here as a fast host needs it; else why not.
+/// Checks that io_uring works with `IORING_SETUP_SINGLE_ISSUER` and `IORING_SETUP_DEFER_TASKRUN`.
+///
+/// # Errors
+/// Returns the text of the OS error if an io_uring instance cannot be created or used.
 pub fn probe_uring() -> Result<(), String> {
     let probe = || {
         let uring = io_uring::IoUring::builder().setup_single_issuer().setup_defer_taskrun().build(8);
         let uring: io_uring::IoUring = uring.map_err(|e| e.to_string())?;
-        // A filter may allow the making of a ring and forbid its use.
+        // A seccomp filter may allow `io_uring_setup` but deny `io_uring_enter`.
         uring.submit().map(drop).map_err(|e| e.to_string())
     };
-    // On a thread of its own: when the kernel takes a ring down it interrupts the thread that used it, at some later time and
-    // in the middle of whatever that does then.
+    // Probe on a separate thread. When the kernel later tears the instance down, it interrupts the thread that used it,
+    // in the middle of any system call.
     let thread = std::thread::Builder::new().name("probe".to_owned()).spawn(probe).map_err(|e| e.to_string())?;
-    thread.join().unwrap_or_else(|_| Err("the probe panicked".to_owned()))
+    thread.join().unwrap_or_else(|_| Err("the io_uring probe panicked".to_owned()))
 }
 
-/// The limit of locked memory, or `None` for who is above it.
+/// Returns `RLIMIT_MEMLOCK` in bytes, or `None` if it is unlimited or the process has `CAP_IPC_LOCK`.
 fn lockable_bytes() -> Option<u64> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current?;
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -62,14 +65,14 @@ fn lockable_bytes() -> Option<u64> {
     (capabilities >> CAP_IPC_LOCK & 1 == 0).then_some(limit)
 }
 
-/// Raises the limit of open files to what is allowed; answers the limit.
+/// Raises the soft limit on open files to the hard limit, and returns the resulting soft limit.
 pub fn raise_open_files() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         if let Err(e) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!(error = %e, "the limit of open files stays as it is");
+            tracing::warn!(error = %e, "cannot raise the limit on open files");
         }
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::from(u32::MAX))

@@ -1,4 +1,4 @@
-//! The store as a host's tenant.
+//! The production [`StoreFactory`], which runs a `ringkv_shard` store on a host.
 
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
@@ -8,20 +8,20 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// What all stores of a node have in common.
+/// The settings shared by all stores of a node.
 #[derive(Clone, Debug)]
 pub struct NodeStoreFactory {
-    /// The node.
+    /// The ID of this node.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
     /// The cluster map.
     pub map: Arc<ClusterMap>,
-    /// Every store's log has existed before.
+    /// Whether every store has created its WAL. If so, a missing WAL is corruption and not a first boot.
     pub initialized: bool,
     /// Memory and file sizes of each store.
     pub limits: StoreLimits,
-    /// Is told the number of each store that has opened.
+    /// Receives the number of each store when it has opened.
     pub opened_tx: UnboundedSender<u16>,
 }
 
@@ -38,7 +38,7 @@ impl StoreFactory for NodeStoreFactory {
         };
         let opened = self.opened_tx.clone();
         handle.on_open(move || {
-            // Nobody listens when the node is ending already.
+            // The receiver is gone if the node is already shutting down.
             let _ = opened.send(store);
         });
         let task = ringkv_shard::store::run(host, config, handle.clone());

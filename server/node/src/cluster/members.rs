@@ -1,4 +1,4 @@
-//! Who the members of the cluster are, and what follows for this node.
+//! Resolves the cluster's members, and derives the cluster map and this node's identity from them.
 
 use crate::boot::plan;
 use crate::cluster::seeds;
@@ -8,29 +8,32 @@ use ringkv_wire::ids::ClusterId;
 use ringkv_wire::ring::topology::{ClusterMap, Member};
 use std::time::Duration;
 
-/// How long a node without a member list asks its seeds.
+/// How long a node without a member list keeps trying its seeds.
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a node knows its cluster from.
+/// The cluster's members, by the source that they came from.
 #[derive(Debug)]
 pub enum Members {
-    /// The configuration lists them.
+    /// The configuration lists the members.
     Listed(Vec<Member>),
-    /// A seed gave the map.
+    /// A seed returned the cluster map.
     FromSeed(ClusterMap),
-    /// There is only this node.
+    /// The configuration has neither members nor seeds, so this node is a single-node cluster.
     Standalone,
 }
 
 impl Members {
-    /// Finds them; asks the seeds when none are listed. May block for a minute.
+    /// Takes the members from the configuration or, if it lists none, from the seeds. May block for about 60 s.
+    ///
+    /// # Errors
+    /// Fails if no seed returns the cluster map, or if this node is not a member.
     pub fn resolve(config: &Config) -> Result<Members, ConfigError> {
         let members = if !config.members.is_empty() {
             Members::Listed(config.members.clone())
         } else if config.seeds.is_empty() {
             return Ok(Members::Standalone);
         } else {
-            tracing::info!("no members are listed: asking {} seeds for the cluster map", config.seeds.len());
+            tracing::info!("no members configured; fetching the cluster map from {} seeds", config.seeds.len());
             Members::FromSeed(seeds::fetch(&config.seeds, SEEDS_TIMEOUT)?)
         };
         match members.own_entry(config) {
@@ -48,7 +51,10 @@ impl Members {
         listed.iter().find(|m| m.id == config.node)
     }
 
-    /// This node's entry; without a list, one on the ports behind the common one.
+    /// Returns this node's member entry. A standalone node gets `stores` consecutive ports after its common port.
+    ///
+    /// # Errors
+    /// Fails if `stores` is 0 or the ports would exceed 65535.
     pub fn own_entry_or_default(&self, config: &Config, stores: u16) -> Result<Member, ConfigError> {
         if let Some(own) = self.own_entry(config) {
             return Ok(own.clone());
@@ -57,7 +63,7 @@ impl Members {
         Ok(Member { id: config.node, address: config.listen, weight: 100, rack: String::new(), stores })
     }
 
-    /// The cluster map; `own` when there is only this node.
+    /// Returns the cluster map. `own` is used only by a standalone node, and a seed's map is returned unchanged.
     pub fn map(&self, config: &Config, cluster: ClusterId, own: &Member) -> ClusterMap {
         let from = |members: &[Member]| ClusterMap::from_members(cluster, members, &config.keyspaces, &config.pools);
         match self {
@@ -67,17 +73,21 @@ impl Members {
         }
     }
 
-    /// What the data directory must fit.
+    /// Returns the identity that the data directory must have. `allowed` lists the CPUs that the process may use.
+    ///
+    /// # Errors
+    /// Fails if the configured store count differs from this node's member entry, or if the configured cluster ID
+    /// differs from the seed's.
     pub fn expected_identity(&self, config: &Config, allowed: &[usize]) -> Result<ExpectedIdentity, ConfigError> {
         let listed = self.own_entry(config).map(|m| m.stores.len() as u16);
         if let (Some(stores), Some(listed)) = (config.stores, listed)
             && stores != listed
         {
-            return Err(ConfigError(format!("{stores} stores asked for, but this node's member entry has {listed}")));
+            return Err(ConfigError(format!("stores is {stores}, but this node's member entry has {listed}")));
         }
         let cluster = match (config.cluster, self) {
             (Some(ours), Members::FromSeed(map)) if ours != map.cluster => {
-                return Err(ConfigError(format!("the seeds are of cluster {}, this is {ours}", map.cluster)));
+                return Err(ConfigError(format!("the seeds belong to cluster {}, not to cluster {ours}", map.cluster)));
             }
             (None, Members::FromSeed(map)) => Some(map.cluster),
             (ours, _) => ours,

@@ -1,4 +1,4 @@
-//! The cluster map, asked of other nodes: for a node that was given seeds instead of a member list.
+//! Fetches the cluster map from seed nodes with blocking I/O, for a node that has no member list.
 
 use crate::config::ConfigError;
 use ringkv_wire::frame::{self, Decoder, Kind};
@@ -11,13 +11,16 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Between two rounds over all seeds.
+/// The pause between two passes over the seeds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const IO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
-/// A seed has given all of its map by then: one whose bytes trickle in must not keep the others from being asked.
+/// Deadline for a seed's entire reply, so that one slow seed cannot keep the others from being tried.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks the seeds in turn until one answers with its map, for at most `patience`. Blocks.
+/// Tries the seeds in order, repeatedly, until one returns its cluster map. Blocks the thread.
+///
+/// # Errors
+/// Fails with each seed's last error once `timeout` has passed. The timeout is checked after each pass.
 pub fn fetch(seeds: &[SocketAddr], timeout: Duration) -> Result<ClusterMap, ConfigError> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -30,14 +33,14 @@ pub fn fetch(seeds: &[SocketAddr], timeout: Duration) -> Result<ClusterMap, Conf
         }
         let errors = errors.join("; ");
         if Instant::now() >= deadline {
-            return Err(ConfigError(format!("no seed gives the cluster map: {errors}")));
+            return Err(ConfigError(format!("cannot fetch the cluster map from any seed: {errors}")));
         }
-        tracing::debug!("no seed gives the cluster map yet: {errors}");
+        tracing::debug!("cannot fetch the cluster map from any seed; retrying: {errors}");
         std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// Reads until a moment, however many bytes come.
+/// A socket reader with an absolute deadline, which arriving bytes do not extend.
 struct DeadlineReader {
     socket: TcpStream,
     deadline: Instant,
@@ -68,14 +71,15 @@ fn request_map(seed: SocketAddr, timeout: Duration) -> io::Result<ClusterMap> {
     socket.read_exact(&mut hello)?;
     let hello = Hello::decode(&hello).map_err(io::Error::other)?;
     if hello.status != HandshakeStatus::Accepted {
-        return Err(io::Error::other(format!("it answers {:?}", hello.status)));
+        return Err(io::Error::other(format!("handshake rejected with status {:?}", hello.status)));
     }
     let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
     let mut chunk = vec![0; 64 << 10];
     loop {
         if let Some(message) = decoder.next().map_err(io::Error::other)? {
             let (header, map) = decode_map_reply(message.body).map_err(io::Error::other)?;
-            return map.ok_or_else(|| io::Error::other(format!("it has no map to give: {:?}", header.status)));
+            return map
+                .ok_or_else(|| io::Error::other(format!("reply has no cluster map (status {:?})", header.status)));
         }
         match socket.read(&mut chunk)? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -127,7 +131,7 @@ mod tests {
             encode_map_reply(&header, Some(&map()), &mut body);
             frame::encode(Kind::MapReply, 1, &body, &mut out);
             socket.write_all(&out).unwrap();
-            // Until the asker has gone.
+            // Wait until the client disconnects.
             let _ = socket.read(&mut [0; 1024]);
         });
         assert_eq!(fetch(&seeds, Duration::from_secs(20)).unwrap(), map());
@@ -140,7 +144,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let seed = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
-            // Until the asker has gone, which is long before a hello is whole.
+            // Send one byte every 20 ms until the client disconnects, which is long before a hello is complete.
             let given = (0..HELLO_BYTES).take_while(|_| {
                 std::thread::sleep(Duration::from_millis(20));
                 socket.write_all(&[0]).is_ok()
@@ -149,7 +153,7 @@ mod tests {
         });
         let error = request_map(address, Duration::from_millis(100)).unwrap_err();
         assert!(matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock), "{error}");
-        assert!(seed.join().unwrap() < HELLO_BYTES, "it was waited for");
+        assert!(seed.join().unwrap() < HELLO_BYTES, "the client waited for the entire hello");
     }
 
     #[test]

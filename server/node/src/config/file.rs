@@ -1,4 +1,4 @@
-//! The TOML file, as written.
+//! The schema of the TOML configuration file, and its conversion to configuration types.
 
 use crate::config::{ConfigError, Cores, parse};
 use ringkv_shard::config::StoreLimits;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// All of it; every key is optional, an unknown one is an error.
+/// The top level of the file. Every key is optional, and an unknown key is an error.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ConfigFile {
@@ -21,7 +21,7 @@ pub struct ConfigFile {
     pub cores: Option<CoresEntry>,
     pub pin: Option<String>,
     pub spin_us: Option<u64>,
-    pub host: Option<String>,
+    pub io_backend: Option<String>,
     pub seeds: Vec<SocketAddr>,
     pub insecure: bool,
     pub cluster: Option<String>,
@@ -32,7 +32,7 @@ pub struct ConfigFile {
     pub tables: TablesEntry,
 }
 
-/// `cores = 2` or `cores = "0,2"`.
+/// The `cores` key: a count (`cores = 2`) or a CPU list (`cores = "0,2"`).
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 pub enum CoresEntry {
@@ -40,7 +40,7 @@ pub enum CoresEntry {
     List(String),
 }
 
-/// `[[member]]`: `stores = 2` (ports after the common one) or `store_addresses = [..]`.
+/// A `[[member]]` table. `store_addresses` takes precedence over `stores`, which uses the ports after the common port.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberEntry {
@@ -54,7 +54,7 @@ pub struct MemberEntry {
     rack: String,
 }
 
-/// `[[pool]]`
+/// A `[[pool]]` table.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolEntry {
@@ -63,7 +63,7 @@ pub struct PoolEntry {
     shard_bits: u8,
 }
 
-/// `[[keyspace]]`: `routing` is `whole`, `hashtag` or `prefix:` and one character.
+/// A `[[keyspace]]` table. `routing` is `whole` (the default), `hashtag`, or `prefix:` followed by one ASCII character.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyspaceEntry {
@@ -73,7 +73,7 @@ pub struct KeyspaceEntry {
     routing: Option<String>,
 }
 
-/// `[memory]`, per store.
+/// The `[memory]` table. Sizes are in MiB per store, except `session_mib`, which is per shard.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MemoryEntry {
@@ -81,17 +81,17 @@ pub struct MemoryEntry {
     cache_mib: Option<usize>,
     session_mib: Option<usize>,
     segment_mib: Option<u64>,
-    log_keep_mib: Option<u64>,
+    wal_retention_mib: Option<u64>,
 }
 
-/// `[tables]`, per store.
+/// The `[tables]` table, with SSTable settings.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TablesEntry {
     compression: Option<CompressionEntry>,
 }
 
-/// How tables of the last level are made smaller.
+/// The compression of last-level SSTables.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum CompressionEntry {
@@ -101,7 +101,7 @@ enum CompressionEntry {
 }
 
 impl TablesEntry {
-    /// The same budgets with these tables.
+    /// Returns `limits` with the configured compression.
     pub fn apply(&self, limits: StoreLimits) -> StoreLimits {
         let compression = match self.compression {
             None => limits.compression,
@@ -116,8 +116,9 @@ impl TablesEntry {
 impl ConfigFile {
     pub fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
         let path_display = path.display();
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError(format!("{path_display}: {e}")))?;
-        toml::from_str(&text).map_err(|e| ConfigError(format!("{path_display}: {e}")))
+        let text =
+            std::fs::read_to_string(path).map_err(|e| ConfigError(format!("cannot read {path_display}: {e}")))?;
+        toml::from_str(&text).map_err(|e| ConfigError(format!("cannot parse {path_display}: {e}")))
     }
 }
 
@@ -157,7 +158,7 @@ impl KeyspaceEntry {
                 Some([delimiter]) => Routing::Prefix(*delimiter),
                 _ => {
                     let message =
-                        format!("keyspace {}: routing {other:?} is none of whole, hashtag, prefix:C", self.name);
+                        format!("keyspace {}: routing {other:?} must be whole, hashtag or prefix:C", self.name);
                     return Err(ConfigError(message));
                 }
             },
@@ -166,7 +167,7 @@ impl KeyspaceEntry {
     }
 }
 
-/// What there is when the file names no keyspace.
+/// Returns the keyspace that is used if the file defines none.
 pub fn default_keyspace(pool: u8) -> KeyspaceInfo {
     KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool, routing: Routing::Whole }
 }
@@ -180,7 +181,7 @@ impl MemoryEntry {
         set(&mut limits.session_bytes, self.session_mib);
         limits.segment_bytes = self.segment_mib.map_or(limits.segment_bytes, |n| n << 20);
         limits.wal_retention_bytes =
-            self.log_keep_mib.map_or(StoreLimits::wal_retention_for(limits.memtable_bytes), |n| n << 20);
+            self.wal_retention_mib.map_or(StoreLimits::wal_retention_for(limits.memtable_bytes), |n| n << 20);
         limits
     }
 }

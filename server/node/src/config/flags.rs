@@ -1,62 +1,63 @@
-//! The command line.
+//! Command-line flags. The docstrings are the `--help` text.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// A node of a ringkv cluster.
+/// Runs one node of a ringkv cluster.
 ///
-/// Exit codes: 0 ended as asked, 1 failed while running or starting, 2 bad configuration, 3 the data directory is locked or foreign,
-/// or its identity is damaged or of a newer version. A store whose log or manifest is damaged ends alone; when none is left the
-/// code is 1.
+/// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time; 2 if the configuration is
+/// invalid; 3 if the data directory is inaccessible, locked or belongs to another node, or its identity file is corrupt
+/// or too new. A store with a corrupt WAL or manifest exits without affecting the other stores. If all stores have
+/// exited, the exit code is 1.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {
-    /// TOML file with the same settings; flags win over it
+    /// TOML configuration file; flags override its settings
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory that holds everything this node keeps
+    /// Directory for all of this node's files
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Common address; store i listens on the port + 1 + i
+    /// Address of the common port; store i listens on port + 1 + i
     #[arg(long, value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
-    /// This node's number, from 1
+    /// ID of this node, at least 1
     #[arg(long, value_name = "N")]
     pub node_id: Option<u32>,
-    /// Stores to make at the first boot of a node without a member list [default: one per core]; with one, its entry says
+    /// Number of stores, fixed at the first boot [default: from the member entry, otherwise one per core]
     #[arg(long, value_name = "N")]
     pub stores: Option<u16>,
-    /// Executor threads: how many, or the CPUs for them (0,2 or 4-7) [default: one per allowed CPU]
+    /// Number of core threads, or a list of CPUs for them (0,2 or 4-7) [default: one per allowed CPU]
     #[arg(long, value_name = "N|LIST")]
     pub cores: Option<String>,
-    /// Bind executors to CPUs: auto (when they fit the allowed CPUs), none, or a list of CPUs
+    /// Pin core threads to CPUs: auto (if there is an allowed CPU for each), none, or a list of CPUs [default: auto]
     #[arg(long, value_name = "auto|none|LIST")]
     pub pin: Option<String>,
-    /// Microseconds that an idle executor looks for work before it sleeps [default: 0]
+    /// Microseconds for which an idle core busy-polls before it sleeps [default: 0]
     #[arg(long, value_name = "N")]
     pub spin_us: Option<u64>,
-    /// How to do I/O: auto, glommio (io_uring), plain (ordinary system calls)
-    #[arg(long, value_name = "auto|glommio|plain")]
-    pub host: Option<String>,
-    /// Other nodes' common addresses, to ask for the cluster map when no members are listed
+    /// I/O backend: glommio (io_uring), epoll, or auto (glommio if it works, otherwise epoll) [default: auto]
+    #[arg(long, value_name = "auto|glommio|epoll")]
+    pub io_backend: Option<String>,
+    /// Addresses of nodes to fetch the cluster map from if no members are listed
     #[arg(long, value_name = "IP:PORT,..", value_delimiter = ',')]
     pub seeds: Vec<SocketAddr>,
-    /// Cluster id: 32 hex digits, the same on every member
+    /// Cluster ID: 32 hex digits, the same on every member
     #[arg(long, value_name = "HEX")]
     pub cluster: Option<String>,
-    /// A member of the cluster, this node among them; once for each
+    /// A cluster member; repeat the flag for every member, including this node
     #[arg(long, value_name = "ID@IP:PORT[/STORES]")]
     pub member: Vec<String>,
-    /// Replicas of each shard of the first pool [default: 3]
+    /// Replicas per shard in the first pool [default: 3]
     #[arg(long, value_name = "N")]
     pub replicas: Option<u8>,
-    /// log2 of the shards of the first pool [default: 4]; fixed once the data directory exists
+    /// The first pool has 2^N shards; fixed at the first boot [default: 4]
     #[arg(long, value_name = "N")]
     pub shard_bits: Option<u8>,
-    /// Listen beyond loopback although nothing is encrypted
+    /// Allow listening on a non-loopback address, although there is no encryption or authentication
     #[arg(long)]
     pub insecure: bool,
-    /// End in good order when standard input does: a starter that dies takes its nodes along
+    /// Shut down gracefully when stdin closes, e.g. when the parent process exits
     #[arg(long)]
-    pub exit_with_stdin: bool,
+    pub exit_on_stdin_close: bool,
 }

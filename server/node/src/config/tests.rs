@@ -16,7 +16,7 @@ const ID: &str = "000102030405060708090a0b0c0d0e0f";
 fn minimal_config_uses_defaults() {
     let config = load(BASE).unwrap();
     assert_eq!(config.node, NodeId(1));
-    assert_eq!((config.pin, config.host, config.spin), (Pin::Auto, HostChoice::Auto, Duration::ZERO));
+    assert_eq!((config.pin, config.io_backend, config.spin), (Pin::Auto, IoBackendChoice::Auto, Duration::ZERO));
     assert_eq!(config.keyspaces[0].name, "default");
     assert_eq!(config.pools[0].replicas, 3);
     assert!(config.members.is_empty() && config.cluster.is_none());
@@ -48,7 +48,7 @@ fn flags_override_config_file() {
         cores = "0,2-3"
         pin = "none"
         spin_us = 5
-        host = "plain"
+        io_backend = "epoll"
         cluster = "{ID}"
         [[member]]
         id = 1
@@ -76,7 +76,10 @@ fn flags_override_config_file() {
     std::fs::write(&path, text).unwrap();
     let config = load(&format!("--config {} --spin-us 7 --cores 4", path.display())).unwrap();
     assert_eq!((config.node, config.stores, config.spin), (NodeId(2), Some(2), Duration::from_micros(7)));
-    assert_eq!((config.cores, config.pin, config.host), (Some(Cores::Count(4)), Pin::None, HostChoice::Epoll));
+    assert_eq!(
+        (config.cores, config.pin, config.io_backend),
+        (Some(Cores::Count(4)), Pin::None, IoBackendChoice::Epoll)
+    );
     assert_eq!(config.members[1].stores[1].port(), 9002);
     assert_eq!(config.store_limits.cache_bytes, 8 << 20);
     assert_eq!(config.store_limits.compression, ringkv_storage::sst::block::compression::Compression::Zstd);
@@ -98,17 +101,17 @@ fn errors_name_the_invalid_setting() {
         ("--data-dir /nowhere --node-id 1".to_owned(), "listen is missing"),
         ("--data-dir /nowhere --listen 127.0.0.1:0 --node-id 1".to_owned(), "needs a port"),
         ("--data-dir /nowhere --listen 0.0.0.0:7000 --node-id 1".to_owned(), "--insecure"),
-        ("--data-dir /nowhere --listen 127.0.0.1:7000 --node-id 0".to_owned(), "count from 1"),
+        ("--data-dir /nowhere --listen 127.0.0.1:7000 --node-id 0".to_owned(), "at least 1"),
         (format!("{BASE} --member 1@127.0.0.1:7000"), "needs a cluster id"),
         (format!("{BASE} --cluster {ID} --member 2@127.0.0.1:7000"), "not among the members"),
         (format!("{BASE} --cluster {ID} --member 1@127.0.0.1:7000 --member 1@127.0.0.1:8000"), "listed twice"),
         (format!("{BASE} --cluster {ID} --member 1-127.0.0.1:7000"), "ID@IP:PORT"),
-        (format!("{BASE} --cluster {ID} --member 1@127.0.0.1:65535/2"), "do not fit"),
+        (format!("{BASE} --cluster {ID} --member 1@127.0.0.1:65535/2"), "cannot assign ports"),
         (format!("{BASE} --cluster xyz"), "32 hex"),
         (format!("{BASE} --cores 0"), "1 to 1024"),
-        (format!("{BASE} --cores 3-1"), "no list of CPUs"),
-        (format!("{BASE} --pin 1,1"), "no list of CPUs"),
-        (format!("{BASE} --host epoll"), "none of auto"),
+        (format!("{BASE} --cores 3-1"), "not a list of distinct CPUs"),
+        (format!("{BASE} --pin 1,1"), "not a list of distinct CPUs"),
+        (format!("{BASE} --io-backend kqueue"), "must be auto, glommio or epoll"),
         (format!("{BASE} --replicas 0"), "replicas"),
         (format!("{BASE} --config {}", long.display()), "at most 255 bytes"),
         (format!("{BASE} --config {}", no_sessions.display()), "session_mib"),

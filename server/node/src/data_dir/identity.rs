@@ -1,4 +1,4 @@
-//! The identity file.
+//! The `identity` file: TOML text that records the owner of a data directory (`storage/FORMAT.md` §4).
 
 use crate::data_dir::DirError;
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
@@ -8,25 +8,25 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// The format this build writes, and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 const VERSION: i64 = 1;
 const FILE_NAME: &str = "identity";
 const TEMP_FILE_NAME: &str = "identity.new";
 
-/// Whose a data directory is.
+/// The identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node ID.
     pub node: NodeId,
-    /// How many stores it has.
+    /// The number of stores.
     pub stores: u16,
-    /// Made with the directory: tells it from a wiped or copied one.
+    /// A random non-zero number chosen at creation. It distinguishes this directory from a wiped and recreated one.
     pub incarnation: Incarnation,
-    /// Every store's log has existed.
+    /// Whether every store has created its WAL.
     pub initialized: bool,
-    /// What decides in which shard a key is, by pool and keyspace. Empty where an older build made it.
+    /// The settings that map keys to shards, as text, per pool and keyspace. Empty until the first map is recorded.
     pub placement: BTreeMap<String, String>,
 }
 
@@ -37,19 +37,23 @@ struct IdentityFile {
     node: u32,
     stores: u16,
     incarnation: String,
-    made: bool,
-    #[serde(default)]
-    places: BTreeMap<String, String>,
+    #[serde(rename = "made")]
+    initialized: bool,
+    #[serde(default, rename = "places")]
+    placement: BTreeMap<String, String>,
 }
 
-/// Read first: a newer file may have other fields.
+/// Parsed before the other fields, because a newer format may have different ones.
 #[derive(Deserialize)]
 struct VersionOnly {
     version: i64,
 }
 
 impl Identity {
-    /// The identity in `dir`; `None` when there is none.
+    /// Reads the identity file in `dir`. Returns `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, invalid or of a newer format version.
     pub fn read(dir: &Path) -> Result<Option<Identity>, DirError> {
         let path = dir.join(FILE_NAME);
         let text = match std::fs::read_to_string(&path) {
@@ -58,7 +62,7 @@ impl Identity {
             Err(source) => return Err(DirError::Io { path, what: "read", source }),
         };
         let corrupt =
-            |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("its identity: {what}") };
+            |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("invalid identity file: {what}") };
         let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
         if first.version > VERSION {
             return Err(DirError::UnsupportedVersion { dir: dir.to_owned(), got: first.version, known: VERSION });
@@ -66,18 +70,21 @@ impl Identity {
         let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
         let hex = |what: &str, digits: &str, length: usize| match u128::from_str_radix(digits, 16) {
             Ok(n) if digits.len() == length && n != 0 => Ok(n),
-            _ => Err(corrupt(format!("{what} {digits:?} is not {length} hex digits, not all zero"))),
+            _ => Err(corrupt(format!("{what} {digits:?} must be {length} hex digits and not all zero"))),
         };
         let cluster = ClusterId(hex("cluster", &text.cluster, 32)?.to_be_bytes());
         let incarnation = Incarnation(hex("incarnation", &text.incarnation, 16)? as u64);
         if text.stores == 0 || text.node == 0 {
-            return Err(corrupt("node and stores count from 1".into()));
+            return Err(corrupt("node and stores must be at least 1".into()));
         }
-        let (node, stores, initialized, placement) = (NodeId(text.node), text.stores, text.made, text.places);
+        let (node, stores, initialized, placement) = (NodeId(text.node), text.stores, text.initialized, text.placement);
         Ok(Some(Identity { cluster, node, stores, incarnation, initialized, placement }))
     }
 
-    /// Writes it into `dir`, whole or not at all, durably.
+    /// Replaces the identity file in `dir` atomically and durably: write, fsync, rename, fsync the directory.
+    ///
+    /// # Errors
+    /// Returns the first I/O error. The file then has either its old or its new content.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let text = IdentityFile {
             version: VERSION,
@@ -85,8 +92,8 @@ impl Identity {
             node: self.node.0,
             stores: self.stores,
             incarnation: format!("{:016x}", self.incarnation.0),
-            made: self.initialized,
-            places: self.placement.clone(),
+            initialized: self.initialized,
+            placement: self.placement.clone(),
         };
         let text = toml::to_string(&text).map_err(io::Error::other)?;
         let temporary = dir.join(TEMP_FILE_NAME);

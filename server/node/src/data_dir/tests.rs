@@ -18,7 +18,7 @@ fn identity_survives_restart() {
         DataDir::open(&path, &ExpectedIdentity { stores: Some(2), stores_if_new: 9, ..expected(1) }).unwrap();
     assert_eq!(reopened.identity().incarnation, incarnation);
     assert!(reopened.identity().initialized);
-    // Nobody names the cluster: the directory does.
+    // Without a configured cluster ID, the directory's ID is used.
     drop(reopened);
     let reopened = DataDir::open(&path, &ExpectedIdentity { cluster: None, ..expected(1) }).unwrap();
     assert_eq!(reopened.identity().cluster, ClusterId([3; 16]));

@@ -1,4 +1,4 @@
-//! What a core does, whatever its host: seat its stores, take what other threads send, end when the stores have ended.
+//! The backend-independent part of a core thread: it starts the stores, serves the mailbox and reports store exits.
 
 use crate::host::mailbox::Mailbox;
 use ringkv_shard::host::Host;
@@ -9,50 +9,53 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What one client's connection may give the store per turn: what is given at once is answered at once.
+/// Bytes that one client connection may deliver to its store per event-loop iteration.
+///
+/// The store replies to all delivered requests at once, so this bounds the burst of replies. The quota is checked
+/// between chunks, so the last chunk may exceed it.
 pub const READ_QUOTA_BYTES: usize = 16 << 10;
 
-/// What a core's thread is told at its start.
+/// The settings of one core thread.
 #[derive(Debug)]
 pub struct CoreConfig {
-    /// Its number in this node, from 0.
+    /// The core's index within the node, from 0.
     pub number: usize,
-    /// The CPU to pin the thread to.
+    /// The CPU to pin the thread to, if any.
     pub cpu: Option<usize>,
-    /// How long to look for work before sleeping.
+    /// How long the core busy-polls before it sleeps.
     pub spin: Duration,
-    /// The root of every store's disk.
+    /// The data directory, which is the root of every store's disk.
     pub data_dir: PathBuf,
-    /// The stores that live here: number and listening socket, non-blocking.
+    /// The stores of this core, each with its number and its non-blocking listener.
     pub stores: Vec<(u16, TcpListener)>,
-    /// Where other threads reach it.
+    /// The mailbox through which other threads reach the core.
     pub mailbox: Mailbox<CoreMessage>,
-    /// Bounds of its connections.
+    /// The connection limits of each store.
     pub limits: ConnLimits,
-    /// Memory that a host on io_uring may have locked for this core, bytes.
+    /// Bytes of locked memory that the glommio host may use for this core.
     pub memlock_bytes: usize,
 }
 
-/// Bounds of one store's connections.
+/// The connection limits of one store.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnLimits {
-    /// Connections that have not said hello; above it the oldest of them is closed.
+    /// Maximum number of connections that have not sent their hello. At the limit, the oldest one is closed.
     pub handshakes_max: usize,
-    /// Connections of clients; above it a newcomer is told that the store is busy.
+    /// Maximum number of client and admin connections. Further handshakes are rejected as `Busy`.
     pub clients_max: usize,
-    /// Bytes queued for one connection; above it the connection is closed.
+    /// A connection is closed when its unsent bytes exceed this.
     pub backlog_bytes_max: usize,
-    /// Bytes queued for one client above which nothing more is read from it.
+    /// Reading from a client pauses while its unsent bytes exceed this.
     pub backlog_bytes_pause: usize,
-    /// Bytes received and not yet taken by the store above which nothing more is read from anyone.
+    /// Reading pauses while the received bytes that the store has not yet taken reach this.
     pub received_bytes_pause: usize,
 }
 
-/// Connections of one store with other stores, at most: two links each way with every peer, and some that are on their way out.
+/// Maximum number of peer connections per store: two in each direction per peer, plus some that are closing.
 const PEER_CONNS_MAX: usize = 8192;
 
 impl ConnLimits {
-    /// Whether one more connection may say hello in this role, beside so many of clients among all.
+    /// Returns whether a new connection with `role` is allowed, given `total` open ones of which `clients` are clients.
     pub fn admits(&self, role: Role, clients: usize, total: usize) -> bool {
         match role {
             Role::Store => total - clients < PEER_CONNS_MAX,
@@ -73,49 +76,49 @@ impl Default for ConnLimits {
     }
 }
 
-/// What other threads tell a core.
+/// A message to a core thread.
 #[derive(Debug)]
 pub enum CoreMessage {
-    /// A connection that said hello on the node's common port. The socket is non-blocking; nothing behind the hello was read.
+    /// Hands over a connection from the node's common port. Exactly its hello has been read.
     Adopt {
-        /// The store it goes to.
+        /// The store that receives the connection.
         store: u16,
-        /// The connection.
+        /// The non-blocking socket.
         socket: TcpStream,
-        /// What the other side said.
+        /// The hello that the remote end sent.
         hello: Hello,
     },
-    /// End all stores in good order.
+    /// Shuts down all stores of the core gracefully.
     Shutdown,
-    /// From the core itself: a store has ended.
+    /// Reports that a store has exited. The core posts this to itself.
     StoreExited(StoreExit),
 }
 
-/// How a store ended.
+/// The outcome of a store that has exited.
 #[derive(Clone, Debug)]
 pub struct StoreExit {
     /// The store's number.
     pub store: u16,
-    /// Why, in words, when it was not asked to.
+    /// `Ok` after a requested shutdown, otherwise the error text.
     pub result: Result<(), String>,
 }
 
-/// Reports the stores of a core whose thread dies of a panic. Kept on that thread, outside its executor.
+/// Reports all stores of a core as failed if its thread panics. It must live on that thread, outside the executor.
 pub struct PanicGuard {
     stores: Vec<u16>,
     exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>,
 }
 
 impl PanicGuard {
-    /// For the stores of `core`.
+    /// Creates a guard for the stores of `core`.
     pub fn new(core: &CoreConfig, exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>) -> PanicGuard {
         PanicGuard { stores: core.stores.iter().map(|(store, _)| *store).collect(), exit_tx }
     }
 
-    /// Reports that all stores of the core have ended, and why.
+    /// Reports that all stores of the core have failed with `reason`.
     pub fn report_exit(&self, reason: &str) {
         for store in &self.stores {
-            // Nobody listens any more when the node itself is ending.
+            // The receiver is gone if the node is already shutting down.
             let _ = self.exit_tx.send(StoreExit { store: *store, result: Err(reason.to_owned()) });
         }
     }
@@ -124,34 +127,34 @@ impl PanicGuard {
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.report_exit("the core's thread panicked");
+            self.report_exit("the core thread panicked");
         }
     }
 }
 
-/// A store that was given its host: its life as a future, and how to ask it to end.
+/// A store that is bound to its host: the future that runs it, and a function that stops it.
 pub struct RunningStore {
-    /// Runs the store.
+    /// Runs the store until it exits.
     pub run: Pin<Box<dyn Future<Output = Result<(), String>>>>,
-    /// Asks it to end. May be called at any time, more than once.
+    /// Requests a graceful shutdown. May be called at any time and more than once.
     pub stop: Box<dyn Fn()>,
 }
 
-/// What lives on a host: the store, or a test's stand-in.
+/// Creates the stores that run on a host. Tests implement it to substitute simple stores.
 pub trait StoreFactory: Clone + Send + 'static {
-    /// Gives store number `store` its host. Called on the core's thread.
+    /// Creates store number `store` on `host`. Called on the core thread.
     fn build<H: Host>(&self, host: H, store: u16) -> RunningStore;
 }
 
-/// What a real host adds to [`Host`].
+/// The operations that an OS-backed host provides in addition to [`Host`].
 pub trait OsHost: Host {
-    /// Takes over a connection whose hello was read elsewhere.
+    /// Takes over a connection whose hello has already been read.
     fn adopt(&self, socket: TcpStream, hello: Hello);
-    /// Stops listening, lets what is queued leave for a bounded time, closes all connections.
+    /// Stops listening, waits up to 500 ms for queued bytes to be sent, and closes all connections.
     fn shutdown(&self) -> impl Future<Output = ()> + 'static;
 }
 
-/// The life of a core: runs until all its stores have ended, and reports each.
+/// The main task of a core. Runs one store per host until all have exited, and reports each exit to `exit_tx`.
 pub async fn run<H: OsHost, T: StoreFactory>(
     hosts: Vec<(u16, H)>,
     factory: T,
@@ -171,7 +174,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
     }
     while !running.is_empty() {
         match mailbox.next().await {
-            // A store that is gone takes no connection: dropping the socket closes it.
+            // If the store has exited, the socket is dropped, which closes the connection.
             CoreMessage::Adopt { store, socket, hello } => {
                 if let Some((_, host, _)) = running.iter().find(|(s, _, _)| *s == store) {
                     host.adopt(socket, hello);
@@ -180,7 +183,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
             CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),
             CoreMessage::StoreExited(exit) => {
                 running.retain(|(s, _, _)| *s != exit.store);
-                // Nobody listens any more when the node itself is ending.
+                // The receiver is gone if the node is already shutting down.
                 let _ = exit_tx.send(exit);
             }
         }

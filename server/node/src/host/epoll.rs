@@ -1,14 +1,14 @@
-//! The host of ordinary system calls: one thread per core, epoll through tokio's current-thread runtime, the disk's calls
-//! on a helper thread. It serves where io_uring is forbidden.
+//! The epoll host, the fallback for machines where io_uring is unavailable.
 //!
-//! Everything here lives on one thread and is shared by `Rc`; no borrow of a cell is held across an await.
+//! Each core runs a tokio current-thread runtime, and blocking file I/O runs on helper threads. All state belongs to
+//! the core thread and is shared through `Rc`. No `RefCell` borrow is held across an `await`.
 
 mod conn;
 mod dial;
 
 use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
 use crate::host::epoll::conn::Conn;
-use crate::host::listener;
+use crate::host::{DRAIN_TIMEOUT, listener};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::posix::PosixDisk;
@@ -26,10 +26,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, LocalSet, spawn_local};
 
-/// How long [`RealHost::finish`] lets queued bytes leave.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// One store's view of its core: a cheap handle.
+/// One store's handle to its epoll core. Cloning is cheap.
 #[derive(Clone)]
 pub struct EpollHost(Rc<Inner>);
 
@@ -38,24 +35,27 @@ struct Inner {
     limits: ConnLimits,
     spin: Duration,
     events: RefCell<Vec<NetEvent>>,
-    /// Bytes of the `Received` events among them.
+    /// Total payload bytes of the `Received` events in `events`.
     received_bytes: Cell<usize>,
-    /// How often the store has taken its events.
+    /// The number of `take_events` calls so far. Connections use it to reset their read quota.
     drain_count: Cell<u64>,
     woken: Cell<bool>,
-    /// The store, in `wait`.
+    /// The store's waker while it is blocked in `wait`.
     waiter: RefCell<Option<Waker>>,
-    /// Readers that wait for the store to take its events, or for their own backlog to shrink.
+    /// Readers paused by backpressure. They recheck their limits after the next `take_events`.
     paused: RefCell<BTreeMap<ConnId, Waker>>,
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     clients: Cell<usize>,
     next_conn: Cell<u64>,
-    /// What sockets are read into, shared by all of them, so that an idle connection takes no memory.
+    /// The read buffer. All sockets share it, so an idle connection holds no buffer.
     scratch: RefCell<BytesMut>,
     accept_task: RefCell<Option<AbortHandle>>,
 }
 
-/// Starts the core's thread. Its stores' listeners are in `core`.
+/// Starts a core thread that runs the stores in `core`.
+///
+/// # Errors
+/// Fails if the runtime, a disk or the thread cannot be created.
 pub fn start<T: StoreFactory>(
     core: CoreConfig,
     factory: T,
@@ -79,7 +79,7 @@ pub fn start<T: StoreFactory>(
                 let host = EpollHost::new(disk, core.limits, core.spin);
                 match tokio::net::TcpListener::from_std(listener) {
                     Ok(listener) => host.start_listener(listener),
-                    Err(e) => tracing::error!(store, error = %e, "cannot listen"),
+                    Err(e) => tracing::error!(store, error = %e, "cannot register the store's listener"),
                 }
                 hosts.push((store, host));
             }
@@ -117,7 +117,7 @@ impl EpollHost {
         *self.0.accept_task.borrow_mut() = Some(accept_task.abort_handle());
     }
 
-    /// A connection that said hello: the store is told, unless there are too many.
+    /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
     fn admit(&self, stream: tokio::net::TcpStream, hello: Hello) {
         let inner = &self.0;
         if !inner.limits.admits(hello.role, inner.clients.get(), inner.conns.borrow().len()) {
@@ -134,7 +134,7 @@ impl OsHost for EpollHost {
     fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
         match tokio::net::TcpStream::from_std(socket) {
             Ok(stream) => self.admit(stream, hello),
-            Err(e) => tracing::warn!(error = %e, "a handed connection is lost"),
+            Err(e) => tracing::warn!(error = %e, "cannot adopt a connection from the common port"),
         }
     }
 
@@ -177,7 +177,7 @@ impl Inner {
         self.wake_store();
     }
 
-    /// The connection's last event.
+    /// Removes the connection and emits its final event, `Closed`. Repeated calls do nothing.
     fn on_conn_closed(&self, conn: &Conn) {
         if self.conns.borrow_mut().remove(&conn.id).is_some() {
             self.clients.set(self.clients.get() - usize::from(conn.is_client));
@@ -192,7 +192,7 @@ impl Inner {
         }
     }
 
-    /// Whether the store has something to do; a wake-up is used up by the answer.
+    /// Returns whether the store has events or was woken, and clears the wake-up flag.
     fn take_ready(&self) -> bool {
         self.woken.replace(false) || !self.events.borrow().is_empty()
     }
@@ -228,7 +228,7 @@ impl Host for EpollHost {
         if let Some(conn) = self.0.conn(conn) {
             let backlog = conn.queue(bytes);
             if backlog > self.0.limits.backlog_bytes_max {
-                tracing::debug!(conn = conn.id.0, backlog, "closed: the other side does not read");
+                tracing::debug!(conn = conn.id.0, backlog, "closing connection: send backlog limit exceeded");
                 conn.kill();
             }
         }
@@ -251,7 +251,8 @@ impl Host for EpollHost {
 
     async fn wait(&self, until_boot_ns: u64) {
         let inner = &self.0;
-        // Between any two turns of the store the sockets get theirs: `yield_now` comes back after epoll was asked.
+        // Sockets must be polled between any two store iterations. `yield_now` returns only after tokio has polled
+        // epoll.
         let spin_until = (!inner.spin.is_zero()).then(|| Instant::now() + inner.spin);
         let left = Duration::from_nanos(until_boot_ns.saturating_sub(self.now().boot_ns));
         loop {
@@ -271,7 +272,7 @@ impl Host for EpollHost {
             *inner.waiter.borrow_mut() = Some(cx.waker().clone());
             Poll::Pending
         });
-        // Running out of time is one of the three reasons to return.
+        // Reaching the deadline is a normal reason to return.
         let _ = tokio::time::timeout(left, ready).await;
     }
 

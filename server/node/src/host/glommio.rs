@@ -1,8 +1,10 @@
-//! The fast host: one glommio executor per core, and inside it one raw io_uring ring that carries the core's sockets and files.
+//! The io_uring host: one glommio executor per core, plus one raw io_uring instance for the core's sockets and files.
 //!
-//! The executor runs the tasks and keeps the timers; every byte goes through the ring ([`turn`]). Everything here lives on one
-//! thread and is shared by `Rc`; no borrow of a cell is held across an await or across a call into a store. The only place
-//! that names glommio.
+//! The executor only runs tasks and timers. All data goes through the raw instance, which the `reactor` module drives.
+//! No code outside this module tree uses the glommio crate.
+//!
+//! All state belongs to the core thread and is shared through `Rc`. No `RefCell` borrow is held across an `await` or
+//! across a call into a store.
 
 mod conn;
 mod dial;
@@ -12,6 +14,7 @@ mod reactor;
 mod remote_waker;
 mod socket;
 
+use crate::host::DRAIN_TIMEOUT;
 use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::listener::Listener;
@@ -40,28 +43,26 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// How long [`RealHost::finish`] lets queued bytes leave.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Buffers that sockets are received into, shared by all connections of a core: 2 MiB, not locked.
+/// The provided buffers for socket receives, shared by all connections of a core: 2 MiB in total, not locked.
 const RECEIVE_BUFFERS: u16 = 64;
 const RECEIVE_BUFFER_BYTES: u32 = 32 << 10;
-/// The provided buffers' group in the ring.
+/// The io_uring buffer group ID of the receive buffers.
 const RECEIVE_GROUP: u16 = 0;
-/// glommio registers its own memory with each of its three rings, and it counts each time.
+/// glommio registers its I/O memory with each of its 3 io_uring instances, and each counts toward `RLIMIT_MEMLOCK`.
 const EXECUTOR_URINGS: usize = 3;
-/// How much of it there may be. The ring carries the data, so the executor needs little.
+/// Bounds on the executor's I/O memory. It needs little, because data goes through the raw io_uring instance.
 const EXECUTOR_BYTES_MIN: usize = 64 << 10;
 const EXECUTOR_BYTES_MAX: usize = 1 << 20;
-/// How long the executor's own timers and other threads' messages may wait while the core is busy.
+/// Maximum delay of the executor's timers and its cross-thread wake-ups while the core is busy.
 const PREEMPT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What of a core's locked memory its executor gets.
+/// Returns the executor's I/O memory size for a core with `budget_bytes` of locked memory.
 fn executor_bytes(budget_bytes: usize) -> usize {
     let share = budget_bytes / EXECUTOR_URINGS;
     (share - share % 4096).clamp(EXECUTOR_BYTES_MIN, EXECUTOR_BYTES_MAX)
 }
 
-/// One store's view of its core: a cheap handle.
+/// One store's handle to its glommio core. Cloning is cheap.
 #[derive(Clone)]
 pub struct GlommioHost(Rc<Inner>);
 
@@ -70,32 +71,35 @@ struct Inner {
     disk: UringDisk,
     limits: ConnLimits,
     events: RefCell<Vec<NetEvent>>,
-    /// Bytes of the `Received` events among them, and of what their connections still hold back.
+    /// Bytes received but not yet taken by the store, both in `events` and in the connections' inboxes.
     received_bytes: Cell<usize>,
-    /// The part of it in `events`.
+    /// The part of `received_bytes` that is in `events`.
     event_bytes: Cell<usize>,
-    /// How often the store has taken its events.
+    /// The number of `take_events` calls so far. Connections use it to reset their read quota.
     drain_count: Cell<u64>,
     woken: Cell<bool>,
-    /// The store, in `wait`, and until when.
+    /// The store's waker while it is blocked in `wait`. `deadline_ns` is that wait's deadline, or `u64::MAX`.
     waiter: Cell<Option<Waker>>,
     deadline_ns: Cell<u64>,
-    /// What comes in may gather for so long, at the next nap; none: the store is in a hurry.
+    /// The batching delay to apply before the core next parks. `None` if the store forbids any delay.
     batch_delay_ns: Cell<Option<u64>>,
-    /// It has rested since it was last in a hurry.
+    /// Whether a batching delay was applied since the store last forbade one. If so, clients get a larger read quota.
     batching: Cell<bool>,
-    /// Connections that hold bytes back, or are not read from, until the store has taken its events.
+    /// Connections that are paused or have undelivered bytes. The store's next `wait` resumes them.
     deferred: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     clients: Cell<usize>,
     next_conn: Cell<u64>,
     listener: RefCell<Option<Rc<Listener>>>,
-    /// The store has ended: nobody is taken in any more.
+    /// Whether the store has exited. A closed host admits no connections.
     closed: Cell<bool>,
 }
 
-/// Starts the core's thread, and answers when its executor and its ring exist; an error says why they cannot (io_uring is
-/// refused, memory may not be locked), and then nothing runs.
+/// Starts a core thread that runs the stores in `core`. Returns once its executor and io_uring instance exist.
+///
+/// # Errors
+/// Fails if setup fails, for example because io_uring is denied or too little memory may be locked. No store has been
+/// started in that case, so the caller can fall back to another backend.
 pub fn start<T: StoreFactory>(
     core: CoreConfig,
     factory: T,
@@ -109,13 +113,13 @@ pub fn start<T: StoreFactory>(
             crate::sys::affinity::pin_current_thread(cpu);
         }
         match build_executor(&core) {
-            Ok((executor, shared)) => {
-                // The caller waits for exactly this.
+            Ok((executor, reactor)) => {
+                // The caller is blocked on the receiver, so the send cannot fail.
                 let _ = ready_tx.send(Ok(()));
                 let panic_guard = PanicGuard::new(&core, exit_tx.clone());
-                if let Err(e) = executor.run(run_core(core, root, shared, factory, exit_tx)) {
-                    tracing::error!(error = %e, "the core's ring broke");
-                    panic_guard.report_exit(&format!("the core's ring broke: {e}"));
+                if let Err(e) = executor.run(run_core(core, root, reactor, factory, exit_tx)) {
+                    tracing::error!(error = %e, "the core's io_uring instance failed");
+                    panic_guard.report_exit(&format!("the core's io_uring instance failed: {e}"));
                 }
             }
             Err(e) => {
@@ -126,11 +130,11 @@ pub fn start<T: StoreFactory>(
     match ready_rx.recv() {
         Ok(Ok(())) => Ok(thread),
         Ok(Err(e)) => Err(e),
-        Err(_) => Err(io::Error::other("the core's thread died at its start")),
+        Err(_) => Err(io::Error::other("the core thread exited during startup")),
     }
 }
 
-/// The executor and the ring of a core. On the thread that will use them.
+/// Creates a core's executor and reactor. Must be called on the thread that will use them.
 fn build_executor(core: &CoreConfig) -> io::Result<(LocalExecutor, Reactor)> {
     let uring = Uring::new(UringOptions::default()).map_err(io::Error::other)?;
     let provided = ProvidedBuffers::new(&uring, RECEIVE_GROUP, RECEIVE_BUFFERS, RECEIVE_BUFFER_BYTES)?;
@@ -139,11 +143,11 @@ fn build_executor(core: &CoreConfig) -> io::Result<(LocalExecutor, Reactor)> {
         .io_memory(executor_bytes(core.memlock_bytes))
         .preempt_timer(PREEMPT_INTERVAL)
         .make()
-        .map_err(|e| io::Error::other(format!("the glommio executor does not start: {e}")))?;
+        .map_err(|e| io::Error::other(format!("cannot start the glommio executor: {e}")))?;
     Ok((executor, Reactor::new(uring, provided, RemoteWaker::new()?, core.spin, core.cpu.is_none())))
 }
 
-/// The life of the executor. An error means that the ring broke under the stores.
+/// The executor's main task. Returns an error if io_uring failed while the stores were running.
 async fn run_core<T: StoreFactory>(
     config: CoreConfig,
     root: Root,
@@ -157,13 +161,14 @@ async fn run_core<T: StoreFactory>(
         let disk = UringDisk::with_root(root.clone(), reactor.uring.clone());
         let host = GlommioHost::new(reactor.clone(), disk, config.limits);
         match Listener::open(host.0.clone(), listener) {
-            Ok(door) => *host.0.listener.borrow_mut() = Some(door),
-            Err(e) => tracing::error!(store, error = %e, "cannot listen"),
+            Ok(listener) => *host.0.listener.borrow_mut() = Some(listener),
+            Err(e) => tracing::error!(store, error = %e, "cannot register the store's listener"),
         }
         hosts.push((store, host));
     }
     let all_hosts = hosts.clone();
     let driver = glommio::spawn_local(reactor::drive(reactor.clone()));
+    // After the stores exit, stop the driver and let it finish, so that the result always comes from the driver.
     let running = async {
         reactor.remote_waker.run(&reactor.uring, core_thread::run(hosts, factory, config.mailbox, exit_tx)).await;
         reactor.stop();
@@ -172,16 +177,16 @@ async fn run_core<T: StoreFactory>(
     let result = tokio::select! {
         biased;
         result = driver => result,
-        () = running => unreachable!("it waits for the driver"),
+        () = running => unreachable!("this future never completes"),
     };
     if result.is_err() {
-        // The ring holds the sockets for good; the other sides should not wait for it.
+        // The failed instance never releases the sockets. Shut them down so that the remote ends notice.
         all_hosts.iter().for_each(|(_, host)| host.0.abort_all());
     }
     result
 }
 
-/// A future's output, unless it takes longer.
+/// Returns the output of `future`, or `None` if it does not complete within `timeout`.
 async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -221,7 +226,7 @@ impl OsHost for GlommioHost {
     fn adopt(&self, socket: TcpStream, hello: Hello) {
         match socket.set_nonblocking(false) {
             Ok(()) => self.0.admit(Rc::new(OwnedFd::from(socket)), hello),
-            Err(e) => tracing::warn!(error = %e, "a handed connection is lost"),
+            Err(e) => tracing::warn!(error = %e, "cannot adopt a connection from the common port"),
         }
     }
 
@@ -240,7 +245,7 @@ impl OsHost for GlommioHost {
 }
 
 impl Inner {
-    /// A connection that said hello: the store is told, unless there are too many.
+    /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
     fn admit(self: &Rc<Self>, socket: SharedFd, hello: Hello) {
         if self.closed.get() {
             return;
@@ -269,7 +274,7 @@ impl Inner {
         }
     }
 
-    /// Closes everything as it is.
+    /// Closes the listener and all connections immediately, discarding unsent bytes.
     fn abort_all(&self) {
         self.closed.set(true);
         self.close_listener();
@@ -292,7 +297,7 @@ impl Inner {
         self.wake_store();
     }
 
-    /// The connection's last event.
+    /// Removes the connection and emits its final event, `Closed`. Repeated calls do nothing.
     fn on_conn_closed(&self, conn: &Conn) {
         if self.conns.borrow_mut().remove(&conn.id).is_some() {
             self.clients.set(self.clients.get() - usize::from(conn.is_client));
@@ -307,12 +312,12 @@ impl Inner {
         }
     }
 
-    /// Whether the store has something to do; a wake-up is used up by the answer.
+    /// Returns whether the store has events or was woken, and clears the wake-up flag.
     fn take_ready(&self) -> bool {
         self.woken.replace(false) || !self.events.borrow().is_empty()
     }
 
-    /// Whether the store is in `wait`, and not yet woken.
+    /// Returns whether the store is blocked in `wait` and has not been woken.
     fn is_waiting(&self) -> bool {
         let waiter = self.waiter.take();
         let waits = waiter.is_some();
@@ -324,7 +329,7 @@ impl Inner {
         self.deadline_ns.get()
     }
 
-    /// Wakes the store if its time has come.
+    /// Wakes the store and returns true if its deadline has passed.
     fn wake_if_due(&self, now_ns: u64) -> bool {
         let due = self.deadline_ns.get() <= now_ns;
         if due {
@@ -351,11 +356,12 @@ impl Host for GlommioHost {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let core = self.0.reactor.clone();
+        let reactor = self.0.reactor.clone();
+        // Record every poll, so that the reactor does not park while the task may have more work.
         let tracked = async move {
             let mut task = std::pin::pin!(task);
             poll_fn(|cx| {
-                core.made_progress.set(true);
+                reactor.made_progress.set(true);
                 task.as_mut().poll(cx)
             })
             .await;
@@ -374,7 +380,7 @@ impl Host for GlommioHost {
         if let Some(conn) = self.0.conn(conn) {
             let backlog = conn.queue(bytes);
             if backlog > self.0.limits.backlog_bytes_max {
-                tracing::debug!(conn = conn.id.0, backlog, "closed: the other side does not read");
+                tracing::debug!(conn = conn.id.0, backlog, "closing connection: send backlog limit exceeded");
                 conn.kill();
             }
         }
@@ -397,7 +403,8 @@ impl Host for GlommioHost {
 
     async fn wait(&self, until_boot_ns: u64) {
         let inner = &self.0;
-        // What the store took it has answered by now: only now is it known who may give more.
+        // The store has now queued its replies to the events that it took, so the backlogs show which connections may
+        // deliver more.
         let deferred = std::mem::take(&mut *inner.deferred.borrow_mut());
         deferred.values().for_each(Conn::resume_reading);
         let (mut waited, mut done) = (false, false);
@@ -407,7 +414,7 @@ impl Host for GlommioHost {
                 return Poll::Ready(());
             }
             if done {
-                // Between any two turns of the store the ring gets one.
+                // Yield once even if work is ready, so that io_uring is polled between any two store iterations.
                 cx.waker().wake_by_ref();
             } else {
                 inner.waiter.set(Some(cx.waker().clone()));

@@ -1,6 +1,6 @@
-//! The door of a listening socket: accepts, reads the hello within its time, bounds how many have not said it.
+//! A tokio accept loop that reads each connection's hello with a timeout and limits pending handshakes.
 //!
-//! Used by the common port and by host/plain; runs on a tokio `LocalSet`.
+//! The common port and the epoll host use it. It must run on a `LocalSet`.
 
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
@@ -13,13 +13,12 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
-/// Pause after an accept that failed, for instance for want of descriptors: the listener stays readable, so going on at
-/// once would spin.
+/// The pause after a failed accept, such as `EMFILE`. The listener stays readable, so an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a new connection has for its hello.
+/// How long a new connection may take to send its hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
-/// Connections that have not said hello, oldest first.
+/// Connections that have not sent their hello, oldest first.
 #[derive(Default)]
 struct PendingHandshakes {
     next_id: u64,
@@ -32,8 +31,9 @@ impl PendingHandshakes {
     }
 }
 
-/// Accepts for ever, and hands each connection that said hello to `welcome`; nothing behind the hello was read. Above
-/// `silent_max` connections without a hello the oldest of them is closed: a friend says it at once.
+/// Accepts connections forever, and passes each to `on_hello` after reading exactly its hello.
+///
+/// At `handshakes_max` pending handshakes, the oldest one is closed: legitimate peers send their hello at once.
 pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello: impl Fn(TcpStream, Hello) + 'static) {
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
     let on_hello = Rc::new(on_hello);
@@ -41,10 +41,10 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
-            // The other side was gone before we looked.
+            // The remote end disconnected before the accept.
             Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
             Err(e) => {
-                // Once per power of two: under a flood the log must not become the next problem.
+                // Log only when the count is a power of two, so that a connection flood does not flood the log.
                 failures += 1;
                 if failures.is_power_of_two() {
                     tracing::warn!(error = %e, failures, "cannot accept connections");
@@ -66,7 +66,7 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
             pending.borrow_mut().tasks.remove(&id);
             match hello {
                 Ok((stream, hello)) => on_hello(stream, hello),
-                Err(e) => tracing::debug!(error = %e, "a connection without a hello"),
+                Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
         });
         list.tasks.insert(id, task.abort_handle());
@@ -76,12 +76,15 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
 async fn await_hello(mut stream: TcpStream) -> io::Result<(TcpStream, Hello)> {
     let hello = tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await??;
     if hello.status != HandshakeStatus::None {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "an answer where a first hello was due"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "expected an initial hello, got a reply"));
     }
     Ok((stream, hello))
 }
 
-/// Reads exactly one hello.
+/// Reads exactly one hello. Later bytes stay in the socket.
+///
+/// # Errors
+/// Fails on an I/O error or EOF, and with `InvalidData` if the bytes are not a valid hello.
 pub async fn read_hello(stream: &mut TcpStream) -> io::Result<Hello> {
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes).await?;

@@ -1,11 +1,11 @@
-//! Messages to a core from other threads. It knows no runtime: any executor's waker may be woken from another thread.
+//! A multi-producer, single-consumer queue for messages to a core. It uses only `Waker`, so it works on any executor.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A queue with one taker, which waits as a future. Clones share it.
+/// An unbounded queue with one asynchronous receiver. Clones share the same queue.
 pub struct Mailbox<M>(Arc<Mutex<Queue<M>>>);
 
 struct Queue<M> {
@@ -27,12 +27,12 @@ impl<M> Default for Mailbox<M> {
 
 impl<M> std::fmt::Debug for Mailbox<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mailbox({} waiting)", self.lock().messages.len())
+        write!(f, "Mailbox({} queued)", self.lock().messages.len())
     }
 }
 
 impl<M> Mailbox<M> {
-    /// Puts a message in and wakes the taker. From any thread.
+    /// Appends `message` and wakes the receiver. May be called from any thread.
     pub fn post(&self, message: M) {
         let waker = {
             let mut queue = self.lock();
@@ -44,7 +44,7 @@ impl<M> Mailbox<M> {
         }
     }
 
-    /// The next message, in the order of posting. One taker at a time.
+    /// Waits for the next message, in FIFO order. Only one task may wait at a time.
     pub fn next(&self) -> impl Future<Output = M> + '_ {
         poll_fn(|cx| {
             let mut queue = self.lock();
@@ -59,7 +59,7 @@ impl<M> Mailbox<M> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue<M>> {
-        // Nothing above can panic halfway.
+        // Poisoning is harmless: a panic under this lock cannot leave a partial update.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,22 +1,24 @@
-//! What is queued to leave on one connection.
+//! The send queue of one connection.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 
-/// Pieces below this are copied together, larger ones are queued as they are.
+/// Writes shorter than this are coalesced by copying. Others are queued without a copy.
 const COPY_BYTES_MAX: usize = 8 << 10;
 
-/// A queue of bytes, kept in pieces that are worth a system call's attention. A piece does not move while a clone of it lives.
+/// A byte queue that coalesces small writes into chunks for vectored I/O.
+///
+/// A chunk's bytes do not move while a clone of the chunk exists.
 #[derive(Default)]
 pub struct Outbox {
     queue: VecDeque<Bytes>,
-    /// Small pieces, copied together; behind everything in `queue`.
+    /// The coalesced small writes that follow the chunks in `queue`.
     tail: BytesMut,
     bytes: usize,
 }
 
 impl Outbox {
-    /// Puts bytes behind all others.
+    /// Appends `bytes`.
     pub fn push(&mut self, bytes: Bytes) {
         self.bytes += bytes.len();
         if bytes.len() < COPY_BYTES_MAX {
@@ -27,25 +29,28 @@ impl Outbox {
         }
     }
 
-    /// Bytes queued.
+    /// Returns the number of queued bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether nothing is queued.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// All that is queued, in order.
+    /// Returns all queued bytes as chunks, in order.
     pub fn chunks(&mut self) -> impl Iterator<Item = &Bytes> {
         self.seal();
         self.queue.iter()
     }
 
-    /// Takes `n` bytes from the front: they have left.
+    /// Removes `n` sent bytes from the front.
+    ///
+    /// # Panics
+    /// Panics if `n` exceeds the bytes that [`Outbox::chunks`] has exposed.
     pub fn advance(&mut self, mut n: usize) {
-        assert!(n <= self.bytes, "{n} bytes left, {} were queued", self.bytes);
+        assert!(n <= self.bytes, "sent {n} bytes, but only {} were queued", self.bytes);
         self.bytes -= n;
         while n > 0 {
             let Some(first) = self.queue.front_mut() else { break };
@@ -56,7 +61,7 @@ impl Outbox {
                 self.queue.pop_front();
             }
         }
-        assert_eq!(n, 0, "what left was sealed before");
+        assert_eq!(n, 0, "sent bytes that were not sealed into chunks");
     }
 
     fn seal(&mut self) {
@@ -80,7 +85,7 @@ mod tests {
             outbox.push(Bytes::from(chunk));
         }
         assert_eq!(outbox.bytes(), expected.len());
-        assert_eq!(outbox.chunks().count(), 8, "four large ones, four runs of small ones");
+        assert_eq!(outbox.chunks().count(), 8, "expected 4 large chunks and 4 coalesced ones");
         while !outbox.is_empty() {
             let all: Vec<u8> = outbox.chunks().flatten().copied().collect();
             let n = all.len().min(7001);

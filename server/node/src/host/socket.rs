@@ -1,10 +1,10 @@
-//! What every host does to a socket.
+//! Socket helpers shared by both hosts.
 
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-/// Options of every connection. A kernel that lacks one of them serves without.
+/// Sets `TCP_NODELAY`, keepalive and `TCP_USER_TIMEOUT`. An option that the kernel rejects is logged and skipped.
 pub fn set_options(socket: &impl AsFd) {
     let socket = socket2::SockRef::from(socket);
     let keepalive = socket2::TcpKeepalive::new()
@@ -13,16 +13,16 @@ pub fn set_options(socket: &impl AsFd) {
         .with_retries(3);
     let set = [
         socket.set_tcp_nodelay(true),
-        // A peer that vanished without a word, idle or with bytes on the way.
+        // Detect a dead peer: keepalive covers an idle connection, and the user timeout covers unacknowledged bytes.
         socket.set_tcp_keepalive(&keepalive),
         socket.set_tcp_user_timeout(Some(Duration::from_secs(5))),
     ];
     if let Some(e) = set.into_iter().find_map(Result::err) {
-        tracing::debug!(error = %e, "a socket option is refused");
+        tracing::debug!(error = %e, "cannot set a socket option");
     }
 }
 
-/// The answer to a hello that is refused.
+/// Returns the reply that rejects `hello` with `status`.
 pub fn rejection(hello: Hello, status: HandshakeStatus) -> Hello {
     Hello { status, from: hello.target, target: hello.from, ..hello }
 }

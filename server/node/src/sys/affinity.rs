@@ -1,23 +1,23 @@
-//! Which CPUs there are, and binding a thread to one.
+//! CPU affinity: lists the allowed CPUs and pins threads.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The CPUs this process may run on, ascending.
+/// Returns the CPUs that the calling thread may run on, in ascending order, or only CPU 0 if the query fails.
 pub fn allowed_cpus() -> Vec<usize> {
     match sched_getaffinity(None) {
         Ok(set) => (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect(),
         Err(e) => {
-            tracing::warn!(error = %e, "cannot tell which CPUs are allowed; assuming one");
+            tracing::warn!(error = %e, "cannot read the CPU affinity mask; assuming one CPU");
             vec![0]
         }
     }
 }
 
-/// Binds the calling thread to `cpu`; goes on where it may not.
+/// Pins the calling thread to `cpu`. On failure, logs a warning and leaves the thread unpinned.
 pub fn pin_current_thread(cpu: usize) {
     let mut set = CpuSet::new();
     set.set(cpu);
     if let Err(e) = sched_setaffinity(None, &set) {
-        tracing::warn!(cpu, error = %e, "cannot pin to this CPU");
+        tracing::warn!(cpu, error = %e, "cannot pin the thread; continuing unpinned");
     }
 }

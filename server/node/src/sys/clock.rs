@@ -1,9 +1,9 @@
-//! The clocks of this machine.
+//! The system clocks.
 
 use ringkv_wire::ids::Now;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The time: since boot with suspend counted, and by the wall.
+/// Reads `CLOCK_BOOTTIME` and `CLOCK_REALTIME`. The boot clock includes suspended time, so leases expire during it.
 pub fn now() -> Now {
     let boot = clock_gettime(ClockId::Boottime);
     let wall = clock_gettime(ClockId::Realtime);

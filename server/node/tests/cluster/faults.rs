@@ -1,6 +1,6 @@
-//! Real processes, attacked from outside: killed, stopped, restarted, fed with rubbish.
+//! Fault tests on real processes: SIGKILL, SIGSTOP, restarts and malformed input.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 use crate::nodes::{Cluster, ClusterSpec, RawClient, RawConn, decode_read};
 use ringkv_wire::frame::Kind;
@@ -12,19 +12,20 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Rounds of the long tests: `RINGKV_ROUNDS=50 cargo test -p kvnode --test cluster`.
+/// Returns the number of rounds of the pause tests, 1 by default: `RINGKV_ROUNDS=50 cargo test -p kvnode --test
+/// cluster`.
 fn rounds() -> u32 {
     std::env::var("RINGKV_ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(1)
 }
 
-/// Seconds that a leader is stopped in each round.
+/// Returns how long the leader is paused in each round: `RINGKV_PAUSE_S` seconds, 2 by default.
 fn pause() -> Duration {
     let seconds = std::env::var("RINGKV_PAUSE_S").ok().and_then(|s| s.parse().ok()).unwrap_or(2);
     Duration::from_secs(seconds)
 }
 
-fn check_no_stale_read_after_pause(host: &'static str) {
-    let cluster = Cluster::start(ClusterSpec { host, ..ClusterSpec::default() });
+fn check_no_stale_read_after_pause(io_backend: &'static str) {
+    let cluster = Cluster::start(ClusterSpec { io_backend, ..ClusterSpec::default() });
     let mut raw_client = RawClient::new(&cluster, 1);
     for round in 0..rounds() {
         let key = format!("key-{round}");
@@ -36,23 +37,23 @@ fn check_no_stale_read_after_pause(host: &'static str) {
         let (body, without) = (raw_client.read_body(key), Some(leader.node.0));
         let start = std::time::Instant::now();
         raw_client.put(key, b"new", without);
-        // Asked after "new" was acknowledged, and lies in the stopped leader's socket when it wakes.
+        // This read starts after "new" was acknowledged, and waits in the paused leader's socket until it resumes.
         waiting.send(Kind::Read, &body).unwrap();
         std::thread::sleep(pause().saturating_sub(start.elapsed()));
         cluster.resume(leader.node.0);
-        // A refusal or a closed connection is as good: only a served read can be stale.
+        // A rejection or a closed connection is also correct: only a served read can be stale.
         if let Some((_, results)) = waiting.receive().ok().and_then(decode_read) {
             let ReadResult::Found { value, .. } = &results[0] else { panic!("round {round}: {results:?}") };
             assert_eq!(&value[..], b"new", "round {round}: a stale read from {leader}");
         }
         assert_eq!(raw_client.get(key, None).as_deref(), Some(&b"new"[..]));
     }
-    eprintln!("{host}: {} rounds, no stale read", rounds());
+    eprintln!("{io_backend}: {} rounds, no stale read", rounds());
 }
 
 #[test]
 fn paused_leader_serves_no_stale_read_on_epoll() {
-    check_no_stale_read_after_pause("plain");
+    check_no_stale_read_after_pause("epoll");
 }
 
 #[test]
@@ -113,7 +114,7 @@ fn garbage_input_closes_only_its_own_connection() {
     let closed = |mut stream: TcpStream| {
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut rest = Vec::new();
-        // A reset is as good as an end.
+        // A reset counts as a close.
         let _ = stream.read_to_end(&mut rest);
         rest.len()
     };
@@ -122,7 +123,7 @@ fn garbage_input_closes_only_its_own_connection() {
         garbage.write_all(&[0x5a; HELLO_BYTES]).unwrap();
         assert!(closed(garbage) <= HELLO_BYTES);
         let silent = TcpStream::connect(port).unwrap();
-        assert_eq!(closed(silent), 0, "who says nothing is not kept");
+        assert_eq!(closed(silent), 0, "a connection without a hello must be closed");
     }
     let mut wrong = raw_client.connect(store).unwrap();
     wrong.stream.write_all(&[0xff; 64]).unwrap();
@@ -132,15 +133,15 @@ fn garbage_input_closes_only_its_own_connection() {
     ringkv_wire::frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut bytes);
     *bytes.last_mut().unwrap() ^= 1;
     flipped.stream.write_all(&bytes).unwrap();
-    assert_eq!(closed(flipped.stream), 0, "a bad checksum ends the connection");
-    assert!(RawConn::connect(address, StoreId::new(1, 7), Default::default()).is_err(), "a store that is not there");
-    assert!(RawConn::connect(address, StoreId::new(2, 0), Default::default()).is_err(), "a node that is not there");
+    assert_eq!(closed(flipped.stream), 0, "a bad checksum must close the connection");
+    assert!(RawConn::connect(address, StoreId::new(1, 7), Default::default()).is_err(), "unknown store accepted");
+    assert!(RawConn::connect(address, StoreId::new(2, 0), Default::default()).is_err(), "unknown node accepted");
     malformed_requests(&mut raw_client, store);
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
     assert!(cluster.alive(1));
 }
 
-/// Well-framed messages that make no sense are refused, each by its name.
+/// Checks that each well-framed but invalid request is rejected with the matching status.
 fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
     let rejected = |raw_client: &mut RawClient, kind, body: &[u8]| {
         let message = raw_client.request_to(store, kind, body).unwrap();
@@ -149,7 +150,7 @@ fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
     };
     let write = raw_client.write_body(b"key", b"never");
     for cut in [0, 10, 31, 40, write.len() - 1] {
-        assert_eq!(rejected(raw_client, Kind::Write, &write[..cut]), Status::Malformed, "cut to {cut}");
+        assert_eq!(rejected(raw_client, Kind::Write, &write[..cut]), Status::Malformed, "truncated to {cut}");
     }
     let read = raw_client.read_body(b"key");
     assert_eq!(rejected(raw_client, Kind::Read, &read[..read.len() - 1]), Status::Malformed);
@@ -161,7 +162,7 @@ fn malformed_requests(raw_client: &mut RawClient, store: StoreId) {
     assert_eq!(rejected(raw_client, Kind::Write, &shard), Status::Moved);
     let mut keyspace = read.clone();
     keyspace[32] = 9;
-    // Of a read only the part is refused.
+    // In a read with several parts, only the invalid part is rejected.
     let mut two = keyspace;
     two.extend_from_slice(&read);
     let reply = decode_read_reply(raw_client.request_to(store, Kind::Read, &two).unwrap().body).unwrap();

@@ -1,4 +1,4 @@
-//! Keys and values at their limits and beyond, strange frames, and tables that rot under a running node.
+//! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption at run time.
 
 use crate::nodes::{Cluster, ClusterSpec, RawClient, TEST_TIMEOUT, decode_read};
 use ringkv_wire::frame::{self, Kind};
@@ -37,14 +37,14 @@ fn key_and_value_size_limits_are_enforced() {
     for (key, value) in pairs {
         assert!(raw_client.get(key, None).as_deref() == Some(value), "a key of {} bytes", key.len());
     }
-    // An empty key: the length of the one key in a valid request, and its byte, taken away.
+    // Build an empty key from a valid request: zero the key length and remove the key's only byte.
     let leader = raw_client.leader(b"k", None);
     let mut empty = raw_client.read_body(b"k");
     let length = empty.len() - 3;
     empty[length..length + 2].fill(0);
     empty.pop();
     assert_eq!(rejection_status(&mut raw_client, leader, Kind::Read, &empty), Status::Malformed);
-    // A value one byte too long: the announced length of a valid request, made larger.
+    // Build a value that is one byte too long by patching the length field of a valid request.
     let mut body = raw_client.write_body(b"k", b"value");
     let length = body.len() - b"value".len() - 1 - 8;
     body[length..length + 4].copy_from_slice(&(VALUE_BYTES_MAX as u32 + 1).to_le_bytes());
@@ -67,7 +67,7 @@ fn invalid_frames_close_the_connection() {
     newer.versions = (VERSION + 1, VERSION + 9);
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(&newer.encode()).unwrap();
-    assert!(bytes_until_close(stream) <= HELLO_BYTES, "a newer hello is refused");
+    assert!(bytes_until_close(stream) <= HELLO_BYTES, "a hello with a newer version must be rejected");
     let mut valid = Vec::new();
     frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
     for (what, at, bytes) in [
@@ -88,12 +88,12 @@ fn invalid_frames_close_the_connection() {
     let mut truncated = raw_client.connect(STORE).unwrap();
     truncated.stream.write_all(&valid[..valid.len() - 1]).unwrap();
     truncated.stream.shutdown(std::net::Shutdown::Write).unwrap();
-    assert_eq!(bytes_until_close(truncated.stream), 0, "a frame cut short gets no answer");
+    assert_eq!(bytes_until_close(truncated.stream), 0, "a truncated frame must get no reply");
     assert_eq!(raw_client.get(b"key", None).as_deref(), Some(&b"value"[..]));
     assert!(cluster.alive(1));
 }
 
-/// Bytes that still come until the other side closes.
+/// Returns the number of bytes received until the remote end closes.
 fn bytes_until_close(mut stream: TcpStream) -> usize {
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut rest = Vec::new();
@@ -117,7 +117,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
         count += 1;
         assert!(start.elapsed() < TEST_TIMEOUT, "no table after {count} puts");
     }
-    // Every data block of every table: the first three quarters of each file, one byte in each 512.
+    // Corrupt the data blocks of every table: flip one bit per 512 bytes in the first 75% of each file.
     for path in tables(&cluster.data_dir(1)) {
         let mut bytes = std::fs::read(&path).unwrap();
         let end = bytes.len() / 4 * 3;
@@ -130,7 +130,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     for n in 0..count {
         let body = raw_client.read_body(format!("k{n}").as_bytes());
         let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();
-        match &decode_read(message).expect("the node serves").1[0] {
+        match &decode_read(message).expect("the read was rejected").1[0] {
             ReadResult::Unreadable => unreadable += 1,
             ReadResult::Found { value: found, .. } => {
                 assert!(found[..] == value(n)[..], "k{n}: wrong data");
@@ -139,9 +139,9 @@ fn corrupt_table_returns_errors_never_wrong_data() {
             other => panic!("k{n}: {other:?}"),
         }
     }
-    assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} right");
+    assert!(unreadable > 0 && correct > 0, "{unreadable} unreadable, {correct} correct");
     assert!(cluster.alive(1));
-    assert!(cluster.log(1).contains("damaged at offset"), "the damage is reported with its place");
+    assert!(cluster.log(1).contains("corrupt at offset"), "the log must report the offset of the corruption");
     raw_client.put(b"still", b"here", None);
     assert_eq!(raw_client.get(b"still", None).as_deref(), Some(&b"here"[..]));
 }

@@ -1,6 +1,6 @@
-//! Real nodes on loopback, attacked from outside.
+//! Black-box tests of `kvnode` clusters on loopback.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 mod faults;
 mod limits;

@@ -1,6 +1,6 @@
-//! Real nodes on loopback, and a client of bare frames that hides nothing.
+//! Test harness: a cluster of `kvnode` processes on loopback, and a minimal client that exposes raw frames.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
@@ -22,28 +22,28 @@ use std::time::{Duration, Instant, SystemTime};
 
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const CLUSTER: &str = "00112233445566778899aabbccddeeff";
-/// However slow the machine is, nothing here takes longer.
+/// Upper bound for any wait in these tests, long enough for a slow machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How the nodes are run.
+/// The settings of a test cluster.
 #[derive(Clone)]
 pub struct ClusterSpec {
     pub nodes: u32,
     pub replicas: u8,
     pub stores: u16,
     pub shard_bits: u8,
-    pub host: &'static str,
-    /// Lines for every node's file.
+    pub io_backend: &'static str,
+    /// The content of every node's configuration file.
     pub extra_config: String,
 }
 
 impl Default for ClusterSpec {
     fn default() -> ClusterSpec {
-        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shard_bits: 1, host: "auto", extra_config: String::new() }
+        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shard_bits: 1, io_backend: "auto", extra_config: String::new() }
     }
 }
 
-/// Nodes of this test; killed with it.
+/// The node processes of one test. Dropping the cluster kills them.
 pub struct Cluster {
     spec: ClusterSpec,
     dir: tempfile::TempDir,
@@ -75,14 +75,14 @@ impl Cluster {
         self.dir.path().join(format!("n{node}"))
     }
 
-    /// The command that runs a node, as its operator would.
+    /// Writes the node's configuration file and returns the command that starts the node.
     pub fn command(&self, node: u32, cores: Option<u32>) -> Command {
         let file = self.dir.path().join(format!("n{node}.toml"));
         std::fs::write(&file, &self.spec.extra_config).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
         command
-            .args(["--pin", "none", "--spin-us", "0", "--exit-with-stdin", "--cluster", CLUSTER])
-            .args(["--host", self.spec.host])
+            .args(["--pin", "none", "--spin-us", "0", "--exit-on-stdin-close", "--cluster", CLUSTER])
+            .args(["--io-backend", self.spec.io_backend])
             .arg("--config")
             .arg(file)
             .arg("--data-dir")
@@ -109,7 +109,7 @@ impl Cluster {
     }
 
     fn signal(&self, node: u32, signal: rustix::process::Signal) {
-        let child = self.children[node as usize - 1].as_ref().expect("the node runs");
+        let child = self.children[node as usize - 1].as_ref().expect("node is not running");
         let pid = rustix::process::Pid::from_raw(child.id() as i32).unwrap();
         rustix::process::kill_process(pid, signal).unwrap();
     }
@@ -123,21 +123,21 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, node: u32) {
-        let mut child = self.children[node as usize - 1].take().expect("the node runs");
+        let mut child = self.children[node as usize - 1].take().expect("node is not running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Asks the node to end, and waits until it has.
+    /// Sends SIGTERM and waits for the node to exit.
     pub fn terminate(&mut self, node: u32) -> ExitStatus {
         self.signal(node, rustix::process::Signal::TERM);
-        let mut child = self.children[node as usize - 1].take().expect("the node runs");
+        let mut child = self.children[node as usize - 1].take().expect("node is not running");
         let start = Instant::now();
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
-            assert!(start.elapsed() < TEST_TIMEOUT, "node {node} does not end\n{}", self.log(node));
+            assert!(start.elapsed() < TEST_TIMEOUT, "node {node} did not exit\n{}", self.log(node));
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -159,16 +159,18 @@ impl Drop for Cluster {
         }
         if std::thread::panicking() {
             for node in 1..=self.spec.nodes {
-                eprintln!("--- node {node} said:\n{}", self.log(node));
+                eprintln!("--- log of node {node}:\n{}", self.log(node));
             }
         }
     }
 }
 
-/// Where this process looks for ports next.
+/// The offset at which this process continues its search for free ports.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// Blocks of consecutive free ports, below those that the system gives to clients; none twice in this process.
+/// Returns the first address of one block of free ports per node.
+///
+/// The ports are below the ephemeral range, and this process does not return the same block twice.
 fn free_port_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
     const FIRST: u16 = 12_000;
     const SPAN: u16 = 19_000;
@@ -185,7 +187,7 @@ fn free_port_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
     addresses
 }
 
-/// One connection that speaks bare frames.
+/// A connection that sends and receives raw frames.
 pub struct RawConn {
     pub stream: TcpStream,
     decoder: Decoder,
@@ -193,7 +195,7 @@ pub struct RawConn {
 }
 
 impl RawConn {
-    /// Connects to a node's common port and asks for one of its stores.
+    /// Connects to `address` and performs a handshake with the store `wanted`.
     pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<RawConn> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
@@ -241,7 +243,7 @@ impl RawConn {
     }
 }
 
-/// A client that finds leaders by asking around, retries with the same sequence, and keeps nothing back.
+/// A minimal client. It finds a leader by trying each replica, and retries a write with the same sequence number.
 pub struct RawClient {
     pub map: ClusterMap,
     client: ClientId,
@@ -254,7 +256,7 @@ pub fn wall_ms() -> u64 {
 }
 
 impl RawClient {
-    /// A client of its own; waits until any node answers.
+    /// Creates a client with a unique ID. Waits until a node returns the cluster map.
     pub fn new(cluster: &Cluster, number: u8) -> RawClient {
         let mut client = [number; 16];
         client[..8].copy_from_slice(&(std::process::id() as u64 ^ wall_ms()).to_le_bytes());
@@ -269,7 +271,7 @@ impl RawClient {
                 let map = ClusterMap::decode(reply.body.slice(client::STATUS_HEADER_BYTES..)).unwrap();
                 return RawClient { map, client, conns: BTreeMap::new(), seqs: BTreeMap::new() };
             }
-            assert!(start.elapsed() < TEST_TIMEOUT, "no node answers");
+            assert!(start.elapsed() < TEST_TIMEOUT, "no node returned the cluster map");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -293,7 +295,7 @@ impl RawClient {
         Ok(self.conns.get_mut(&store).unwrap())
     }
 
-    /// One attempt at one store; an error of the connection forgets it.
+    /// Sends one request to `store`. An I/O error discards the cached connection.
     pub fn request_to(&mut self, store: StoreId, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
         let result = self.conn(store).and_then(|raw| raw.request(kind, body));
         if result.is_err() {
@@ -302,7 +304,7 @@ impl RawClient {
         result
     }
 
-    /// Asks replica after replica, except of `without`, until one answers with something final.
+    /// Calls `attempt` on each replica of `key`, except those on `skip_node`, until it returns `Some`.
     fn retry_replicas<T>(
         &mut self,
         key: &[u8],
@@ -317,12 +319,12 @@ impl RawClient {
                     return (reply, store);
                 }
             }
-            assert!(start.elapsed() < TEST_TIMEOUT, "nobody answers for {key:?}");
+            assert!(start.elapsed() < TEST_TIMEOUT, "no replica served {key:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Writes until it is acknowledged; who acknowledged it.
+    /// Retries a write until it is acknowledged, and returns the store that acknowledged it.
     pub fn put(&mut self, key: &[u8], value: &[u8], skip_node: Option<u32>) -> StoreId {
         let body = self.write_body(key, value);
         self.retry_replicas(key, skip_node, |raw_client, store| {
@@ -359,7 +361,7 @@ impl RawClient {
         body
     }
 
-    /// Reads until someone answers.
+    /// Retries a read until a replica serves it.
     pub fn get(&mut self, key: &[u8], skip_node: Option<u32>) -> Option<Bytes> {
         let body = self.read_body(key);
         let reply = self.retry_replicas(key, skip_node, |raw_client, store| {
@@ -372,7 +374,7 @@ impl RawClient {
         }
     }
 
-    /// Who leads a key's shard, by asking until someone serves it.
+    /// Returns the leader of the key's shard: the first replica that serves a linearizable read.
     pub fn leader(&mut self, key: &[u8], skip_node: Option<u32>) -> StoreId {
         let body = self.read_body(key);
         self.retry_replicas(key, skip_node, |raw_client, store| {
@@ -382,7 +384,7 @@ impl RawClient {
     }
 }
 
-/// A served write's answer; `None` for any refusal.
+/// Decodes the reply to a write. Returns `None` if the write was rejected.
 pub fn decode_write(message: Message) -> Option<(StatusHeader, Vec<WriteResult>)> {
     if message.kind != Kind::WriteReply {
         return None;
@@ -390,7 +392,7 @@ pub fn decode_write(message: Message) -> Option<(StatusHeader, Vec<WriteResult>)
     Some(client::decode_write_reply(message.body).unwrap())
 }
 
-/// The answer to a served read of one shard; `None` for any refusal.
+/// Decodes the reply to a single-shard read. Returns `None` if the read was rejected.
 pub fn decode_read(message: Message) -> Option<(StatusHeader, Vec<ReadResult>)> {
     if message.kind != Kind::ReadReply {
         return None;

@@ -1,6 +1,6 @@
-//! A stand for hosts: a small store that answers frames, and a plain blocking client.
+//! Harness for the host tests: an echo store and a blocking client.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 use bytes::Bytes;
 use kvnode::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, RunningStore, StoreExit, StoreFactory};
@@ -20,27 +20,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Every host this machine lets us run.
+/// Returns the hosts that work on this machine.
 pub fn available_hosts() -> Vec<HostKind> {
     let mut kinds = vec![HostKind::Epoll];
     match kvnode::boot::probe::probe_uring() {
         Ok(()) => kinds.push(HostKind::Glommio),
-        Err(e) => eprintln!("host/glommio is skipped: {e}"),
+        Err(e) => eprintln!("skipping the glommio host: {e}"),
     }
     kinds
 }
 
-/// What happened to a tenant, for a test to look at.
+/// Counters that a test store updates and a test reads.
 #[derive(Default)]
 pub struct Counters {
     pub opened: AtomicU64,
     pub closed: AtomicU64,
-    /// Highest backlog of any connection.
+    /// The largest send backlog of any connection, in bytes.
     pub backlog: AtomicU64,
 }
 
-/// Answers each frame: `Read` with its own body, `Write` (a u32) with so many bytes, `Status` likewise and then a close,
-/// `Map` (an address as text) by dialling it.
+/// A test store that replies to each frame according to its kind:
+///
+/// - `Read`: echoes the body.
+/// - `Write`: replies with as many bytes as the `u32` in the body specifies.
+/// - `Status`: replies like `Write`, then closes the connection.
+/// - `Map`: dials the address that the body contains as text.
 #[derive(Clone, Default)]
 pub struct Echo(pub Arc<Counters>);
 
@@ -114,7 +118,7 @@ fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
             let dialled = host.connect(to, hello(Role::Store));
             (Kind::MapReply, dialled.0.to_le_bytes().to_vec())
         }
-        other => panic!("{other:?} is not for the echo"),
+        other => panic!("the echo store does not handle {other:?}"),
     };
     let mut out = Vec::new();
     frame::encode(kind, message.id, &body, &mut out);
@@ -124,7 +128,7 @@ fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
     }
 }
 
-/// A running core with echoes on it.
+/// A running core thread with test stores.
 pub struct TestCore {
     pub counters: Arc<Counters>,
     pub addresses: Vec<SocketAddr>,
@@ -140,7 +144,7 @@ impl TestCore {
         TestCore::with_factory(kind, stores, limits, echo.0.clone(), echo)
     }
 
-    /// A core with other tenants, which note what they do in `seen`.
+    /// Starts a core with stores from `factory`, which report to `counters`.
     pub fn with_factory<T: StoreFactory>(
         kind: HostKind,
         stores: u16,
@@ -188,7 +192,7 @@ impl Drop for TestCore {
     }
 }
 
-/// Waits for something that must come, for at most 20 s.
+/// Polls `done` until it returns true. Panics after 20 s.
 pub fn wait_until(mut done: impl FnMut() -> bool) {
     for _ in 0..2000 {
         if done() {
@@ -196,10 +200,10 @@ pub fn wait_until(mut done: impl FnMut() -> bool) {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    panic!("it never came");
+    panic!("condition not met within 20 s");
 }
 
-/// A first hello.
+/// Returns an initial hello with `role`.
 pub fn hello(role: Role) -> Hello {
     Hello { role, ..Hello::client(ClientId([9; 16]), StoreId::new(0, ANY_STORE)) }
 }
@@ -211,7 +215,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects and says nothing.
+    /// Connects without sending a hello.
     pub fn without_hello(to: SocketAddr) -> Client {
         let socket = TcpStream::connect(to).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -219,7 +223,7 @@ impl Client {
         Client { socket, decoder: Decoder::new(32 << 20) }
     }
 
-    /// Connects, says hello; gives the answer.
+    /// Connects, sends a hello and returns the reply.
     pub fn handshake(to: SocketAddr, role: Role) -> (Client, Hello) {
         let mut client = Client::without_hello(to);
         client.socket.write_all(&hello(role).encode()).unwrap();
@@ -227,7 +231,7 @@ impl Client {
         (client, reply)
     }
 
-    /// A welcome client.
+    /// Connects as a client and asserts that the handshake is accepted.
     pub fn connect(to: SocketAddr) -> Client {
         let (client, reply) = Client::handshake(to, Role::Client);
         assert_eq!(reply.status, HandshakeStatus::Accepted);
@@ -246,7 +250,7 @@ impl Client {
         self.socket.write_all(&out)
     }
 
-    /// The next message; `None` at the end of the connection.
+    /// Returns the next message, or `None` at EOF.
     pub fn receive(&mut self) -> Option<Message> {
         let mut chunk = vec![0; 64 << 10];
         loop {
@@ -256,9 +260,9 @@ impl Client {
             match self.socket.read(&mut chunk) {
                 Ok(0) => return None,
                 Ok(n) => self.decoder.feed(&chunk[..n]),
-                // Somebody stopped this process and let it go on.
+                // The process was stopped and resumed by a signal.
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(e) => panic!("a clean end, not a reset: {e}"),
+                Err(e) => panic!("expected a message or a clean close: {e}"),
             }
         }
     }
@@ -269,7 +273,7 @@ impl Client {
         assert_eq!((reply.kind, reply.id, &reply.body[..]), (Kind::ReadReply, id, body));
     }
 
-    /// Whether the other side closes or resets.
+    /// Returns whether the remote end has closed or reset the connection.
     pub fn is_closed(&mut self) -> bool {
         matches!(self.socket.read(&mut [0; 64]), Ok(0))
             || matches!(self.socket.take_error(), Ok(Some(_)))

@@ -1,6 +1,6 @@
-//! A kvnode process on loopback, ended by its id whatever the test does.
+//! Test harness for a single `kvnode` process on loopback. The process is killed when its handle is dropped.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
@@ -11,8 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Both hosts, where io_uring is allowed; else the plain one twice.
-pub const HOSTS: [&str; 2] = ["plain", "auto"];
+/// The `--io-backend` values to test. `auto` selects glommio if io_uring is available, and otherwise epoll again.
+pub const IO_BACKENDS: [&str; 2] = ["epoll", "auto"];
 
 pub const CLUSTER: &str = "000102030405060708090a0b0c0d0e0f";
 
@@ -25,7 +25,7 @@ pub struct NodeEnv {
 
 impl NodeEnv {
     pub fn new(stores: u16) -> NodeEnv {
-        // Below the ports that the system gives out by itself.
+        // Stay below the ephemeral port range.
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
         let port = std::iter::repeat_with(|| rand::random_range(10_000..30_000u16))
             .find(|port| (0..=stores).all(|i| free(port + i)))
@@ -33,7 +33,7 @@ impl NodeEnv {
         NodeEnv { dir: Rc::new(tempfile::tempdir().unwrap()), port, stores }
     }
 
-    /// The same directory, other ports.
+    /// Returns an environment with the same directory and different ports.
     pub fn with_other_ports(&self) -> NodeEnv {
         NodeEnv { dir: self.dir.clone(), ..NodeEnv::new(self.stores) }
     }
@@ -51,14 +51,14 @@ impl NodeEnv {
     }
 }
 
-/// A running process.
+/// A `kvnode` process and its log file.
 pub struct Node {
     child: Child,
     log: PathBuf,
 }
 
 impl Node {
-    /// Node 1, the only one of its cluster; waits until its stores answer.
+    /// Starts node 1 as the only member of its cluster, and waits until its stores accept handshakes.
     pub fn start(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
         Node::spawn(node_env, extra_args).wait_ready(node_env)
     }
@@ -70,20 +70,20 @@ impl Node {
         Node::spawn_standalone(node_env, &args)
     }
 
-    /// Without a member list.
+    /// Starts node 1 without adding a member list.
     pub fn spawn_standalone(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
         Node::run(Command::new(env!("CARGO_BIN_EXE_kvnode")), node_env, extra_args)
     }
 
-    /// Another node, as it is told.
+    /// Starts a node whose ID and cluster settings come from `args`.
     pub fn spawn_as(node_env: &NodeEnv, args: &[&str]) -> Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
         command.args(["--listen", &node_env.common_address().to_string()]).arg("--data-dir").arg(node_env.data_dir());
-        command.args(args).args(["--host", "plain", "--pin", "none", "--spin-us", "0"]);
+        command.args(args).args(["--io-backend", "epoll", "--pin", "none", "--spin-us", "0"]);
         Node::start_process(command, node_env)
     }
 
-    /// With a limit of open files.
+    /// Like [`Node::start`], but with a limit of `files` open files.
     pub fn start_with_fd_limit(node_env: &NodeEnv, files: u32) -> Node {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
@@ -94,8 +94,8 @@ impl Node {
     fn run(mut command: Command, node_env: &NodeEnv, extra_args: &[&str]) -> Node {
         command.arg("--data-dir").arg(node_env.data_dir());
         command.args(["--node-id", "1", "--pin", "none", "--spin-us", "0"]);
-        if !extra_args.contains(&"--host") {
-            command.args(["--host", "plain"]);
+        if !extra_args.contains(&"--io-backend") {
+            command.args(["--io-backend", "epoll"]);
         }
         if !extra_args.contains(&"--listen") {
             command.arg("--listen").arg(node_env.common_address().to_string());
@@ -121,11 +121,11 @@ impl Node {
                 return self;
             }
             if self.child.try_wait().unwrap().is_some() {
-                panic!("it ended: {}", self.log());
+                panic!("the node exited during startup: {}", self.log());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("it never came up: {}", self.log());
+        panic!("the node did not become ready: {}", self.log());
     }
 
     fn is_initialized(&self, node_env: &NodeEnv) -> bool {
@@ -136,16 +136,16 @@ impl Node {
         drop(self.child.stdin.take());
     }
 
-    /// Sends SIGTERM; gives exit code and log. All its stores must end by themselves.
+    /// Sends SIGTERM and returns the exit code and the log. Asserts that all stores shut down in time.
     pub fn terminate(self) -> (i32, String) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         let (code, log) = self.wait();
-        assert!(!log.contains("did not end"), "{log}");
+        assert!(!log.contains("did not shut down"), "{log}");
         (code, log)
     }
 
-    /// Waits for its end; gives exit code (-1: a signal) and log.
+    /// Waits for the process to exit. Returns the exit code (-1 if killed by a signal) and the log.
     pub fn wait(mut self) -> (i32, String) {
         for _ in 0..2000 {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -153,10 +153,10 @@ impl Node {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        panic!("it did not end: {}", self.log());
+        panic!("the node did not exit: {}", self.log());
     }
 
-    /// CPU time used so far, in ticks of 10 ms.
+    /// Returns the CPU time used so far, in ticks of 10 ms.
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
@@ -170,13 +170,13 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Already ended, in most cases.
+        // The process has usually exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Says a client's hello; gives the answer, if there is one.
+/// Sends a client hello and returns the socket and the reply, or `None` on any failure.
 pub fn handshake(to: SocketAddr, wanted: StoreId) -> Option<(TcpStream, Hello)> {
     let mut socket = TcpStream::connect(to).ok()?;
     socket.set_read_timeout(Some(Duration::from_secs(3))).ok()?;

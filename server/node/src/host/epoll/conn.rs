@@ -1,8 +1,9 @@
-//! One connection of host/plain: what is queued to leave, and the task that moves its bytes.
+//! A connection of the epoll host: its send queue, and the task that reads and writes its socket.
 
 use crate::host::core_thread::READ_QUOTA_BYTES;
 use crate::host::epoll::Inner;
 use crate::host::outbox::Outbox;
+use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
 use ringkv_shard::host::{ConnId, NetEvent};
 use std::cell::{Cell, RefCell};
@@ -11,40 +12,34 @@ use std::io::IoSlice;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Poll, Waker, ready};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
-/// Pieces that one `writev` takes.
+/// Maximum number of chunks per `writev`.
 const SLICES_MAX: usize = 64;
-/// A block of memory that sockets are read into, and the least room left in it to read on.
+/// The shared read buffer grows by `READ_BYTES` when less than `READ_BYTES_MIN` of it is free.
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 16 << 10;
-/// How long a closed connection may take to get rid of its backlog.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the other side may take to close after we did: dropping a socket with unread bytes resets the connection, and
-/// a reset overtakes what was sent last.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// To be closed when all that is queued has left.
+    /// The connection closes once all queued bytes are sent.
     Closing,
-    /// To be dropped as it is.
+    /// The connection closes without sending more.
     Dead,
 }
 
 /// A connection's state, shared by its task and the host.
 pub(super) struct Conn {
     pub id: ConnId,
-    /// Whether it counts as a client.
+    /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
     state: Cell<State>,
     out: RefCell<Outbox>,
     task: RefCell<Option<Waker>>,
-    /// Bytes given to the store since it last took its events, and which time that was.
+    /// The host's `drain_count` at the last delivery, and the bytes delivered under that count.
     delivered: Cell<(u64, usize)>,
 }
 
@@ -54,7 +49,7 @@ impl Conn {
         Conn { id, is_client, state, out, task, delivered: Cell::default() }
     }
 
-    /// Queues bytes; answers how many are queued now. The task sends them when this turn is over.
+    /// Queues `bytes` and returns the backlog in bytes. The connection's task sends them when the store yields.
     pub fn queue(&self, bytes: Bytes) -> usize {
         let mut out = self.out.borrow_mut();
         if self.state.get() != State::Open || bytes.is_empty() {
@@ -69,7 +64,7 @@ impl Conn {
         self.out.borrow().bytes()
     }
 
-    /// Closes once all that is queued has left, or could not in time.
+    /// Closes the connection once the backlog is sent, or after `CLOSE_TIMEOUT`.
     pub fn close(self: &Rc<Self>) {
         if self.state.get() != State::Open {
             return;
@@ -85,14 +80,14 @@ impl Conn {
         });
     }
 
-    /// Closes now; what is queued is dropped.
+    /// Closes the connection immediately and discards the backlog.
     pub fn kill(&self) {
         self.state.set(State::Dead);
         *self.out.borrow_mut() = Outbox::default();
         self.wake_task();
     }
 
-    /// Resolves when the store no longer wants the connection.
+    /// Resolves when the connection is closed or killed locally.
     pub async fn cancelled(&self) {
         poll_fn(|cx| {
             *self.task.borrow_mut() = Some(cx.waker().clone());
@@ -108,11 +103,11 @@ impl Conn {
     }
 }
 
-/// Moves a connection's bytes until it ends, and tells the store.
+/// Reads and writes the socket until the connection ends, then notifies the store.
 pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream) {
     crate::host::socket::set_options(&stream);
     let (mut reader, mut writer) = stream.split();
-    // The writer first: its progress may let the reader go on in the same poll.
+    // Poll the writer first: a smaller backlog may unpause the reader in the same poll.
     let flushed = tokio::select! {
         biased;
         flushed = write(&conn, &mut writer) => flushed,
@@ -124,7 +119,7 @@ pub(super) async fn run(host: Rc<Inner>, conn: Rc<Conn>, mut stream: TcpStream) 
     }
 }
 
-/// Writes what is queued, all of a turn in one call. Ends with true when the connection was closed and nothing is left.
+/// Sends the backlog with vectored writes. Returns true after a graceful close, and false after a kill or an error.
 async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
     poll_fn(|cx| {
         *conn.task.borrow_mut() = Some(cx.waker().clone());
@@ -148,13 +143,13 @@ async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
     .await
 }
 
-/// Reads while the store keeps up. Ends at the other side's end.
+/// Delivers received bytes to the store, subject to backpressure. Returns on EOF or an error.
 async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
     loop {
         poll_fn(|cx| {
             let store_lagging = host.received_bytes.get() >= host.limits.received_bytes_pause;
             let backlogged = conn.is_client && conn.backlog_bytes() > host.limits.backlog_bytes_pause;
-            // Given all that a socket may bring before its turn, a store would answer all of it at once.
+            // Without a quota, the store would take a full socket buffer and reply to all of it at once.
             let (drain_count, delivered) = conn.delivered.get();
             let quota_used = conn.is_client && drain_count == host.drain_count.get() && delivered >= READ_QUOTA_BYTES;
             if store_lagging || backlogged || quota_used {
@@ -169,7 +164,7 @@ async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
             if scratch.capacity() < READ_BYTES_MIN {
                 scratch.reserve(READ_BYTES);
             }
-            // Stateless: it may be made anew at each poll.
+            // `read_buf` keeps no state, so each poll can create it anew and release the shared buffer.
             let got = ready!(pin!(reader.read_buf(&mut *scratch)).poll(cx));
             Poll::Ready(got.map(|_| scratch.split().freeze()))
         })
@@ -188,7 +183,7 @@ async fn read(host: &Inner, conn: &Conn, reader: &mut ReadHalf<'_>) {
     }
 }
 
-/// Lets the last bytes arrive: closes our half and reads until the other side closes its own, for a bounded time.
+/// Lingering close: shuts down the write half, then discards input until EOF or `LINGER_TIMEOUT`.
 pub(super) async fn linger(stream: &mut TcpStream) {
     let drain = async {
         if stream.shutdown().await.is_ok() {
@@ -196,6 +191,6 @@ pub(super) async fn linger(stream: &mut TcpStream) {
             while stream.read(&mut rest).await.is_ok_and(|n| n > 0) {}
         }
     };
-    // Whoever does not close in time is reset.
+    // After a timeout the socket is dropped, which may reset the connection.
     let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
 }

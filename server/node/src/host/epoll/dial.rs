@@ -1,4 +1,4 @@
-//! Connections that host/plain opens, and those it refuses.
+//! Outbound connections and handshake rejection for the epoll host.
 
 use crate::host::epoll::Inner;
 use crate::host::epoll::conn::{self, Conn};
@@ -12,7 +12,7 @@ use std::rc::Rc;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-/// Opens a connection, says hello, tells the store of the answer, and then lives as any other.
+/// Connects and exchanges hellos within `HELLO_TIMEOUT`, then runs the connection. A failure emits only `Closed`.
 pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
     let opened = tokio::select! {
         biased;
@@ -35,9 +35,9 @@ async fn open(to: SocketAddr, hello: Hello) -> io::Result<(TcpStream, Hello)> {
     Ok((stream, reply))
 }
 
-/// Answers a hello with a refusal, for what it is worth.
+/// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.
 pub(super) async fn reject(mut stream: TcpStream, hello: Hello, status: HandshakeStatus) {
-    let said = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&rejection(hello, status).encode())).await;
-    tracing::debug!(?status, said = said.is_ok(), "a connection refused");
+    let sent = tokio::time::timeout(HELLO_TIMEOUT, stream.write_all(&rejection(hello, status).encode())).await;
+    tracing::debug!(?status, sent = sent.is_ok(), "rejected a connection");
     conn::linger(&mut stream).await;
 }

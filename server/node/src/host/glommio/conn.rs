@@ -1,10 +1,14 @@
-//! One connection of host/glommio: a multishot receive into the core's provided buffers, one send in flight, and the way it
-//! ends.
+//! A connection of the glommio host, driven by io_uring completions.
+//!
+//! One multishot receive fills the core's provided buffers. The bytes wait in an inbox and go to the store under a
+//! per-iteration quota. Backpressure cancels the receive. At most one send is in flight. A graceful close sends the
+//! backlog and then lingers until the remote end closes.
 
 use crate::host::core_thread::READ_QUOTA_BYTES;
 use crate::host::glommio::Inner;
 use crate::host::glommio::socket::{SharedFd, fd};
 use crate::host::outbox::Outbox;
+use crate::host::{CLOSE_TIMEOUT, LINGER_TIMEOUT};
 use bytes::Bytes;
 use io_uring::opcode;
 use ringkv_shard::host::{ConnId, NetEvent};
@@ -18,74 +22,73 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// Pieces that one send takes.
+/// Maximum number of chunks per send.
 const SLICES_MAX: usize = 16;
-/// How long a closed connection may take to get rid of its backlog.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the other side may take to close after we did: dropping a socket with unread bytes resets the connection, and
-/// a reset overtakes what was sent last.
-pub(super) const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A client's share at a store that rests: what has gathered is to be one commit. Answers to writes are short, and the first read
-/// ends it, as does more than a turn can take.
+/// A client's read quota while the store is batching, so that the accumulated writes form one group commit.
+///
+/// The larger quota is safe because write replies are short. Batching ends at the first read, or when more input
+/// arrives than one event-loop iteration can process.
 const BATCHING_QUOTA_BYTES: usize = 256 << 10;
-/// What may have arrived beyond its share before nothing more is read.
+/// Receiving pauses when the inbox holds this many undelivered bytes.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;
 
+/// Tags that distinguish the completions of a connection's two operations.
 const RECEIVE: u32 = 0;
 const SEND: u32 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// To be closed when all that is queued has left.
+    /// The connection closes once all queued bytes are sent.
     Closing,
-    /// All has left and the store was told; what still arrives is thrown away until the other side closes too.
+    /// All bytes are sent and the store was notified. Input is discarded until the remote end closes.
     Lingering,
-    /// Over; the socket closes when the ring lets go of it.
+    /// The connection has ended. The socket closes when its last io_uring operation completes.
     Dead,
 }
 
-/// A connection's state, shared by the ring, the host and the tasks that open it.
+/// A connection's state, shared by the host, its io_uring operations and the dial task.
 pub(super) struct Conn {
     pub id: ConnId,
-    /// Whether it counts as a client.
+    /// Whether the client limits apply: true for inbound client and admin connections.
     pub is_client: bool,
     host: Rc<Inner>,
     socket: OnceCell<SharedFd>,
     state: Cell<State>,
-    /// The receive in flight.
+    /// The multishot receive in flight, if any.
     receiving: Cell<Option<OpId>>,
-    /// Nothing is read until the store, or the other side, has caught up.
+    /// Whether backpressure has paused receiving, until the store or the remote end catches up.
     paused: Cell<bool>,
-    /// The receive in flight was asked to end.
+    /// Whether cancellation of the receive in flight was requested.
     cancelling: Cell<bool>,
-    /// Arrived, and not yet given to the store.
     inbox: RefCell<Inbox>,
     out: RefCell<Outbox>,
-    /// In the core's list of those to be flushed.
+    /// Whether the connection is in the reactor's list of connections with bytes to send.
     dirty: Cell<bool>,
     sending: Cell<bool>,
     in_flight: UnsafeCell<InFlightSend>,
     dial_waker: Cell<Option<Waker>>,
 }
 
-/// A multishot receive may bring a megabyte before the store gets its turn; a store that is given all of it at once answers
-/// all of it at once. So it is given a share per turn.
+/// Received bytes that have not been delivered to the store.
+///
+/// A multishot receive can produce 1 MiB before the store runs, and the store replies to all delivered requests at
+/// once. The inbox therefore releases one quota per event-loop iteration.
 #[derive(Default)]
 struct Inbox {
     queue: VecDeque<Bytes>,
     bytes: usize,
-    /// How much the store was given since it last took its events, and which time that was.
+    /// Bytes delivered to the store while the host's `drain_count` had the value below.
     delivered_bytes: usize,
     drain_count: u64,
-    /// The other side has closed behind all this.
+    /// Whether the remote end closed the connection after the queued bytes.
     eof: bool,
 }
 
-/// What a send in flight points at. Belongs to the kernel while `sending`.
+/// The memory that a send in flight refers to. The kernel owns it while `sending` is true.
 struct InFlightSend {
-    /// Clones: the outbox may be dropped meanwhile.
+    /// Clones of the outbox's chunks, because the outbox may be dropped during the send.
     chunks: Vec<Bytes>,
     slices: [MaybeUninit<libc::iovec>; SLICES_MAX],
     header: MaybeUninit<libc::msghdr>,
@@ -115,15 +118,15 @@ impl Conn {
         }
     }
 
-    /// Begins to move bytes over a socket on which both hellos were said.
+    /// Starts receiving and sending on `socket`, after the remote end's hello has been read.
     pub fn start(self: &Rc<Self>, socket: SharedFd) {
         crate::host::socket::set_options(&*socket);
-        assert!(self.socket.set(socket).is_ok(), "a connection gets its socket once");
+        assert!(self.socket.set(socket).is_ok(), "connection started twice");
         self.receive();
         self.flush();
     }
 
-    /// Resolves when the store no longer wants the connection.
+    /// Resolves when the connection is closed or killed locally.
     pub async fn cancelled(&self) {
         poll_fn(|cx| {
             self.dial_waker.set(Some(cx.waker().clone()));
@@ -132,7 +135,7 @@ impl Conn {
         .await;
     }
 
-    /// Queues bytes; answers how many are queued now. They leave with the core's next turn.
+    /// Queues `bytes` and returns the backlog in bytes. The reactor's next iteration sends them.
     pub fn queue(self: &Rc<Self>, bytes: Bytes) -> usize {
         let mut out = self.out.borrow_mut();
         if self.state.get() != State::Open || bytes.is_empty() {
@@ -149,7 +152,7 @@ impl Conn {
         self.out.borrow().bytes()
     }
 
-    /// Closes once all that is queued has left, or could not in time.
+    /// Closes the connection once the backlog is sent, or after `CLOSE_TIMEOUT`.
     pub fn close(self: &Rc<Self>) {
         if self.state.get() != State::Open {
             return;
@@ -164,14 +167,14 @@ impl Conn {
         self.kill_after(CLOSE_TIMEOUT, State::Closing);
     }
 
-    /// Closes now; what is queued is dropped.
+    /// Closes the connection immediately and discards the backlog.
     pub fn kill(&self) {
         if self.state.replace(State::Dead) == State::Dead {
             return;
         }
         *self.out.borrow_mut() = Outbox::default();
         self.clear_inbox();
-        // Ends what is in flight, so that the ring lets go.
+        // The shutdown completes the operations in flight, which releases their references to the connection.
         if let Some(socket) = self.socket.get() {
             let _ = rustix::net::shutdown(&**socket, Shutdown::Both);
         }
@@ -181,7 +184,7 @@ impl Conn {
         }
     }
 
-    /// Lets the last bytes arrive: closes our half and reads until the other side closes its own, for a bounded time.
+    /// Lingering close: shuts down the write half, then discards input until EOF or `LINGER_TIMEOUT`.
     fn linger(self: &Rc<Self>) {
         self.state.set(State::Lingering);
         self.clear_inbox();
@@ -194,7 +197,7 @@ impl Conn {
         self.kill_after(LINGER_TIMEOUT, State::Lingering);
     }
 
-    /// Kills the connection unless it has left `state` by then.
+    /// Kills the connection if it is still in `state` after `timeout`.
     fn kill_after(self: &Rc<Self>, timeout: Duration, state: State) {
         let conn = Rc::downgrade(self);
         glommio::spawn_local(async move {
@@ -208,20 +211,21 @@ impl Conn {
         .detach();
     }
 
-    /// Begins to receive, unless it does already or must not.
+    /// Submits a multishot receive, unless one is in flight or the connection is paused or dead.
     fn receive(self: &Rc<Self>) {
         let Some(socket) = self.socket.get() else { return };
         if self.receiving.get().is_some() || self.paused.get() || self.state.get() == State::Dead {
             return;
         }
         let entry = opcode::RecvMulti::new(fd(socket), self.host.reactor.buffers.group()).build();
-        // SAFETY: the descriptor is the connection's, which the ring holds; the buffers are the ring's.
-        let ticket = unsafe { self.host.reactor.uring.push(entry, self.clone(), RECEIVE) };
-        self.receiving.set(Some(ticket));
+        // SAFETY: the operation keeps the connection, and thus the descriptor, alive. The buffers are registered with
+        // this io_uring instance.
+        let op_id = unsafe { self.host.reactor.uring.push(entry, self.clone(), RECEIVE) };
+        self.receiving.set(Some(op_id));
     }
 
     fn on_receive(self: &Rc<Self>, done: Completion) {
-        // SAFETY: the completion is of a receive from that group, and taken here, once.
+        // SAFETY: the completion belongs to a receive from this buffer group, and its buffer is taken only once.
         let arrived = unsafe { self.host.reactor.buffers.take(&done) };
         let stopped = done.last && self.cancelling.get();
         if done.last {
@@ -237,18 +241,18 @@ impl Conn {
                     inbox.queue.push_back(bytes);
                 }
             }
-            // Out of buffers (they are given back at once), or interrupted.
+            // Transient: the receive was interrupted or ran out of buffers, which are recycled immediately.
             e if matches!(-e, libc::ENOBUFS | libc::EINTR | libc::EAGAIN) => {}
-            // A pause, which may be over. Else the whole ring is ending.
+            // Cancelled for a pause, which may already be over. Any other cancellation means io_uring is shutting down.
             e if e == -libc::ECANCELED && stopped => {}
-            // The end: what came before it is still the store's.
+            // EOF. The bytes in the inbox must still reach the store.
             0 if self.inbox.borrow().bytes > 0 => self.inbox.borrow_mut().eof = true,
             _ => return self.kill(),
         }
         self.resume_reading();
     }
 
-    /// Gives the store its share of what has arrived, and receives more or not, as the limits say.
+    /// Delivers up to one quota from the inbox, then pauses or resumes receiving according to the limits.
     pub fn resume_reading(self: &Rc<Self>) {
         if self.state.get() == State::Open {
             self.deliver();
@@ -258,7 +262,7 @@ impl Conn {
                 return self.kill();
             }
             let (limit, all) = (self.host.limits.received_bytes_pause, self.host.received_bytes.get());
-            // What other connections hold back, since nobody takes their answers, is no reason to be deaf to this one.
+            // Bytes in the inboxes of other, backlogged connections must not pause a connection with an empty inbox.
             let store_lagging = self.host.event_bytes.get() >= limit || (all >= limit && inbox.bytes > 0);
             let pause = store_lagging || inbox.eof || inbox.bytes >= INBOX_BYTES_PAUSE || self.is_backlogged();
             if pause || inbox.bytes > 0 {
@@ -266,9 +270,9 @@ impl Conn {
             }
             if pause
                 && !self.paused.get()
-                && let Some(ticket) = self.receiving.get()
+                && let Some(op_id) = self.receiving.get()
             {
-                self.host.reactor.uring.cancel(ticket);
+                self.host.reactor.uring.cancel(op_id);
                 self.cancelling.set(true);
             }
             self.paused.set(pause);
@@ -276,7 +280,7 @@ impl Conn {
         self.receive();
     }
 
-    /// Whether the other side takes its answers too slowly to be given more.
+    /// Returns whether this is a client that reads its replies too slowly to be allowed more requests.
     fn is_backlogged(&self) -> bool {
         self.is_client && self.backlog_bytes() > self.host.limits.backlog_bytes_pause
     }
@@ -304,7 +308,7 @@ impl Conn {
         self.host.received_bytes.set(self.host.received_bytes.get() - inbox.bytes);
     }
 
-    /// Sends what is queued, unless a send is in flight: its end looks at the queue again.
+    /// Submits a send for the queued bytes. If a send is in flight, its completion does this instead.
     pub fn flush(self: &Rc<Self>) {
         self.dirty.set(false);
         let Some(socket) = self.socket.get() else { return };
@@ -312,7 +316,7 @@ impl Conn {
         if self.sending.get() || out.is_empty() {
             return;
         }
-        // SAFETY: nothing is in flight, so the kernel does not look at it, and no other borrow of it outlives a call.
+        // SAFETY: no send is in flight, so the kernel does not access this memory. No other borrow outlives its call.
         let send = unsafe { &mut *self.in_flight.get() };
         send.chunks.extend(out.chunks().take(SLICES_MAX).cloned());
         let entry = match &send.chunks[..] {
@@ -323,7 +327,7 @@ impl Conn {
                 for (slice, chunk) in send.slices.iter_mut().zip(chunks) {
                     slice.write(libc::iovec { iov_base: chunk.as_ptr().cast_mut().cast(), iov_len: chunk.len() });
                 }
-                // SAFETY: a header of zeros has no name, no control data and no slices.
+                // SAFETY: an all-zero `msghdr` is valid: it has no address, no control data and no slices.
                 let header = send.header.write(unsafe { std::mem::zeroed() });
                 header.msg_iov = send.slices.as_mut_ptr().cast();
                 header.msg_iovlen = chunks.len();
@@ -331,14 +335,14 @@ impl Conn {
             }
         };
         self.sending.set(true);
-        // SAFETY: descriptor, header, slices and pieces are in the connection, which the ring holds and which does not move;
-        // while `sending`, nothing touches the flight. The pieces' bytes are shared and never written.
+        // SAFETY: the operation keeps the connection alive at a fixed address, and with it the descriptor, header,
+        // slices and chunks. `in_flight` is not accessed while `sending` is true, and the chunks are immutable.
         unsafe { self.host.reactor.uring.push(entry, self.clone(), SEND) };
     }
 
     fn on_send(self: &Rc<Self>, result: i32) {
         self.sending.set(false);
-        // SAFETY: the send has completed, so the kernel is done with it.
+        // SAFETY: the send has completed, so the kernel no longer accesses this memory.
         unsafe { &mut *self.in_flight.get() }.chunks.clear();
         if self.state.get() == State::Dead {
             return;

@@ -1,6 +1,7 @@
-//! Connections that host/glommio opens, and those it refuses.
+//! Outbound connections and handshake rejection for the glommio host.
 
-use crate::host::glommio::conn::{Conn, LINGER_TIMEOUT};
+use crate::host::LINGER_TIMEOUT;
+use crate::host::glommio::conn::Conn;
 use crate::host::glommio::socket::{self, SharedFd};
 use crate::host::glommio::{Inner, with_timeout};
 use crate::host::listener::HELLO_TIMEOUT;
@@ -12,7 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// Opens a connection, says hello, tells the store of the answer, and then lets it live as any other.
+/// Connects and exchanges hellos within `HELLO_TIMEOUT`, then starts the connection. A failure emits only `Closed`.
 pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
     let opened = tokio::select! {
         biased;
@@ -35,11 +36,11 @@ async fn open(uring: &Uring, to: SocketAddr, hello: Hello) -> io::Result<(Shared
     Ok((socket, reply))
 }
 
-/// Answers a hello with a refusal, for what it is worth.
+/// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.
 pub(super) async fn reject(host: Rc<Inner>, socket: SharedFd, hello: Hello, status: HandshakeStatus) {
     let sending = socket::write_hello(&host.reactor.uring, &socket, rejection(hello, status));
-    let said = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
-    tracing::debug!(?status, said, "a connection refused");
-    // Whoever does not close in time is reset.
+    let sent = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
+    tracing::debug!(?status, sent, "rejected a connection");
+    // After a timeout the socket is dropped, which may reset the connection.
     let _ = with_timeout(LINGER_TIMEOUT, socket::linger(&host.reactor.uring, &socket)).await;
 }

@@ -1,4 +1,4 @@
-//! Waiting, in glommio, for the ring's eventfd to become readable.
+//! Lets a glommio task wait for the eventfd that signals io_uring completions.
 
 use futures_io::AsyncRead;
 use glommio::net::TcpStream;
@@ -8,14 +8,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// How often the ring is looked at while no descriptor is left to wait on.
+/// The polling interval while the process is out of file descriptors.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Wakes a task when a descriptor becomes readable.
+/// Wakes a task when an eventfd becomes readable.
 ///
-/// glommio polls descriptors only inside its socket types. A `TcpStream` made over the eventfd polls it as soon as it is made;
-/// when that poll fires, the stream tries `recv`, which an eventfd refuses: that error is the signal. The stream is then
-/// used up, and the next wait makes another one over another duplicate of the descriptor.
+/// glommio polls descriptors only through its socket types, so the eventfd is wrapped in a `TcpStream`, which starts
+/// polling on creation. When the poll fires, the stream calls `recv`, which fails on an eventfd. That error is the
+/// readiness signal. Each stream works once, so the next wait wraps a new duplicate of the descriptor.
 pub(super) struct EventFdWaiter {
     eventfd: OwnedFd,
     stream: Option<TcpStream>,
@@ -27,12 +27,13 @@ impl EventFdWaiter {
         EventFdWaiter { eventfd, stream: None, fallback_timer: None }
     }
 
-    /// Ready when the eventfd is, or was since the last time, readable. Where no descriptor is left to wait on, ready after a
-    /// millisecond, for the caller to look at the ring itself.
+    /// Returns `Ready` if the eventfd has been readable since the last `Ready`.
+    ///
+    /// If the descriptor cannot be duplicated, returns `Ready` after 1 ms, so that the caller polls io_uring itself.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.stream.is_none() {
             let Ok(duplicate) = self.eventfd.try_clone() else { return self.poll_fallback(cx) };
-            // SAFETY: the duplicate is new and handed over; nothing that the stream does to it harms an eventfd.
+            // SAFETY: the stream takes sole ownership of the new duplicate. Socket calls fail harmlessly on an eventfd.
             self.stream = Some(unsafe { TcpStream::from_raw_fd(duplicate.into_raw_fd()) });
         }
         let Some(stream) = &mut self.stream else { return Poll::Ready(()) };

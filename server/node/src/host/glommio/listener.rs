@@ -1,4 +1,4 @@
-//! The door of a store: a multishot accept, and the hello of each stranger within its time.
+//! A store's listener on the glommio host: a multishot accept, then a hello read with a timeout per connection.
 
 use crate::host::glommio::Inner;
 use crate::host::glommio::socket::{SharedFd, read_hello};
@@ -15,24 +15,23 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Pause after an accept that failed, for instance for want of descriptors: the connection stays in the kernel's queue, so
-/// going on at once would spin.
+/// The pause after a failed accept, such as `EMFILE`. The connection stays queued, so an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A listening socket, and those who came through it and have not said hello.
+/// A listening socket and its pending handshakes.
 pub(super) struct Listener {
     host: Rc<Inner>,
     listener: TcpListener,
     accepting: Cell<Option<OpId>>,
     open: Cell<bool>,
-    /// Oldest first.
+    /// Connections that have not sent their hello, oldest first.
     handshakes: RefCell<BTreeMap<u64, SharedFd>>,
     next_id: Cell<u64>,
     failures: Cell<u64>,
 }
 
 impl Listener {
-    /// Opens the door. The listener is used through the ring, so it is made blocking: the ring waits for it.
+    /// Starts accepting. The socket is switched to blocking mode, so that io_uring waits instead of returning `EAGAIN`.
     pub fn open(host: Rc<Inner>, listener: TcpListener) -> io::Result<Rc<Listener>> {
         listener.set_nonblocking(false)?;
         let this = Rc::new(Listener {
@@ -48,13 +47,13 @@ impl Listener {
         Ok(this)
     }
 
-    /// Nobody comes in any more.
+    /// Stops accepting and closes all pending handshakes.
     pub fn close(&self) {
         self.open.set(false);
-        // Refuses at once, also when the ring cannot give up the accept any more.
+        // The shutdown refuses new connections immediately, even if io_uring can no longer cancel the accept.
         let _ = rustix::net::shutdown(&self.listener, Shutdown::Both);
-        if let Some(ticket) = self.accepting.take() {
-            self.host.reactor.uring.cancel(ticket);
+        if let Some(op_id) = self.accepting.take() {
+            self.host.reactor.uring.cancel(op_id);
         }
         while self.close_oldest() {}
     }
@@ -65,12 +64,12 @@ impl Listener {
         }
         let fd = types::Fd(self.listener.as_raw_fd());
         let entry = opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build();
-        // SAFETY: the descriptor is the door's, which the ring holds.
-        let ticket = unsafe { self.host.reactor.uring.push(entry, self.clone(), 0) };
-        self.accepting.set(Some(ticket));
+        // SAFETY: the operation keeps the listener, and thus the descriptor, alive.
+        let op_id = unsafe { self.host.reactor.uring.push(entry, self.clone(), 0) };
+        self.accepting.set(Some(op_id));
     }
 
-    /// Above the limit the oldest of the silent is closed: a friend says hello at once.
+    /// Starts the handshake. At the limit, closes the oldest pending one: legitimate peers send their hello at once.
     fn on_accept(self: &Rc<Self>, socket: OwnedFd) {
         while self.handshakes.borrow().len() >= self.host.limits.handshakes_max.max(1) {
             self.close_oldest();
@@ -85,7 +84,7 @@ impl Listener {
             this.handshakes.borrow_mut().remove(&id);
             match hello {
                 Ok(hello) => this.host.admit(socket, hello),
-                Err(e) => tracing::debug!(error = %e, "a connection without a hello"),
+                Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
         })
         .detach();
@@ -98,20 +97,20 @@ impl Listener {
             () = glommio::timer::sleep(HELLO_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         };
         if hello.status != HandshakeStatus::None {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "an answer where a first hello was due"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "expected an initial hello, got a reply"));
         }
         Ok(hello)
     }
 
     fn close_oldest(&self) -> bool {
         let Some((_, socket)) = self.handshakes.borrow_mut().pop_first() else { return false };
-        // Its task sees the end, and drops it.
+        // The handshake task reads EOF and drops the socket.
         let _ = rustix::net::shutdown(&*socket, Shutdown::Both);
         true
     }
 
     fn on_accept_error(self: &Rc<Self>, error: i32) {
-        // Once per power of two: under a flood the log must not become the next problem.
+        // Log only when the count is a power of two, so that a connection flood does not flood the log.
         let failures = self.failures.get() + 1;
         self.failures.set(failures);
         if failures.is_power_of_two() {
@@ -134,7 +133,7 @@ impl OpOwner for Listener {
             self.accepting.set(None);
         }
         if done.result >= 0 {
-            // SAFETY: the kernel opened it for this accept, and this is the only one who hears of it.
+            // SAFETY: the kernel created the descriptor for this accept, and only this completion carries it.
             let socket = unsafe { OwnedFd::from_raw_fd(done.result) };
             if self.open.get() {
                 self.on_accept(socket);
@@ -144,7 +143,7 @@ impl OpOwner for Listener {
             return;
         }
         match -done.result {
-            // The other side was gone before we looked.
+            // Transient: the remote end disconnected before the accept, or the call was interrupted.
             libc::ECONNABORTED | libc::EINTR | libc::EAGAIN => self.accept(),
             error if error > 0 => self.on_accept_error(error),
             _ => self.accept(),

@@ -1,4 +1,9 @@
-//! The turn of a core: submit and run the ring's work, wake who has something to do, yield to them, and sleep when nobody has.
+//! The reactor of a glommio core: the task that drives io_uring and decides when the core sleeps.
+//!
+//! Each iteration of [`drive`] submits queued sends, processes completions, wakes the stores whose deadline has passed,
+//! and yields to the other tasks. An idle core first busy-polls for the configured spin time. If all stores are
+//! waiting, it then applies any batching delay and parks in `io_uring_enter`. Otherwise it sleeps in the executor, on
+//! io_uring's eventfd.
 
 use crate::host::glommio::Inner;
 use crate::host::glommio::conn::Conn;
@@ -15,43 +20,49 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// glommio's executor can go to sleep with tasks ready to run: whatever asks for preemption (its preemption timer, another
-/// thread's wake-up) between its look at the kernel and its first task makes it believe that there was nothing to do. It
-/// then sleeps until the next event. So there is always a next event: timers at these intervals, several, because the one
-/// that just fired may be the task that is overlooked.
+/// The number of staggered periodic timers that work around a lost wake-up in glommio.
+///
+/// The executor can go to sleep with runnable tasks. A preemption request (its timer, or a wake-up from another thread)
+/// that arrives between its kernel poll and its first task makes it conclude that it is idle. It then sleeps until the
+/// next event, and these timers bound that time. One timer is not enough, because its own task may be the one that is
+/// overlooked.
 const GUARD_TIMERS: u32 = 3;
 const GUARD_PERIOD: Duration = Duration::from_millis(150);
 
-/// A core whose stores wait sleeps in its own ring, for at most so long: what they wait for comes from there, and one system call does
-/// it. The executor's timers wait for its preemption timer meanwhile, as they do on a busy core. Only while a store begins or ends does the
-/// core sleep the executor's way: a dozen system calls, and now and then too long (see above).
+/// Maximum time for which a core parks in its own io_uring instance.
+///
+/// Parking takes one system call, and all events that the stores wait for arrive there. Meanwhile the executor's timers
+/// wait for its preemption timer, as on a busy core. The core sleeps in the executor only while a store starts or
+/// stops. That takes about 12 system calls and can oversleep (see `GUARD_TIMERS`).
 const PARK_MAX: Duration = Duration::from_millis(5);
-/// Stores that share a processor let things gather for so long at most: a write takes about three turns of its leader and two of a follower.
+/// Maximum batching delay. A write may incur it in about 3 iterations on the leader and 2 on a follower.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Turns in a row in which nobody had anything to do before a nap. One lets those run whom the last one woke. (Who opens or hands on a
-/// connection is not watched as stores and their jobs are: what such tasks wake in turn is rarely more than two steps away.)
+/// Consecutive idle iterations before the core parks. Each one runs the tasks that the previous one woke.
+///
+/// Dial, handshake and handover tasks do not set `made_progress`. Their chains of wake-ups are rarely more than 2 steps
+/// long.
 const IDLE_POLLS_BEFORE_PARK: u32 = 4;
 
-/// What the stores of one core share.
+/// The I/O state shared by all stores of one core.
 pub(super) struct Reactor {
     pub uring: Uring,
-    /// Where sockets are received into.
+    /// The provided buffers for socket receives.
     pub buffers: ProvidedBuffers,
-    /// By which other threads are heard.
+    /// Delivers wake-ups from other threads.
     pub remote_waker: RemoteWaker,
     stores: RefCell<Vec<Weak<Inner>>>,
-    /// Connections with bytes to send, in the order of their first.
+    /// Connections with bytes to send, in the order in which they first queued bytes.
     dirty: RefCell<Vec<Rc<Conn>>>,
-    /// The driver, asleep, and whether it is to wake.
+    /// The driver task's waker while it is in `sleep`. `notified` tells it to wake up.
     driver: Cell<Option<Waker>>,
     notified: Cell<bool>,
-    /// When it will wake by itself; 0 while it is awake.
+    /// The time at which the sleeping driver wakes by itself, or 0 while it is awake.
     asleep_until_ns: Cell<u64>,
     stopped: Cell<bool>,
-    /// A store or one of its jobs has run since the last turn: it may want to go on.
+    /// Whether a store or one of its tasks has run since the last iteration, and so may have more work.
     pub made_progress: Cell<bool>,
     spin_ns: u64,
-    /// Others want this core's processor too: it gives way when its stores say so.
+    /// Whether batching delays are enabled: the core is not pinned and does not spin, so other threads can use its CPU.
     shares_cpu: bool,
 }
 
@@ -83,20 +94,20 @@ impl Reactor {
         self.stores.borrow_mut().push(Rc::downgrade(store));
     }
 
-    /// The connection's bytes leave with the next turn.
+    /// Schedules the connection's queued bytes to be sent in the next iteration.
     pub fn mark_dirty(&self, conn: Rc<Conn>) {
         self.dirty.borrow_mut().push(conn);
         self.notify();
     }
 
-    /// A store waits until then.
+    /// Wakes the driver if it would otherwise sleep past a store's deadline `until_ns`.
     pub fn register_deadline(&self, until_ns: u64) {
         if until_ns < self.asleep_until_ns.get() {
             self.notify();
         }
     }
 
-    /// Ends the driver after its present turn.
+    /// Stops the driver after its current iteration.
     pub fn stop(&self) {
         self.stopped.set(true);
         self.notify();
@@ -115,7 +126,7 @@ impl Reactor {
         dirty.len()
     }
 
-    /// The stores that have not ended. Asked several times a turn.
+    /// Iterates over the stores that have not exited. Called several times per iteration, so it does not allocate.
     fn live_stores(&self) -> impl Iterator<Item = Rc<Inner>> {
         let count = self.stores.borrow().len();
         (0..count).filter_map(|at| self.stores.borrow()[at].upgrade()).filter(|store| !store.closed.get())
@@ -125,7 +136,7 @@ impl Reactor {
         self.live_stores().filter(|store| store.wake_if_due(now_ns)).count()
     }
 
-    /// How long the core may nap: not at all while a store is at work on something else than waiting.
+    /// Returns how long the core may park, or `None` if sends are queued or a store is due or not in `wait`.
     fn park_timeout(&self, now_ns: u64) -> Option<Duration> {
         let free = !self.stopped.get() && self.dirty.borrow().is_empty();
         let waiting = free && self.live_stores().all(|store| store.is_waiting());
@@ -133,7 +144,8 @@ impl Reactor {
         waiting.then_some(left.min(PARK_MAX)).filter(|left| !left.is_zero())
     }
 
-    /// Lets what comes in gather, for at most so long, when no store is in a hurry. Returns how long it took.
+    /// Sleeps for the longest requested batching delay, up to `limit`, unless a store forbids it. Returns the time
+    /// slept.
     fn delay_for_batching(&self, limit: Duration) -> Duration {
         let (mut delay_ns, mut urgent) = (0, !self.shares_cpu);
         for store in self.live_stores() {
@@ -155,7 +167,7 @@ impl Reactor {
         self.live_stores().map(|store| store.wait_deadline_ns()).min().unwrap_or(u64::MAX)
     }
 
-    /// Sleeps until the ring has completions, somebody has work for it, or a store's time has come.
+    /// Sleeps in the executor until io_uring has completions, a task has new work, or a store's deadline passes.
     async fn sleep(&self, eventfd_waiter: &mut EventFdWaiter) {
         let until_ns = self.next_deadline_ns();
         let left = until_ns.saturating_sub(clock::now().boot_ns);
@@ -179,7 +191,7 @@ impl Reactor {
     }
 }
 
-/// Drives the ring until [`Core::end`], then empties it. An error means that no operation will complete any more.
+/// Drives io_uring until [`Reactor::stop`], then drains it. After an error, no further operation completes.
 pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
     let eventfd = reactor.uring.eventfd().map_err(UringError::Enter)?;
     let mut eventfd_waiter = EventFdWaiter::new(eventfd);
@@ -205,12 +217,14 @@ pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
                 executor.yield_now().await;
                 continue;
             }
+            // Usual case: all stores are waiting, so block the whole thread in io_uring.
             if let Some(limit) = reactor.park_timeout(now_ns) {
                 reactor.uring.wait_timeout(limit.saturating_sub(reactor.delay_for_batching(limit)))?;
                 (idle_since, idle_polls) = (None, 0);
                 executor.yield_now().await;
                 continue;
             }
+            // Otherwise sleep in the executor, which keeps its timers and other tasks running.
             if reactor.uring.arm()?.is_idle() {
                 reactor.sleep(&mut eventfd_waiter).await;
             }
@@ -218,7 +232,7 @@ pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
             (idle_since, idle_polls) = (None, 0);
             continue;
         } else {
-            // Idle, but those woken in this turn have not run yet.
+            // First idle iteration, or still spinning. Tasks that were just woken have not run yet.
             idle_since = idle_since.or(Some(now_ns));
         }
         executor.yield_now().await;
@@ -226,7 +240,7 @@ pub(super) async fn drive(reactor: Rc<Reactor>) -> Result<(), UringError> {
     reactor.uring.shutdown()
 }
 
-/// Keeps a timer in the executor while the core lives.
+/// Keeps one periodic timer in the executor for as long as the reactor exists. See `GUARD_TIMERS`.
 async fn guard_timer(delay: Duration, reactor: Weak<Reactor>) {
     glommio::timer::sleep(delay).await;
     while reactor.strong_count() > 0 {

@@ -1,5 +1,6 @@
-//! What other threads have to say, heard through the core's own ring. The executor has an ear for it too, but a core with nothing to do
-//! sleeps in its ring, and asks the executor now and then.
+//! Cross-thread wake-ups through the core's io_uring instance, using the self-pipe technique.
+//!
+//! glommio has its own cross-thread wake-up, but it does not interrupt a core that is parked in the raw instance.
 
 use io_uring::{opcode, types};
 use ringkv_storage::disk::uring::driver::Uring;
@@ -11,10 +12,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Most calls that are heard at once.
+/// Maximum number of wake-ups that one read consumes.
 const WAKEUPS_PER_READ: usize = 64;
 
-/// A waker that writes to a socket, and the other end of it.
+/// A socket pair: the waker writes a byte to one end, and io_uring reads the other.
 pub(super) struct RemoteWaker {
     sender: Arc<WakeSender>,
     receiver: Rc<UnixStream>,
@@ -24,19 +25,19 @@ struct WakeSender(UnixStream);
 
 impl Wake for WakeSender {
     fn wake(self: Arc<Self>) {
-        // It is refused only while thousands of calls are unheard.
+        // The write fails only if the socket buffer is full, and then a wake-up is already pending.
         let _ = (&self.0).write(&[1]);
     }
 }
 
 impl RemoteWaker {
     pub fn new() -> io::Result<RemoteWaker> {
-        let (rope, heard) = UnixStream::pair()?;
-        rope.set_nonblocking(true)?;
-        Ok(RemoteWaker { sender: Arc::new(WakeSender(rope)), receiver: Rc::new(heard) })
+        let (sender, receiver) = UnixStream::pair()?;
+        sender.set_nonblocking(true)?;
+        Ok(RemoteWaker { sender: Arc::new(WakeSender(sender)), receiver: Rc::new(receiver) })
     }
 
-    /// Runs a future that other threads wake.
+    /// Runs `future` with a waker that other threads may use.
     pub async fn run<F: Future>(&self, uring: &Uring, future: F) -> F::Output {
         let waker = Waker::from(self.sender.clone());
         let mut future = pin!(future);
@@ -45,14 +46,14 @@ impl RemoteWaker {
                 return output;
             }
             let keep = (self.receiver.clone(), Box::new([0u8; WAKEUPS_PER_READ]));
-            // SAFETY: the operation owns the socket and the bytes that it is read into, which lie on the heap.
+            // SAFETY: the operation owns the socket and the buffer, which is on the heap and does not move.
             let read = unsafe {
-                uring.op(keep, |(heard, buffer)| {
-                    opcode::Read::new(types::Fd(heard.as_raw_fd()), buffer.as_mut_ptr(), WAKEUPS_PER_READ as u32)
+                uring.op(keep, |(socket, buffer)| {
+                    opcode::Read::new(types::Fd(socket.as_raw_fd()), buffer.as_mut_ptr(), WAKEUPS_PER_READ as u32)
                         .build()
                 })
             };
-            // However it ends, the future is asked again.
+            // Poll the future again regardless of the read's result.
             read.await;
         }
     }
@@ -70,9 +71,9 @@ mod tests {
     fn remote_wakeup_arrives_through_io_uring() {
         let uring = match Uring::new(UringOptions::default()) {
             Ok(uring) => uring,
-            Err(error) => return skipped("the bell", error),
+            Err(error) => return skipped("the remote waker", error),
         };
-        let (remote_waker, mailbox) = (RemoteWaker::new().expect("a pair of sockets"), Mailbox::default());
+        let (remote_waker, mailbox) = (RemoteWaker::new().expect("cannot create a socket pair"), Mailbox::default());
         let sender = mailbox.clone();
         let other = std::thread::spawn(move || (0..1000).for_each(|n| sender.post(n)));
         let start = Instant::now();
@@ -82,11 +83,11 @@ mod tests {
                 if let Poll::Ready(received) = next.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                     break received;
                 }
-                uring.poll().expect("the ring works");
-                assert!(start.elapsed() < Duration::from_secs(30), "nobody rang for {n}");
+                uring.poll().expect("cannot poll io_uring");
+                assert!(start.elapsed() < Duration::from_secs(30), "no wake-up for message {n}");
             };
             assert_eq!(received, n);
         }
-        other.join().expect("it only posts");
+        other.join().expect("the sender thread panicked");
     }
 }

@@ -1,6 +1,6 @@
-//! Socket operations that end once, as futures on the ring.
+//! One-shot socket operations as io_uring futures.
 //!
-//! Each owns its descriptor and its memory until the kernel is done, and is given up when its future is dropped.
+//! Each operation owns its descriptor and buffers until the kernel completes it. Dropping the future cancels it.
 
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
@@ -12,22 +12,22 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 
-/// What is thrown away at once.
+/// Size of the buffer for discarded input during a lingering close.
 const LINGER_BYTES: usize = 16 << 10;
 
-/// A socket shared by its operations.
+/// A socket, shared with its operations in flight.
 pub(super) type SharedFd = Rc<OwnedFd>;
 
 pub(super) fn fd(socket: &OwnedFd) -> types::Fd {
     types::Fd(socket.as_raw_fd())
 }
 
-/// Connects to an address.
+/// Opens a TCP connection to `to`.
 pub(super) async fn connect(uring: &Uring, to: SocketAddr) -> io::Result<SharedFd> {
     let kind = socket2::Type::STREAM.cloexec();
     let socket = Socket::new(socket2::Domain::for_address(to), kind, Some(socket2::Protocol::TCP))?;
     let keep = (Rc::new(OwnedFd::from(socket)), Box::new(SockAddr::from(to)));
-    // SAFETY: descriptor and address are owned by the operation, the address on the heap.
+    // SAFETY: the operation owns the descriptor and the address, which is on the heap and does not move.
     let connecting = unsafe {
         uring.op(keep, |(socket, to)| opcode::Connect::new(fd(socket), to.as_ptr().cast(), to.len()).build())
     };
@@ -36,7 +36,7 @@ pub(super) async fn connect(uring: &Uring, to: SocketAddr) -> io::Result<SharedF
     done.ok().map(|_| socket)
 }
 
-/// Reads exactly one hello, and not a byte behind it.
+/// Reads exactly one hello. Later bytes stay in the socket.
 pub(super) async fn read_hello(uring: &Uring, socket: &SharedFd) -> io::Result<Hello> {
     let mut bytes: Box<[u8]> = Box::new([0; HELLO_BYTES]);
     let mut offset = 0;
@@ -65,7 +65,7 @@ pub(super) async fn write_hello(uring: &Uring, socket: &SharedFd, hello: Hello) 
     Ok(())
 }
 
-/// Lets the last bytes arrive: closes our half and reads until the other side closes its own.
+/// Lingering close: shuts down the write half, then discards input until EOF or an error.
 pub(super) async fn linger(uring: &Uring, socket: &SharedFd) {
     if rustix::net::shutdown(&**socket, rustix::net::Shutdown::Write).is_err() {
         return;
@@ -84,7 +84,9 @@ fn receive(socket: types::Fd, into: &mut [u8]) -> Entry {
     opcode::Recv::new(socket, into.as_mut_ptr(), into.len() as u32).build()
 }
 
-/// Moves some of the bytes from `at` on; none is an end, and an error.
+/// Runs one send or receive on `bytes[offset..]`, and returns the byte count and the buffer.
+///
+/// EOF is reported as `UnexpectedEof`. `Ok(0)` means that the operation was interrupted and should be retried.
 async fn transfer(
     uring: &Uring,
     socket: &SharedFd,
@@ -92,7 +94,7 @@ async fn transfer(
     offset: usize,
     build_entry: impl FnOnce(types::Fd, &mut [u8]) -> Entry,
 ) -> (io::Result<usize>, Box<[u8]>) {
-    // SAFETY: all callers' entries point at the descriptor and the rest of the boxed bytes, which the operation owns.
+    // SAFETY: every caller's entry refers only to the descriptor and the boxed bytes, which the operation owns.
     let op: CancelOnDrop<_> = unsafe {
         uring
             .op((socket.clone(), bytes), |(socket, bytes)| build_entry(fd(socket), &mut bytes[offset..]))
