@@ -1,4 +1,6 @@
-//! Threads instead of async: `cargo run -p ringkv --example blocking -- 127.0.0.1:7400`
+//! Shares one blocking client among 4 threads, without async code.
+//!
+//! Run with `cargo run -p ringkv --example blocking -- 127.0.0.1:7400`.
 
 use ringkv::blocking::Client;
 

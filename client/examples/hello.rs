@@ -1,4 +1,6 @@
-//! Sets a key, reads it, removes it: `cargo run -p ringkv --example hello -- 127.0.0.1:7400`
+//! Writes, reads and deletes one key.
+//!
+//! Run with `cargo run -p ringkv --example hello -- 127.0.0.1:7400`.
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), ringkv::Error> {
@@ -10,7 +12,7 @@ async fn main() -> Result<(), ringkv::Error> {
 
     match client.get("key").await? {
         Some(found) => println!("key = {}", String::from_utf8_lossy(&found)),
-        None => println!("key is not there"),
+        None => println!("key not found"),
     }
 
     client.delete("key").await?;

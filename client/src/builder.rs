@@ -1,4 +1,4 @@
-//! Making a client.
+//! Client configuration and the initial connection to the cluster.
 
 use crate::call_queue::CallSender;
 use crate::client::Client;
@@ -9,10 +9,23 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-/// Once an address is known, the names that do not resolve get so much more time.
+/// How long the remaining DNS lookups may take after the first seed has resolved.
 const RESOLVE_GRACE: Duration = Duration::from_millis(300);
 
-/// Settings of a client to be. See [`Client::builder`].
+/// Configures and connects a [`Client`]. Only [`Builder::seeds`] is required.
+///
+/// ```no_run
+/// # async fn example() -> Result<(), ringkv::Error> {
+/// use std::time::Duration;
+///
+/// let client = ringkv::Client::builder()
+///     .seeds(["10.0.0.1:7400", "10.0.0.2:7400"])
+///     .keyspace("users")
+///     .call_timeout(Duration::from_secs(2))
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Builder {
     seeds: Vec<String>,
@@ -41,61 +54,74 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Addresses of any nodes, `host:port`. The first to answer gives the map of the whole cluster. One is enough; more help
-    /// while nodes are down.
+    /// Adds the `host:port` addresses of any cluster nodes.
+    ///
+    /// The first seed that replies provides the map of the whole cluster. One seed is enough, but several let the
+    /// client connect while some nodes are down. Host names are resolved once, in [`Builder::connect`].
     pub fn seeds<S: ToString>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds.extend(seeds.into_iter().map(|s| s.to_string()));
         self
     }
 
-    /// The keyspace; `default` when not said.
+    /// Sets the keyspace. The default is `"default"`.
     pub fn keyspace(self, name: impl Into<String>) -> Builder {
         Builder { keyspace: name.into(), ..self }
     }
 
-    /// How long [`Builder::connect`] may take to get the cluster's map; 10 s when not said.
+    /// Sets how long [`Builder::connect`] may take to resolve the seeds and fetch the cluster map. The default is 10 s.
     pub fn connect_timeout(self, timeout: Duration) -> Builder {
         Builder { connect_timeout: timeout, ..self }
     }
 
-    /// How long a call may take; 10 s when not said.
+    /// Sets how long a call may take, including retries. The default is 10 s.
+    ///
+    /// [`crate::CallOptions::timeout`] overrides this for one call.
     pub fn call_timeout(self, timeout: Duration) -> Builder {
         Builder { call_timeout: timeout, ..self }
     }
 
-    /// How long one attempt of a call may take before another is made; 1 s when not said.
+    /// Sets how long the client waits for a reply or a connection before it retries. The default is 1 s.
+    ///
+    /// Large requests get additional time for their transfer.
     pub fn attempt_timeout(self, timeout: Duration) -> Builder {
         Builder { attempt_timeout: timeout, ..self }
     }
 
-    /// What reads must reflect; linearizable, by the leader's lease where it has one, when not said.
+    /// Sets the consistency level of reads.
+    ///
+    /// The default, [`ReadLevel::Linearizable`], lets the leader serve reads from its lease when it holds one.
     pub fn read_level(self, level: ReadLevel) -> Builder {
         Builder { read_level: level, ..self }
     }
 
-    /// How many connections the client may have to one store, 1 to 16; 4 when not said. It has one until a MiB or 64 requests are under
-    /// way there, and again ten seconds after that. More of them carry more where the network limits each flow, and reads go
-    /// around long writes.
+    /// Sets the maximum number of connections per store, 1 to 16. The default is 4.
+    ///
+    /// The client uses one connection until a store has 64 requests or more than 1 MiB in flight, and returns to one 10
+    /// s after the load drops. Extra connections add throughput where the network limits each flow, and let reads
+    /// bypass large writes.
     pub fn connections(self, max: usize) -> Builder {
         Builder { connections: max, ..self }
     }
 
-    /// How long the client looks for answers before it lets its thread sleep; not at all when not said. Waking a thread costs
-    /// 50 to 130 us on many machines: a client with a core of its own saves that on every answer, and keeps the core busy. Of
-    /// use only where a thread runs little else.
+    /// Sets how long the client busy-polls for replies before it lets its thread sleep. The default is 0 (disabled).
+    ///
+    /// Busy-polling saves a thread wake-up on each reply, typically 50 to 130 µs, but keeps a core busy. Use it only if
+    /// the client's thread has a core to itself and little other work.
     pub fn spin(self, spin: Duration) -> Builder {
         Builder { spin, ..self }
     }
 
-    /// Connects: resolves the seeds, gets the cluster's map, finds the keyspace. The client lives on the tokio runtime this
-    /// is called on, until its last clone is dropped.
+    /// Resolves the seeds, fetches the cluster map and looks up the keyspace.
+    ///
+    /// The client spawns a task on the current tokio runtime. The task ends when the client's last clone is dropped.
     ///
     /// # Errors
-    /// [`Error::Seed`] when no seed resolves, [`Error::Deadline`] when no seed answers in time, [`Error::NoKeyspace`] when
-    /// the cluster has no such keyspace.
+    /// - [`Error::Seed`] if no seed was given or none resolves to an address.
+    /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout.
+    /// - [`Error::NoKeyspace`] if the keyspace does not exist.
     ///
     /// # Panics
-    /// Outside a tokio runtime.
+    /// Panics if called outside a tokio runtime, or on a runtime without I/O and timers enabled.
     pub async fn connect(self) -> Result<Client, Error> {
         let start = Instant::now();
         let seeds = resolve(&self.seeds, start + self.connect_timeout).await;
@@ -132,14 +158,15 @@ fn map_call(timeout: Duration) -> Call {
     Call { timeout_ms: Some(timeout_ms), ..Call::new(Command::Map) }
 }
 
-/// The addresses of all seeds that resolve in time, side by side: a dead name server delays no seed that needs none for long.
+/// Resolves the seeds in parallel and returns the addresses found by `deadline`. Once a seed has resolved, an
+/// unresponsive DNS server delays the result by at most [`RESOLVE_GRACE`].
 async fn resolve(seeds: &[String], mut deadline: Instant) -> Vec<SocketAddr> {
     let (mut lookups, mut resolved) = (JoinSet::new(), Vec::new());
     for seed in seeds {
         let seed = seed.clone();
         lookups.spawn(async move {
             let addresses = tokio::net::lookup_host(&seed).await.map(Vec::from_iter);
-            addresses.inspect_err(|error| tracing::warn!(%seed, %error, "a seed does not resolve")).unwrap_or_default()
+            addresses.inspect_err(|error| tracing::warn!(%seed, %error, "cannot resolve seed")).unwrap_or_default()
         });
     }
     while let Ok(Some(addresses)) = timeout_at(deadline, lookups.join_next()).await {
@@ -159,7 +186,7 @@ mod tests {
     fn builder_settings_reach_the_session_config() {
         let builder = Client::builder().connections(7).read_level(ReadLevel::ReadIndex);
         let builder = builder.call_timeout(Duration::from_secs(3)).attempt_timeout(Duration::from_micros(10));
-        let config = builder.config(vec![SocketAddr::from(([127, 0, 0, 1], 1))]).expect("there is a seed");
+        let config = builder.config(vec![SocketAddr::from(([127, 0, 0, 1], 1))]).expect("a seed is given");
         assert_eq!((config.connections, config.read_level), (7, ReadLevel::ReadIndex));
         assert_eq!((config.call_timeout_ms, config.attempt_timeout_ms), (3_000, 1));
     }

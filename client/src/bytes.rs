@@ -1,10 +1,12 @@
-//! What can be given as a key or a value.
+//! Conversion of keys and values into [`Bytes`].
 
 use bytes::Bytes;
 
-/// What can be given as a key or a value. Borrowed bytes are copied once; owned ones are not.
+/// A type that can be passed as a key or value: a string, byte slice, byte array, vector or [`Bytes`].
+///
+/// `String`, `Vec<u8>`, `Bytes` and `&Bytes` are converted without copying. Other types are copied once.
 pub trait IntoBytes {
-    /// The bytes.
+    /// Converts `self` into [`Bytes`].
     fn into_bytes(self) -> Bytes;
 }
 

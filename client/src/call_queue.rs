@@ -1,26 +1,28 @@
-//! Between callers, sockets and the driver: calls on their way in, completions on their way back, and which sockets the driver is to look at.
+//! The submission and completion queue between callers and the driver task. It also carries socket events.
 //!
-//! All of it is under one lock, which a call takes twice and the driver once for many calls: a lock that nobody waits for still costs
-//! as much as the rest of what is done here. It is held for some instructions, never across an await. A call takes no memory of its own:
-//! its place was another's before.
+//! One mutex guards all state, because even an uncontended lock costs as much as the work done under it. A call locks
+//! it twice (to submit and to collect), and the driver locks it once per batch. The lock is held briefly and never
+//! across an `await`. Slots are reused, so a call does not allocate.
 
-use crate::socket::ConnectResult;
 use ringkv_session::{Call, CallId, Completion, ConnKey};
+use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io;
 use std::mem;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+use tokio::net::TcpStream;
 
-/// Places kept for later calls when none is under way.
+/// When all slots are free, the slot table is deallocated if it has more entries than this.
 const SLOTS_RETAINED: usize = 16_384;
-/// Callers told at once, before others may come in.
+/// Maximum number of completions delivered per lock acquisition, so that callers are not locked out for long.
 const COMPLETIONS_PER_LOCK: usize = 32;
 
-/// Where calls go. Clones share it; when the last is dropped the driver ends.
+/// The callers' end of the queue. The driver exits when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct CallSender(Arc<SenderGuard>);
 
@@ -40,17 +42,17 @@ impl Drop for SenderGuard {
 #[derive(Default)]
 struct CallQueue {
     state: Mutex<QueueState>,
-    /// Whether a caller has gone since the driver last looked: to be known without the lock.
+    /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
 }
 
 impl CallQueue {
-    /// Locks; what a panic left behind is as whole as anything else here.
+    /// Locks the state. Poisoning is ignored, because a panic leaves the state consistent.
     fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves a call for the driver and wakes it. Gives the call's place; none when the driver is gone.
+    /// Queues a call and wakes the driver. Returns the call's slot, or `None` if the driver has exited.
     fn submit(&self, call: Call, waker: Waker) -> Option<usize> {
         let mut inner = self.lock();
         if inner.closed {
@@ -64,7 +66,7 @@ impl CallQueue {
         Some(slot)
     }
 
-    /// Leaves something for the driver and wakes it, unless it is gone.
+    /// Adds an event using `push` and wakes the driver. Does nothing if the driver has exited.
     fn notify(&self, push: impl FnOnce(&mut Events)) {
         let mut inner = self.lock();
         if inner.closed {
@@ -79,17 +81,20 @@ impl CallQueue {
 
 impl std::fmt::Debug for CallQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Desk").finish_non_exhaustive()
+        f.debug_struct("CallQueue").finish_non_exhaustive()
     }
 }
 
-/// What the driver has yet to look at.
+/// The result of a connection attempt: the peer's handshake reply and the stream.
+pub(crate) type ConnectResult = io::Result<(Hello, TcpStream)>;
+
+/// Events that the driver has not processed yet.
 #[derive(Default)]
 pub(crate) struct Events {
     pub calls: VecDeque<(Call, SlotId)>,
-    /// What came of connecting.
+    /// Finished connection attempts.
     pub connected: Vec<(ConnKey, ConnectResult)>,
-    /// Sockets that may have something to read, or room for more. Each waits for one reading and one writing: named twice at most.
+    /// Sockets that may be readable or writable. A socket appears at most twice, once per direction.
     pub sockets: Vec<ConnKey>,
 }
 
@@ -98,7 +103,7 @@ impl Events {
         self.calls.is_empty() && !self.has_network_events()
     }
 
-    /// Whether some of it is not from callers.
+    /// Returns true if there are socket events or finished connection attempts.
     pub fn has_network_events(&self) -> bool {
         !(self.sockets.is_empty() && self.connected.is_empty())
     }
@@ -114,24 +119,24 @@ impl Events {
 struct QueueState {
     events: Events,
     slots: Vec<SlotState>,
-    /// Those of `places` that are nobody's.
+    /// Indexes of the free entries in `slots`.
     free: Vec<usize>,
-    /// Those that are [`State::Abandoned`].
+    /// Indexes of the [`SlotState::Abandoned`] entries in `slots`.
     abandoned: Vec<usize>,
-    /// The driver, waiting for news.
+    /// The driver's waker, while it waits for events.
     driver: Option<Waker>,
-    /// No caller is left.
+    /// True once the last [`CallSender`] has been dropped.
     senders_dropped: bool,
-    /// No driver is left.
+    /// True once the [`CallReceiver`] has been dropped.
     closed: bool,
 }
 
-/// What a call's place holds.
+/// The state of the slot through which one call receives its completion.
 enum SlotState {
     Free,
     Waiting(Waker),
     Done(Completion),
-    /// Who waited is gone; the driver has yet to notice.
+    /// The caller dropped its future, and the driver has not cancelled the call yet.
     Abandoned,
 }
 
@@ -146,7 +151,7 @@ impl QueueState {
         self.slots.len() - 1
     }
 
-    /// Frees a place and gives what it held.
+    /// Frees a slot and returns its previous state.
     fn free_slot(&mut self, slot: usize) -> SlotState {
         let state = mem::replace(&mut self.slots[slot], SlotState::Free);
         self.free.push(slot);
@@ -156,7 +161,7 @@ impl QueueState {
         state
     }
 
-    /// Leaves a completion for who waits, who is to be woken.
+    /// Stores a completion and returns the caller's waker. If the call was abandoned, frees the slot instead.
     fn complete(&mut self, slot: usize, completion: Completion) -> Option<Waker> {
         if matches!(self.slots[slot], SlotState::Abandoned) {
             self.abandoned.retain(|abandoned| *abandoned != slot);
@@ -171,14 +176,17 @@ impl QueueState {
 }
 
 impl CallSender {
-    /// Has the driver carry out a call. `None` when the driver is gone. Dropping the future abandons the call.
+    /// Returns a future that submits `call` to the driver. It resolves to `None` if the driver has exited. Dropping the
+    /// future cancels the call.
     pub fn submit(&self, call: Call) -> CallFuture<'_> {
         CallFuture { queue: &self.0.0, call: Some(call), slot: None }
     }
 }
 
-/// What comes of a call, which is made at the first poll. Written by hand: each `async fn` on the way would hold a copy of the call,
-/// and thousands of callers would find none of that in the processor's caches.
+/// The future of one call. It submits the call on its first poll.
+///
+/// It is written by hand to stay small. Each nested `async fn` would hold its own copy of the call, and thousands of
+/// such futures would not fit in the CPU caches.
 pub(crate) struct CallFuture<'a> {
     queue: &'a CallQueue,
     call: Option<Call>,
@@ -198,7 +206,7 @@ impl Future for CallFuture<'_> {
             && let SlotState::Waiting(waker) = &mut inner.slots[slot]
         {
             let before = (!waker.will_wake(cx.waker())).then(|| mem::replace(waker, cx.waker().clone()));
-            // To drop it may run the caller's code.
+            // Unlock first: dropping a waker can run arbitrary code.
             drop(inner);
             drop(before);
             return Poll::Pending;
@@ -221,20 +229,20 @@ impl Drop for CallFuture<'_> {
             self.queue.any_abandoned.store(true, Ordering::Release);
             mem::replace(&mut inner.slots[slot], SlotState::Abandoned)
         };
-        // What it held may be the caller's code.
+        // Unlock first: the state may hold a waker, and dropping it can run arbitrary code.
         drop(inner);
         drop(state);
     }
 }
 
-/// Wakes the driver for one socket.
+/// A waker that queues an event for one socket and wakes the driver.
 pub(crate) struct SocketWaker {
     queue: Arc<CallQueue>,
     key: ConnKey,
 }
 
 impl SocketWaker {
-    /// Tells what came of connecting.
+    /// Reports the result of the connection attempt to the driver.
     pub fn connected(&self, connected: ConnectResult) {
         self.queue.notify(|events| events.connected.push((self.key, connected)));
     }
@@ -250,19 +258,18 @@ impl Wake for SocketWaker {
     }
 }
 
-/// The driver's side. Dropping it tells everyone who waits.
+/// The driver's end of the queue. Dropping it resolves all pending calls to `None`.
 pub(crate) struct CallReceiver {
     queue: Arc<CallQueue>,
-    /// Who waits for which call. The session names calls by a slot that it uses again and how often it did: the slot is the
-    /// place here too.
+    /// Maps a session slot ([`CallId::slot`]) to the call that occupies it and that call's queue slot.
     waiting: Vec<Option<(CallId, SlotId)>>,
-    /// The slot of the call that last had each place.
+    /// The reverse mapping, from a queue slot to the session slot of its most recent call.
     session_slots: Vec<usize>,
-    /// Kept for its memory.
+    /// A scratch buffer for `complete`, kept to avoid allocations.
     wakers: Vec<Waker>,
 }
 
-/// Both sides.
+/// Creates a queue and returns its two ends.
 pub(crate) fn channel() -> (CallSender, CallReceiver) {
     let queue = Arc::new(CallQueue::default());
     (
@@ -271,12 +278,12 @@ pub(crate) fn channel() -> (CallSender, CallReceiver) {
     )
 }
 
-/// The place of a call that the driver has taken, or is to take.
+/// The index of a call's slot in the queue.
 #[derive(Clone, Copy)]
 pub(crate) struct SlotId(usize);
 
 impl CallReceiver {
-    /// Waits for news; false when there are none and no caller is left.
+    /// Waits for events and appends them to `events`. Returns false if there are none and all senders are dropped.
     pub async fn recv(&self, events: &mut Events) -> bool {
         poll_fn(|cx| {
             let mut inner = self.queue.lock();
@@ -293,23 +300,23 @@ impl CallReceiver {
         .await
     }
 
-    /// What is there already.
+    /// Appends any queued events to `events` without waiting.
     pub fn try_recv(&self, events: &mut Events) {
         events.append(&mut self.queue.lock().events);
     }
 
-    /// What a socket rings.
+    /// Creates the waker for the socket of connection `key`.
     pub fn socket_waker(&self, key: ConnKey) -> Arc<SocketWaker> {
         Arc::new(SocketWaker { queue: self.queue.clone(), key })
     }
 
-    /// Whether nothing waits to be taken.
+    /// Returns true if [`CallReceiver::recv`] would wait.
     pub fn is_idle(&self) -> bool {
         let inner = self.queue.lock();
         inner.events.is_empty() && !inner.senders_dropped
     }
 
-    /// The call has a name now.
+    /// Associates the ID that the session assigned to a call with the call's queue slot.
     pub fn register(&mut self, call: CallId, slot_id: SlotId) {
         let at = call.slot();
         if at >= self.waiting.len() {
@@ -322,10 +329,11 @@ impl CallReceiver {
         self.session_slots[slot_id.0] = at;
     }
 
-    /// Tells the callers, those that there still are.
+    /// Drains `done`, delivers each completion to its caller, and wakes the callers outside the lock.
     pub fn complete(&mut self, done: &mut Vec<(CallId, Completion)>) {
         let mut done = done.drain(..);
         while done.len() > 0 {
+            // Prefetch both tables for this chunk: with thousands of pending calls, the entries are rarely cached.
             let next = done.as_slice().iter().take(COMPLETIONS_PER_LOCK).map(|(call, _)| self.waiting.get(call.slot()));
             next.clone().for_each(prefetch);
             let mut inner = self.queue.lock();
@@ -341,7 +349,7 @@ impl CallReceiver {
         }
     }
 
-    /// Takes out the calls whose caller is gone. Costs nothing while none is.
+    /// Frees the slots of abandoned calls and returns their IDs. Does not take the lock if there are none.
     pub fn take_abandoned(&mut self) -> Vec<CallId> {
         if !self.queue.any_abandoned.load(Ordering::Relaxed) {
             return Vec::new();
@@ -356,7 +364,7 @@ impl CallReceiver {
                     inner.free_slot(slot_id);
                     calls.push(call);
                 }
-                // The driver has yet to take it.
+                // The call has not been submitted to the session yet. Check it again next time.
                 None => {
                     inner.abandoned.push(slot_id);
                     self.queue.any_abandoned.store(true, Ordering::Relaxed);
@@ -396,7 +404,7 @@ mod tests {
         Session::new(SessionConfig::new(Vec::new(), ClientId([1; 16])), clock::now(), 0)
     }
 
-    /// Has the session name what is there.
+    /// Submits all queued calls to the session and returns their IDs.
     fn submit_queued(receiver: &mut CallReceiver, session: &mut Session) -> Vec<CallId> {
         let mut events = Events::default();
         receiver.try_recv(&mut events);
@@ -418,7 +426,7 @@ mod tests {
             let ids = submit_queued(&mut receiver, &mut session);
             assert!(poll(future.as_mut()).is_pending());
             receiver.complete(&mut vec![(ids[0], Completion::Get(Ok(None)))]);
-            assert_eq!(free(&calls), 0, "its answer lies there");
+            assert_eq!(free(&calls), 0, "the slot holds the completion");
             assert!(matches!(poll(future.as_mut()), Poll::Ready(Some(Completion::Get(Ok(None))))));
         }
         assert_eq!(free(&calls), 1);
@@ -429,7 +437,7 @@ mod tests {
                 assert!(poll(abandoned.as_mut()).is_pending());
                 ids.extend(submit_queued(&mut receiver, &mut session));
             }
-            assert_eq!(free(&calls), 0, "the driver still knows it");
+            assert_eq!(free(&calls), 0, "the driver still refers to the slot");
             if completed {
                 receiver.complete(&mut vec![(ids[0], Completion::Get(Ok(None)))]);
             } else {
@@ -475,7 +483,7 @@ mod tests {
         drop(receiver);
         assert!(matches!(poll(registered.as_mut()), Poll::Ready(None)));
         assert!(matches!(poll(queued.as_mut()), Poll::Ready(None)));
-        assert!(matches!(poll(pin!(calls.submit(Call::new(Command::Map)))), Poll::Ready(None)), "nobody will take it");
+        assert!(matches!(poll(pin!(calls.submit(Call::new(Command::Map)))), Poll::Ready(None)), "new calls must fail");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The handle that applications hold.
+//! The async client handle.
 
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
@@ -11,7 +11,12 @@ use futures_util::FutureExt;
 use ringkv_session::{Command, Completion, Keys};
 use std::sync::Arc;
 
-/// A client of one keyspace. Cheap to clone: clones share connections, and calls made through any of them travel together.
+/// An async client for one keyspace of a ringkv cluster. Create one with [`Client::builder`].
+///
+/// Clones are cheap. They share their connections, and their concurrent calls are batched together. The connections
+/// close when the last clone is dropped.
+///
+/// See the [crate documentation](crate) for retries, timeouts and limits.
 #[derive(Clone, Debug)]
 pub struct Client {
     calls: CallSender,
@@ -19,7 +24,13 @@ pub struct Client {
 }
 
 impl Client {
-    /// Settings of a client to be: at least [`Builder::seeds`], then [`Builder::connect`].
+    /// Returns a [`Builder`] with the default settings. Set [`Builder::seeds`], then call [`Builder::connect`].
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), ringkv::Error> {
+    /// let client = ringkv::Client::builder().seeds(["127.0.0.1:7400"]).connect().await?;
+    /// # Ok(()) }
+    /// ```
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -28,24 +39,49 @@ impl Client {
         Client { calls, keyspace }
     }
 
-    /// The same client for another keyspace.
+    /// Returns a client for the keyspace `name` that shares this client's connections.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// let users = client.keyspace("users").await?;
+    /// users.put("42", "Ada").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
-    /// [`Error::NoKeyspace`] when the cluster has none of this name.
+    /// [`Error::NoKeyspace`] if the cached cluster map has no keyspace with this name.
     pub async fn keyspace(&self, name: &str) -> Result<Client, Error> {
         let map = self.map().await?;
         let found = map.keyspace(name).ok_or_else(|| Error::NoKeyspace(name.into()))?;
         Ok(Client { calls: self.calls.clone(), keyspace: found.id })
     }
 
-    // Calls of single keys are no `async fn`: see `Answer`.
+    // The single-key methods are not `async fn`, to keep their futures small. See `CallFuture`.
 
-    /// The value of a key, or `None`. Reflects every write acknowledged before the call.
+    /// Reads the value of `key`. Returns `None` if the key is absent.
+    ///
+    /// The read is linearizable: it reflects every write that was acknowledged before the call began.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// match client.get("user:42").await? {
+    ///     Some(value) => println!("{} (version {})", String::from_utf8_lossy(&value), value.version),
+    ///     None => println!("not found"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Error::KeySize`] unless the key is 1 to 65,535 bytes long.
+    /// - [`Error::Deadline`] if no leader served the read before the timeout.
+    /// - [`Error::Rejected`] if the store cannot serve the read, for example because the data is unreadable.
+    /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
+    /// - [`Error::Closed`] if the client's runtime has shut down.
     pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
         self.get_with(key, &CallOptions::DEFAULT)
     }
 
-    /// [`Client::get`] with options.
+    /// Like [`Client::get`], with a per-call timeout or read level. See [`CallOptions`] for an example.
     pub fn get_with(
         &self,
         key: impl IntoBytes,
@@ -54,12 +90,33 @@ impl Client {
         self.submit(Command::Get { keyspace: self.keyspace, key: key.into_bytes() }, options).map(get_result)
     }
 
-    /// Sets a key. When it returns `Ok`, a majority of the key's replicas have it on disk.
+    /// Sets `key` to `value` and returns the version of the write.
+    ///
+    /// On success, the write is durable on a majority of the key's replicas. It is applied at most once, even if the
+    /// client retries it internally (Raft dissertation §6.3).
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// let ack = client.put("user:42", "Ada").await?;
+    /// println!("written at version {}", ack.version);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// A write that returns an error may still have been applied. Check [`Error::outcome`] or [`Error::advice`].
+    ///
+    /// - [`Error::KeySize`] unless the key is 1 to 65,535 bytes long.
+    /// - [`Error::ValueSize`] if the value is longer than 16 MiB.
+    /// - [`Error::Deadline`] if no leader acknowledged the write before the timeout.
+    /// - [`Error::Rejected`] if the store rejected the write and an internal retry cannot help.
+    /// - [`Error::ResultEvicted`] if the write was applied but its version is no longer known.
+    /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
+    /// - [`Error::Closed`] if the client's runtime has shut down.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
         self.put_with(key, value, &CallOptions::DEFAULT)
     }
 
-    /// [`Client::put`] with options.
+    /// Like [`Client::put`], with a per-call timeout.
     pub fn put_with(
         &self,
         key: impl IntoBytes,
@@ -70,12 +127,24 @@ impl Client {
         self.submit(Command::Put { keyspace, key, value }, options).map(write_result)
     }
 
-    /// Removes a key, whether it is there or not.
+    /// Deletes `key`. Succeeds even if the key is absent.
+    ///
+    /// A delete has the same durability and at-most-once guarantees as [`Client::put`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// client.delete("user:42").await?;
+    /// assert_eq!(client.get("user:42").await?, None);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::put`], except [`Error::ValueSize`].
     pub fn delete(&self, key: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
         self.delete_with(key, &CallOptions::DEFAULT)
     }
 
-    /// [`Client::delete`] with options.
+    /// Like [`Client::delete`], with a per-call timeout.
     pub fn delete_with(
         &self,
         key: impl IntoBytes,
@@ -84,16 +153,18 @@ impl Client {
         self.submit(Command::Delete { keyspace: self.keyspace, key: key.into_bytes() }, options).map(write_result)
     }
 
-    /// The values of many keys: for each, in the order given, its own result. Each is read linearizably; together they are
-    /// no snapshot.
+    /// Reads several keys and returns one result per key, in input order.
+    ///
+    /// Each key is read linearizably, but the results are not a snapshot across keys. The client splits the keys into
+    /// requests as needed. Each key can fail on its own, with the errors of [`Client::get`].
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) {
     /// let keys = ["a", "b"];
-    /// for (key, found) in keys.iter().zip(&client.get_many(keys).await) {
-    ///     match found {
-    ///         Ok(Some(value)) => println!("{key}: {} bytes of version {}", value.len(), value.version()),
-    ///         Ok(None) => println!("{key} is not there"),
+    /// for (key, result) in keys.iter().zip(&client.get_many(keys).await) {
+    ///     match result {
+    ///         Ok(Some(value)) => println!("{key}: {} bytes, version {}", value.len(), value.version()),
+    ///         Ok(None) => println!("{key}: not found"),
     ///         Err(error) => println!("{key}: {error}"),
     ///     }
     /// }
@@ -103,7 +174,7 @@ impl Client {
         self.get_many_with(keys, &CallOptions::new()).await
     }
 
-    /// [`Client::get_many`] with options.
+    /// Like [`Client::get_many`], with a per-call timeout or read level.
     pub async fn get_many_with<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -114,8 +185,21 @@ impl Client {
         get_many_result(self.submit(Command::GetMany { keyspace: self.keyspace, keys }, options).await, count)
     }
 
-    /// Sets many keys: for each, in the order given, its own result. They are not one transaction. Of a key given twice
-    /// either value may last.
+    /// Sets several keys and returns one result per pair, in input order.
+    ///
+    /// The call is not atomic: each pair can fail on its own, with the errors of [`Client::put`]. If a key appears
+    /// twice, either value may win.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) {
+    /// let pairs = [("a", "1"), ("b", "2")];
+    /// for ((key, _), result) in pairs.iter().zip(client.put_many(pairs).await) {
+    ///     if let Err(error) = result {
+    ///         eprintln!("{key}: {error}");
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub async fn put_many<K: IntoBytes, V: IntoBytes>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -123,7 +207,7 @@ impl Client {
         self.put_many_with(pairs, &CallOptions::new()).await
     }
 
-    /// [`Client::put_many`] with options.
+    /// Like [`Client::put_many`], with a per-call timeout.
     pub async fn put_many_with<K: IntoBytes, V: IntoBytes>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -134,22 +218,56 @@ impl Client {
         write_many_result(self.submit(Command::PutMany { keyspace: self.keyspace, pairs }, options).await, count)
     }
 
-    /// The cluster's map as this client knows it.
+    /// Returns the client's cached cluster map: the nodes, keyspaces and shards. Does not contact the cluster.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// let map = client.map().await?;
+    /// println!("epoch {}: {} nodes, {} shards", map.epoch, map.nodes.len(), map.shards.len());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Closed`] if the client's runtime has shut down.
     pub async fn map(&self) -> Result<Arc<ClusterMap>, Error> {
         map(self.submit(Command::Map, &CallOptions::new()).await)
     }
 
-    /// What this client has counted, together with its clones, and where the time of its calls went.
+    /// Returns the counters and latency breakdown of this client and all of its clones.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// let stats = client.stats().await?;
+    /// println!("{} retries, {} redirects", stats.retries, stats.redirects);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Closed`] if the client's runtime has shut down.
     pub async fn stats(&self) -> Result<SessionStats, Error> {
         stats(self.submit(Command::Stats, &CallOptions::new()).await)
     }
 
-    /// How a node is, as its first store tells it: JSON text.
+    /// Fetches the status report of the first store of `node`, as JSON text.
+    ///
+    /// ```no_run
+    /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+    /// println!("{}", client.status(ringkv::NodeId(1)).await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Client::store_status`].
     pub async fn status(&self, node: NodeId) -> Result<String, Error> {
         self.store_status(StoreId { node, store: 0 }).await
     }
 
-    /// How a store is: JSON text.
+    /// Fetches the status report of `store`, as JSON text.
+    ///
+    /// # Errors
+    /// - [`Error::Rejected`] if the store is not in the cluster map or rejects the request.
+    /// - [`Error::Deadline`] if the store does not reply before the call timeout.
+    /// - [`Error::Closed`] if the client's runtime has shut down.
     pub async fn store_status(&self, store: StoreId) -> Result<String, Error> {
         status(self.submit(Command::Status { store }, &CallOptions::new()).await)
     }
@@ -159,7 +277,8 @@ impl Client {
     }
 }
 
-// What a completion is for each call. `None`: the driver is gone, with its runtime.
+// These functions extract each method's result from a completion. `None` means that the driver was dropped with its
+// runtime. A write may have been sent by then, so its outcome is unknown.
 
 fn get_result(completion: Option<Completion>) -> Result<Option<Value>, Error> {
     match completion {

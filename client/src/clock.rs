@@ -1,9 +1,9 @@
-//! The time, for a session that never asks.
+//! The system clocks. The session reads no clock itself, so the driver passes it the time.
 
 use ringkv_session::Now;
 use rustix::time::{ClockId, clock_gettime};
 
-/// What the clocks show: boot time, and the wall clock.
+/// Returns the boot clock (monotonic, and running during suspend) and the wall clock.
 pub(crate) fn now() -> Now {
     let boot = clock_gettime(ClockId::Boottime);
     let wall = clock_gettime(ClockId::Realtime);

@@ -1,8 +1,11 @@
-//! The one task that owns a session: calls and socket events in, actions out. It only moves bytes.
+//! The driver task, which runs a [`Session`] on tokio.
+//!
+//! The driver feeds calls and socket events to the session and carries out the resulting actions. It does the I/O of
+//! all connections itself, and contains no protocol logic.
 
-use crate::call_queue::{self, CallReceiver, CallSender, Events};
+use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events};
 use crate::clock;
-use crate::socket::{ConnectResult, Socket};
+use crate::socket::Socket;
 use bytes::Bytes;
 use ringkv_session::{Actions, ConnKey, Now, Session, SessionConfig};
 use std::collections::BTreeMap;
@@ -12,19 +15,23 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Reads of one socket before others are looked at.
+/// Maximum number of consecutive reads from one socket, so that other sockets are not starved.
 const READS_PER_POLL: usize = 16;
-/// Keys that are sent before answers are looked for again. What is begun is finished first, while it is in the processor's caches: a client
-/// that began all that waited did half as much as soon as it was behind, and at half of its peak never caught up.
+/// Number of keys submitted to the session before the driver checks for replies again.
+///
+/// Slicing finishes started calls while their state is still in the CPU caches. Starting a whole backlog at once would
+/// lower throughput just when the client needs to catch up.
 const SLICE_KEYS: usize = 512;
-/// The mean wait of calls for their slice stays below this, ns: until then neither their deadline nor the session's bound on memory holds.
+/// Target for the mean time that calls wait in the backlog. Neither their timeout nor the session's memory limit
+/// applies until they are submitted, so this wait needs its own bound.
 const QUEUE_DELAY_TARGET_NS: u64 = 50_000_000;
-/// The driver never sleeps longer: the timer's clock may stand still while the machine sleeps.
+/// Maximum sleep time. It bounds the error from a system suspend, during which tokio's clock may stop.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// A session and the future that drives it, until the last `Calls` is dropped.
+/// Creates a session. Returns its call queue and the driver future, which runs until the last [`CallSender`] is
+/// dropped.
 ///
-/// It spins for `spin` before it sleeps, see [`crate::Builder::spin`].
+/// The driver busy-polls for `spin` before it sleeps; see [`crate::Builder::spin`].
 pub(crate) fn start(config: SessionConfig, spin: Duration) -> (CallSender, impl Future<Output = ()> + Send + 'static) {
     let (calls, receiver) = call_queue::channel();
     let driver = Driver {
@@ -37,7 +44,8 @@ pub(crate) fn start(config: SessionConfig, spin: Duration) -> (CallSender, impl 
     (calls, driver.run())
 }
 
-/// Lets the tasks run that are ready. The runtime's own way to yield asks the kernel for events too, a system call before each send.
+/// Yields to the tasks that are ready to run. Unlike `tokio::task::yield_now`, this does not make the runtime poll for
+/// I/O, which would cost a system call before each send.
 async fn yield_to_ready_tasks() {
     let mut waited = false;
     poll_fn(|cx| {
@@ -50,8 +58,10 @@ async fn yield_to_ready_tasks() {
     .await;
 }
 
-/// How many of the calls that wait are to be begun after so long a time, however many keys they have: at this rate all of them
-/// would be within [`WAIT_NS`]. Other tasks may keep the thread for long, or call faster than anybody answers.
+/// Returns how many of `calls` backlogged calls must be submitted `elapsed_ns` after the previous slice.
+///
+/// The result is the rate that would drain the backlog in [`QUEUE_DELAY_TARGET_NS`]. One slice per iteration is not
+/// enough if other tasks occupy the thread for long, or submit calls faster than they complete.
 fn overdue(calls: usize, elapsed_ns: u64) -> usize {
     (calls as u64 * elapsed_ns.min(QUEUE_DELAY_TARGET_NS) / QUEUE_DELAY_TARGET_NS) as usize
 }
@@ -72,12 +82,13 @@ impl Driver {
         loop {
             let has_backlog = !events.calls.is_empty();
             if has_backlog {
-                // Has the runtime ask the kernel for what the stores said.
+                // Let the runtime poll for I/O, so that replies are handled before the next slice.
                 tokio::task::yield_now().await;
                 self.receiver.try_recv(&mut events);
             } else {
                 self.spin().await;
-                // Set for the earliest of what was ever due, and not for each call: it goes off in vain now and then.
+                // Reset the timer only if it has fired or the deadline is earlier. An occasional spurious wake-up is
+                // cheaper than a reset per call.
                 let due_ns = self.session.next_deadline_ns();
                 if due_ns < timer_ns || timer.is_elapsed() {
                     let wait = Duration::from_nanos(due_ns.saturating_sub(clock::now().boot_ns)).min(SLEEP_MAX);
@@ -91,12 +102,12 @@ impl Driver {
                 }
             }
             if events.has_network_events() {
-                // Who has an answer now often calls again at once.
+                // Deliver results before sending, because a caller that gets a result often calls again at once.
                 self.handle_network_events(clock::now(), &mut events);
                 self.session.drain_completions(&mut self.actions.done);
                 self.receiver.complete(&mut self.actions.done);
             }
-            // Whatever else is there already travels in the same turn; tasks that are ready may add to it.
+            // Let ready tasks submit their calls, so that they join this batch.
             yield_to_ready_tasks().await;
             let now = clock::now();
             self.receiver.try_recv(&mut events);
@@ -107,12 +118,12 @@ impl Driver {
             sliced_ns = now.boot_ns;
             self.poll_session(now);
         }
-        tracing::debug!("the last client is gone");
+        tracing::debug!("last client handle dropped; stopping the driver");
         self.session.close();
         self.poll_session(clock::now());
     }
 
-    /// Gives the session the oldest calls: a slice of keys, and at least so many calls.
+    /// Submits the oldest calls to the session, until both [`SLICE_KEYS`] keys and `min_calls` calls are reached.
     fn submit_slice(&mut self, now: Now, events: &mut Events, min_calls: usize) {
         let (mut calls, mut keys) = (0, 0);
         while (keys < SLICE_KEYS || calls < min_calls)
@@ -124,7 +135,7 @@ impl Driver {
         }
     }
 
-    /// Lets the sockets be looked at, again and again, for as long as nothing comes and the time to spin has not passed.
+    /// Busy-polls the runtime until an event arrives or the spin time has passed.
     async fn spin(&self) {
         if self.spin.is_zero() {
             return;
@@ -135,7 +146,7 @@ impl Driver {
         }
     }
 
-    /// Takes in what sockets have, and new ones.
+    /// Handles finished connection attempts and ready sockets.
     fn handle_network_events(&mut self, now: Now, events: &mut Events) {
         for (key, connected) in events.connected.drain(..) {
             self.on_connected(now, key, connected);
@@ -146,12 +157,12 @@ impl Driver {
     }
 
     fn on_connected(&mut self, now: Now, key: ConnKey, connected: ConnectResult) {
-        // It was given up meanwhile.
+        // The session may have closed the connection while it was connecting.
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         match connected {
             Ok((hello, stream)) => {
                 socket.opened(stream);
-                tracing::debug!(conn = key.0, store = %hello.from, answer = ?hello.status, "connected");
+                tracing::debug!(conn = key.0, store = %hello.from, status = ?hello.status, "connected");
                 self.session.opened(now, key, &hello);
                 self.poll_socket(now, key);
             }
@@ -162,7 +173,7 @@ impl Driver {
         }
     }
 
-    /// Moves a socket's bytes, both ways.
+    /// Writes a socket's backlog, then passes the received bytes to the session.
     fn poll_socket(&mut self, now: Now, key: ConnKey) {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         socket.flush();
@@ -170,20 +181,22 @@ impl Driver {
             match socket.receive() {
                 Poll::Pending => return,
                 Poll::Ready(Ok(bytes)) => self.session.received(now, key, bytes),
-                Poll::Ready(Err(why)) => return self.on_closed(now, key, why),
+                Poll::Ready(Err(reason)) => return self.on_closed(now, key, reason),
             }
         }
         socket.reschedule();
     }
 
-    fn on_closed(&mut self, now: Now, key: ConnKey, why: &'static str) {
-        tracing::debug!(conn = key.0, why, "connection closed");
+    fn on_closed(&mut self, now: Now, key: ConnKey, reason: &'static str) {
+        tracing::debug!(conn = key.0, reason, "connection closed");
         self.sockets.remove(&key);
         self.session.closed(now, key);
     }
 
+    /// Polls the session and carries out its actions.
     fn poll_session(&mut self, now: Now) {
-        // Before anything is sent: who has gone may have written the key again, elsewhere.
+        // Cancel abandoned calls before sending. Their caller may have written the key again through another client,
+        // and a retry would overwrite that newer value.
         for call in self.receiver.take_abandoned() {
             self.session.cancel(call);
         }
@@ -206,7 +219,7 @@ impl Driver {
 
     fn send(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         if self.sockets.get_mut(&key).is_some_and(|socket| !socket.send(bytes)) {
-            self.on_closed(now, key, "the store, or the way to it, takes less than is sent");
+            self.on_closed(now, key, "send backlog limit exceeded: the store or the network is too slow");
         }
     }
 }

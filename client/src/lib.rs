@@ -1,4 +1,4 @@
-//! The client of ringkv, a distributed key-value store.
+//! The Rust client for ringkv, a distributed key-value store with linearizable reads and writes.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), ringkv::Error> {
@@ -9,31 +9,57 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The client holds the cluster map, hashes each key itself and asks the store that leads the key's shard: no proxy, no
-//! second hop. It is cheap to clone; clones share connections. Calls made at the same time travel together, reads in one request per
-//! store, writes in one per shard, without a timer: **for throughput make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`]**.
-//! Once eight keys are under way to a store, further ones wait for the newest request to be answered: where that takes long, for 0.25 ms (writes: 2 ms)
-//! and the grain of the runtime's timer.
+//! [`Client`] is the async client and runs on tokio. [`blocking::Client`] has the same methods for synchronous code.
+//! Both are cheap to clone, and clones share their connections.
 //!
-//! # Errors are one of three
-//! [`Error::outcome`] says what became of a write: applied, not applied, or unknown; [`Error::advice`] says what to do. The
-//! client retries by itself (redirects, lost connections, busy stores, elections) until a call's deadline, and a retry never
-//! applies a write twice: each carries a token that the stores remember. Unknown is left only when the deadline passes, or
-//! the client's runtime ends, while an attempt has no answer.
+//! A cluster divides its keys into *shards*. Each shard is a Raft group whose replicas live in *stores*, and a node
+//! runs one or more stores. The client caches the cluster map, hashes each key, and sends it directly to the store that
+//! leads the key's shard.
 //!
-//! # Deadlines
-//! A call takes at most 10 s ([`Builder::call_timeout`], [`CallOptions::timeout`]). Dropping a call's future stops
-//! its retries, but does not take back a write that was sent. A client that is called faster than its thread can work finishes
-//! the calls it has begun before it begins others, whose time counts from then on. It keeps the mean of that wait below 50 ms.
+//! # Throughput
+//! **For high throughput, make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`].** The client
+//! batches concurrent calls automatically: reads into one request per store, and writes into one request per shard.
 //!
-//! # Without async
-//! [`blocking::Client`] has the same calls and types. It has no thread of its own: calls are carried out by the threads that wait.
+//! A light load is never delayed. Once 8 keys are in flight on a connection, further keys wait for the reply to the
+//! newest request. That wait is limited to 0.25 ms for reads and 2 ms for writes, plus the granularity of tokio's
+//! timer.
+//!
+//! # Retries and errors
+//! The client handles redirects, lost connections, busy stores and elections by retrying until the call's timeout. A
+//! retry never applies a write twice, because each write carries a token that the stores use to detect duplicates.
+//!
+//! A write that fails has one of three outcomes, returned by [`Error::outcome`]: applied, not applied or unknown. The
+//! outcome is unknown only if an attempt got no definite reply before the call ended, or if the client's runtime shut
+//! down. [`Error::advice`] turns an error into the action to take:
+//!
+//! ```no_run
+//! # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
+//! use ringkv::Advice;
+//!
+//! if let Err(error) = client.put("key", "10").await {
+//!     match error.advice() {
+//!         Advice::Proceed => println!("the write was applied"),
+//!         Advice::Retry => println!("the write was not applied and is safe to retry"),
+//!         Advice::VerifyByRead => println!("outcome unknown; the key is now {:?}", client.get("key").await?),
+//!         Advice::FixRequest => return Err(error),
+//!     }
+//! }
+//! # Ok(()) }
+//! ```
+//!
+//! # Timeouts and cancellation
+//! A call times out after 10 s by default; see [`Builder::call_timeout`] and [`CallOptions::timeout`]. If calls arrive
+//! faster than the client's thread can process them, they first wait in a backlog, for less than 50 ms on average. A
+//! call's timeout starts when it leaves the backlog.
+//!
+//! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
+//! already sent may still be applied.
 //!
 //! # Limits
-//! Keys of 1 to 65,535 bytes, values of at most 16 MiB. What is beyond is refused before anything is sent. Unfinished calls of one client hold
-//! at most 256 MiB, but for one that is larger by itself: more get [`Error::Overloaded`].
-//!
-//! The cluster has no scans, compare-and-set, values that expire, transactions or passwords yet.
+//! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
+//! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with [`Error::Overloaded`].
+//!   A single larger call is accepted if no other call is pending.
+//! - The cluster does not yet support scans, compare-and-set, TTLs, transactions or authentication.
 
 pub mod blocking;
 mod builder;

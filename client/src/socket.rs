@@ -1,6 +1,9 @@
-//! One TCP connection. The driver moves its bytes itself: a task and a channel for each would cost more than the work between them.
+//! A non-blocking TCP connection to a store.
+//!
+//! The driver reads and writes every socket directly, because a task and a channel per connection would cost more than
+//! the I/O they hand over. Only the connect and the handshake run in a separate task.
 
-use crate::call_queue::SocketWaker;
+use crate::call_queue::{ConnectResult, SocketWaker};
 use bytes::{Buf, Bytes, BytesMut};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -14,26 +17,25 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-/// A read buffer's size, and the room below which a new one is taken. (Below malloc's threshold for mapping pages.)
+/// Size of a read buffer, chosen to stay below malloc's `mmap` threshold. More space is reserved when less than
+/// [`READ_BYTES_MIN`] is free.
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 8 << 10;
-/// Bytes that wait to be sent and end the connection when they are more: requests whose time ran out lie among them, and would
-/// have new ones wait behind them for good. (The session's windows allow a quarter of it.)
+/// The connection is closed when its unsent bytes exceed this limit, which is 4 times the session's byte window.
+/// Timed-out requests leave the window but stay in the backlog, so they could otherwise delay new requests forever.
 const BACKLOG_MAX_BYTES: usize = 64 << 20;
-/// Bytes that a store does not acknowledge for so long end the connection, ms. The stores' hosts keep to the same.
+/// `TCP_USER_TIMEOUT`: the kernel closes the connection if sent bytes stay unacknowledged for this long. The stores use
+/// the same value.
 const USER_TIMEOUT_MS: u32 = 5_000;
 
-/// What came of connecting: the other side's answer to our hello.
-pub(crate) type ConnectResult = io::Result<(Hello, TcpStream)>;
-
-/// A connection, or the way to one. Dropping it closes it.
+/// A connection that is open or still connecting. Dropping it closes the connection.
 pub(crate) struct Socket {
     connecting: JoinHandle<()>,
     stream: Option<TcpStream>,
-    /// Wakes the driver for this socket.
+    /// Tells the driver that this socket is ready.
     waker: Waker,
     read: BytesMut,
-    /// What the kernel has yet to take, and the bytes of it.
+    /// Buffers that the kernel has not accepted yet. `unsent_bytes` is their total length.
     unsent: VecDeque<Bytes>,
     unsent_bytes: usize,
 }
@@ -45,19 +47,21 @@ impl Drop for Socket {
 }
 
 impl Socket {
-    /// Connects and says hello, in a task of its own. The session bounds how long it waits.
+    /// Spawns a task that connects, performs the handshake and reports to `notifier`. The session enforces the timeout.
     pub fn connect(to: SocketAddr, hello: Hello, notifier: Arc<SocketWaker>) -> Socket {
         let waker = Waker::from(notifier.clone());
         let connecting = tokio::spawn(async move { notifier.connected(open(to, &hello).await) });
         Socket { connecting, stream: None, waker, read: BytesMut::new(), unsent: VecDeque::new(), unsent_bytes: 0 }
     }
 
-    /// From now on bytes can be sent, and are to be received.
+    /// Attaches the connected stream. The caller must then poll [`Socket::receive`] to register for wake-ups.
     pub fn opened(&mut self, stream: TcpStream) {
         self.stream = Some(stream);
     }
 
-    /// Sends in order: at once what the kernel takes, the rest with [`Socket::flush`]. False when too much waits already.
+    /// Appends `bytes` to the backlog, and writes at once if the backlog was empty. [`Socket::flush`] writes the rest.
+    ///
+    /// Returns false if the backlog exceeds [`BACKLOG_MAX_BYTES`].
     pub fn send(&mut self, bytes: Bytes) -> bool {
         self.unsent_bytes += bytes.len();
         self.unsent.push_back(bytes);
@@ -67,7 +71,9 @@ impl Socket {
         self.unsent_bytes <= BACKLOG_MAX_BYTES
     }
 
-    /// Has the kernel take what waits; rings when it takes more. An error is left to who receives: he sees the same end.
+    /// Writes as much of the backlog as the kernel accepts, and registers a wake-up for when it accepts more.
+    ///
+    /// Write errors are ignored here, because [`Socket::receive`] reports the same broken connection.
     pub fn flush(&mut self) {
         let Some(stream) = &self.stream else { return };
         while let Some(bytes) = self.unsent.front_mut() {
@@ -90,12 +96,13 @@ impl Socket {
         }
     }
 
-    /// Has the driver come back to it.
+    /// Makes the driver poll this socket again.
     pub fn reschedule(&self) {
         self.waker.wake_by_ref();
     }
 
-    /// What has come; rings when more does. An error says why there will be nothing more.
+    /// Returns received bytes, or `Pending` after registering a wake-up. An error gives the reason that the connection
+    /// ended.
     pub fn receive(&mut self) -> Poll<Result<Bytes, &'static str>> {
         let Some(stream) = &mut self.stream else { return Poll::Pending };
         if self.read.capacity() - self.read.len() < READ_BYTES_MIN {
@@ -103,9 +110,9 @@ impl Socket {
         }
         let reading = pin!(stream.read_buf(&mut self.read));
         Poll::Ready(match ready!(reading.poll(&mut Context::from_waker(&self.waker))) {
-            Ok(0) => Err("the store closed it"),
+            Ok(0) => Err("closed by the store"),
             Ok(_) => Ok(self.read.split().freeze()),
-            Err(_) => Err("reading failed"),
+            Err(_) => Err("read failed"),
         })
     }
 }
@@ -114,7 +121,7 @@ async fn open(to: SocketAddr, hello: &Hello) -> ConnectResult {
     let mut stream = TcpStream::connect(to).await?;
     stream.set_nodelay(true)?;
     if let Err(error) = set_tcp_user_timeout(&stream, USER_TIMEOUT_MS) {
-        tracing::debug!(%to, %error, "a kernel without TCP_USER_TIMEOUT: the session alone notices a store that is silent");
+        tracing::debug!(%to, %error, "cannot set TCP_USER_TIMEOUT; only attempt timeouts will detect a dead store");
     }
     stream.write_all(&hello.encode()).await?;
     let mut reply = [0; HELLO_BYTES];
@@ -131,9 +138,9 @@ mod tests {
     use std::time::Duration;
     use tokio::net::TcpListener;
 
-    /// Both ends of a connection, and where it rings.
+    /// Returns both ends of a connection, and the queue that receives the socket's wake-ups.
     async fn connected() -> (Socket, TcpStream, (call_queue::CallSender, call_queue::CallReceiver)) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let (other, _) = listener.accept().await.expect("accepted");
         let (calls, receiver) = call_queue::channel();
@@ -152,7 +159,7 @@ mod tests {
 
     async fn woken_sockets(receiver: &call_queue::CallReceiver) -> Vec<ConnKey> {
         let mut events = call_queue::Events::default();
-        tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut events)).await.expect("it rings");
+        tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut events)).await.expect("socket wake-up");
         events.sockets
     }
 
@@ -173,7 +180,7 @@ mod tests {
         }
         let reader = tokio::spawn(async move {
             let mut got = vec![0; 32 << 20];
-            store.read_exact(&mut got).await.expect("all of it");
+            store.read_exact(&mut got).await.expect("read all bytes");
             got
         });
         while !socket.unsent.is_empty() {
@@ -181,7 +188,7 @@ mod tests {
             socket.flush();
         }
         assert_eq!(socket.unsent_bytes, 0);
-        assert!(reader.await.expect("read") == sent, "in order, nothing twice");
+        assert!(reader.await.expect("read") == sent, "bytes must arrive exactly once and in order");
     }
 
     #[tokio::test]
@@ -194,6 +201,6 @@ mod tests {
         assert!(socket.receive().is_pending());
         drop(store);
         assert_eq!(woken_sockets(&receiver).await, [ConnKey(7)]);
-        assert_eq!(socket.receive(), Poll::Ready(Err("the store closed it")));
+        assert_eq!(socket.receive(), Poll::Ready(Err("closed by the store")));
     }
 }

@@ -1,4 +1,4 @@
-//! The client over real sockets, against stores that go wrong.
+//! End-to-end tests of the client over real sockets, against a fake cluster with injectable faults.
 
 mod fake;
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 async fn connected() -> (FakeCluster, Client) {
     let fake = FakeCluster::start().await;
     let builder = Client::builder().seeds(fake.seeds()).attempt_timeout(Duration::from_millis(200));
-    (fake, builder.connect().await.expect("three nodes are there"))
+    (fake, builder.connect().await.expect("connect"))
 }
 
 #[tokio::test]
@@ -22,7 +22,7 @@ async fn put_get_delete() {
     assert_eq!((&found[..], found.version), (&b"10"[..], written.version));
     client.delete(String::from("key")).await.expect("delete");
     assert_eq!(client.get(vec![b'k', b'e', b'y']).await, Ok(None));
-    client.put([0u8, 255], Bytes::new()).await.expect("binary keys, empty values");
+    client.put([0u8, 255], Bytes::new()).await.expect("put with a binary key and an empty value");
     assert_eq!(client.get(&[0u8, 255][..]).await.expect("get").as_deref(), Some(&b""[..]));
 }
 
@@ -31,7 +31,7 @@ async fn single_key_futures_are_small_and_lazy() {
     let (_fake, client) = connected().await;
     let (put, delete) = (client.put("key", "10"), client.delete("key"));
     let bytes = [size_of_val(&put), size_of_val(&delete), size_of_val(&client.get("key"))];
-    assert!(bytes.iter().all(|bytes| *bytes <= 128), "two cache lines: {bytes:?}");
+    assert!(bytes.iter().all(|bytes| *bytes <= 128), "futures must fit in two cache lines: {bytes:?}");
     client.put("key", "9").await.expect("put");
     put.await.expect("put");
     drop(delete);
@@ -41,7 +41,7 @@ async fn single_key_futures_are_small_and_lazy() {
 #[tokio::test]
 async fn keyspaces_are_isolated() {
     let (fake, client) = connected().await;
-    let other = client.keyspace("other").await.expect("it exists");
+    let other = client.keyspace("other").await.expect("keyspace exists");
     other.put("key", "1").await.expect("put");
     assert_eq!(client.get("key").await, Ok(None));
     assert_eq!(client.keyspace("nowhere").await.err(), Some(Error::NoKeyspace("nowhere".into())));
@@ -58,7 +58,7 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
     let state = fake.state();
     assert_eq!(state.requests.len(), 200);
     for recorded in &state.requests {
-        let shard = fake.map.shard(recorded.tokens[0].0).expect("a shard");
+        let shard = fake.map.shard(recorded.tokens[0].0).expect("shard is in the map");
         assert_eq!((recorded.store, recorded.attempt), (shard.replicas[0], 0));
     }
 }
@@ -66,7 +66,7 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
 #[tokio::test]
 async fn redirects_are_followed_and_remembered() {
     let (fake, client) = connected().await;
-    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("a shard");
+    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard");
     let leader = shard.replicas[2];
     fake.state().leaders.insert(shard.id, leader);
     client.put("key", "10").await.expect("put");
@@ -86,7 +86,7 @@ async fn a_retry_keeps_its_token_and_applies_once() {
     ] {
         let (fake, client) = connected().await;
         fake.set_behavior(move |recorded| if recorded.attempt == 0 { bad } else { Behavior::Normal });
-        client.put("key", "10").await.expect("the retry");
+        client.put("key", "10").await.expect("the retry succeeds");
         let state = fake.state();
         assert!(state.requests.len() >= 2, "{bad:?}");
         assert!(state.requests.iter().all(|s| s.tokens == state.requests[0].tokens), "{bad:?}: {:?}", state.requests);
@@ -99,25 +99,25 @@ async fn deadline_outcome_is_unknown_if_sent_and_not_applied_if_rejected() {
     let (fake, client) = connected().await;
     let options = CallOptions::new().timeout(Duration::from_millis(300));
     fake.set_behavior(|_| Behavior::Ignore);
-    let error = client.put_with("key", "10", &options).await.expect_err("nobody answers");
+    let error = client.put_with("key", "10", &options).await.expect_err("no store replies");
     assert_eq!((error.outcome(), error.advice()), (Outcome::Unknown, Advice::VerifyByRead), "{error}");
     assert!(error.failure().is_some_and(|f| f.attempts >= 1 && f.shard.is_some() && f.store.is_some()));
-    let error = client.get_with("key", &options).await.expect_err("nobody answers");
+    let error = client.get_with("key", &options).await.expect_err("no store replies");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry));
     fake.set_behavior(|_| Behavior::Reject(Status::Busy));
-    // In another shard: the first one's stores may still be thought slow.
-    let error = client.put_with("other key", "10", &options).await.expect_err("refused");
+    // Use a key of another shard, because the first shard may still be backing off.
+    let error = client.put_with("other key", "10", &options).await.expect_err("rejected");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry), "{error}");
 }
 
-/// Who gave up may have let somebody else write the key since: what was refused until then must not be written after that.
+/// After a caller gives up, another writer may update the key. A retry would overwrite that newer value.
 #[tokio::test]
 async fn dropped_call_is_not_retried() {
     let (fake, client) = connected().await;
     fake.set_behavior(|_| Behavior::Reject(Status::Busy));
     let timed_out = tokio::time::timeout(Duration::from_millis(50), client.put("key", "older")).await;
     assert!(timed_out.is_err());
-    // What is on its way arrives.
+    // Let any request in flight arrive.
     tokio::time::sleep(Duration::from_millis(20)).await;
     let recorded = fake.state().requests.len();
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -134,11 +134,11 @@ async fn concurrent_puts_are_batched() {
         tokio::spawn(async move { client.put(format!("k{i}"), "v").await })
     });
     for put in puts.collect::<Vec<_>>() {
-        put.await.expect("no panic").expect("put");
+        put.await.expect("task does not panic").expect("put");
     }
     let state = fake.state();
     assert_eq!(state.requests.iter().map(|s| s.keys).sum::<usize>(), 1_000);
-    // One request per shard and turn: all are submitted before the driver runs, or in very few turns.
+    // Each poll sends one request per shard (16 shards), and the puts are submitted within a few polls.
     assert!(state.requests.len() <= 16 * 8, "{} requests for 1,000 puts", state.requests.len());
 }
 
@@ -179,17 +179,17 @@ async fn oversized_keys_and_values_are_not_sent() {
     let (fake, client) = connected().await;
     assert_eq!(client.get("").await, Err(Error::KeySize { bytes: 0 }));
     assert_eq!(client.put(vec![0; 65_536], "v").await, Err(Error::KeySize { bytes: 65_536 }));
-    let error = client.put("k", vec![0; (16 << 20) + 1]).await.expect_err("too long");
+    let error = client.put("k", vec![0; (16 << 20) + 1]).await.expect_err("value is too long");
     assert_eq!(error, Error::ValueSize { bytes: (16 << 20) + 1 });
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest));
     assert!(fake.state().requests.is_empty());
-    client.put(vec![0; 65_535], "v").await.expect("at the limit");
+    client.put(vec![0; 65_535], "v").await.expect("key of maximum length");
 }
 
 #[tokio::test]
 async fn client_fails_over_when_a_store_is_down() {
     let (fake, client) = connected().await;
-    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("a shard").clone();
+    let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard").clone();
     let (failed, next) = (shard.replicas[0], shard.replicas[1]);
     client.put("key", "1").await.expect("put");
     {
@@ -198,16 +198,16 @@ async fn client_fails_over_when_a_store_is_down() {
         state.leaders.extend(fake.map.shards.iter().map(|s| (s.id, next)));
     }
     fake.set_behavior(move |recorded| if recorded.store == failed { Behavior::Close } else { Behavior::Normal });
-    client.put("key", "2").await.expect("by its successor");
+    client.put("key", "2").await.expect("put via the new leader");
     assert_eq!(client.get("key").await.expect("get").as_deref(), Some(&b"2"[..]));
-    // It comes back and leads again: redirects find it.
+    // The store recovers and becomes the leader again. The client finds it through a redirect.
     {
         let mut state = fake.state();
         state.down.clear();
         state.leaders.clear();
     }
     fake.set_behavior(|_| Behavior::Normal);
-    client.put("key", "3").await.expect("by the first again");
+    client.put("key", "3").await.expect("put via the original leader");
     assert_eq!(fake.state().requests.last().map(|s| s.store), Some(failed));
 }
 
@@ -216,17 +216,17 @@ async fn status_and_map() {
     let (fake, client) = connected().await;
     assert_eq!(client.status(NodeId(2)).await, Ok("{\"store\":\"n2/0\"}".into()));
     assert!(client.status(NodeId(9)).await.is_err());
-    assert_eq!(*client.map().await.expect("there is one"), *fake.map);
+    assert_eq!(*client.map().await.expect("map"), *fake.map);
 }
 
 #[tokio::test]
 async fn connect_fails_without_a_reachable_seed() {
-    let error = Client::builder().connect().await.expect_err("no seed");
+    let error = Client::builder().connect().await.expect_err("no seed is given");
     assert_eq!(error.advice(), Advice::FixRequest);
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = silent.local_addr().expect("its address");
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
+    let address = silent.local_addr().expect("local address");
     let builder = Client::builder().seeds([address]).connect_timeout(Duration::from_millis(300));
-    let error = builder.connect().await.expect_err("nobody says hello");
+    let error = builder.connect().await.expect_err("the seed never completes the handshake");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry), "{error}");
 }
 
@@ -236,20 +236,20 @@ async fn dropping_the_last_clone_closes_connections() {
     client.put("key", "1").await.expect("put");
     let strong = std::sync::Arc::strong_count(&fake.state);
     drop(client);
-    // Each connection holds one; the listeners hold three, the test one.
+    // Each connection task of the fake cluster holds a reference, so the count drops when a connection closes.
     for _ in 0..200 {
         if std::sync::Arc::strong_count(&fake.state) < strong {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("the connections stay open");
+    panic!("connections are still open after 2 s");
 }
 
 #[test]
 fn blocking_client_works_across_threads() {
     let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("create runtime");
     let fake = runtime.block_on(FakeCluster::start());
     let client = ringkv::blocking::Client::connect(Client::builder().seeds(fake.seeds())).expect("connect");
     let threads: Vec<_> = (0..8)
@@ -262,7 +262,7 @@ fn blocking_client_works_across_threads() {
             })
         })
         .collect();
-    threads.into_iter().for_each(|t| t.join().expect("no panic"));
+    threads.into_iter().for_each(|t| t.join().expect("thread does not panic"));
     assert_eq!(client.get("3/7").expect("get").as_deref(), Some(&b"7"[..]));
     client.delete("3/7").expect("delete");
     assert!(client.put_many([("a", "1"), ("b", "2")]).iter().all(Result::is_ok));
@@ -273,9 +273,9 @@ fn blocking_client_works_across_threads() {
     assert!(ringkv::blocking::Client::connect(Client::builder()).is_err());
 }
 
-/// Calls of 64 keys each, all made before the driver runs again.
+/// Submits `calls` reads of 64 keys each, all before the driver runs again.
 fn burst(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::MultiGetResults>> {
-    // A set of many futures would poll some of them only, and give way.
+    // Poll each future by hand, because `join_all` may yield after polling only some of them.
     let mut calls_in_flight: Vec<_> =
         (0..calls).map(|_| Box::pin(client.get_many((0..64u8).map(|key| [key])))).collect();
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
@@ -283,25 +283,25 @@ fn burst(client: &Client, calls: usize) -> impl Future<Output = Vec<ringkv::Mult
     futures_util::future::join_all(calls_in_flight)
 }
 
-/// Keys of a crowd that were answered when the call behind it was begun.
+/// Returns how many keys of a burst had completed when the call queued after the burst was submitted.
 async fn keys_done_before_last_call(client: &Client) -> u64 {
-    let before = client.stats().await.expect("told").stages.keys;
+    let before = client.stats().await.expect("stats").stages.keys;
     let (results, last) = tokio::join!(burst(client, 400), client.stats());
     assert!(results.iter().flatten().all(|found| found == Ok(None)));
-    last.expect("told").stages.keys - before
+    last.expect("stats").stages.keys - before
 }
 
 #[tokio::test]
 async fn early_calls_of_a_burst_complete_before_the_last_start() {
     let (_fake, client) = connected().await;
     burst(&client, 1).await;
-    // A thread that loses its processor for long begins them all.
+    // Try several times: if the thread is descheduled for long, the driver rightly submits the whole backlog.
     for _ in 0..10 {
         if keys_done_before_last_call(&client).await > 0 {
             return;
         }
     }
-    panic!("all calls were begun at once");
+    panic!("the whole burst was submitted at once");
 }
 
 #[tokio::test]
@@ -317,8 +317,8 @@ async fn busy_runtime_submits_more_than_one_slice_per_poll() {
         }
     };
     tokio::select! {
-        last = last => drop(last.expect("told")),
+        last = last => drop(last.expect("stats")),
         () = busy => {}
     }
-    assert!(polls < 10, "{polls} turns, where a slice in each would take 50");
+    assert!(polls < 10, "took {polls} polls; one slice per poll would take 50");
 }

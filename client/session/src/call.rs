@@ -1,4 +1,4 @@
-//! What can be asked of a session, and what comes back.
+//! Calls that a session accepts, and their results.
 
 pub(crate) mod keys;
 pub(crate) mod multi_get;
@@ -15,89 +15,90 @@ use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
-/// A call of this session. Never given twice.
+/// Identifies a call within its session. IDs are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);
 
 impl CallId {
-    /// A small number that no other call has before this one's completion was given away.
+    /// Returns a small index that the driver can use to keep per-call state in a vector.
+    ///
+    /// No other call has the same index until this call is cancelled or its completion has been handed to the driver.
     pub fn slot(self) -> usize {
         self.0 as u32 as usize
     }
 }
 
-/// What is asked, and how.
+/// A command and its per-call options.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// What is asked.
+    /// The operation to perform.
     pub command: Command,
-    /// How long it may take, ms; the session's default when `None`.
+    /// Timeout in milliseconds, including retries. `None` selects [`crate::SessionConfig::call_timeout_ms`].
     pub timeout_ms: Option<u64>,
-    /// What a read must reflect; the session's default when `None`.
+    /// Consistency level of a read. `None` selects [`crate::SessionConfig::read_level`].
     pub level: Option<ReadLevel>,
 }
 
-/// What is asked.
+/// An operation that a session can perform.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// The value of a key.
+    /// Reads one key.
     Get {
-        /// Of this keyspace.
+        /// The keyspace to read from.
         keyspace: KeyspaceId,
-        /// 1..=65,535 bytes.
+        /// The key, 1 to 65,535 bytes.
         key: Bytes,
     },
-    /// The values of many keys; each key has its own result.
+    /// Reads several keys. Each key has its own result.
     GetMany {
-        /// Of this keyspace.
+        /// The keyspace to read from.
         keyspace: KeyspaceId,
-        /// Any number.
+        /// The keys. Their number is not limited.
         keys: Keys,
     },
-    /// Sets a key.
+    /// Sets one key.
     Put {
-        /// Of this keyspace.
+        /// The keyspace to write to.
         keyspace: KeyspaceId,
-        /// 1..=65,535 bytes.
+        /// The key, 1 to 65,535 bytes.
         key: Bytes,
-        /// At most 16 MiB.
+        /// The value, at most 16 MiB.
         value: Bytes,
     },
-    /// Sets many keys; each has its own result, and they are not one transaction. Of a key given twice either value may
-    /// last.
+    /// Sets several keys, not atomically. Each pair has its own result. If a key appears twice, either value may win.
     PutMany {
-        /// Of this keyspace.
+        /// The keyspace to write to.
         keyspace: KeyspaceId,
-        /// Keys and values.
+        /// The key-value pairs, with the same size limits as [`Command::Put`].
         pairs: Vec<(Bytes, Bytes)>,
     },
-    /// Removes a key, whether it is there or not.
+    /// Deletes one key. Succeeds even if the key is absent.
     Delete {
-        /// Of this keyspace.
+        /// The keyspace to delete from.
         keyspace: KeyspaceId,
-        /// 1..=65,535 bytes.
+        /// The key, 1 to 65,535 bytes.
         key: Bytes,
     },
-    /// The cluster map, as soon as there is one.
+    /// Returns the cached cluster map, waiting for the first map if necessary.
     Map,
-    /// What the session has counted.
+    /// Returns the session's counters.
     Stats,
-    /// How a store is: JSON text.
+    /// Fetches a store's status report as JSON text.
     Status {
-        /// This store.
+        /// The store to query.
         store: StoreId,
     },
 }
 
 impl Call {
-    /// A call with the session's defaults.
+    /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
         Call { command, timeout_ms: None, level: None }
     }
 }
 
 impl Command {
-    /// How many keys it is about.
+    /// Returns the number of keys that the command reads or writes.
     pub fn key_count(&self) -> usize {
         match self {
             Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } => 1,
@@ -108,12 +109,12 @@ impl Command {
     }
 }
 
-/// What a read found.
+/// A value returned by a read, with its version. Dereferences to `[u8]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// Its bytes. They share the memory of the message they came in: copy them to keep few of them for long.
+    /// The value's bytes. They keep the buffer of the whole reply alive, so copy values that you retain for long.
     pub value: Bytes,
-    /// The index, in the log of the key's shard, of the write that made it.
+    /// The Raft log index, in the key's shard, of the write that stored this value.
     pub version: u64,
 }
 
@@ -124,28 +125,28 @@ impl std::ops::Deref for Value {
     }
 }
 
-/// A write that was applied.
+/// The acknowledgment of an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteAck {
-    /// The index, in the log of the key's shard, at which it was applied.
+    /// The Raft log index, in the key's shard, at which the write was applied.
     pub version: u64,
 }
 
-/// What became of a call, in the shape it was asked.
+/// The result of a call. The variant corresponds to the call's [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// Of a get: the value, or that there is none.
+    /// Result of [`Command::Get`]: the value, or `None` if the key is absent.
     Get(Result<Option<Value>, Error>),
-    /// Of a get of many: per key, in the order asked.
+    /// Results of [`Command::GetMany`]: one per key, in input order.
     GetMany(MultiGetResults),
-    /// Of a put or delete.
+    /// Result of [`Command::Put`] or [`Command::Delete`].
     Write(Result<WriteAck, Error>),
-    /// Of a put of many: per pair, in the order asked.
+    /// Results of [`Command::PutMany`]: one per pair, in input order.
     WriteMany(Vec<Result<WriteAck, Error>>),
-    /// Of a map.
+    /// Result of [`Command::Map`].
     Map(Result<Arc<ClusterMap>, Error>),
-    /// Of a question for what was counted.
+    /// Result of [`Command::Stats`].
     Stats(Result<Box<SessionStats>, Error>),
-    /// Of a status.
+    /// Result of [`Command::Status`].
     Status(Result<String, Error>),
 }

@@ -1,37 +1,41 @@
-//! What a session is told when it is made.
+//! Session configuration.
 
 use ringkv_wire::ids::{ClientId, Now};
 use ringkv_wire::msg::client::ReadLevel;
 use std::net::SocketAddr;
 
-/// What a session is told when it is made.
+/// The settings of a [`crate::Session`], fixed at creation.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
-    /// Any stores' or nodes' addresses: the first to answer gives the cluster map.
+    /// Addresses of any nodes or stores. The first seed that replies provides the cluster map.
     pub seeds: Vec<SocketAddr>,
-    /// 128 random bits, fresh for each session: they name it in the stores' tables.
+    /// The ID of this session in the stores' session tables. Must be 128 fresh random bits for each session.
     pub client: ClientId,
-    /// How long a call may take when it does not say, ms.
+    /// Default timeout of a call in milliseconds, including retries.
     pub call_timeout_ms: u64,
-    /// How long one attempt or one connect may take before another is made, ms.
+    /// Timeout of one attempt or one connect in milliseconds. Values above 1 hour are clamped.
     pub attempt_timeout_ms: u64,
-    /// Connections to one store at most, 1..=16. It gets more than one while that one's window of requests is full, or a sixteenth of
-    /// `window_bytes` is under way there, expected answers included.
+    /// Maximum number of connections per store, 1 to 16.
+    ///
+    /// The session uses one connection until the store has `window_requests` requests or more than 1/16 of
+    /// `window_bytes` in flight. The byte count includes the expected size of read replies.
     pub connections: usize,
-    /// Requests in flight on one connection, 1..=64.
+    /// Maximum number of requests in flight per connection, 1 to 64.
     pub window_requests: usize,
-    /// Bytes of requests in flight on one connection. One request is always let through.
+    /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit.
     pub window_bytes: usize,
-    /// Bytes of keys and values in calls that are not done; beyond it a call is refused at once.
+    /// Maximum bytes held by pending calls, counting keys, values and 128 bytes of overhead per key.
+    ///
+    /// A call that exceeds the limit fails with [`crate::Error::Overloaded`], unless no other call holds any bytes.
     pub pending_bytes_max: usize,
-    /// Retries per second in the long run, for all shards together; redirects by a leader's hint are free.
+    /// Sustained retries per second, shared by all shards. Following a leader hint does not count as a retry.
     pub retries_per_s: u32,
-    /// What reads must reflect when they do not say.
+    /// Default consistency level of reads.
     pub read_level: ReadLevel,
 }
 
 impl SessionConfig {
-    /// The usual settings.
+    /// Creates a configuration with the default settings.
     pub fn new(seeds: Vec<SocketAddr>, client: ClientId) -> SessionConfig {
         SessionConfig {
             seeds,
@@ -46,7 +50,7 @@ impl SessionConfig {
             read_level: ReadLevel::Linearizable,
         }
     }
-    /// What a request says of the time that its keys have, until the latest of their deadlines: not more than an attempt.
+    /// Returns the timeout for a request header: the time until `deadline_ns`, from 1 ms up to the attempt timeout.
     pub(crate) fn remaining_ms(&self, now: Now, deadline_ns: u64) -> u32 {
         let left_ms = deadline_ns.saturating_sub(now.boot_ns).div_ceil(1_000_000);
         u32::try_from(left_ms.clamp(1, self.attempt_timeout_ms.max(1))).unwrap_or(u32::MAX)

@@ -1,4 +1,7 @@
-//! Connections: one per store, made when first needed, further ones while that is crowded, and a few to seeds until there is a map.
+//! The connection table: per-connection state and per-store reachability.
+//!
+//! Each store has one primary connection, opened on first use, and extra connections while it is saturated. Connections
+//! to seeds exist only to fetch the cluster map. The policy that opens and closes connections is in `session::pool`.
 
 use crate::call::queued_key::ShardBatch;
 use crate::coalesce::Coalescer;
@@ -8,35 +11,35 @@ use ringkv_wire::limits;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-/// A connection of this session. Never given twice.
+/// Identifies a connection within its session. Keys are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnKey(pub u64);
 
-/// One connection.
+/// The state of one connection.
 pub(crate) struct Conn {
-    /// The store at the other end; for a seed known once it has said hello.
+    /// The store at the other end. For a seed, it is known only after the handshake.
     pub store: Option<StoreId>,
-    /// Whose store it is, once it has said hello.
+    /// The store's cluster, known after the handshake.
     pub cluster: ClusterId,
-    /// The seed's address, for a connection made to find a map.
+    /// The seed's address, if the connection was opened to fetch the cluster map.
     pub seed: Option<SocketAddr>,
     pub open: bool,
-    /// A connect is given up after this, ns.
+    /// The time at which an unfinished connect or handshake is abandoned.
     pub connect_deadline_ns: u64,
     pub decoder: Decoder,
     pub requests: usize,
     pub bytes: usize,
-    /// When bytes last came, ns.
+    /// The time at which bytes last arrived.
     pub last_received_ns: u64,
-    /// Frames of this turn.
+    /// Frames encoded during the current poll.
     pub out: Vec<u8>,
-    /// Empty between turns.
+    /// The read request being assembled. Empty between polls.
     pub read_batch: ReadBatch,
     pub reads: Coalescer,
     pub writes: Coalescer,
 }
 
-/// The next read of a connection, while a turn gathers it.
+/// A read request that the current poll is assembling for one connection, with one part per shard.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
     pub parts: VecDeque<ShardBatch>,
@@ -44,33 +47,33 @@ pub(crate) struct ReadBatch {
     pub body: Vec<u8>,
 }
 
-/// What is known of reaching a store.
+/// The connection pool and reconnect backoff of one store.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     pub primary: Option<ConnKey>,
-    /// More of them, open or coming, only beside an open first one.
+    /// Extra connections, open or connecting. They exist only while the primary connection is open.
     pub extra: Vec<ConnKey>,
-    /// Which of them was last given to a shard's writes.
+    /// The index in `extra` that was last assigned to a shard's writes.
     pub round_robin: usize,
-    /// Until when they are needed, ns.
+    /// The time after which the extra connections are no longer needed.
     pub keep_extra_until_ns: u64,
-    /// None is made before this, ns.
+    /// The earliest time at which more extra connections may be opened.
     pub next_grow_ns: u64,
-    /// What its answers to reads took lately, bytes a key.
+    /// Moving average of the store's read reply size, in bytes per key.
     pub reply_bytes_per_key: usize,
-    /// Connects that failed in a row.
+    /// Connection failures since the last successful handshake.
     pub failures: u32,
-    /// No connect before this, ns.
+    /// The earliest time for the next connect.
     pub retry_ns: u64,
 }
 
 impl Reachability {
-    /// Its connections, the first one first.
+    /// Iterates over the store's connections, starting with the primary.
     pub fn all(&self) -> impl Iterator<Item = ConnKey> {
         self.primary.iter().chain(&self.extra).copied()
     }
 
-    /// An answer of so many bytes had the results of so many keys.
+    /// Updates the moving average with a read reply of `bytes` bytes that held `keys` results.
     pub fn record_reply(&mut self, bytes: usize, keys: usize) {
         if let Some(per_key) = bytes.checked_div(keys) {
             self.reply_bytes_per_key = (3 * self.reply_bytes_per_key + per_key) / 4;
@@ -78,17 +81,17 @@ impl Reachability {
     }
 }
 
-/// Whether requests can go to a store.
+/// The state of a store's primary connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnState {
     Open(ConnKey),
-    /// A connect is under way.
+    /// The connect or the handshake is in progress.
     Connecting,
-    /// Not before this time, ns.
+    /// There is no connection, and none is attempted before this time (ns).
     Down(u64),
 }
 
-/// All connections of a session.
+/// All connections of a session, and the reachability of each store.
 pub(crate) struct Conns {
     pub table: BTreeMap<ConnKey, Conn>,
     pub stores: BTreeMap<StoreId, Reachability>,
@@ -100,12 +103,12 @@ impl Conns {
         Conns { table: BTreeMap::new(), stores: BTreeMap::new(), last_key: 0 }
     }
 
-    /// A connection under way.
+    /// Adds a connection in the connecting state.
     pub fn add(&mut self, store: Option<StoreId>, seed: Option<SocketAddr>, connect_deadline_ns: u64) -> ConnKey {
         self.last_key += 1;
         let key = ConnKey(self.last_key);
-        // Replies in pieces: at most as many as requests are let out, each at most a message long; memory is taken as
-        // bytes arrive.
+        // Allow a partial reply of maximum size for each of the up to 64 requests in flight. The decoder allocates
+        // memory only as bytes arrive.
         let decoder = Decoder::new(64 * limits::MESSAGE_BYTES_MAX);
         let conn = Conn {
             store,
@@ -126,26 +129,26 @@ impl Conns {
         key
     }
 
-    /// The open connections to a store, the first one first.
+    /// Iterates over the open connections to `store`, starting with the primary.
     pub fn open_to(&self, store: StoreId) -> impl Iterator<Item = (ConnKey, &Conn)> {
         let keys = self.stores.get(&store).into_iter().flat_map(Reachability::all);
         keys.filter_map(|key| Some((key, self.table.get(&key).filter(|conn| conn.open)?)))
     }
 
-    /// Bytes of a connection's requests, and of the answers that its reads are likely to get.
+    /// Estimates a connection's load: its request bytes in flight plus the expected size of its read replies.
     pub fn load_bytes(&self, store: StoreId, conn: &Conn) -> usize {
         let per_key = self.stores.get(&store).map_or(0, |reach| reach.reply_bytes_per_key);
         conn.bytes.saturating_add((conn.reads.in_flight_keys() + conn.read_batch.keys).saturating_mul(per_key))
     }
 
-    /// Further connections with nothing under way, and until when they are needed, ns.
+    /// Iterates over the extra connections with no requests in flight, and the time (ns) until which each is kept.
     pub fn idle_extra(&self) -> impl Iterator<Item = (ConnKey, u64)> {
         let extra =
             self.stores.values().flat_map(|reach| reach.extra.iter().map(|&key| (key, reach.keep_extra_until_ns)));
         extra.filter(|(key, _)| self.table.get(key).is_some_and(|conn| conn.requests == 0))
     }
 
-    /// The way to a store as it is now; does not connect.
+    /// Returns the state of the store's primary connection, or `None` if there is none and a connect may start now.
     pub fn state(&self, store: StoreId, now_ns: u64) -> Option<ConnState> {
         let reach = self.stores.get(&store)?;
         match reach.primary.and_then(|key| Some((key, self.table.get(&key)?))) {
@@ -156,20 +159,20 @@ impl Conns {
         }
     }
 
-    /// Whether a store could not be reached when last tried, and still is not.
+    /// Returns true if the last connection to `store` failed and no new one is open yet.
     pub fn is_failing(&self, store: StoreId) -> bool {
         let Some(reach) = self.stores.get(&store) else { return false };
         let open = reach.primary.and_then(|key| self.table.get(&key)).is_some_and(|c| c.open);
         !open && reach.failures > 0
     }
 
-    /// Any open connection; `spin` chooses among them.
+    /// Returns a random open connection, chosen by `random`.
     pub fn any_open(&self, random: u64) -> Option<ConnKey> {
         let open: Vec<ConnKey> = self.table.iter().filter(|(_, c)| c.open).map(|(&k, _)| k).collect();
         open.get((random % open.len().max(1) as u64) as usize).copied()
     }
 
-    /// Takes a connection out of the tables.
+    /// Removes a connection from the table and from its store's pool.
     pub fn remove(&mut self, key: ConnKey) -> Option<Conn> {
         let conn = self.table.remove(&key)?;
         if let Some(reach) = conn.store.and_then(|store| self.stores.get_mut(&store)) {
@@ -179,7 +182,7 @@ impl Conns {
         Some(conn)
     }
 
-    /// When a connect is given up, or a further connection closed, ns.
+    /// Returns the earliest time at which a connect times out or an idle extra connection is due to close.
     pub fn next_deadline_ns(&self) -> u64 {
         let connects = self.table.values().filter(|c| !c.open).map(|c| c.connect_deadline_ns);
         connects.chain(self.idle_extra().map(|(_, until_ns)| until_ns)).min().unwrap_or(u64::MAX)

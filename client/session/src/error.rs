@@ -1,108 +1,111 @@
-//! What can become of a call other than success: always one of three (applied, not applied, unknown), with what to do.
+//! Client errors. Every error has an outcome (applied, not applied or unknown) and a recommended action.
 
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::status::{Outcome, Status};
 use std::fmt;
 
-/// Why a call, or one key of it, did not succeed.
+/// The reason that a call, or one key of a multi-key call, did not succeed.
+///
+/// A write that returns an error may still have been applied. Check [`Error::outcome`] or [`Error::advice`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The key is empty or too long. Nothing was sent.
-    #[error("a key of {bytes} bytes: a key has 1 to {} bytes", limits::KEY_BYTES_MAX)]
+    /// The key is empty or longer than 65,535 bytes. Nothing was sent.
+    #[error("key is {bytes} bytes long; keys must be 1 to {} bytes", limits::KEY_BYTES_MAX)]
     KeySize {
-        /// Its length.
+        /// The length of the key.
         bytes: usize,
     },
-    /// The value is too long. Nothing was sent.
-    #[error("a value of {bytes} bytes: a value has at most {} bytes", limits::VALUE_BYTES_MAX)]
+    /// The value is longer than 16 MiB. Nothing was sent.
+    #[error("value is {bytes} bytes long; values must be at most {} bytes", limits::VALUE_BYTES_MAX)]
     ValueSize {
-        /// Its length.
+        /// The length of the value.
         bytes: usize,
     },
-    /// No seed has an address.
-    #[error("no seed resolves to an address: {0:?}")]
+    /// No seed was given, or none resolves to an address. Holds the seeds, separated by commas.
+    #[error("cannot resolve any of the seeds {0:?}; specify at least one valid host:port")]
     Seed(String),
-    /// The cluster has no such keyspace. Nothing was sent.
-    #[error("no keyspace {0}")]
+    /// The cluster map has no keyspace with this name or ID. Nothing was sent.
+    #[error("keyspace {0} does not exist in the cluster")]
     NoKeyspace(String),
-    /// Too much is waiting in this client already. Nothing was sent.
-    #[error("this client holds {held} bytes of unfinished calls, its limit is {limit}")]
+    /// The client's pending calls exceed its memory limit. Nothing was sent.
+    #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; retry later")]
     Overloaded {
-        /// Bytes held.
+        /// Bytes held by pending calls, including this one.
         held: usize,
-        /// The limit.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// The client was closed.
-    #[error("the client is closed ({})", outcome_text(*outcome))]
+    /// The client shut down before the call completed, for example because its runtime was dropped.
+    #[error("client is closed ({})", outcome_text(*outcome))]
     Closed {
-        /// What became of the call.
+        /// Whether the write was applied.
         outcome: Outcome,
     },
-    /// The call's time ran out.
-    #[error("deadline passed: {0}")]
+    /// The call's timeout expired.
+    #[error("deadline exceeded: {0}")]
     Deadline(Box<Failure>),
-    /// A store refused, and trying again cannot help.
-    #[error("refused: {0}")]
+    /// The call was rejected, and the client does not retry it. [`Failure::cause`] has the store's status, if any.
+    #[error("request rejected: {0}")]
     Rejected(Box<Failure>),
-    /// A write was applied, but the store no longer keeps its answer.
-    #[error("applied, but the answer is no longer kept: {0}")]
+    /// The write was applied, but the store has evicted its result, so the version is not known.
+    #[error("write result is no longer available: {0}")]
     ResultEvicted(Box<Failure>),
 }
 
-/// The last that was heard of a call.
+/// The state of a key at the time that it failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What became of it.
+    /// Whether the write was applied.
     pub outcome: Outcome,
-    /// The key's shard, once the cluster map was known.
+    /// The key's shard, or `None` if the key was never routed.
     pub shard: Option<ShardId>,
-    /// The store asked last.
+    /// The target of the last attempt, or `None` if there was no attempt.
     pub store: Option<StoreId>,
-    /// How often it was sent.
+    /// The number of times that the key was sent.
     pub attempts: u16,
-    /// What happened last.
+    /// How the last attempt ended.
     pub cause: Cause,
 }
 
-/// What happened to the last attempt.
+/// How the last attempt ended, or why there was none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// It was never sent: no store of the shard could be reached, or windows were full.
+    /// The key was still queued: no replica of its shard was reachable, or the request windows were full.
     NotSent,
-    /// No seed has given the cluster map.
+    /// No seed has provided the cluster map.
     NoMap,
-    /// It was sent and not yet answered.
+    /// The request was still waiting for its reply.
     NoReply,
-    /// It was not answered within the attempt's time.
+    /// No reply arrived within the attempt timeout.
     TimedOut,
-    /// The connection closed before the answer.
+    /// The connection closed before the reply arrived.
     Disconnected,
-    /// The store answered with this.
+    /// The store replied with this status.
     Replied(Status),
 }
 
-/// What an application should do.
+/// The action that an application should take after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// The write stands: go on.
+    /// The write was applied. Treat the call as successful.
     Proceed,
-    /// Nothing happened; the same call may be made again, after a while.
+    /// The call had no effect. It is safe to retry after a delay.
     Retry,
-    /// The arguments are wrong: the same call will fail again.
+    /// The arguments are invalid, so the same call will fail again.
     FixRequest,
-    /// The write may have been applied, or may be still: read the key before deciding.
+    /// The write may have been applied, or may still be applied later. Read the key before deciding to retry.
     VerifyByRead,
 }
 
 impl Error {
-    /// What stands in a result's place until there is one: never seen, and unknown is always a safe answer.
+    /// Fills a result slot until the real result is known. Callers never see it; if one did, an unknown outcome is
+    /// safe.
     pub(crate) const PLACEHOLDER: Error = Error::Closed { outcome: Outcome::Unknown };
 
-    /// Applied, not applied, or unknown. For reads: not applied.
+    /// Returns whether the write was applied, not applied, or has an unknown outcome. Reads are never applied.
     pub fn outcome(&self) -> Outcome {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
@@ -111,7 +114,7 @@ impl Error {
         }
     }
 
-    /// What to do.
+    /// Returns the action that the application should take.
     pub fn advice(&self) -> Advice {
         match (self, self.outcome()) {
             (_, Outcome::Applied) => Advice::Proceed,
@@ -127,7 +130,7 @@ impl Error {
         }
     }
 
-    /// Shard, store, attempts and last cause, when the call got that far.
+    /// Returns the shard, store, attempt count and last cause, for the variants that carry them.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => Some(f),
@@ -156,11 +159,11 @@ impl fmt::Display for Failure {
         write!(f, ", {} attempts, ", self.attempts)?;
         match self.cause {
             Cause::NotSent => write!(f, "never sent"),
-            Cause::NoMap => write!(f, "no seed gave the cluster map"),
-            Cause::NoReply => write!(f, "not yet answered"),
-            Cause::TimedOut => write!(f, "the last timed out"),
-            Cause::Disconnected => write!(f, "the connection was lost"),
-            Cause::Replied(status) => write!(f, "answered {status:?}"),
+            Cause::NoMap => write!(f, "no seed provided the cluster map"),
+            Cause::NoReply => write!(f, "no reply yet"),
+            Cause::TimedOut => write!(f, "last attempt timed out"),
+            Cause::Disconnected => write!(f, "connection lost"),
+            Cause::Replied(status) => write!(f, "store replied {status:?}"),
         }
     }
 }

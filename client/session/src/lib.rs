@@ -1,18 +1,24 @@
-//! The pure session of a ringkv client: routing, coalescing, windows, retries, exactly-once tokens.
+//! The sans-I/O state machine of the ringkv client: routing, batching, flow control, retries and exactly-once writes.
 //!
-//! No I/O, no clock, no chance. A driver (the tokio shell, the simulator) gives it calls, connections' bytes, the time and
-//! random bits; it gives back what to connect, send and close, and which calls are done:
+//! Applications should use the `ringkv` crate, which runs this state machine on tokio.
 //!
-//! 1. [`Session::submit`], [`Session::opened`], [`Session::received`], [`Session::closed`]: any number of inputs;
-//! 2. [`Session::turn`]: once after them, and when [`Session::next_deadline_ns`] has passed.
+//! A [`Session`] does no I/O, reads no clock and has no source of randomness. A *driver* (the tokio task or the
+//! simulator) supplies all of these, in two steps:
 //!
-//! All calls submitted before a turn travel together: writes in one request per shard, reads in one per store, with no timer to
-//! wait for company.
-//! Where many keys are under way, calls collect until the newest request is answered, as they do while a shard or a connection has
-//! its window full: requests grow with the load.
+//! 1. It reports any number of inputs with [`Session::submit`], [`Session::opened`], [`Session::received`] and
+//!    [`Session::closed`].
+//! 2. It calls [`Session::poll`] and carries out the resulting [`Actions`]. It also polls when the time returned by
+//!    [`Session::next_deadline_ns`] has passed.
 //!
-//! **Exactly once** (PROTOCOL.md §8). An operation gets a sequence and an expiry when it is first sent, and keeps both
-//! through every retry, until it is decided or given up. What is given up is never tried again, so the floor may pass it.
+//! # Batching
+//! Calls submitted before the same poll are sent together: writes in one request per shard, and reads in one request
+//! per store. Keys also accumulate while a request window is full and, under load, until the newest request gets its
+//! reply. Requests therefore grow with the load, and a light load is never delayed.
+//!
+//! # Exactly-once writes
+//! A write gets a *token*, consisting of a sequence number and an expiry time, when it is first sent. Retries carry the
+//! same token, so the stores can detect duplicates (`wire/PROTOCOL.md` §8; Raft dissertation §6.3). A write that the
+//! session gives up is never sent again, so the stores may discard its recorded result.
 
 mod call;
 mod coalesce;

@@ -1,24 +1,25 @@
-//! When to try again, as pure functions: what a status asks for, how long to wait, and a budget for all.
+//! Retry policy: the decision for each status, exponential backoff with jitter, and a session-wide retry budget.
 
 use ringkv_wire::status::Status;
 
-/// What to do with an operation after an answer that was not its result. When keys of one shard want different things, the
-/// greatest decides.
+/// The next step for a key whose reply did not contain its result.
+///
+/// The order of the variants matters: if the keys of one shard get different decisions, the greatest one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RetryDecision {
-    /// Trying again cannot help.
+    /// Fail the key, because a retry cannot succeed.
     GiveUp,
-    /// With a new expiry, when every earlier attempt was definitely refused.
+    /// Retry with a new expiry time. Allowed only if every earlier attempt was definitely rejected.
     NewExpiry,
-    /// The same store, later.
+    /// Retry at the same store after a backoff.
     Backoff,
-    /// The shard is not where the map says.
+    /// Refresh the cluster map, because the shard has moved.
     RefreshMap,
-    /// Ask the leader that the reply named, else another replica.
+    /// Retry at the leader named in the reply, or else at the next replica.
     Redirect,
 }
 
-/// What a status asks for.
+/// Maps a reply status to a retry decision.
 pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     match status {
         Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
@@ -36,17 +37,18 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     }
 }
 
-/// How long to wait after `failures` in a row, ns: doubling from 4 ms to 128 ms, the upper half of it by chance.
+/// Returns the delay after `failures` consecutive failures. The ceiling doubles from 4 ms to 128 ms, and the delay is a
+/// random 50% to 100% of the ceiling.
 pub(crate) fn backoff_ns(failures: u32, random: u64) -> u64 {
     let max_ns = (4_000_000u64 << failures.saturating_sub(1).min(5)).min(128_000_000);
     max_ns / 2 + random % (max_ns / 2)
 }
 
-/// Retries allowed: a bucket that fills with time.
+/// A token bucket that limits the retry rate. It holds the tokens of 1 second.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     per_s: u64,
-    /// When the bucket would have been empty, had it always been filling: it is full a second after.
+    /// The virtual time at which the bucket is empty. The bucket is full 1 second later.
     empty_at_ns: u64,
 }
 
@@ -55,7 +57,7 @@ impl RetryBudget {
         RetryBudget { per_s: u64::from(per_s.max(1)), empty_at_ns: 0 }
     }
 
-    /// Takes one retry; gives the earliest time for it, ns.
+    /// Reserves one retry. Returns the earliest time (ns) at which it may be sent.
     pub fn take(&mut self, now_ns: u64) -> u64 {
         let interval_ns = 1_000_000_000 / self.per_s;
         self.empty_at_ns = self.empty_at_ns.max(now_ns.saturating_sub(1_000_000_000)) + interval_ns;
@@ -63,7 +65,7 @@ impl RetryBudget {
     }
 }
 
-/// The session's chance: splitmix64 over the bits it is given.
+/// A SplitMix64 generator, seeded by the driver so that simulations are deterministic.
 #[derive(Debug)]
 pub(crate) struct Rng(u64);
 
@@ -72,7 +74,7 @@ impl Rng {
         Rng(random)
     }
 
-    /// Mixes in fresh bits.
+    /// Mixes fresh random bits into the state.
     pub fn add_entropy(&mut self, random: u64) {
         self.0 ^= random.rotate_left(17);
     }

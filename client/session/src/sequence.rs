@@ -1,14 +1,16 @@
-//! Exactly once, the client's half (PROTOCOL.md §8): sequences, the floor, and what time a shard's log is at.
+//! The client side of exactly-once writes: sequence numbers and expiry times (`wire/PROTOCOL.md` §8).
 
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
 use std::collections::VecDeque;
 
-/// One shard's sequences: which are open, and the lowest of them.
+/// Allocates one shard's sequence numbers and tracks the lowest one that is still open.
+///
+/// Every write request carries that number, which lets the store discard the recorded results below it.
 #[derive(Debug)]
 pub(crate) struct Sequences {
     first_open_seq: u64,
-    /// Whether each from the floor on is finished; the first never is.
+    /// Whether each sequence number from `first_open_seq` on is finished. The first entry is always false.
     finished: VecDeque<bool>,
 }
 
@@ -17,18 +19,20 @@ impl Sequences {
         Sequences { first_open_seq: 1, finished: VecDeque::new() }
     }
 
-    /// The next sequence, now open.
+    /// Opens and returns the next sequence number.
     pub fn allocate(&mut self) -> u64 {
         self.finished.push_back(false);
         self.first_open_seq + self.finished.len() as u64 - 1
     }
 
-    /// The lowest open sequence, or the next to be given.
+    /// Returns the lowest open sequence number or, if none is open, the next one to be allocated.
     pub fn first_open_seq(&self) -> u64 {
         self.first_open_seq
     }
 
-    /// Closes a sequence: decided, or given up and never to be sent again.
+    /// Finishes a sequence number: its write has a result, or was given up and will never be sent again.
+    ///
+    /// Numbers that are already finished are ignored, and so is 0 (unassigned).
     pub fn finish(&mut self, seq: u64) {
         let at = seq.checked_sub(self.first_open_seq).map(|at| at as usize);
         if let Some(finished) = at.and_then(|at| self.finished.get_mut(at)) {
@@ -41,23 +45,24 @@ impl Sequences {
     }
 }
 
-/// What a shard's log time is, as far as this client can tell.
+/// An estimate of a shard's log time, the replicated clock against which stores check expiry times.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogClock {
-    /// Log time and own boot time when it was heard.
+    /// The last observed log time (ms), and the local boot time (ns) at which it arrived.
     last_sample: Option<(u64, u64)>,
 }
 
 impl LogClock {
-    /// Takes a reply's log time; 0 says nothing.
+    /// Records the log time of a reply. A value of 0 means unknown and is ignored.
     pub fn observe(&mut self, log_time_ms: u64, now: Now) {
         if log_time_ms != 0 {
             self.last_sample = Some((log_time_ms, now.boot_ns));
         }
     }
 
-    /// The expiry of an operation first sent now: 60 s after the log time last heard plus own monotonic time since, or
-    /// after the own wall clock at first contact.
+    /// Returns the expiry time for a write that is first sent now: 60 s after the estimated log time.
+    ///
+    /// The estimate is the last sample plus the boot time elapsed since. Without a sample, it is the local wall clock.
     pub fn expiry_ms(&self, now: Now) -> u64 {
         let log_time_ms = match self.last_sample {
             Some((log_time_ms, at_ns)) => log_time_ms.saturating_add(now.boot_ns.saturating_sub(at_ns) / 1_000_000),

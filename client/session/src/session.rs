@@ -1,4 +1,7 @@
-//! The session itself: calls in, turns, actions out.
+//! The [`Session`] state machine and its driver interface.
+//!
+//! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `requests`
+//! turns queued keys into requests, and `replies` handles replies and failures.
 
 mod discovery;
 mod pool;
@@ -11,9 +14,9 @@ use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{Call, CallId, Command, Completion};
 use crate::config::SessionConfig;
-use crate::conns::{ConnKey, ConnState, Conns};
+use crate::conns::{ConnKey, Conns};
 use crate::error::{Cause, Error};
-use crate::retry::{RetryBudget, Rng, backoff_ns};
+use crate::retry::{RetryBudget, Rng};
 use crate::slab::Slab;
 use crate::stats::SessionStats;
 use bytes::Bytes;
@@ -30,55 +33,56 @@ use std::iter::repeat_with;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Queues are swept of keys that nobody waits for no more often than this, ns.
+/// Minimum interval between purges of the queued keys of cancelled or expired calls.
 const PURGE_INTERVAL_NS: u64 = 100_000_000;
-/// No attempt waits longer, ms, whatever is asked for: none is meant by that.
+/// Upper bound on the configured attempt timeout. A larger value means "no timeout", and could overflow.
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
-/// No store gets more connections, whatever is asked for.
+/// Upper bound on the configured number of connections per store.
 const CONNECTIONS_MAX: usize = 16;
-/// What a key costs beside its bytes, about.
+/// Approximate bookkeeping memory per key, charged against `pending_bytes_max`.
 const KEY_OVERHEAD_BYTES: usize = 128;
 
-/// What a turn wants done, in this order. The driver empties the lists.
+/// The output of [`Session::poll`]. The driver carries out the lists in field order and empties them.
 #[derive(Debug, Default)]
 pub struct Actions {
-    /// Connect there, send this hello, wait for the answer: then [`Session::opened`], or [`Session::closed`].
+    /// Connections to open. Connect to the address, send the [`Hello`] and wait for the peer's `Hello`. Then call
+    /// [`Session::opened`], or [`Session::closed`] on failure.
     pub connect: Vec<(ConnKey, SocketAddr, Hello)>,
-    /// Send these bytes, in order, on an open connection.
+    /// Bytes to send, in order, on open connections.
     pub send: Vec<(ConnKey, Bytes)>,
-    /// Close or stop connecting. The session has forgotten it: nothing more need be reported.
+    /// Connections to close or to stop connecting. The session has already removed them and needs no report.
     pub close: Vec<ConnKey>,
-    /// These calls are done.
+    /// Completed calls and their results.
     pub done: Vec<(CallId, Completion)>,
 }
 
-/// One client's session with a cluster. See the crate's documentation for how to drive it.
+/// One client's session with a cluster. See the [crate documentation](crate) for how to drive it.
 pub struct Session {
     config: SessionConfig,
     calls: CallTable,
     map: MapState,
     conns: Conns,
     requests: Slab<Request>,
-    /// (when an attempt times out, its request), ns.
+    /// Attempt timeouts as (deadline in ns, request ID), earliest first.
     timeouts: BTreeSet<(u64, u64)>,
     shards: Vec<ShardState>,
     shard_of_id: BTreeMap<ShardId, usize>,
-    /// Place in the map's shard list -> place in `shards`.
+    /// Maps an index in the cluster map's shard list to an index in `shards`.
     shard_slots: Vec<usize>,
     finder: ShardLocator,
-    /// Shards with something queued.
+    /// Indexes of the shards that have queued keys.
     active_shards: Vec<usize>,
-    /// Connections whose next read this turn gathers.
+    /// Connections for which the current poll is assembling a read request.
     read_batch_conns: Vec<ConnKey>,
-    /// When the first keys that gather behind a request leave although it is not answered, ns.
+    /// The earliest time at which keys held for coalescing must be sent, or `u64::MAX`.
     coalesce_deadline_ns: u64,
-    /// What waits for the first map.
+    /// Keys waiting for the first cluster map.
     unrouted: Vec<QueuedKey>,
-    /// Status calls not yet sent.
+    /// Status calls that are waiting to be sent.
     status_calls: Vec<(StoreId, CallId)>,
-    /// Map calls that wait for the first map.
+    /// Map calls waiting for the first cluster map.
     map_calls: Vec<CallId>,
-    /// Calls ended whose keys may still be queued.
+    /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
     retry_budget: RetryBudget,
@@ -89,7 +93,9 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that knows nothing yet: its first turn connects to seeds. `random` decides with which to begin.
+    /// Creates a session without a cluster map. Its first poll connects to the seeds.
+    ///
+    /// `random` selects the first seed to try and initializes the session's random number generator.
     pub fn new(config: SessionConfig, now: Now, random: u64) -> Session {
         let attempt_timeout_ms = config.attempt_timeout_ms.min(ATTEMPT_MAX_MS);
         let (window_requests, connections) =
@@ -122,17 +128,17 @@ impl Session {
         }
     }
 
-    /// The cluster map, once a seed has given one.
+    /// Returns the cluster map, or `None` until a seed has provided one.
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
         self.map.current.as_ref()
     }
 
-    /// What was counted.
+    /// Returns a snapshot of the session's counters.
     pub fn stats(&self) -> SessionStats {
         SessionStats { unknown: self.calls.unknown_outcomes(), ..self.stats }
     }
 
-    /// Calls that are not done, and their keys without a result.
+    /// Returns the number of pending calls and the number of their keys that have no result yet.
     pub(crate) fn pending_counts(&self) -> (usize, usize) {
         self.calls.pending_counts()
     }
@@ -150,8 +156,10 @@ impl Session {
         self.conns.table.values()
     }
 
-    /// Takes a call. What breaks a limit is refused at once, key by key; the completion comes with the next turn in any
-    /// case.
+    /// Queues a call and returns its ID. Nothing is sent until the next [`Session::poll`].
+    ///
+    /// Keys that violate a limit fail immediately and individually. Even if all keys fail, the completion is delivered
+    /// by the next poll.
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
         let timeout_ms = call.timeout_ms.unwrap_or(self.config.call_timeout_ms);
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
@@ -162,8 +170,8 @@ impl Session {
                 self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
             }
             Command::GetMany { keyspace, keys } => {
-                let answers = MultiGetResults::new(keys.len());
-                self.submit_read(keyspace, keys, Completion::GetMany(answers), level, times)
+                let results = MultiGetResults::new(keys.len());
+                self.submit_read(keyspace, keys, Completion::GetMany(results), level, times)
             }
             Command::Put { keyspace, key, value } => self.submit_writes(
                 Completion::Write(Err(Error::PLACEHOLDER)),
@@ -217,7 +225,7 @@ impl Session {
         }
     }
 
-    /// That of the map, 0 when there is none.
+    /// Returns the epoch of the cluster map, or 0 if there is no map.
     fn epoch(&self) -> u64 {
         self.map.current.as_ref().map_or(0, |map| map.epoch)
     }
@@ -264,27 +272,32 @@ impl Session {
         call
     }
 
-    /// Whether what is held, the newest call included, is within the limit. A call that is alone always is: to try again would not help it.
+    /// Checks the memory limit after a call of `bytes` bytes was added. A call that is the only one holding memory
+    /// always passes, because a retry could never succeed otherwise.
     fn check_capacity(&self, bytes: usize) -> Result<(), Error> {
         let (held, limit) = (self.calls.pending_bytes(), self.config.pending_bytes_max);
         if held <= limit || held == bytes { Ok(()) } else { Err(Error::Overloaded { held, limit }) }
     }
 
-    /// Nobody waits for this call any more: it is dropped without a completion. What of it was sent may still be applied.
+    /// Cancels a call. It produces no completion and is not retried, but writes already sent may still be applied.
     pub fn cancel(&mut self, call: CallId) {
         self.calls.cancel(call);
         self.needs_purge = true;
     }
 
-    /// Ends every call: unknown for writes that were sent, not applied for the rest.
+    /// Fails all pending calls with [`Error::Closed`].
+    ///
+    /// The outcome is unknown for writes that were sent and not definitely rejected. All other keys are not applied.
     pub fn close(&mut self) {
         for call in self.calls.all() {
             self.calls.abort(call, |failure| Error::Closed { outcome: failure.outcome });
         }
     }
 
-    /// The other side has answered our hello. A verdict other than welcome closes the connection here, and so does a seed whose
-    /// address has become another cluster's: there the same numbers mean other stores.
+    /// Reports that a connection is established and that the peer replied with `hello`.
+    ///
+    /// The session closes the connection if the peer rejected the handshake, has an incompatible protocol version, or
+    /// belongs to another cluster. In another cluster, the same IDs would refer to different stores.
     pub fn opened(&mut self, now: Now, key: ConnKey, hello: &Hello) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let foreign = self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster);
@@ -308,12 +321,12 @@ impl Session {
         self.expedite_map_refresh(now);
     }
 
-    /// The connection is gone, or could not be made.
+    /// Reports that a connection was lost or could not be established.
     pub fn closed(&mut self, now: Now, key: ConnKey) {
         self.on_conn_lost(now, key, Cause::Disconnected);
     }
 
-    /// Bytes came. A peer that breaks the protocol costs its connection.
+    /// Processes bytes received on a connection. A protocol violation closes the connection.
     pub fn received(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         conn.last_received_ns = now.boot_ns;
@@ -331,7 +344,9 @@ impl Session {
         }
     }
 
-    /// Does what is due and gives back what to do. `random` are fresh bits.
+    /// Handles expired timers, builds requests from the queued keys, and appends the resulting actions to `out`.
+    ///
+    /// `random` must be fresh random bits.
     pub fn poll(&mut self, now: Now, random: u64, out: &mut Actions) {
         self.rng.add_entropy(random);
         self.needs_purge |= self.calls.expire(now.boot_ns);
@@ -354,12 +369,14 @@ impl Session {
         self.calls.drain_completions(&mut out.done);
     }
 
-    /// Gives the calls that are done, as a turn would, and sends nothing: what their callers ask next can travel with what waits.
+    /// Appends the completed calls to `done` without sending anything.
+    ///
+    /// A driver can use this to wake callers before it polls, so that their next calls join the same batch.
     pub fn drain_completions(&mut self, done: &mut Vec<(CallId, Completion)>) {
         self.calls.drain_completions(done);
     }
 
-    /// When [`Session::turn`] is to be called at the latest, though nothing comes in: boot time, ns.
+    /// Returns the boot time (ns) by which [`Session::poll`] must be called if no input arrives, or `u64::MAX`.
     pub fn next_deadline_ns(&self) -> u64 {
         let attempts = self.timeouts.first().map_or(u64::MAX, |t| t.0);
         let queued = self.active_shards.iter().filter_map(|&s| self.shards.get(s)).map(|s| s.due_ns()).min();
@@ -377,72 +394,6 @@ impl Session {
         .into_iter()
         .min()
         .unwrap_or(u64::MAX)
-    }
-
-    fn expire_connects(&mut self, now: Now) {
-        let late = |c: &crate::conns::Conn| !c.open && c.connect_deadline_ns <= now.boot_ns;
-        let late: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| late(c)).map(|(&key, _)| key).collect();
-        late.into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
-    }
-
-    /// Closes a connection from this side.
-    fn close_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
-        if self.conns.table.contains_key(&key) {
-            self.out.close.push(key);
-            self.on_conn_lost(now, key, cause);
-        }
-    }
-
-    /// Forgets a connection; what was on its way has no answer, and its store is left alone for a moment. The store's other
-    /// connections go with it: each would take its own time to find out the same. That a further one cannot be made means nothing.
-    fn on_conn_lost(&mut self, now: Now, key: ConnKey, cause: Cause) {
-        let Some(conn) = self.conns.table.get(&key) else { return };
-        let reach = conn.store.and_then(|store| self.conns.stores.get(&store));
-        if !conn.open && reach.is_some_and(|reach| reach.extra.contains(&key)) {
-            self.conns.remove(key);
-            return;
-        }
-        let its = reach.filter(|reach| reach.all().any(|its| its == key));
-        let others: Vec<ConnKey> = its.iter().flat_map(|reach| reach.all()).filter(|other| *other != key).collect();
-        let Some(conn) = self.conns.remove(key) else { return };
-        if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
-            reach.failures += 1;
-            reach.retry_ns = now.boot_ns + backoff_ns(reach.failures + 2, self.rng.next_u64());
-            self.map.on_store_unreachable(now);
-        }
-        if conn.seed.is_some() {
-            self.map.on_seed_lost(now, self.rng.next_u64());
-        }
-        for &other in &others {
-            self.conns.remove(other);
-            self.out.close.push(other);
-        }
-        let is_lost = |request: &Request| request.conn == key || others.contains(&request.conn);
-        let lost: Vec<u64> = self.requests.iter().filter(|(_, r)| is_lost(r)).map(|(id, _)| id).collect();
-        lost.into_iter().for_each(|id| self.fail_request(now, id, cause));
-    }
-
-    /// The way to a store, connecting when there is none.
-    fn ensure_connected(&mut self, now: Now, store: StoreId) -> ConnState {
-        if let Some(state) = self.conns.state(store, now.boot_ns) {
-            return state;
-        }
-        let Some(key) = self.connect(now, store) else { return ConnState::Down(now.boot_ns + 100_000_000) };
-        self.conns.stores.entry(store).or_default().primary = Some(key);
-        ConnState::Connecting
-    }
-
-    /// Begins a connection to a store, if the map says where it is.
-    fn connect(&mut self, now: Now, store: StoreId) -> Option<ConnKey> {
-        let map = self.map.current.as_ref()?;
-        let Some(address) = map.address(store) else {
-            self.map.refresh_if(true);
-            return None;
-        };
-        let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
-        let key = self.conns.add(Some(store), None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
-        self.out.connect.push((key, address, hello));
-        Some(key)
     }
 }
 

@@ -1,8 +1,8 @@
-//! A table whose names are never given twice: an index and how often it was used before.
+//! A generational slab. An ID combines a slot index with the slot's generation, so a stale ID finds nothing.
 
 use ringkv_wire::prefetch::prefetch_all_lines;
 
-/// Values by a 64-bit name.
+/// Stores values under 64-bit IDs: the generation in the upper 32 bits and the slot index in the lower 32.
 #[derive(Debug)]
 pub(crate) struct Slab<T> {
     slots: Vec<(u32, Option<T>)>,
@@ -14,7 +14,7 @@ impl<T> Slab<T> {
         Slab { slots: Vec::new(), free: Vec::new() }
     }
 
-    /// Stores a value; its name is never zero.
+    /// Stores a value and returns its ID, which is never 0.
     pub fn insert(&mut self, value: T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push((0, None));
@@ -36,7 +36,7 @@ impl<T> Slab<T> {
         value.as_mut().filter(|_| u64::from(*generation) == id >> 32)
     }
 
-    /// Asks for the memory of a value that is about to be used.
+    /// Prefetches a value into the CPU cache.
     pub fn prefetch(&self, id: u64) {
         prefetch_all_lines(self.slots.get(id as u32 as usize));
     }
@@ -47,18 +47,18 @@ impl<T> Slab<T> {
         Some(value)
     }
 
-    /// Removes a value; its index is not used again before [`Slab::release`].
+    /// Removes a value, but keeps its slot reserved until [`Slab::release`].
     pub fn take(&mut self, id: u64) -> Option<T> {
         self.get(id)?;
         self.slots.get_mut(id as u32 as usize)?.1.take()
     }
 
-    /// After [`Slab::take`], once.
+    /// Frees a slot for reuse. Call this exactly once after [`Slab::take`].
     pub fn release(&mut self, id: u64) {
         self.free.push(id as u32);
     }
 
-    /// Names and values, in order of their index.
+    /// Iterates over IDs and values in slot order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         let id = |index: usize, generation: u32| u64::from(generation) << 32 | index as u64;
         self.slots.iter().enumerate().filter_map(move |(i, (generation, v))| Some((id(i, *generation), v.as_ref()?)))
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(slab.iter().collect::<Vec<_>>(), [(b, &'b')]);
         assert_eq!(slab.take(b), Some('b'));
         let c = slab.insert('c');
-        assert_ne!(b as u32, c as u32, "not yet released");
+        assert_ne!(b as u32, c as u32, "a slot must not be reused before its release");
         slab.release(b);
         assert_eq!(b as u32, slab.insert('d') as u32);
     }

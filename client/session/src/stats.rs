@@ -1,22 +1,24 @@
-//! What a session has counted.
+//! Session counters and latency statistics.
 
 pub(crate) mod queue_depths;
 
-/// Where the time of answered keys went: sums over keys. Each key of a request counts with the request's whole time.
+/// Latency by stage, summed over all keys in successful replies. Divide a sum by `keys` to get the mean.
+///
+/// Each key of a request is charged the request's full time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LatencyBreakdown {
-    /// Keys answered.
+    /// The number of keys in successful replies.
     pub keys: u64,
-    /// From their call to the request that asked for them, ns. Of keys asked for again, up to the last request.
+    /// Nanoseconds from the submission of the call until the request was sent. Includes any earlier attempts.
     pub queued_ns: u64,
-    /// From that request to its answer, ns.
+    /// Nanoseconds from sending the request until its reply arrived.
     pub round_trip_ns: u64,
-    /// The part of it in which the store had the request, by the store's own word, ns.
+    /// The part of `round_trip_ns` spent in the store, as reported by the store.
     pub store_ns: u64,
 }
 
 impl LatencyBreakdown {
-    /// What came since `before`.
+    /// Returns the increase since the earlier snapshot `before`.
     pub fn since(self, before: LatencyBreakdown) -> LatencyBreakdown {
         LatencyBreakdown {
             keys: self.keys - before.keys,
@@ -27,29 +29,30 @@ impl LatencyBreakdown {
     }
 }
 
-/// Counted since the session was made. All only grow.
+/// Cumulative counters since the session was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionStats {
-    /// Requests answered by a store that does not lead the shard. Some with every change of leaders.
+    /// Replies from a store that was not the shard's leader. A few are normal after each leader change.
     pub redirects: u64,
-    /// Operations sent once more, whatever the reason. Many: the cluster is overloaded, or loses its leaders.
+    /// Keys sent again, for any reason. A high rate indicates an overloaded cluster or frequent elections.
     pub retries: u64,
-    /// Requests that came to nothing: a lost connection or no answer in time.
+    /// Read and write requests that timed out or lost their connection.
     pub lost: u64,
-    /// Answers to requests that were given up before: ignored. Many: the attempts' timeout is too short for the network.
+    /// Replies ignored because their request had already been given up. A high rate indicates that the attempt timeout
+    /// is too short for the network.
     pub late_replies: u64,
-    /// Writes of which their caller was told that the outcome is unknown.
+    /// Writes that failed with an unknown outcome.
     pub unknown: u64,
-    /// Maps asked for beyond the first.
+    /// Cluster map requests sent after the first map was received.
     pub map_refetches: u64,
-    /// Connections begun to a store because one was crowded.
+    /// Extra connections started because a store's connection was saturated.
     pub extra_connects: u64,
-    /// Where the time went.
+    /// Latency by stage.
     pub stages: LatencyBreakdown,
 }
 
 impl SessionStats {
-    /// Each counter with its name.
+    /// Returns each counter with its metric name. The latency breakdown is not included.
     pub fn named(&self) -> [(&'static str, u64); 7] {
         let SessionStats { redirects, retries, lost, late_replies, unknown, map_refetches, extra_connects, stages: _ } =
             *self;

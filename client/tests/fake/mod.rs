@@ -1,5 +1,5 @@
-//! A cluster in this process: stores that speak the protocol over real sockets, keep one map of keys between them, and do
-//! what a test tells them to do wrong.
+//! An in-process fake cluster. Its stores speak the wire protocol over real sockets and share one key-value map. A test
+//! can inject a fault for each request.
 
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operations};
@@ -17,35 +17,35 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// What a request that names no shard is answered with.
+/// A placeholder header for replies to map and status requests, which have no shard.
 const NO_SHARD: RequestHeader =
     RequestHeader { shard: ShardId(0), generation: Generation(0), epoch: 0, deadline_ms: 0, attempt: 0 };
 
-/// What a store does with a request.
+/// How a store handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behavior {
-    /// What it should.
+    /// Executes the request and replies.
     Normal,
-    /// Refuses it.
+    /// Rejects the request with this status.
     Reject(Status),
-    /// Nothing: neither applies nor answers.
+    /// Neither executes the request nor replies.
     Ignore,
-    /// Applies it and answers nothing.
+    /// Executes the request but does not reply.
     ApplyAndDropReply,
-    /// Applies it and closes the connection.
+    /// Executes the request, then closes the connection without a reply.
     ApplyAndClose,
-    /// Closes the connection.
+    /// Closes the connection without executing the request.
     Close,
 }
 
-/// A request as it came.
+/// A summary of a read or write request that a store received.
 #[derive(Clone, Debug)]
 pub struct RecordedRequest {
     pub store: StoreId,
     pub kind: Kind,
     pub keys: usize,
     pub attempt: u16,
-    /// (shard, sequence, expiry) of each operation.
+    /// The shard, sequence number and expiry time of each write.
     pub tokens: Vec<(ShardId, u64, u64)>,
 }
 
@@ -54,19 +54,19 @@ type BehaviorFn = Box<dyn FnMut(&RecordedRequest) -> Behavior + Send>;
 #[derive(Default)]
 pub struct State {
     pub data: BTreeMap<(KeyspaceId, Bytes), (Bytes, u64)>,
-    /// The exactly-once table.
+    /// The session table, which deduplicates retried writes.
     applied: BTreeMap<(ClientId, ShardId, u64), WriteResult>,
-    /// Operations applied, repeats left out.
+    /// The number of writes applied, excluding duplicates.
     pub applied_count: u64,
     pub requests: Vec<RecordedRequest>,
-    /// Leaders other than the preferred ones.
+    /// Leader overrides. By default, a shard's first replica leads.
     pub leaders: BTreeMap<ShardId, StoreId>,
-    /// Stores that accept no connection.
+    /// Stores that close new connections during the handshake.
     pub down: Vec<StoreId>,
     behavior: Option<BehaviorFn>,
 }
 
-/// A running cluster; it ends with the runtime.
+/// A running fake cluster. It stops when its runtime is dropped.
 #[derive(Clone)]
 pub struct FakeCluster {
     pub map: Arc<ClusterMap>,
@@ -74,13 +74,13 @@ pub struct FakeCluster {
 }
 
 impl FakeCluster {
-    /// Three nodes of one store each, sixteen shards.
+    /// Starts 3 nodes with 1 store each, and 16 shards.
     pub async fn start() -> FakeCluster {
         let mut listeners = Vec::new();
         let mut members = Vec::new();
         for id in 1..=3 {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-            let address = listener.local_addr().expect("its address");
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
+            let address = listener.local_addr().expect("local address");
             let stores = vec![address];
             members.push(Member { id: NodeId(id), address, weight: 100, rack: String::new(), stores });
             listeners.push(listener);
@@ -107,10 +107,10 @@ impl FakeCluster {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no test panics while holding it")
+        self.state.lock().expect("lock is not poisoned")
     }
 
-    /// From now on every request of a shard is treated as `plan` says.
+    /// Sets the function that chooses the behavior for each later read or write request.
     pub fn set_behavior(&self, plan: impl FnMut(&RecordedRequest) -> Behavior + Send + 'static) {
         self.state().behavior = Some(Box::new(plan));
     }
@@ -118,7 +118,7 @@ impl FakeCluster {
     async fn serve(self, store: StoreId, mut stream: TcpStream) -> Option<()> {
         let mut hello = [0; HELLO_BYTES];
         stream.read_exact(&mut hello).await.ok()?;
-        let hello = Hello::decode(&hello).expect("a client says hello first");
+        let hello = Hello::decode(&hello).expect("valid handshake");
         if self.state().down.contains(&store) {
             return None;
         }
@@ -129,7 +129,7 @@ impl FakeCluster {
         loop {
             let n = stream.read(&mut buffer).await.ok().filter(|&n| n > 0)?;
             decoder.feed(&buffer[..n]);
-            while let Some(message) = decoder.next().expect("the client speaks the protocol") {
+            while let Some(message) = decoder.next().expect("valid frame") {
                 for message in split_by_shard(message) {
                     let (out, close) = self.handle(store, &message);
                     stream.write_all(&out).await.ok()?;
@@ -141,7 +141,7 @@ impl FakeCluster {
         }
     }
 
-    /// The bytes to answer with, and whether to close.
+    /// Handles one request. Returns the reply bytes and whether to close the connection.
     fn handle(&self, store: StoreId, message: &Message) -> (Vec<u8>, bool) {
         let mut state = self.state();
         let (mut body, mut out) = (Vec::new(), Vec::new());
@@ -172,7 +172,7 @@ impl FakeCluster {
                     _ => Kind::ReadReply,
                 }
             }
-            other => panic!("a client sends no {other:?}"),
+            other => panic!("unexpected message from a client: {other:?}"),
         };
         frame::encode(kind, message.id, &body, &mut out);
         (out, false)
@@ -180,12 +180,12 @@ impl FakeCluster {
 
     fn execute(&self, state: &mut State, store: StoreId, request: RequestHeader, message: &Message) -> Vec<u8> {
         let mut body = Vec::new();
-        let shard = self.map.shard(request.shard).expect("a shard of the map");
+        let shard = self.map.shard(request.shard).expect("shard is in the map");
         let leader = state.leaders.get(&shard.id).copied().unwrap_or(shard.replicas[0]);
         if leader != store {
             StatusHeader { leader: Some(leader), ..header(request, Status::NotLeader) }.encode(0, &mut body);
         } else if message.kind == Kind::Write {
-            let write = WriteRequest::decode(message.body.clone()).expect("a write");
+            let write = WriteRequest::decode(message.body.clone()).expect("valid write request");
             let results = state.apply(request.shard, Operations::decode(write.body).expect("operations"));
             encode_write_reply(&header(request, Status::Ok), &results, &mut body);
         } else {
@@ -224,7 +224,7 @@ impl State {
     }
 }
 
-/// A read as one of its own for each shard: they are answered one by one. Another message as it is.
+/// Splits a read into one message per shard, so that each gets its own reply. Other messages are returned unchanged.
 fn split_by_shard(message: Message) -> Vec<Message> {
     if message.kind != Kind::Read {
         return vec![message];
@@ -234,16 +234,16 @@ fn split_by_shard(message: Message) -> Vec<Message> {
         part.encode(&mut body);
         Message { body: body.into(), ..message }
     };
-    ReadRequest::decode_all(message.body.clone()).expect("a read").into_iter().map(encode_part).collect()
+    ReadRequest::decode_all(message.body.clone()).expect("valid read request").into_iter().map(encode_part).collect()
 }
 
 fn decode_read(message: &Message) -> ReadRequest {
-    ReadRequest::decode_all(message.body.clone()).expect("a read").swap_remove(0)
+    ReadRequest::decode_all(message.body.clone()).expect("valid read request").swap_remove(0)
 }
 
 fn inspect_request(store: StoreId, message: &Message) -> (RequestHeader, RecordedRequest) {
     let (header, keys, tokens) = if message.kind == Kind::Write {
-        let write = WriteRequest::decode(message.body.clone()).expect("a write");
+        let write = WriteRequest::decode(message.body.clone()).expect("valid write request");
         let ops = Operations::decode(write.body).expect("operations");
         let tokens: Vec<_> = ops.ops.iter().map(|o| (write.header.shard, o.seq, o.expiry_ms)).collect();
         (write.header, ops.ops.len(), tokens)

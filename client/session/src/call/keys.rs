@@ -1,11 +1,11 @@
-//! The keys of a read.
+//! Packed storage for the keys of a read.
 
 use bytes::Bytes;
 
-/// The first key's length says no more than this of the others'.
+/// Upper bound on the buffer space reserved from the length of the first key, which may be atypical.
 const RESERVE_BYTES_MAX: usize = 64 << 10;
 
-/// Keys of one call. Many stand one behind the other, so that they cost no more allocations than a few.
+/// The keys of one read call. Multiple keys are concatenated in one buffer, to avoid an allocation per key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys(Repr);
 
@@ -14,13 +14,13 @@ enum Repr {
     One(Bytes),
     Many {
         bytes: Vec<u8>,
-        /// Where each begins, and where the last one ends.
+        /// The start offset of each key, followed by the end offset of the last key.
         bounds: Vec<usize>,
     },
 }
 
 impl Keys {
-    /// How many.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         match &self.0 {
             Repr::One(_) => 1,
@@ -28,12 +28,12 @@ impl Keys {
         }
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes of all of them.
+    /// Returns the total length of all keys in bytes.
     pub fn bytes(&self) -> usize {
         match &self.0 {
             Repr::One(key) => key.len(),
@@ -41,7 +41,7 @@ impl Keys {
         }
     }
 
-    /// The key at this place.
+    /// Returns the key at index `at`, or `None` if the index is out of range.
     #[inline]
     pub fn get(&self, at: usize) -> Option<&[u8]> {
         match &self.0 {
@@ -53,7 +53,7 @@ impl Keys {
         }
     }
 
-    /// Each, in order.
+    /// Iterates over the keys in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         (0..self.len()).filter_map(|at| self.get(at))
     }
@@ -75,7 +75,7 @@ impl<K: AsRef<[u8]>> FromIterator<K> for Keys {
         for key in keys {
             let key = key.as_ref();
             if bytes.capacity() == 0 {
-                // Mostly they are of one length.
+                // The keys of a call usually have similar lengths.
                 bytes.reserve(count.saturating_mul(key.len()).min(RESERVE_BYTES_MAX));
             }
             bytes.extend_from_slice(key);

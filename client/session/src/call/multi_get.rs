@@ -1,4 +1,4 @@
-//! What came of a read of many keys.
+//! Zero-copy results of a multi-key read.
 
 use crate::call::Value;
 use crate::error::Error;
@@ -6,9 +6,11 @@ use bytes::Bytes;
 use ringkv_wire::msg::client::value_at;
 use std::ops::{Deref, Range};
 
-/// The results of a read of many keys, in the order asked. Values stay where they came in, in the messages of the stores, and to look at
-/// them copies nothing. [`Found::to_value`] takes one out, and iterating over the answers themselves all of them; these share the memory
-/// of the messages too: copy them to keep few of them for long.
+/// The results of a multi-key read: one per key, in input order.
+///
+/// Values stay in the buffers of the replies that carried them. [`MultiGetResults::get`] and [`MultiGetResults::iter`]
+/// borrow them without copying. [`ValueRef::to_value`] and [`IntoIterator::into_iter`] produce owned [`Value`]s. An
+/// owned value keeps its whole reply buffer alive, so copy values that you retain for long.
 #[derive(Clone, Debug)]
 pub struct MultiGetResults {
     locations: Vec<Location>,
@@ -16,19 +18,19 @@ pub struct MultiGetResults {
     errors: Vec<Error>,
 }
 
-/// Where a key's result stands.
+/// The location of one key's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Location {
-    /// Which message, or [`ABSENT`] or [`FAILED`].
+    /// An index into `messages`, or [`ABSENT`] or [`FAILED`].
     message: u32,
-    /// Place in the message, or in the list of errors.
+    /// A byte offset into the message or, for [`FAILED`], an index into `errors`.
     offset: u32,
 }
 
 const FAILED: u32 = u32::MAX;
 const ABSENT: u32 = u32::MAX - 1;
 
-/// A value that a read found, where it came in.
+/// A value borrowed from [`MultiGetResults`]. Dereferences to `[u8]`.
 #[derive(Clone, Copy, Debug)]
 pub struct ValueRef<'a> {
     message: &'a Bytes,
@@ -37,17 +39,17 @@ pub struct ValueRef<'a> {
 }
 
 impl<'a> ValueRef<'a> {
-    /// Its bytes.
+    /// Returns the value's bytes.
     pub fn value(self) -> &'a [u8] {
         self.value
     }
 
-    /// The index, in the log of the key's shard, of the write that made it.
+    /// Returns the Raft log index, in the key's shard, of the write that stored this value.
     pub fn version(self) -> u64 {
         self.version
     }
 
-    /// The value by itself. It shares the memory of the message it came in.
+    /// Returns an owned value that shares the reply buffer. No bytes are copied.
     pub fn to_value(self) -> Value {
         Value { value: self.message.slice_ref(self.value), version: self.version }
     }
@@ -68,14 +70,14 @@ impl PartialEq for ValueRef<'_> {
 
 impl Eq for ValueRef<'_> {}
 
-/// The value at a place of a message, if one was found.
+/// Decodes the read result at `offset` in `message`. Returns `None` if that result has no value.
 #[inline]
 pub(crate) fn value_ref_at(message: &Bytes, offset: usize) -> Option<ValueRef<'_>> {
     value_at(message, offset).map(|(version, value)| ValueRef { message, value, version })
 }
 
 impl MultiGetResults {
-    /// Room for the results of so many keys: each is to be put in before anybody asks for it.
+    /// Creates slots for `keys` results. Every slot must be set before it is read.
     pub(crate) fn new(keys: usize) -> MultiGetResults {
         MultiGetResults {
             locations: vec![Location { message: FAILED, offset: 0 }; keys],
@@ -84,22 +86,24 @@ impl MultiGetResults {
         }
     }
 
-    /// That many keys failed alike.
+    /// Creates `keys` results that all hold `error`.
     pub fn failed(keys: usize, error: &Error) -> MultiGetResults {
         MultiGetResults { errors: vec![error.clone()], ..MultiGetResults::new(keys) }
     }
 
-    /// How many.
+    /// Returns the number of results, which equals the number of requested keys.
     pub fn len(&self) -> usize {
         self.locations.len()
     }
 
-    /// Whether no key was asked for.
+    /// Returns true if no keys were requested.
     pub fn is_empty(&self) -> bool {
         self.locations.is_empty()
     }
 
-    /// The result of the key at this place; none behind the last.
+    /// Returns the result of the key at index `offset`, or `None` if the index is out of range.
+    ///
+    /// The result is `Ok(None)` if the key is absent.
     #[inline]
     pub fn get(&self, offset: usize) -> Option<Result<Option<ValueRef<'_>>, &Error>> {
         let Location { message, offset } = *self.locations.get(offset)?;
@@ -110,12 +114,12 @@ impl MultiGetResults {
         }
     }
 
-    /// Each result, in the order asked.
+    /// Iterates over the results in input order.
     pub fn iter(&self) -> Iter<'_> {
         Iter { results: self, range: 0..self.len() }
     }
 
-    /// A store has answered: the value of key number `key` stands there in its message, or there is none.
+    /// Records that the value of key number `key` is at `offset` in `message`. `None` means that the key is absent.
     #[inline]
     pub(crate) fn set_value(&mut self, key: u32, message: &Bytes, offset: Option<usize>) {
         let Some(location) = self.locations.get_mut(key as usize) else { return };
@@ -123,14 +127,14 @@ impl MultiGetResults {
             *location = Location { message: ABSENT, offset: 0 };
             return;
         };
-        // One message's results come one behind the other.
+        // The results of one message are set consecutively, so only the last message can be the same one.
         if self.messages.last().is_none_or(|last| last.as_ptr() != message.as_ptr()) {
             self.messages.push(message.clone());
         }
         *location = Location { message: self.messages.len() as u32 - 1, offset: offset as u32 };
     }
 
-    /// Key number `key` has failed.
+    /// Records that key number `key` failed.
     pub(crate) fn set_error(&mut self, key: u32, error: Error) {
         if let Some(location) = self.locations.get_mut(key as usize) {
             *location = Location { message: FAILED, offset: self.errors.len() as u32 };
@@ -147,7 +151,7 @@ impl PartialEq for MultiGetResults {
 
 impl Eq for MultiGetResults {}
 
-/// Looks at the results of [`Answers`], one by one.
+/// A borrowing iterator over [`MultiGetResults`].
 #[derive(Clone, Debug)]
 pub struct Iter<'a> {
     results: &'a MultiGetResults,
@@ -178,7 +182,7 @@ impl<'a> IntoIterator for &'a MultiGetResults {
     }
 }
 
-/// Takes the values out.
+/// Converts the results into owned values, which share the reply buffers.
 impl IntoIterator for MultiGetResults {
     type Item = Result<Option<Value>, Error>;
     type IntoIter = std::vec::IntoIter<Result<Option<Value>, Error>>;
@@ -215,7 +219,7 @@ mod tests {
         assert!(results.get(4).is_none() && results.messages.len() == 2);
         let mut same = results.clone();
         same.messages[0] = [&one[..], b"and more"].concat().into();
-        assert_eq!(same, results, "what else a message says is no matter");
+        assert_eq!(same, results, "equality must ignore the rest of the message");
         same.set_value(1, &other, None);
         assert_ne!(same, results);
         let owned: Vec<_> = results.into_iter().collect();

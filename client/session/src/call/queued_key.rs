@@ -1,19 +1,22 @@
-//! Keys on their way: what is asked of each, and those of one shard together.
+//! Handles for the keys that are queued or in flight, and per-shard batches of them.
 
 use crate::call::CallId;
 use ringkv_wire::msg::client::ReadLevel;
 
-/// One key of a call, on its way; key and value stay in the call. There are many of them, and each is moved several times: it is kept small.
+/// A handle for one key of a call, held by a queue or a request. The key and value bytes stay in the call table.
+///
+/// Thousands of handles exist at once and each is moved several times, so the struct is limited to 24 bytes.
 #[derive(Debug)]
 pub(crate) struct QueuedKey {
     pub call: CallId,
     pub index: u32,
     pub attempts: u16,
-    /// A write of which an earlier attempt ended without a definite refusal.
+    /// True for a write if an earlier attempt ended without a definite rejection.
     pub maybe_applied: bool,
-    /// What a read must reflect; none: a write.
+    /// The consistency level of a read, or `None` for a write.
     pub level: Option<ReadLevel>,
-    /// A write's sequence, which is to be finished even when its call is gone; 0: it has none yet.
+    /// A write's sequence number, or 0 if none is assigned yet. It is kept here because the sequence must be finished
+    /// even if the call no longer exists.
     pub seq: u64,
 }
 
@@ -33,12 +36,12 @@ impl QueuedKey {
     }
 }
 
-/// Keys of one shard in a request.
+/// The keys that one request carries for one shard.
 #[derive(Debug)]
 pub(crate) struct ShardBatch {
-    /// Place in the session's list of shards.
+    /// An index into `Session::shards`.
     pub shard: usize,
     pub items: Vec<QueuedKey>,
-    /// How long they had waited, all together.
+    /// The time from submission to sending, summed over the keys.
     pub queued_ns: u64,
 }

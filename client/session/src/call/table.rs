@@ -1,4 +1,4 @@
-//! The calls that are not done: what is known of each key of each, and when their time is up.
+//! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
 use crate::call::keys::Keys;
 use crate::call::multi_get::{ValueRef, value_ref_at};
@@ -13,21 +13,21 @@ use ringkv_wire::status::Outcome;
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeMap;
 
-/// No pool has so many arcs.
+/// Sentinel for an unknown shard. No pool has enough shards to use this ID.
 const NO_SHARD: ShardId = ShardId(u32::MAX);
 
-/// How far one key got. Many are under way at a time, and each is looked at three times: it is kept small.
+/// The progress of one pending key. Limited to 20 bytes, so that thousands of them fit in the CPU caches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyProgress {
-    /// [`NO_SHARD`]: not known yet, or none.
+    /// The key's shard, or [`NO_SHARD`] if the key has not been routed.
     pub shard: ShardId,
-    /// Who was asked last, if anybody was.
+    /// The target of the last attempt. Meaningful only if `attempts > 0`.
     last_store: (NodeId, u16),
     pub attempts: u16,
     pub cause: Cause,
-    /// An attempt is on its way.
+    /// True while an attempt is waiting for its reply.
     pub in_flight: bool,
-    /// An attempt ended without a definite refusal.
+    /// True if an attempt ended without a definite rejection.
     pub maybe_applied: bool,
 }
 
@@ -39,7 +39,7 @@ impl KeyProgress {
         KeyProgress { shard: NO_SHARD, last_store, attempts: 0, cause, in_flight: false, maybe_applied: false }
     }
 
-    /// An attempt is made at this store; gives how many there were before.
+    /// Records an attempt sent to `store`. Returns the number of earlier attempts.
     pub fn begin_attempt(&mut self, store: StoreId) -> u16 {
         let before = self.attempts;
         (self.last_store, self.attempts) = ((store.node, store.store), before.saturating_add(1));
@@ -59,21 +59,21 @@ impl KeyProgress {
     }
 }
 
-/// When a call was made and when its time is up, boot ns.
+/// A call's submission time and deadline, on the boot clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTimes {
     pub start_ns: u64,
     pub deadline_ns: u64,
 }
 
-/// What a call is about.
+/// The keys and values of a call. They stay in the table until the call ends, because a retry needs them.
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// The keys of a read: they stay here until all are answered.
+    /// The keys of a read.
     Read(KeyspaceId, Keys),
-    /// Writes, likewise. A single one takes no memory of its own.
+    /// The operations of a write. A single operation is stored inline.
     Write(SmallVec<[Operation; 1]>),
-    /// What has no key.
+    /// A map, stats or status call. It is tracked as if it had one key.
     Other,
 }
 
@@ -81,12 +81,12 @@ pub(crate) enum Payload {
 struct CallState {
     times: CallTimes,
     payload: Payload,
-    /// What the caller gets: each key's result is put in its place as soon as it is known.
+    /// The completion for the caller, filled in key by key.
     results: Completion,
-    /// Of each key; none: it is settled.
+    /// One entry per key, or `None` once the key has its result.
     progress: SmallVec<[Option<KeyProgress>; 1]>,
     remaining: usize,
-    /// Bytes it holds.
+    /// The call's share of `CallTable::pending_bytes`.
     bytes: usize,
 }
 
@@ -96,7 +96,7 @@ impl CallState {
     }
 }
 
-/// A key of a read that still waits.
+/// A view of a read key that has no result yet.
 pub(crate) struct PendingRead<'c> {
     pub times: CallTimes,
     pub progress: &'c mut KeyProgress,
@@ -104,31 +104,31 @@ pub(crate) struct PendingRead<'c> {
     pub key: &'c [u8],
 }
 
-/// A write that still waits.
+/// A view of a write that has no result yet.
 pub(crate) struct PendingWrite<'c> {
     pub times: CallTimes,
     pub progress: &'c mut KeyProgress,
     pub op: &'c mut Operation,
 }
 
-/// Calls that end at the same time: those of one turn, mostly.
+/// Calls with the same deadline, usually because they were submitted before the same poll.
 #[derive(Debug, Default)]
 struct DeadlineGroup {
     calls: Vec<u64>,
-    /// Those of them that are not done.
+    /// The number of entries in `calls` that are still pending.
     remaining: usize,
 }
 
-/// A group forgets calls that are done when they are more than this and most of it.
+/// A group drops the IDs of ended calls once they exceed this number and outnumber its pending calls.
 const GROUP_DONE_MAX: usize = 64;
 
-/// The table.
+/// All pending calls, and the completions that the driver has not collected yet.
 #[derive(Debug)]
 pub(crate) struct CallTable {
     table: Slab<CallState>,
     deadlines: BTreeMap<u64, DeadlineGroup>,
     pending_bytes: usize,
-    /// Keys of which their caller was told that the outcome is unknown.
+    /// The number of keys that failed with an unknown outcome.
     unknown_outcomes: u64,
     done: Vec<(CallId, Completion)>,
 }
@@ -144,7 +144,9 @@ impl CallTable {
         }
     }
 
-    /// A call whose keys all wait. One without keys is done at once. `results` has a place for each of them.
+    /// Adds a call whose keys are all pending. A call without keys completes immediately.
+    ///
+    /// `results` must have one slot per key. `cause` is reported for keys that fail before their first attempt.
     pub fn open(
         &mut self,
         payload: Payload,
@@ -178,27 +180,28 @@ impl CallTable {
         self.pending_bytes
     }
 
-    /// Calls that are not done, and their keys without a result.
+    /// Returns the number of pending calls and the number of their keys that have no result yet.
     pub fn pending_counts(&self) -> (usize, usize) {
         self.table.iter().fold((0, 0), |(calls, keys), (_, call)| (calls + 1, keys + call.remaining))
     }
 
+    /// Returns the earliest call deadline, or 0 if completions are waiting to be collected.
     pub fn next_deadline_ns(&self) -> u64 {
         if self.done.is_empty() { self.deadlines.first_key_value().map_or(u64::MAX, |d| *d.0) } else { 0 }
     }
 
-    /// Asks for the memory of calls whose keys are about to be looked at one by one: of thousands under way, none is in a near cache.
+    /// Prefetches the call state for `items`. With thousands of pending calls, it is unlikely to be in the CPU caches.
     pub fn prefetch<'i>(&self, items: impl IntoIterator<Item = &'i QueuedKey>) {
-        // The keys of a batch share their call.
+        // The keys of a multi-key call share their call state, so only the first key triggers a prefetch.
         items.into_iter().filter(|item| item.index == 0).for_each(|item| self.table.prefetch(item.call.0));
     }
 
-    /// What is known of a key that still waits.
+    /// Returns the progress of a key, or `None` if the key is no longer pending.
     pub fn progress(&mut self, call: CallId, at: u32) -> Option<&mut KeyProgress> {
         self.table.get_mut(call.0)?.progress.get_mut(at as usize)?.as_mut()
     }
 
-    /// A write, unless nobody waits for it any more.
+    /// Returns a write, or `None` if it is no longer pending.
     #[inline]
     pub fn pending_write(&mut self, call: CallId, at: u32) -> Option<PendingWrite<'_>> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
@@ -207,13 +210,13 @@ impl CallTable {
         Some(PendingWrite { times: *times, progress, op })
     }
 
-    /// What a write of a call that is not done asks for.
+    /// Returns operation number `at` of a pending write call.
     pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
         let Payload::Write(ops) = &self.table.get(call.0)?.payload else { return None };
         ops.get(at as usize)
     }
 
-    /// A key of a read, unless nobody waits for it any more.
+    /// Returns a read key, or `None` if it is no longer pending.
     #[inline]
     pub fn pending_read(&mut self, call: CallId, at: u32) -> Option<PendingRead<'_>> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
@@ -222,7 +225,7 @@ impl CallTable {
         Some(PendingRead { times: *times, progress, keyspace: *keyspace, key })
     }
 
-    /// All keys of a read that has just begun, with what is known of each.
+    /// Iterates over the keys of a read and their progress. Valid only while none of the keys has a result.
     pub fn pending_reads(&mut self, call: CallId) -> impl Iterator<Item = (&[u8], &mut KeyProgress)> {
         let state = self.table.get_mut(call.0);
         let reads = state.and_then(|CallState { payload, progress, .. }| match payload {
@@ -232,7 +235,7 @@ impl CallTable {
         reads.into_iter().flatten()
     }
 
-    /// Settles a key of a read: its value stands there in a store's message, or there is none.
+    /// Completes a read key with the value at `offset` in `message`. `None` means that the key is absent.
     #[inline]
     pub fn complete_read(&mut self, call: CallId, at: u32, message: &Bytes, offset: Option<usize>) {
         self.complete_key(call, at, |results| match results {
@@ -244,7 +247,7 @@ impl CallTable {
         });
     }
 
-    /// Settles a write that was applied.
+    /// Completes a write that was applied.
     pub fn complete_write(&mut self, call: CallId, at: u32, ack: WriteAck) {
         self.complete_key(call, at, |results| match results {
             Completion::Write(result) => *result = Ok(ack),
@@ -253,12 +256,12 @@ impl CallTable {
         });
     }
 
-    /// Settles a call that has no keys.
+    /// Completes a map, stats or status call.
     pub fn complete(&mut self, call: CallId, completion: Completion) {
         self.complete_key(call, 0, |results| *results = completion);
     }
 
-    /// Settles a key that failed.
+    /// Completes a key with `error`.
     pub fn fail(&mut self, call: CallId, at: u32, error: Error) {
         let unknown = error.outcome() == Outcome::Unknown;
         let completed = self.complete_key(call, at, |results| match results {
@@ -273,7 +276,8 @@ impl CallTable {
         self.unknown_outcomes += u64::from(completed && unknown);
     }
 
-    /// Puts in a key's result, once; the call is done with its last.
+    /// Stores a key's result using `put`, and finishes the call after its last key. Returns false, without calling
+    /// `put`, if the key is no longer pending.
     #[inline]
     fn complete_key(&mut self, call: CallId, at: u32, put: impl FnOnce(&mut Completion)) -> bool {
         let Some(state) = self.table.get_mut(call.0) else { return false };
@@ -288,20 +292,20 @@ impl CallTable {
         true
     }
 
-    /// Settles one key with what its progress says.
+    /// Fails a key with an error of the given `kind`, built from the key's progress.
     pub fn fail_with(&mut self, call: CallId, at: u32, kind: fn(Box<Failure>) -> Error) {
         if let Some(failure) = self.failure(call, at) {
             self.fail(call, at, kind(failure));
         }
     }
 
-    /// What the progress of a key that still waits says, as a failure.
+    /// Describes a pending key's progress as a [`Failure`].
     pub fn failure(&self, call: CallId, at: u32) -> Option<Box<Failure>> {
         let state = self.table.get(call.0)?;
         Some(state.progress.get(at as usize)?.as_ref()?.failure(state.is_write()))
     }
 
-    /// Ends the calls whose time is up; whether there were any.
+    /// Fails the calls whose deadline has passed. Returns true if there were any.
     pub fn expire(&mut self, now_ns: u64) -> bool {
         let mut any = false;
         while self.deadlines.first_key_value().is_some_and(|(&at, _)| at <= now_ns) {
@@ -312,24 +316,25 @@ impl CallTable {
         any
     }
 
-    /// Ends a call: what is not settled fails.
+    /// Ends a call by failing all of its keys that have no result yet.
     pub fn abort(&mut self, call: CallId, kind: fn(Box<Failure>) -> Error) {
         let keys = self.table.get(call.0).map_or(0, |c| c.progress.len());
         (0..keys).for_each(|at| self.fail_with(call, at as u32, kind));
     }
 
-    /// Forgets a call: nobody waits for it.
+    /// Removes a call without producing a completion.
     pub fn cancel(&mut self, call: CallId) {
         if self.take(call.0).is_some() {
             self.table.release(call.0);
         }
     }
 
-    /// Every call that is not done.
+    /// Returns the IDs of all pending calls.
     pub fn all(&self) -> Vec<CallId> {
         self.table.iter().map(|(id, _)| CallId(id)).collect()
     }
 
+    /// Moves all completions to `out`. Only now may their slots be reused; see [`CallId::slot`].
     pub fn drain_completions(&mut self, out: &mut Vec<(CallId, Completion)>) {
         self.done.iter().for_each(|(call, _)| self.table.release(call.0));
         out.append(&mut self.done);
@@ -344,7 +349,7 @@ impl CallTable {
             if group.remaining == 0 {
                 self.deadlines.remove(&state.times.deadline_ns);
             } else if done > GROUP_DONE_MAX.max(group.remaining) {
-                // Calls without an end all end together: their group would grow with every one ever made.
+                // Calls with an unlimited timeout share the deadline `u64::MAX`, so their group could grow forever.
                 group.calls.retain(|&id| self.table.get(id).is_some());
             }
         }
@@ -376,7 +381,7 @@ mod tests {
             calls.drain_completions(&mut Vec::new());
         }
         assert!(calls.deadlines[&u64::MAX].calls.len() <= 2 * GROUP_DONE_MAX);
-        assert!(calls.expire(u64::MAX), "the one that is left still ends in time");
+        assert!(calls.expire(u64::MAX), "the remaining call must still expire");
         let mut done = Vec::new();
         calls.drain_completions(&mut done);
         assert_eq!((done.len(), done[0].0), (1, slow));

@@ -1,4 +1,7 @@
-//! Where the cluster map comes from: seeds at first, any store later.
+//! Cluster discovery: fetching and refreshing the cluster map.
+//!
+//! The session requests the map over any open connection, and connects to the seeds if there is none. It refreshes the
+//! map when a reply has a newer epoch, when a shard has moved, or when a store is unreachable.
 
 use super::Session;
 use super::requests::{Request, RequestKind};
@@ -14,23 +17,24 @@ use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use std::sync::Arc;
 
-/// Seeds asked at the same time.
+/// Maximum number of seeds contacted in parallel.
 const CONCURRENT_SEEDS: usize = 3;
-/// A refresh that brought nothing new is not repeated before this, ns.
+/// Minimum time from a successful map reply to the next refresh.
 const REFRESH_INTERVAL_NS: u64 = 50_000_000;
 
-/// The map is doubted for the sake of an unreachable store no more often than this, ns.
+/// Minimum interval between forced refreshes.
 const FORCED_REFRESH_INTERVAL_NS: u64 = 2_000_000_000;
 
-/// The map, and how the next one is sought.
+/// The current cluster map and the state of its refresh.
 pub(crate) struct MapState {
     pub current: Option<Arc<ClusterMap>>,
     needs_refresh: bool,
-    /// The current one may be wrong though no newer epoch is known: ask as one who has none.
+    /// True if the map may be wrong although no newer epoch is known. The next request then sends epoch 0, which makes
+    /// the store return its whole map.
     force_refresh: bool,
-    /// Not doubted again before this, ns.
+    /// The earliest time for the next forced refresh.
     next_forced_ns: u64,
-    /// Not before this, ns.
+    /// The earliest time for the next map request.
     retry_ns: u64,
     failures: u32,
     next_seed: usize,
@@ -51,19 +55,20 @@ impl MapState {
         }
     }
 
-    /// Something points to a newer map.
+    /// Requests a refresh if `needed` is true.
     pub fn refresh_if(&mut self, needed: bool) {
         self.needs_refresh |= needed;
     }
 
-    /// A store of the map cannot be reached: perhaps it has another address now.
+    /// Forces a refresh, subject to the rate limit, because an unreachable store may have a new address.
     pub fn on_store_unreachable(&mut self, now: Now) {
         if !self.needs_refresh && now.boot_ns >= self.next_forced_ns {
             self.mark_stale(now);
         }
     }
 
-    /// A store is not what the map says. Who told us the map may have told the same epoch with other addresses.
+    /// Requests a refresh because a store contradicts the map. The refresh is forced if the rate limit allows, since
+    /// two maps with the same epoch can have different addresses.
     pub fn mark_stale(&mut self, now: Now) {
         self.needs_refresh = true;
         if now.boot_ns >= self.next_forced_ns {
@@ -72,20 +77,20 @@ impl MapState {
         }
     }
 
-    /// A connection to a seed came to nothing.
+    /// Backs off after a seed connection failed.
     pub fn on_seed_lost(&mut self, now: Now, random: u64) {
         self.failures += 1;
         self.retry_ns = now.boot_ns + backoff_ns(self.failures, random);
     }
 
-    /// When there is something to do.
+    /// Returns the time of the next map request, or `u64::MAX` if none is needed or one is in flight.
     pub fn due_ns(&self) -> u64 {
         if self.needs_refresh && !self.in_flight { self.retry_ns } else { u64::MAX }
     }
 }
 
 impl Session {
-    /// Asks for a map when one is wanted: an open connection if there is one, else seeds.
+    /// Requests the map if a refresh is due. Connects to the seeds first if no connection is open.
     pub(super) fn poll_map_refresh(&mut self, now: Now) {
         if self.map.due_ns() > now.boot_ns {
             return;
@@ -108,25 +113,26 @@ impl Session {
             let key = self.conns.add(None, Some(seed), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
             self.out.connect.push((key, seed, hello));
         }
-        // What becomes of them wakes the session.
+        // This is only a fallback: a seed that connects or fails resets the retry time.
         self.map.retry_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000;
     }
 
-    /// A seed has opened: ask it at once, unless another is being asked.
+    /// Makes a pending refresh due now, because a connection has just opened.
     pub(super) fn expedite_map_refresh(&mut self, now: Now) {
         if self.map.needs_refresh {
             self.map.retry_ns = now.boot_ns;
         }
     }
 
-    /// A request for the map came to nothing.
+    /// Backs off after a map request failed.
     pub(super) fn on_map_failure(&mut self, now: Now) {
         self.map.in_flight = false;
         self.map.failures += 1;
         self.map.retry_ns = now.boot_ns + backoff_ns(self.map.failures, self.rng.next_u64());
     }
 
-    /// A reply to a request for the map.
+    /// Handles a map reply. Installs the map if it is the first one, or a changed map of the same cluster whose epoch
+    /// is not older.
     pub(super) fn on_map_reply(&mut self, now: Now, body: bytes::Bytes) -> Result<(), WireError> {
         let (header, map) = node::decode_map_reply(body)?;
         if header.status != Status::Ok || (map.is_none() && self.map.current.is_none()) {
@@ -146,6 +152,7 @@ impl Session {
         Ok(())
     }
 
+    /// Switches to a new map, updates shards and connections to match, and routes the keys that waited for a map.
     fn install_map(&mut self, now: Now, map: ClusterMap) {
         let map = Arc::new(map);
         self.shard_slots = map.shards.iter().map(|shard| self.shard_for(shard)).collect();
@@ -155,7 +162,7 @@ impl Session {
         self.reroute_removed_shards();
         let seeds: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| c.seed.is_some()).map(|(&k, _)| k).collect();
         seeds.into_iter().for_each(|key| self.keep_or_close_seed(key));
-        // Connections to stores whose address is another now.
+        // Close the connections to stores that the new map does not list.
         let moved = |c: &crate::conns::Conn| c.store.is_some_and(|store| map.address(store).is_none());
         let removed: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| moved(c)).map(|(&k, _)| k).collect();
         removed.into_iter().for_each(|key| self.close_conn(now, key, crate::error::Cause::Disconnected));
@@ -171,7 +178,8 @@ impl Session {
         }
     }
 
-    /// A seed's connection serves its store from now on, or is closed.
+    /// Makes a seed connection the primary connection of its store if possible. Otherwise closes it, unless it has a
+    /// request in flight.
     pub(super) fn keep_or_close_seed(&mut self, key: ConnKey) {
         let Some(map) = &self.map.current else { return };
         let Some(conn) = self.conns.table.get_mut(&key) else { return };

@@ -1,23 +1,90 @@
-//! Further connections to a store, for as long as one is the limit.
+//! Connection management: choosing, opening and closing the connections to stores.
 //!
-//! One stream moves no more than a socket's buffer in a round trip, or what the network allows a flow, and a short answer waits behind all
-//! that is before it. So a store gets more of them when much is under way. Reads take the first that is not crowded. Writes leave the
-//! first connection to reads, and those of one shard never travel on two at a time: a write that its caller gave up is not overtaken by the
-//! next one of its key, unless its attempt has timed out as well.
+//! A shard's requests go to its target store, or to the next reachable replica. Each store has one *primary*
+//! connection, opened on first use.
+//!
+//! One TCP stream carries at most a socket buffer per round trip, networks may limit each flow, and a short reply waits
+//! behind all earlier bytes. A saturated store therefore gets *extra* connections. Reads use the first connection that
+//! is not saturated. Writes move to the extra connections, which leaves the primary to reads.
+//!
+//! The writes of one shard are never in flight on two connections at once. A write that its caller abandoned therefore
+//! cannot be overtaken by the next write to the same key, unless its attempt has also timed out.
 
 use super::Session;
-use crate::conns::{Conn, ConnKey};
+use super::requests::Request;
+use crate::conns::{Conn, ConnKey, ConnState};
+use crate::error::Cause;
+use crate::retry::backoff_ns;
+use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{Now, StoreId};
 
-/// A connection is crowded with such a part of its window's bytes under way: 1 MiB as a rule, a millisecond at 10 Gbit/s.
+/// A connection is saturated when its load exceeds `window_bytes` divided by this. By default that is 1 MiB, or about
+/// 1 ms at 10 Gbit/s.
 const SATURATION_DIVISOR: usize = 16;
-/// Further connections are kept for so long after one would last have been crowded, ns.
+/// How long extra connections are kept after the store was last saturated.
 const EXTRA_CONN_IDLE_NS: u64 = 10_000_000_000;
-/// One that could not be made is tried again no sooner, ns.
+/// Minimum interval between attempts to open a store's extra connections.
 const GROW_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl Session {
-    /// Which connection to a shard's target takes the next request of a lane; none: it waits for its answers on another one.
+    /// Returns the primary connection to the shard's target, or to the next reachable replica, which becomes the
+    /// target.
+    ///
+    /// Returns `None` if the shard must wait for a connect or for a reconnect backoff.
+    pub(super) fn pick_connection(&mut self, now: Now, s: usize) -> Option<ConnKey> {
+        let (mut earliest_ns, mut connecting) = (u64::MAX, false);
+        let mut target = self.shards[s].target;
+        for _ in 0..self.shards[s].replicas.len().max(1) {
+            match self.ensure_connected(now, target) {
+                ConnState::Open(key) => {
+                    (self.shards[s].target, self.shards[s].retry_ns) = (target, 0);
+                    return Some(key);
+                }
+                // Wait for a connect only if the store has not failed before. Otherwise try the other replicas
+                // meanwhile.
+                ConnState::Connecting if !self.conns.is_failing(target) => return None,
+                ConnState::Connecting => connecting = true,
+                ConnState::Down(until_ns) => earliest_ns = earliest_ns.min(until_ns),
+            }
+            target = self.shards[s].next_replica(target);
+        }
+        let shard = &mut self.shards[s];
+        // No replica is connected. Wake up when the first reconnect backoff ends, but keep the shard ready if a connect
+        // may finish before then.
+        match connecting {
+            true if earliest_ns < u64::MAX => shard.retry_ns = earliest_ns,
+            true => {}
+            false => shard.ready_ns = earliest_ns,
+        }
+        None
+    }
+
+    /// Returns the state of the store's primary connection, and starts connecting if there is none.
+    pub(super) fn ensure_connected(&mut self, now: Now, store: StoreId) -> ConnState {
+        if let Some(state) = self.conns.state(store, now.boot_ns) {
+            return state;
+        }
+        let Some(key) = self.connect(now, store) else { return ConnState::Down(now.boot_ns + 100_000_000) };
+        self.conns.stores.entry(store).or_default().primary = Some(key);
+        ConnState::Connecting
+    }
+
+    /// Starts a connection to `store`. If the map has no address for it, requests a map refresh and returns `None`.
+    fn connect(&mut self, now: Now, store: StoreId) -> Option<ConnKey> {
+        let map = self.map.current.as_ref()?;
+        let Some(address) = map.address(store) else {
+            self.map.refresh_if(true);
+            return None;
+        };
+        let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
+        let key = self.conns.add(Some(store), None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        self.out.connect.push((key, address, hello));
+        Some(key)
+    }
+
+    /// Chooses the connection for the next read or write request of shard `s`, and grows the pool if it is saturated.
+    ///
+    /// Returns `None` if the shard's writes must first finish on their previous connection.
     pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, write: bool, primary: ConnKey) -> Option<ConnKey> {
         let store = self.shards[s].target;
         if self.is_saturated(store, self.conns.open_to(store)) {
@@ -29,7 +96,7 @@ impl Session {
         if write { self.conn_for_writes(now, s, primary) } else { self.conn_for_reads(now, store).or(Some(primary)) }
     }
 
-    /// Whether what is under way on these connections of a store is too much for one.
+    /// Returns true if the combined load of `conns` would saturate a single connection.
     fn is_saturated<'c>(&self, store: StoreId, conns: impl IntoIterator<Item = (ConnKey, &'c Conn)>) -> bool {
         let (mut requests, mut bytes) = (0, 0);
         for (_, conn) in conns {
@@ -39,7 +106,7 @@ impl Session {
         requests >= self.config.window_requests || bytes > self.config.window_bytes / SATURATION_DIVISOR
     }
 
-    /// Keeps a store's further connections, and makes those that are missing.
+    /// Extends the lifetime of the store's extra connections and opens the missing ones.
     fn grow_pool(&mut self, now: Now, store: StoreId) {
         let Some(reach) = self.conns.stores.get_mut(&store) else { return };
         reach.keep_extra_until_ns = now.boot_ns + EXTRA_CONN_IDLE_NS;
@@ -54,7 +121,8 @@ impl Session {
         }
     }
 
-    /// The first that is not crowded, so that reads of many shards still are one request; else the least crowded.
+    /// Returns the first unsaturated connection, or else the least loaded one. Preferring the first keeps the reads of
+    /// different shards in one request. Returns `None` if the extra connections are no longer needed.
     fn conn_for_reads(&self, now: Now, store: StoreId) -> Option<ConnKey> {
         self.conns.stores.get(&store).filter(|reach| now.boot_ns < reach.keep_extra_until_ns)?;
         let free = self.conns.open_to(store).find(|&one| !self.is_saturated(store, [one]));
@@ -64,13 +132,15 @@ impl Session {
         free.or_else(|| self.conns.open_to(store).min_by_key(load)).map(|(key, _)| key)
     }
 
-    /// A further connection for each shard in turn, and it stays there while they are needed.
+    /// Returns the connection for the writes of shard `s`, or `None` while they drain before a switch.
+    ///
+    /// Shards are assigned to extra connections round-robin, and stay there for as long as the pool is needed.
     fn conn_for_writes(&mut self, now: Now, s: usize, primary: ConnKey) -> Option<ConnKey> {
         let shard = &self.shards[s];
         let reach = self.conns.stores.get_mut(&shard.target)?;
         let is_needed = now.boot_ns < reach.keep_extra_until_ns;
         let own = shard.writes_conn.filter(|key| *key == primary || reach.extra.contains(key));
-        // Not before all have come: the first of them would get every shard.
+        // Leave the primary only when all extra connections are open. Otherwise the first would get every shard.
         let is_open = |key| self.conns.table.get(key).is_some_and(|conn| conn.open);
         let moves = if own.is_none_or(|key| key == primary) {
             is_needed && reach.extra.iter().all(is_open)
@@ -80,24 +150,71 @@ impl Session {
         if !moves {
             return own.or(Some(primary));
         }
+        // Drain the old connection first, so that a later write cannot overtake an earlier one.
         if own.is_some() && shard.writes.in_flight > 0 {
             return None;
         }
         if !is_needed {
             return Some(primary);
         }
-        // The next shard gets the next one.
         reach.round_robin = (reach.round_robin + 1) % reach.extra.len();
         self.shards[s].writes_conn = Some(reach.extra[reach.round_robin]);
         self.shards[s].writes_conn
     }
 
-    /// Closes further connections that are no longer needed and have nothing under way.
+    /// Closes the extra connections that are no longer needed and have no requests in flight.
     pub(super) fn shrink_pool(&mut self, now: Now) {
         let idle = self.conns.idle_extra().filter(|&(_, until_ns)| until_ns <= now.boot_ns);
         for (key, _) in idle.collect::<Vec<_>>() {
             self.conns.remove(key);
             self.out.close.push(key);
         }
+    }
+
+    /// Closes the connections whose connect or handshake has timed out.
+    pub(super) fn expire_connects(&mut self, now: Now) {
+        let late = |c: &Conn| !c.open && c.connect_deadline_ns <= now.boot_ns;
+        let late: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| late(c)).map(|(&key, _)| key).collect();
+        late.into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
+    }
+
+    /// Tells the driver to close a connection, and handles it as lost.
+    pub(super) fn close_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
+        if self.conns.table.contains_key(&key) {
+            self.out.close.push(key);
+            self.on_conn_lost(now, key, cause);
+        }
+    }
+
+    /// Removes a lost connection, retries its requests and starts the store's reconnect backoff.
+    ///
+    /// The store's other connections are closed too, because each would otherwise need its own timeout to detect the
+    /// same failure. The exception is an extra connection that failed to connect, which is simply removed.
+    pub(super) fn on_conn_lost(&mut self, now: Now, key: ConnKey, cause: Cause) {
+        let Some(conn) = self.conns.table.get(&key) else { return };
+        let reach = conn.store.and_then(|store| self.conns.stores.get(&store));
+        if !conn.open && reach.is_some_and(|reach| reach.extra.contains(&key)) {
+            self.conns.remove(key);
+            return;
+        }
+        // A seed connection may know its store without being in the store's pool. It does not take the pool with it.
+        let pool = reach.filter(|reach| reach.all().any(|member| member == key));
+        let others: Vec<ConnKey> = pool.iter().flat_map(|reach| reach.all()).filter(|other| *other != key).collect();
+        let Some(conn) = self.conns.remove(key) else { return };
+        if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
+            reach.failures += 1;
+            reach.retry_ns = now.boot_ns + backoff_ns(reach.failures + 2, self.rng.next_u64());
+            self.map.on_store_unreachable(now);
+        }
+        if conn.seed.is_some() {
+            self.map.on_seed_lost(now, self.rng.next_u64());
+        }
+        for &other in &others {
+            self.conns.remove(other);
+            self.out.close.push(other);
+        }
+        let is_lost = |request: &Request| request.conn == key || others.contains(&request.conn);
+        let lost: Vec<u64> = self.requests.iter().filter(|(_, r)| is_lost(r)).map(|(id, _)| id).collect();
+        lost.into_iter().for_each(|id| self.fail_request(now, id, cause));
     }
 }

@@ -1,4 +1,4 @@
-//! What answers, and the lack of them, mean for the keys that were asked about.
+//! Reply handling: completing keys, following redirects, and retrying rejected or lost requests.
 
 use super::Session;
 use super::requests::{Request, RequestKind};
@@ -16,14 +16,14 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::msg::node;
 use ringkv_wire::status::{Outcome, Status};
 
-/// Redirects in a row that are followed without waiting.
+/// Maximum number of consecutive redirects that are followed without a backoff.
 const REDIRECTS_MAX: u32 = 4;
-/// A key whose block is unreadable is asked for so often.
+/// Number of attempts after which a read fails if the store reports the key's block as unreadable.
 const UNREADABLE_ATTEMPTS: u16 = 3;
-/// New expiries in a row that are tried without waiting.
+/// A write gets a new expiry time without a backoff only if it had fewer earlier attempts than this.
 const EXPIRIES_MAX: u16 = 2;
 
-/// What a reply was, before the shard is told.
+/// A reply's header, its sender, and the send time of its request.
 struct ReplyMeta {
     header: StatusHeader,
     from: Option<StoreId>,
@@ -31,14 +31,14 @@ struct ReplyMeta {
 }
 
 impl Session {
-    /// Takes one message from a store. An error costs the connection.
+    /// Handles one message from a store. On an error, the caller closes the connection.
     pub(super) fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
-        // An answer to what was given up is no error.
+        // A late reply to a request that already timed out is not an error.
         let Some(request) = self.requests.get(message.id) else {
             self.stats.late_replies += 1;
             return Ok(());
         };
-        let unexpected = WireError::InvalidValue { what: "kind of the reply", got: message.kind as u64 };
+        let unexpected = WireError::InvalidValue { what: "reply kind", got: message.kind as u64 };
         if request.conn != key {
             return Err(unexpected);
         }
@@ -75,7 +75,7 @@ impl Session {
                 if result.is_err() {
                     self.on_map_failure(now);
                 }
-                // A seed that has no map is no use: make room for the next.
+                // Close a seed that has no map, so that the next seed is tried.
                 if self.map.current.is_none() {
                     self.close_conn(now, key, Cause::Disconnected);
                 }
@@ -115,7 +115,7 @@ impl Session {
         self.schedule_retry(now, s, retries, worst, &meta);
     }
 
-    /// Settles a write, or gives it back with what to do next.
+    /// Completes or fails a write. If it must be retried instead, returns it with the retry decision.
     fn handle_write_result(
         &mut self,
         now: Now,
@@ -140,7 +140,8 @@ impl Session {
                 }
                 return None;
             }
-            // Its token has expired; or is ahead of a new leader's log time, which catches up in a moment.
+            // A write that may have been applied must keep its token. If the token has expired, the outcome stays
+            // unknown. Otherwise the token is ahead of a new leader's log time, which soon catches up.
             Status::ExpiryWindow if item.maybe_applied && self.has_expired(&item, log_time_ms) => RetryDecision::GiveUp,
             Status::ExpiryWindow if item.maybe_applied => RetryDecision::Backoff,
             status => retry_decision(status),
@@ -167,13 +168,13 @@ impl Session {
         self.calls.operation(write.call, write.index).is_none_or(|op| op.expiry_ms <= log_time_ms)
     }
 
-    /// Takes the part of a read that an answer is about out of its request, which ends with its last one.
+    /// Removes from read request `id` the part for the shard that `header` names. The last part finishes the request.
     fn take_replied_part(&mut self, id: u64, header: &StatusHeader, results: usize) -> Result<ShardBatch, WireError> {
-        let unknown_shard = || WireError::InvalidValue { what: "shard of the answer", got: u64::from(header.shard.0) };
+        let unknown_shard = || WireError::InvalidValue { what: "reply shard", got: u64::from(header.shard.0) };
         let Some(Request { conn, kind: RequestKind::Read(parts), .. }) = self.requests.get_mut(id) else {
             return Err(unknown_shard());
         };
-        // Mostly they are answered in their order.
+        // Parts usually get their replies in order, so this search ends at the first element.
         let at = parts.iter().position(|part| self.shards[part.shard].id == header.shard).ok_or_else(unknown_shard)?;
         check_count(header, results, parts[at].items.len())?;
         let part = parts.remove(at).ok_or_else(unknown_shard)?;
@@ -188,6 +189,7 @@ impl Session {
         Ok(part)
     }
 
+    /// Completes, fails or requeues each key in one shard's part of a read.
     fn on_read_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &ReadResults) {
         let ShardBatch { shard: s, items, queued_ns } = part;
         self.calls.prefetch(&items);
@@ -203,6 +205,7 @@ impl Session {
                     self.calls.complete_read(item.call, item.index, results.reply(), offset);
                     continue;
                 }
+                // The reply was full. The read made progress, so request the remaining keys without a backoff.
                 Some((ReadStatus::Retry, _)) if has_results => {
                     self.record_attempt(item.call, item.index, Cause::NotSent, false);
                     retries.push(item);
@@ -224,7 +227,7 @@ impl Session {
         self.schedule_retry(now, s, retries, worst, meta);
     }
 
-    /// Where the time of a request's keys went, if it was answered.
+    /// Adds the keys of a successful reply to the latency breakdown.
     fn record_latency(&mut self, now: Now, meta: &ReplyMeta, keys: usize, queued_ns: u64) {
         if meta.header.status == Status::Ok {
             let (keys, stages) = (keys as u64, &mut self.stats.stages);
@@ -236,7 +239,7 @@ impl Session {
         }
     }
 
-    /// Notes what the last attempt of a key came to.
+    /// Records how a key's last attempt ended.
     fn record_attempt(&mut self, call: crate::call::CallId, at: u32, cause: Cause, maybe_applied: bool) {
         if let Some(progress) = self.calls.progress(call, at) {
             (progress.in_flight, progress.cause) = (false, cause);
@@ -244,13 +247,13 @@ impl Session {
         }
     }
 
-    /// What any reply says: log time, a newer map, who leads.
+    /// Updates the session from a reply header: the map epoch, the shard's log time and its current leader.
     fn apply_reply_header(&mut self, now: Now, s: usize, meta: &ReplyMeta) {
         self.stats.redirects += u64::from(meta.header.status == Status::NotLeader);
         let epoch = self.epoch();
         self.map.refresh_if(meta.header.epoch > epoch);
         let shard = &mut self.shards[s];
-        // Only a leader knows: a follower's log time is that of its last entry, which may be long past.
+        // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
         if !matches!(meta.header.status, Status::NotLeader | Status::Moved) {
             shard.clock.observe(meta.header.log_time_ms, now);
         }
@@ -260,7 +263,7 @@ impl Session {
         }
     }
 
-    /// Puts keys back, and decides where and when their shard is asked next.
+    /// Requeues `items` and applies `worst`, the greatest of their retry decisions, to the shard's target and backoff.
     fn schedule_retry(
         &mut self,
         now: Now,
@@ -274,6 +277,7 @@ impl Session {
         }
         let writes = items[0].is_write();
         self.requeue(s, items);
+        // Ignore a request that predates the shard's last change of target or backoff: that change already covers it.
         let Some(decision) = worst.filter(|_| meta.sent_ns >= self.shards[s].changed_ns) else { return };
         let hint = meta.header.leader.filter(|&l| Some(l) != meta.from);
         let hint_down = hint.is_some_and(|l| self.conns.is_failing(l));
@@ -283,6 +287,7 @@ impl Session {
             RetryDecision::Redirect => {
                 let tried = meta.from.unwrap_or(shard.target);
                 shard.target = hint.unwrap_or_else(|| shard.next_replica(tried));
+                // Follow a usable hint at once. The limit prevents a busy loop between replicas with stale hints.
                 if hint.is_some() && !hint_down && shard.redirects < REDIRECTS_MAX {
                     shard.redirects += 1;
                     return;
@@ -290,7 +295,7 @@ impl Session {
             }
             RetryDecision::RefreshMap => self.map.mark_stale(now),
             RetryDecision::NewExpiry => return,
-            // A full disk or memory that is flushed refuses writes, and serves reads.
+            // Delay only this kind of request: a store whose disk or memtables are full still serves reads.
             RetryDecision::Backoff | RetryDecision::GiveUp => {
                 let ready_ns = self.next_retry_ns(now, s);
                 self.shards[s].key_queue(writes).ready_ns = ready_ns;
@@ -300,7 +305,7 @@ impl Session {
         self.shards[s].ready_ns = self.next_retry_ns(now, s);
     }
 
-    /// Until when a shard that failed is left alone, ns: longer with each failure, and no sooner than the retry budget allows.
+    /// Counts a failure of shard `s` and returns its next retry time, which respects the backoff and the retry budget.
     fn next_retry_ns(&mut self, now: Now, s: usize) -> u64 {
         let shard = &mut self.shards[s];
         shard.failures += 1;
@@ -308,7 +313,7 @@ impl Session {
         (now.boot_ns + wait_ns).max(self.retry_budget.take(now.boot_ns))
     }
 
-    /// A request came to nothing: no answer will come. Its keys are tried again with the tokens they have.
+    /// Handles a request that timed out or lost its connection. Its keys are retried, and writes keep their tokens.
     pub(super) fn fail_request(&mut self, now: Now, id: u64, cause: Cause) {
         let Some(request) = self.finish_request(id) else { return };
         match request.kind {
@@ -326,6 +331,7 @@ impl Session {
         self.stats.lost += 1;
     }
 
+    /// Requeues one shard's keys of a lost request, and moves the shard to its next replica after a backoff.
     fn fail_part(&mut self, now: Now, part: ShardBatch, sent_ns: u64, cause: Cause) {
         let ShardBatch { shard: s, mut items, .. } = part;
         for item in &mut items {
@@ -342,10 +348,11 @@ impl Session {
     }
 }
 
+/// Checks that a successful reply has one result per key, and that a rejection has none.
 fn check_count(header: &StatusHeader, results: usize, items: usize) -> Result<(), WireError> {
     let expected = if header.status == Status::Ok { items } else { 0 };
     if results == expected {
         return Ok(());
     }
-    Err(WireError::InvalidValue { what: "number of results", got: results as u64 })
+    Err(WireError::InvalidValue { what: "result count", got: results as u64 })
 }

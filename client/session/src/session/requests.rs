@@ -1,4 +1,8 @@
-//! From queued keys to requests: one lane of reads and one of writes per shard, coalesced within windows.
+//! Request building: routing keys to shards and batching them into requests.
+//!
+//! Each shard has a read queue and a write queue. A write request covers one shard, because it becomes one Raft log
+//! entry. A read request covers one store and has one part per shard. Per-shard and per-connection windows limit the
+//! requests in flight, and keys accumulate in the queues while a window is full.
 
 use super::{Session, check_key};
 use crate::call::CallId;
@@ -17,24 +21,24 @@ use ringkv_wire::prefetch::prefetch;
 use ringkv_wire::ring::topology::ShardInfo;
 use std::collections::VecDeque;
 
-/// Requests of one kind in flight for one shard: while they are, keys collect for the next.
+/// Maximum number of requests in flight per shard, counted separately for reads and writes.
 const SHARD_WINDOW: usize = 4;
-/// Places of an empty queue that are kept for the next keys.
+/// An empty queue keeps its buffer if it has at most this number of slots.
 const QUEUE_RETAINED_CAPACITY: usize = 256;
-/// A request is closed before it grows beyond this, unless one key alone is larger.
+/// Size limit for one shard's keys and values in a request. A single larger key or write is sent on its own.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Keys of one kind for one shard.
+/// One shard's queue of either reads or writes.
 #[derive(Debug, Default)]
 pub(crate) struct KeyQueue {
     pub queue: VecDeque<QueuedKey>,
     pub in_flight: usize,
-    /// Nothing of it is sent before this, ns; 0: no time to wait for.
+    /// Backoff for this queue: nothing is sent before this time. 0 means no backoff.
     pub ready_ns: u64,
 }
 
 impl KeyQueue {
-    /// Lets go of the memory that many once needed.
+    /// Frees the buffer of an empty queue that grew large during a burst.
     fn shrink(&mut self) {
         if self.queue.is_empty() && self.queue.capacity() > QUEUE_RETAINED_CAPACITY {
             self.queue = VecDeque::new();
@@ -42,33 +46,33 @@ impl KeyQueue {
     }
 }
 
-/// What the session knows of one shard.
+/// The session's routing, queueing and retry state for one shard.
 #[derive(Debug)]
 pub(crate) struct ShardState {
     pub id: ShardId,
     pub generation: Generation,
     pub replicas: Vec<StoreId>,
-    /// Who is asked: the last to answer, or to be named as leader.
+    /// The presumed leader: the store that last replied successfully or was named in a redirect.
     pub target: StoreId,
     pub reads: KeyQueue,
     pub writes: KeyQueue,
-    /// The connection that its writes take.
+    /// The connection assigned to the shard's writes.
     pub writes_conn: Option<ConnKey>,
     pub sequences: Sequences,
     pub clock: LogClock,
-    /// Failures since the last success.
+    /// Failures since the last success. Determines the backoff.
     pub failures: u32,
-    /// Redirects since the last success that were followed without waiting.
+    /// Redirects followed without a backoff since the last success.
     pub redirects: u32,
-    /// Nothing is sent before this, ns; 0: no time to wait for.
+    /// Backoff for the whole shard: nothing is sent before this time. 0 means no backoff.
     pub ready_ns: u64,
-    /// While a connect to a replica that failed before is under way: when the next of the others may be tried, ns; 0: none.
+    /// While a reconnect to a failing replica is in progress, the time at which another replica may be tried. Else 0.
     pub retry_ns: u64,
-    /// When target or waiting time last changed, ns: what was sent before says nothing new.
+    /// The time at which the target or backoff last changed. Failures of older requests do not change them again.
     pub changed_ns: u64,
-    /// No longer in the map.
+    /// True if the current map no longer lists the shard.
     pub removed: bool,
-    /// In the session's list of those with something queued.
+    /// True if the shard is in `Session::active_shards`.
     active: bool,
 }
 
@@ -94,7 +98,7 @@ impl ShardState {
         }
     }
 
-    /// Something is queued at this shard, which is number `s`.
+    /// Adds this shard, whose index is `s`, to the `active` list unless it is already there.
     fn mark_active(&mut self, s: usize, active: &mut Vec<usize>) {
         if !std::mem::replace(&mut self.active, true) {
             active.push(s);
@@ -105,7 +109,7 @@ impl ShardState {
         if write { &mut self.writes } else { &mut self.reads }
     }
 
-    /// When a queued key may be sent, if it only waits for time.
+    /// Returns the time at which a backoff ends and queued keys may be sent, or `u64::MAX` if there is no backoff.
     pub fn due_ns(&self) -> u64 {
         let queues = [&self.reads, &self.writes]
             .into_iter()
@@ -117,19 +121,19 @@ impl ShardState {
         }
     }
 
-    /// What a request opens with.
+    /// Builds a request header for this shard.
     fn header(&self, epoch: u64, deadline_ms: u32, attempt: u16) -> RequestHeader {
         RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
     }
 
-    /// The replica after `store`.
+    /// Returns the replica after `store` in round-robin order.
     pub fn next_replica(&self, store: StoreId) -> StoreId {
         let at = self.replicas.iter().position(|&r| r == store).map_or(0, |at| at + 1);
         self.replicas.get(at % self.replicas.len().max(1)).copied().unwrap_or(store)
     }
 }
 
-/// A request that waits for its answer.
+/// A request in flight.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub conn: ConnKey,
@@ -141,7 +145,7 @@ pub(crate) struct Request {
 
 #[derive(Debug)]
 pub(crate) enum RequestKind {
-    /// Keys of any shards of one store. A part goes when it is answered.
+    /// One part per shard of the target store. Each part is removed when its reply arrives.
     Read(VecDeque<ShardBatch>),
     Write(ShardBatch),
     Map,
@@ -149,7 +153,7 @@ pub(crate) enum RequestKind {
 }
 
 impl RequestKind {
-    /// Where a connection counts its keys, and how many are not answered.
+    /// Returns the coalescer of `conn` that tracks this request, and the number of keys that have no reply yet.
     fn coalescer_and_keys<'c>(&self, conn: &'c mut Conn) -> Option<(&'c mut Coalescer, usize)> {
         match self {
             RequestKind::Read(parts) => Some((&mut conn.reads, parts.iter().map(|part| part.items.len()).sum())),
@@ -166,7 +170,7 @@ impl Request {
 }
 
 impl Session {
-    /// The session's own record of a shard of the map.
+    /// Creates or updates the state of the shard that `info` describes. Returns its index in `shards`.
     pub(super) fn shard_for(&mut self, info: &ShardInfo) -> usize {
         if let Some(&s) = self.shard_of_id.get(&info.id) {
             let shard = &mut self.shards[s];
@@ -182,7 +186,7 @@ impl Session {
         self.shards.len() - 1
     }
 
-    /// Marks the shards that a new map no longer has, and finds their keys another place.
+    /// Marks the shards that the new map no longer lists, and reroutes their queued keys.
     pub(super) fn reroute_removed_shards(&mut self) {
         let live: std::collections::BTreeSet<usize> = self.shard_slots.iter().copied().collect();
         for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
@@ -194,7 +198,7 @@ impl Session {
         }
     }
 
-    /// Queues the keys of a read that has just begun at their shards, unless there is no room for them.
+    /// Validates the keys of a new read and queues each at its shard. If `overloaded` is set, valid keys fail with it.
     pub(super) fn route_read(
         &mut self,
         call: CallId,
@@ -223,7 +227,7 @@ impl Session {
         rejected.into_iter().for_each(|(at, error)| self.calls.fail(call, at as u32, error));
     }
 
-    /// Queues a key at its shard.
+    /// Queues a key at its shard, or in `unrouted` if there is no map yet.
     pub(super) fn route(&mut self, item: QueuedKey) {
         if self.map.current.is_none() {
             self.unrouted.push(item);
@@ -249,7 +253,8 @@ impl Session {
         shard.mark_active(s, &mut self.active_shards);
     }
 
-    /// Puts keys back at the head of their queue, in their order.
+    /// Returns keys to the front of the queue of shard `s`, in order. Drops keys that are no longer pending, and
+    /// reroutes the keys if the shard was removed.
     pub(super) fn requeue(&mut self, s: usize, items: Vec<QueuedKey>) {
         for mut item in items.into_iter().rev() {
             if self.calls.progress(item.call, item.index).is_none() {
@@ -259,13 +264,14 @@ impl Session {
             let shard = &mut self.shards[s];
             if !shard.removed {
                 let queue = &mut shard.key_queue(item.is_write()).queue;
-                // A request's sequences increase (PROTOCOL.md §4): what was sent before stands first, in order.
+                // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
+                // requeued writes with lower numbers.
                 let position = queue.partition_point(|i| (1..item.seq).contains(&i.seq));
                 queue.insert(position, item);
                 shard.mark_active(s, &mut self.active_shards);
                 continue;
             }
-            // A token holds for its shard alone: only what is surely not applied may get another.
+            // A token is valid only in its shard. A write may get a new one only if it was definitely not applied.
             shard.sequences.finish(item.seq);
             if item.maybe_applied {
                 self.calls.fail_with(item.call, item.index, Error::Rejected);
@@ -276,10 +282,11 @@ impl Session {
         }
     }
 
-    /// Sends what is queued, as far as windows and waiting times allow.
+    /// Sends queued keys, as far as windows, backoffs and coalescing allow.
     pub(super) fn send_queued(&mut self, now: Now) {
         if self.send_active_shards(now) && self.coalesce_deadline_ns < u64::MAX {
-            // Keys that gathered leave beside those of a shard that was looked at after theirs: else they would wait anew behind these.
+            // A shard visited later may have sent a request after an earlier shard held its keys. Send the held keys
+            // now, or they would have to wait for that new request.
             self.send_active_shards(now);
         }
         while let Some(key) = self.read_batch_conns.pop() {
@@ -287,11 +294,11 @@ impl Session {
         }
     }
 
-    /// Looks at each shard that has something queued; whether any of it left.
+    /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a read request.
     fn send_active_shards(&mut self, now: Now) -> bool {
         let (mut active, mut any) = (std::mem::take(&mut self.active_shards), false);
         self.coalesce_deadline_ns = u64::MAX;
-        // Not always the same shard first: a connection's window is shared by all of them.
+        // Start at a random shard for fairness, because shards share a connection's window.
         let start = (self.rng.next_u64() % active.len().max(1) as u64) as usize;
         active.rotate_left(start);
         active.retain(|&s| {
@@ -314,14 +321,14 @@ impl Session {
             shard.active = !shard.reads.queue.is_empty() || !shard.writes.queue.is_empty();
             shard.active
         });
-        // What was put back meanwhile.
+        // Keep the shards that became active during the loop.
         active.append(&mut self.active_shards);
         self.active_shards = active;
         any
     }
 
-    /// Sends keys of a shard's lane: writes in a request of their own, reads in one with those of other shards of the same store.
-    /// False when there is nothing to send or no way.
+    /// Takes one batch from the read or write queue of shard `s`. Writes are sent in their own request, and reads join
+    /// the read request for the shard's store. Returns false if the queue is empty or must wait.
     fn send_one(&mut self, now: Now, s: usize, write: bool) -> bool {
         let key_queue = self.shards[s].key_queue(write);
         let queued = key_queue.queue.len();
@@ -333,6 +340,7 @@ impl Session {
         };
         let window = self.config.window_requests;
         let Some(conn) = self.conns.table.get(&key) else { return false };
+        // Reads that join a request being assembled need no window slot and no coalescing delay.
         let joins = !write && conn.read_batch.keys > 0;
         if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
             return false;
@@ -350,7 +358,7 @@ impl Session {
         true
     }
 
-    /// Sends writes of a shard in a request of their own.
+    /// Sends one write request for shard `s` on connection `key`.
     fn send_write(&mut self, now: Now, s: usize, key: ConnKey) {
         let (items, deadline_ns, queued_ns) = self.batch_writes(now, s);
         if items.is_empty() {
@@ -372,7 +380,8 @@ impl Session {
         self.scratch = body;
     }
 
-    /// Adds keys of a shard to the next read of a connection, as many as it may hold, and notes in their calls that they are under way.
+    /// Moves queued reads of shard `s` into the read request that connection `key` is assembling, and marks them as in
+    /// flight. All keys of a part have the same read level.
     fn batch_reads(&mut self, now: Now, s: usize, key: ConnKey) {
         let epoch = self.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
@@ -412,7 +421,8 @@ impl Session {
         batch.keys += keys;
         batch.parts.push_back(ShardBatch { shard: s, items, queued_ns });
         shard.reads.in_flight += 1;
-        // What is left of the shard may not get into the same read: an answer names its shard alone.
+        // Send now if the request is full or the shard has more keys. A request may hold only one part per shard,
+        // because a reply identifies its part by the shard ID.
         if batch.keys == limits::OPERATIONS_MAX
             || batch.body.len() >= REQUEST_BYTES_MAX
             || !shard.reads.queue.is_empty()
@@ -421,7 +431,7 @@ impl Session {
         }
     }
 
-    /// Sends the read that a connection's turn has gathered, if any is left.
+    /// Sends the read request assembled for connection `key`, unless it is empty.
     fn send_read(&mut self, now: Now, key: ConnKey) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let ReadBatch { parts, keys, mut body } = std::mem::take(&mut conn.read_batch);
@@ -434,8 +444,9 @@ impl Session {
         }
     }
 
-    /// Takes writes off a lane for one request, and notes in each call that they are under way. Gives the latest of their
-    /// deadlines, and how long they all waited, ns.
+    /// Takes the writes for one request from the queue, marks them as in flight, and assigns tokens to the new ones.
+    ///
+    /// Returns the writes, their latest deadline (ns) and their total queueing time (ns).
     fn batch_writes(&mut self, now: Now, s: usize) -> (Vec<QueuedKey>, u64, u64) {
         let shard = &mut self.shards[s];
         let (target, expiry_ms) = (shard.target, shard.clock.expiry_ms(now));
@@ -468,39 +479,13 @@ impl Session {
         (items, latest_ns, queued_ns)
     }
 
-    /// An open connection to the shard's target, or to the next replica that can be reached.
-    fn pick_connection(&mut self, now: Now, s: usize) -> Option<ConnKey> {
-        let (mut earliest_ns, mut connecting) = (u64::MAX, false);
-        let mut target = self.shards[s].target;
-        for _ in 0..self.shards[s].replicas.len().max(1) {
-            match self.ensure_connected(now, target) {
-                ConnState::Open(key) => {
-                    (self.shards[s].target, self.shards[s].retry_ns) = (target, 0);
-                    return Some(key);
-                }
-                // One that failed before may fail again: meanwhile the others are asked.
-                ConnState::Connecting if !self.conns.is_failing(target) => return None,
-                ConnState::Connecting => connecting = true,
-                ConnState::Down(until_ns) => earliest_ns = earliest_ns.min(until_ns),
-            }
-            target = self.shards[s].next_replica(target);
-        }
-        let shard = &mut self.shards[s];
-        match connecting {
-            true if earliest_ns < u64::MAX => shard.retry_ns = earliest_ns,
-            true => {}
-            false => shard.ready_ns = earliest_ns,
-        }
-        None
-    }
-
-    /// Writes a request's frame into its connection's buffer and remembers it until it is answered.
+    /// Encodes a request into its connection's output buffer, records it as in flight, and starts its attempt timeout.
     pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
         let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
         request.bytes = body.len();
         conn.requests += 1;
         conn.bytes += body.len();
-        // It gets the time that it takes at 20 Mbit/s on top, with all that goes there before it.
+        // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         request.deadline_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
         let id = self.requests.insert(request);
@@ -513,7 +498,7 @@ impl Session {
         }
     }
 
-    /// Takes an answered or failed request out of the tables.
+    /// Removes a completed or failed request, and releases its share of the windows.
     pub(super) fn finish_request(&mut self, id: u64) -> Option<Request> {
         let request = self.requests.remove(id)?;
         self.timeouts.remove(&(request.deadline_ns, id));
@@ -532,8 +517,11 @@ impl Session {
         Some(request)
     }
 
-    /// Attempts whose time is up, unless their answer is coming in: it would have to come once more, and take as long. A store that has
-    /// said nothing at all since, on any connection, loses them: everything under way there is tried elsewhere at once.
+    /// Fails the requests whose attempt timeout has passed.
+    ///
+    /// A read gets more time while a reply is still arriving, because a retry would have to transfer it again. If the
+    /// store has sent nothing on any connection since the request was sent, its connections are closed. All of its
+    /// requests then fail over together.
     pub(super) fn expire_attempts(&mut self, now: Now) {
         let attempt_ns = self.config.attempt_timeout_ms * 1_000_000;
         while let Some(&(due_ns, id)) = self.timeouts.first() {
@@ -564,7 +552,7 @@ impl Session {
         }
     }
 
-    /// Drops queued keys that nobody waits for any more.
+    /// Drops the queued keys of cancelled and expired calls.
     pub(super) fn purge_abandoned_keys(&mut self) {
         let calls = &mut self.calls;
         self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
@@ -583,7 +571,7 @@ impl Session {
         }
     }
 
-    /// Sends status calls on their way.
+    /// Sends the waiting status calls whose store is connected, and starts connecting for the others.
     pub(super) fn send_status_calls(&mut self, now: Now) {
         if self.map.current.is_none() {
             return;

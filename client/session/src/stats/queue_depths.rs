@@ -1,28 +1,28 @@
-//! What waits in a session: each is bounded.
+//! Gauges for the session's queues, all of which are bounded.
 
 use crate::session::Session;
 
-/// What waits in a session, between two turns.
+/// A snapshot of a session's queue depths between two polls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueDepths {
-    /// Calls that are not done.
+    /// Pending calls.
     pub calls: usize,
-    /// Bytes of their keys and values: at most `held_bytes_max`.
+    /// Bytes held by pending calls. At most `pending_bytes_max`, unless a single call is larger.
     pub bytes: usize,
-    /// Keys of them that have no result yet.
+    /// Keys of pending calls that have no result yet.
     pub waiting_keys: usize,
-    /// Keys in queues: those that wait and are not on their way, and those of ended calls until the next sweep.
+    /// Keys waiting to be sent. Includes the keys of cancelled and expired calls until the next purge.
     pub queued_keys: usize,
-    /// Connections: at most `connections` per store, and a few to seeds.
+    /// Connections: at most `connections` per store, plus up to 3 to seeds.
     pub conns: usize,
-    /// Requests on their way over the busiest connection: at most `window_requests` for keys, and those for map and status.
+    /// Requests in flight on the busiest connection: at most `window_requests`, plus map and status requests.
     pub requests: usize,
-    /// Their bytes: at most `window_bytes`, and one request.
+    /// Request bytes in flight on the busiest connection: at most `window_bytes`, plus one request.
     pub request_bytes: usize,
 }
 
 impl Session {
-    /// What waits. It costs a look at each call and connection.
+    /// Returns the current queue depths. Takes time linear in the number of calls, shards and connections.
     pub fn queue_depths(&self) -> QueueDepths {
         let (calls, waiting_keys) = self.pending_counts();
         let max_over_conns = |of: fn(&crate::conns::Conn) -> usize| self.connections().map(of).max().unwrap_or(0);

@@ -1,5 +1,8 @@
-//! Chaos: stores that lose, delay, refuse and apply late, over hours of virtual time from a seed. What a call is told must
-//! be true in the end: applied exactly once, or never. Every seed runs twice and must leave the same trace.
+//! Randomized fault-injection tests in virtual time.
+//!
+//! Model stores lose, delay and reject requests, and apply them late. Every reported outcome must be true at the end:
+//! an applied write was applied exactly once, a not-applied write never, and an unknown write at most once. One seed
+//! runs twice to check that the session is deterministic.
 
 use crate::world::*;
 use bytes::Bytes;
@@ -11,14 +14,14 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
 use std::collections::BTreeMap;
 
-/// What the groups of stores agree on: the shards' state machines, as if consensus were perfect.
+/// A shard's replicated state machine, modeled as if consensus were perfect.
 #[derive(Default)]
 struct ShardModel {
     leader: StoreId,
-    /// Log time is the world's wall clock plus this, ms.
+    /// The offset of the shard's log time from the world's wall clock.
     clock_offset_ms: i64,
     first_open_seq: u64,
-    /// Outcomes by sequence, with their expiry.
+    /// The session table: expiry time and result by sequence number.
     outcomes: BTreeMap<u64, (u64, WriteResult)>,
     index: u64,
 }
@@ -28,7 +31,7 @@ impl ShardModel {
         w.now.wall_ms.saturating_add_signed(self.clock_offset_ms)
     }
 
-    /// PROTOCOL.md §8, for one client.
+    /// Applies a write with the deduplication rules of `wire/PROTOCOL.md` §8, for a single client.
     fn apply(
         &mut self,
         log_time_ms: u64,
@@ -58,9 +61,9 @@ impl ShardModel {
 }
 
 enum Event {
-    /// A request reaches its store.
+    /// A request arrives at its store.
     Arrive(SentRequest),
-    /// A proposal commits, whoever still waits for it; answered when `Some`.
+    /// A proposal commits, even if the client has given up. The store replies only if the request is `Some`.
     Commit(ShardId, u64, Vec<Operation>, Option<SentRequest>),
 }
 
@@ -68,7 +71,7 @@ struct Chaos {
     w: World,
     rng: u64,
     groups: BTreeMap<ShardId, ShardModel>,
-    /// Times a value was applied; values are unique.
+    /// How often each value was applied. Every write has a unique value.
     applied: BTreeMap<Bytes, u32>,
     events: BTreeMap<(u64, u64), Event>,
     waiting: BTreeMap<CallId, (u64, Vec<Bytes>)>,
@@ -134,7 +137,7 @@ impl Chaos {
         self.w.poll();
         for request in std::mem::take(&mut self.w.requests) {
             self.add_to_trace(request.id ^ request.body.len() as u64);
-            // Some requests take long; what a store has read it handles though the connection is gone.
+            // Delay some requests by up to 3 s. The store handles them even if their connection has closed by then.
             let ms = if faults && self.random_below(20) == 0 { self.random_below(3_000) } else { self.random_below(5) };
             self.schedule(ms, Event::Arrive(request));
         }
@@ -176,12 +179,12 @@ impl Chaos {
             27..=34 => {
                 let shards: Vec<ShardId> = self.groups.keys().copied().collect();
                 let shard = shards[self.random_below(shards.len() as u64) as usize];
-                let replicas = self.w.map.shard(shard).expect("a shard").replicas.clone();
+                let replicas = self.w.map.shard(shard).expect("shard is in the map").replicas.clone();
                 let leader = replicas[self.random_below(3) as usize];
-                self.groups.get_mut(&shard).expect("a group").leader = leader;
+                self.groups.get_mut(&shard).expect("shard has a model").leader = leader;
             }
             35 => {
-                // A clock that was wrong is set right, or the other way round. Log time never goes back.
+                // Simulate a clock step. It only goes forward, because log time is monotonic.
                 let jump = self.random_below(90_000) as i64;
                 self.groups.values_mut().for_each(|g| g.clock_offset_ms += jump);
             }
@@ -189,7 +192,7 @@ impl Chaos {
         }
     }
 
-    /// A store handles a request.
+    /// Handles a request at a store, possibly with an injected fault.
     fn on_request(&mut self, request: SentRequest, faults: bool) {
         if request.kind != Kind::Write || (faults && self.w.unresponsive.contains(&request.store)) {
             return;
@@ -209,7 +212,7 @@ impl Chaos {
             (if faults { self.random_below(100) } else { 99 }, self.random_below(rejections.len() as u64) as usize);
         match fate {
             0..=4 => self.reject(&request, header.shard, rejections[which], None),
-            // Proposed, and never heard of again; or committed late, with the connection gone or the answer "unknown".
+            // The proposal is lost (5 to 8), or commits late with no reply or an `Unknown` reply (9 to 14).
             5..=8 => {}
             9..=14 => {
                 let ms = self.random_below(3_000);
@@ -229,7 +232,7 @@ impl Chaos {
     }
 
     fn commit(&mut self, shard: ShardId, first_open_seq: u64, ops: &[Operation], request: Option<SentRequest>) {
-        let group = self.groups.get_mut(&shard).expect("a group");
+        let group = self.groups.get_mut(&shard).expect("shard has a model");
         let log_time_ms = group.log_time_ms(&self.w);
         let results: Vec<WriteResult> =
             ops.iter().map(|op| group.apply(log_time_ms, first_open_seq, op, &mut self.applied)).collect();
@@ -247,11 +250,11 @@ impl Chaos {
         self.w.reply(request, Kind::Refused, &body);
     }
 
-    /// Notes what calls were told.
+    /// Records the outcomes of completed calls, and checks that no call outlives its deadline.
     fn collect_outcomes(&mut self) {
         for (id, completion) in std::mem::take(&mut self.w.done) {
-            let Completion::WriteMany(results) = completion else { panic!("only writes were made") };
-            let (_, values) = self.waiting.remove(&id).expect("a call is done once");
+            let Completion::WriteMany(results) = completion else { panic!("only writes were submitted") };
+            let (_, values) = self.waiting.remove(&id).expect("a call completes only once");
             assert_eq!(values.len(), results.len());
             for (value, result) in values.into_iter().zip(results) {
                 let outcome = result.map_or_else(|e| e.outcome(), |_| Outcome::Applied);
@@ -264,7 +267,8 @@ impl Chaos {
     }
 }
 
-/// Its trace, how many writes were applied, not applied and unknown, and how many further connections were made.
+/// Runs one seed. Returns the trace hash, the numbers of applied, not-applied and unknown writes, and the number of
+/// extra connects.
 fn run(seed: u64, window_bytes: usize) -> (u64, [usize; 3], u64) {
     let mut chaos = Chaos::new(seed, window_bytes);
     for _ in 0..2_500 {
@@ -275,21 +279,21 @@ fn run(seed: u64, window_bytes: usize) -> (u64, [usize; 3], u64) {
     for _ in 0..1_000 {
         chaos.step(false);
     }
-    assert!(chaos.waiting.is_empty(), "every call is done");
+    assert!(chaos.waiting.is_empty(), "every call must complete");
     let mut counts = [0; 3];
     for (value, outcome) in &chaos.reported {
         let applied = chaos.applied.get(value).copied().unwrap_or(0);
         counts[*outcome as usize] += 1;
         match outcome {
-            Outcome::Applied => assert_eq!(applied, 1, "seed {seed}: {value:?} acknowledged"),
-            Outcome::NotApplied => assert_eq!(applied, 0, "seed {seed}: {value:?} refused"),
+            Outcome::Applied => assert_eq!(applied, 1, "seed {seed}: {value:?} was reported as applied"),
+            Outcome::NotApplied => assert_eq!(applied, 0, "seed {seed}: {value:?} was reported as not applied"),
             Outcome::Unknown => assert!(applied <= 1, "seed {seed}: {value:?} applied {applied} times"),
         }
     }
-    // When all is well again, calls succeed at once.
+    // Once the faults have stopped, a new call must succeed promptly.
     chaos.put_many(vec![(bytes("after"), bytes("all"))]);
     (0..100).for_each(|_| chaos.step(false));
-    assert_eq!(chaos.reported.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: alive after the faults");
+    assert_eq!(chaos.reported.get(&bytes("all")), Some(&Outcome::Applied), "seed {seed}: no recovery after the faults");
     (chaos.trace, counts, chaos.w.session.stats().extra_connects)
 }
 
@@ -299,20 +303,20 @@ fn reported_outcomes_match_applied_writes() {
     for seed in 0..8 {
         let (trace, counts, extra) = run(seed, 16 << 20);
         if seed == 0 {
-            assert_eq!(run(seed, 16 << 20), (trace, counts, extra), "seed {seed}: the same seed, another trace");
+            assert_eq!(run(seed, 16 << 20), (trace, counts, extra), "seed {seed}: the run is not deterministic");
         }
         all.iter_mut().zip(counts).for_each(|(a, c)| *a += c);
     }
     println!("applied, not applied, unknown: {all:?}");
-    assert!(all[0] > 10 * (all[1] + all[2]), "most succeed: {all:?}");
-    assert!(all[1] > 0 && all[2] > 0, "the faults are felt: {all:?}");
+    assert!(all[0] > 10 * (all[1] + all[2]), "most writes must succeed: {all:?}");
+    assert!(all[1] > 0 && all[2] > 0, "the faults must cause both kinds of failure: {all:?}");
 }
 
 #[test]
 fn reported_outcomes_hold_with_extra_connections() {
     for seed in 0..8 {
         let (_, [applied, not_applied, unknown], extra) = run(seed, 2 << 10);
-        assert!(extra > 6 * 3, "seed {seed}: {extra}, none of the six stores' was made again");
-        assert!(applied > not_applied + unknown, "seed {seed}: most succeed");
+        assert!(extra > 6 * 3, "seed {seed}: {extra} extra connects; none of the 6 pools was reopened");
+        assert!(applied > not_applied + unknown, "seed {seed}: most writes must succeed");
     }
 }

@@ -1,10 +1,10 @@
-//! Keys that come one by one, while others are under way.
+//! Tests of request coalescing, with keys that arrive while other requests are in flight.
 
 use crate::world::*;
 use ringkv_session::Status;
 use ringkv_wire::msg::client::ReadResult;
 
-/// A moment later so many calls about one key come. Gives what is sent then.
+/// Advances time by 10 µs, submits `calls` calls for one key, and returns the request that is sent, if any.
 fn call(w: &mut World, write: bool, calls: usize) -> Option<SentRequest> {
     w.now.boot_ns += 10_000;
     for _ in 0..calls {
@@ -29,10 +29,10 @@ fn reply(w: &mut World, write: bool, request: &SentRequest) {
 fn keys_coalesce_until_the_newest_request_completes() {
     for write in [false, true] {
         let w = &mut World::ready();
-        let _slow = call(w, write, 20).expect("nothing is before it");
-        let newest = call(w, write, 64).expect("so many are worth a request");
+        let _slow = call(w, write, 20).expect("the first request is not delayed");
+        let newest = call(w, write, 64).expect("a full batch is not delayed");
         assert!((0..5).all(|_| call(w, write, 1).is_none()));
-        assert!(call(w, !write, 1).is_some(), "reads and writes do not wait for each other");
+        assert!(call(w, !write, 1).is_some(), "reads and writes must coalesce independently");
         reply(w, write, &newest);
         assert_eq!(call(w, write, 0).map(|request| keys(write, &request)), Some(5));
     }
@@ -42,9 +42,9 @@ fn keys_coalesce_until_the_newest_request_completes() {
 fn light_load_is_never_delayed() {
     for write in [false, true] {
         let w = &mut World::ready();
-        let mut before = call(w, write, 3).expect("nothing is before it");
+        let mut before = call(w, write, 3).expect("the first request is not delayed");
         for _ in 0..20 {
-            let request = call(w, write, 3).expect("at once");
+            let request = call(w, write, 3).expect("a light load is not delayed");
             reply(w, write, &std::mem::replace(&mut before, request));
         }
     }
@@ -54,7 +54,7 @@ fn light_load_is_never_delayed() {
 fn coalescing_delay_is_bounded() {
     for (write, max_ms) in [(false, 1), (true, 2)] {
         let w = &mut World::ready();
-        call(w, write, 20).expect("nothing is before it");
+        call(w, write, 20).expect("the first request is not delayed");
         assert!(call(w, write, 1).is_none());
         w.advance_ms(max_ms);
         assert_eq!(keys(write, &w.next_request()), 1);
@@ -73,10 +73,10 @@ fn quiet_shard_keys_are_sent_with_a_busy_shard() {
     let routes: Vec<_> = (0..40).map(|n| route_of(&n.to_string())).collect();
     let mut pairs = routes.iter().flat_map(|one| routes.iter().map(move |other| (one, other)));
     let (busy, quiet) =
-        pairs.find(|(one, other)| one.1 == other.1 && one.2 != other.2).expect("eight shards, six stores");
+        pairs.find(|(one, other)| one.1 == other.1 && one.2 != other.2).expect("a store leads two shards");
     for (write, polls) in [false, true].into_iter().flat_map(|write| (0..8).map(move |polls| (write, polls))) {
         let w = &mut World::ready();
-        // Which shard is looked at first is chance.
+        // Extra polls advance the RNG, which varies the order in which shards are visited.
         (0..polls).for_each(|_| w.poll());
         for (key, calls, requests) in [(&busy.0, 20, 1), (&quiet.0, 1, 1), (&busy.0, 64, 3)] {
             w.now.boot_ns += 10_000;
@@ -84,7 +84,7 @@ fn quiet_shard_keys_are_sent_with_a_busy_shard() {
                 let _call = if write { w.put(key, "v") } else { w.get(key) };
             }
             w.poll();
-            assert_eq!(w.requests.len(), requests, "write {write}, after {polls} turns");
+            assert_eq!(w.requests.len(), requests, "write {write}, after {polls} polls");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The session, driven from outside: step by step, and through chaos.
+//! Black-box tests of the session: scripted scenarios and randomized fault injection.
 
 mod chaos;
 mod coalesce;

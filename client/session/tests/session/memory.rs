@@ -1,4 +1,4 @@
-//! What calls take of the heap, and for how long.
+//! Tests of the session's heap usage: allocations per call, and when values are freed.
 
 use crate::world::{KEYSPACE, World};
 use bytes::Bytes;
@@ -12,16 +12,16 @@ thread_local! {
 
 struct CountingAllocator;
 
-// SAFETY: all is handed on to the system's allocator as it is; to count allocates nothing.
+// SAFETY: Every call is forwarded unchanged to the system allocator, and counting does not allocate.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller's promises hold for it too.
+        // SAFETY: The caller upholds the contract of `GlobalAlloc::alloc`, which `System` shares.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: it came from there.
+        // SAFETY: `memory` was allocated by `System` with this layout.
         unsafe { System.dealloc(memory, layout) }
     }
 }
@@ -49,11 +49,11 @@ fn single_key_call_does_not_allocate() {
         assert_eq!(
             (world.session.queue_depths().queued_keys, world.session.queue_depths().calls),
             (0, CALLS),
-            "all are under way"
+            "all calls must be in flight"
         );
         assert!(
             (1..CALLS / 10).contains(&allocations),
-            "{allocations} for lists that grow, requests, and the test's stores"
+            "{allocations} allocations; only growing vectors, requests and the test's stores may allocate"
         );
     }
 }
@@ -67,8 +67,8 @@ fn cancelled_write_frees_its_value_immediately() {
         if is_sent {
             world.poll();
         }
-        assert!(!value.is_unique(), "it may have to be sent again");
+        assert!(!value.is_unique(), "the value must be kept for a retry");
         world.session.cancel(call);
-        assert!(value.is_unique(), "it no longer counts as held");
+        assert!(value.is_unique(), "cancelling must release the value");
     }
 }

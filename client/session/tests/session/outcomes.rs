@@ -1,4 +1,4 @@
-//! What a call is told when it did not succeed: applied, not applied, or unknown.
+//! Tests of the outcome that a failed call reports: applied, not applied or unknown.
 
 use crate::world::*;
 use bytes::Bytes;
@@ -14,15 +14,15 @@ fn sent_write_past_deadline_has_unknown_outcome() {
     w.poll();
     w.requests.clear();
     w.advance_ms(10_001);
-    let error = w.write_result(call).expect_err("nobody answered");
+    let error = w.write_result(call).expect_err("no store replied");
     assert_eq!((error.outcome(), error.advice()), (Outcome::Unknown, Advice::VerifyByRead));
-    let failure = error.failure().expect("what was last heard");
+    let failure = error.failure().expect("a deadline error has details");
     assert!(failure.attempts > 3, "{failure:?}");
     assert_eq!(failure.shard, w.map.shard_of(KEYSPACE, b"key").map(|s| s.id));
     let stats = w.session.stats();
     assert_eq!((stats.unknown, stats.redirects), (1, 0));
     assert!(stats.retries >= 3 && stats.lost >= 3, "{stats:?}");
-    // What is given up is never sent again, and the floor passes it.
+    // The expired write is never sent again, and the first open sequence number moves past it.
     w.requests.clear();
     w.advance_ms(3_000);
     assert!(w.requests.is_empty());
@@ -43,14 +43,14 @@ fn always_rejected_write_is_not_applied() {
         }
         w.advance_ms(10);
     }
-    let error = w.write_result(call).expect_err("refused throughout");
+    let error = w.write_result(call).expect_err("every attempt was rejected");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry));
     assert_eq!(error.failure().map(|f| f.cause), Some(Cause::Replied(Status::Busy)));
     assert!(error.failure().is_some_and(|f| f.attempts < 300), "{error}");
     assert_eq!(w.session.stats().unknown, 0);
 }
 
-/// A full disk, or memory that is being flushed, is no reason for a read to wait.
+/// A store with a full disk or full memtables still serves reads, so the write backoff must not apply to them.
 #[test]
 fn rejected_writes_do_not_delay_reads() {
     let mut w = World::ready();
@@ -62,7 +62,7 @@ fn rejected_writes_do_not_delay_reads() {
         let read = w.get("key");
         w.poll();
         let request = w.next_request();
-        assert_eq!(request.kind, Kind::Read, "the write waits, the read does not");
+        assert_eq!(request.kind, Kind::Read, "only the write must back off");
         w.reply_read(&request, &[ReadResult::Absent]);
         w.poll();
         assert_eq!(w.get_result(read), Ok(None));
@@ -82,7 +82,7 @@ fn write_with_no_reachable_store_is_not_applied() {
     open.into_iter().for_each(|c| w.disconnect(c));
     let call = w.put("key", "10");
     w.advance_ms(10_001);
-    let error = w.write_result(call).expect_err("nobody there");
+    let error = w.write_result(call).expect_err("all replicas are down");
     assert_eq!(error.outcome(), Outcome::NotApplied);
     assert_eq!(error.failure().map(|f| (f.attempts, f.cause)), Some((0, Cause::NotSent)));
 }
@@ -98,14 +98,14 @@ fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
     w.poll();
     let request = w.next_request();
     let op = request.write().1.ops[0].clone();
-    assert_eq!((op.seq, op.expiry_ms), (1, w.now.wall_ms + 60_000), "the same sequence, by the log time of the reply");
-    // Now one attempt stays undecided.
+    assert_eq!((op.seq, op.expiry_ms), (1, w.now.wall_ms + 60_000), "only the expiry time must change");
+    // Losing the connection leaves this attempt's outcome unknown, so the token must not change again.
     w.disconnect(request.conn);
     w.poll();
     w.advance_ms(200);
     let request = w.next_request();
     assert_eq!(request.write().1.ops[0], op);
-    // The token is ahead of the log time, which a new leader may not know yet.
+    // The token has not expired. It may only be ahead of a new leader's log time, so the write is retried.
     w.reply_write(&request, &[Status::ExpiryWindow]);
     w.advance_ms(200);
     let request = w.next_request();
@@ -113,7 +113,7 @@ fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
     w.now.wall_ms += 100_000;
     w.reply_write(&request, &[Status::ExpiryWindow]);
     w.poll();
-    let error = w.write_result(call).expect_err("nobody can tell");
+    let error = w.write_result(call).expect_err("the token expired");
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
@@ -138,7 +138,7 @@ fn rejection_after_ambiguous_attempt_has_unknown_outcome() {
     let request = w.next_request();
     w.reply_write(&request, &[Status::TooLarge]);
     w.poll();
-    let error = w.write_result(call).expect_err("refused");
+    let error = w.write_result(call).expect_err("rejected");
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::FixRequest));
 }
 
@@ -161,19 +161,19 @@ fn limits_are_checked_before_anything_is_sent() {
     let empty = w.get("");
     let key = w.submit(Command::Get { keyspace: KEYSPACE, key: long_key.clone() });
     let value = w.submit(Command::Put { keyspace: KEYSPACE, key: bytes("k"), value: long_value });
-    let nowhere = w.submit(Command::Get { keyspace: ringkv_session::KeyspaceId(77), key: bytes("k") });
+    let unknown_keyspace = w.submit(Command::Get { keyspace: ringkv_session::KeyspaceId(77), key: bytes("k") });
     let pairs = vec![(bytes("ok"), bytes("1")), (long_key, bytes("2"))];
     let many = w.submit(Command::PutMany { keyspace: KEYSPACE, pairs });
     w.poll();
     assert_eq!(w.get_result(empty), Err(Error::KeySize { bytes: 0 }));
     assert_eq!(w.get_result(key), Err(Error::KeySize { bytes: 65_536 }));
     assert_eq!(w.write_result(value), Err(Error::ValueSize { bytes: (16 << 20) + 1 }));
-    assert!(matches!(w.get_result(nowhere), Err(Error::NoKeyspace(_))));
+    assert!(matches!(w.get_result(unknown_keyspace), Err(Error::NoKeyspace(_))));
     let sent: Vec<_> = std::mem::take(&mut w.requests).into_iter().filter(|a| a.kind != Kind::Map).collect();
-    assert_eq!(sent.len(), 1, "the one good key");
+    assert_eq!(sent.len(), 1, "only the valid key must be sent");
     w.reply_write(&sent[0], &[Status::Ok]);
     w.poll();
-    let Some(Completion::WriteMany(results)) = w.done.remove(&many) else { panic!("not done") };
+    let Some(Completion::WriteMany(results)) = w.done.remove(&many) else { panic!("call did not complete") };
     assert_eq!(results, [Ok(WriteAck { version: 100 }), Err(Error::KeySize { bytes: 65_536 })]);
 }
 
@@ -189,10 +189,10 @@ fn operations_in_one_reply_get_separate_results() {
     w.advance_ms(100);
     let request = w.next_request();
     let ops = request.write().1;
-    assert_eq!((ops.ops.len(), ops.ops[0].seq, ops.first_open_seq), (1, 2, 2), "only the one that was refused for now");
+    assert_eq!((ops.ops.len(), ops.ops[0].seq, ops.first_open_seq), (1, 2, 2), "only the busy write is retried");
     w.reply_write(&request, &[Status::Ok]);
     w.poll();
-    let Some(Completion::WriteMany(results)) = w.done.remove(&call) else { panic!("not done") };
+    let Some(Completion::WriteMany(results)) = w.done.remove(&call) else { panic!("call did not complete") };
     assert!(results[0].is_ok() && results[1].is_ok());
     assert!(matches!(&results[2], Err(Error::Rejected(f)) if f.cause == Cause::Replied(Status::TooLarge)));
 }
@@ -204,25 +204,25 @@ fn pending_bytes_are_bounded() {
     w.poll();
     assert!(matches!(w.write_result(b), Err(Error::Overloaded { limit: 1_000, .. })));
     assert!(!w.done.contains_key(&a));
-    // What can never be done is told as such: to wait for room would not help it.
+    // A size error takes precedence over `Overloaded`, because a retry could not fix it.
     let (large, keys) = (w.submit(put_large((16 << 20) + 1)), [Vec::new(), vec![b'k'; 1_000]].iter().collect());
     let many = w.submit(Command::GetMany { keyspace: KEYSPACE, keys });
     w.poll();
     assert_eq!(w.write_result(large), Err(Error::ValueSize { bytes: (16 << 20) + 1 }));
-    let Some(Completion::GetMany(results)) = w.done.remove(&many) else { panic!("not done") };
+    let Some(Completion::GetMany(results)) = w.done.remove(&many) else { panic!("call did not complete") };
     assert_eq!(results.get(0), Some(Err(&Error::KeySize { bytes: 0 })));
     assert!(matches!(results.get(1), Some(Err(Error::Overloaded { .. }))));
     w.session.cancel(a);
     let c = w.submit(put_large(500));
     w.poll();
-    assert!(!w.done.contains_key(&c), "there is room again");
+    assert!(!w.done.contains_key(&c), "cancelling must free capacity");
     let depths = w.session.queue_depths();
-    assert_eq!((depths.calls, depths.waiting_keys, depths.queued_keys), (1, 1, 1), "there is no map: it waits");
+    assert_eq!((depths.calls, depths.waiting_keys, depths.queued_keys), (1, 1, 1), "the key waits for a map");
     assert!((500..=1_000).contains(&depths.bytes), "{depths:?}");
     w.session.cancel(c);
     let alone = w.submit(put_large(5_000));
     w.poll();
-    assert!(!w.done.contains_key(&alone), "to try it again would not make it smaller");
+    assert!(!w.done.contains_key(&alone), "a single call may exceed the limit");
 }
 
 fn put_large(length: usize) -> Command {

@@ -1,11 +1,11 @@
-//! Further connections to a store while one is crowded.
+//! Tests of the connection pool, which adds connections while a store is saturated.
 
 use crate::world::*;
 use ringkv_session::{ConnKey, Status, StoreId};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A window of which one long value is more than a sixteenth.
+/// A window so small that one `large_value` saturates a connection.
 const WINDOW_BYTES: usize = 16 << 10;
 
 fn world() -> World {
@@ -32,9 +32,9 @@ fn get(w: &mut World, key: &str) -> SentRequest {
     w.next_request()
 }
 
-/// Crowds the connection to the key's leader with two writes, which it gives.
+/// Saturates the connection to the key's leader with two writes, and returns their requests.
 fn saturate(w: &mut World, key: &str) -> [SentRequest; 2] {
-    [put(w, key, &large_value()).expect("at once"), put(w, key, &large_value()).expect("no other way is open yet")]
+    [put(w, key, &large_value()).expect("sent"), put(w, key, &large_value()).expect("sent on the primary")]
 }
 
 fn acknowledge(w: &mut World, request: &[SentRequest]) {
@@ -46,7 +46,7 @@ fn acknowledge(w: &mut World, request: &[SentRequest]) {
 fn small_calls_use_one_connection() {
     let w = &mut world();
     for _ in 0..50 {
-        let (write, read) = (put(w, "key", "v").expect("at once"), get(w, "key"));
+        let (write, read) = (put(w, "key", "v").expect("sent"), get(w, "key"));
         w.reply_read(&read, &[found("v", 1)]);
         acknowledge(w, &[write]);
     }
@@ -62,8 +62,8 @@ fn read_bypasses_large_writes() {
     assert_ne!(read.conn, before[0].conn);
     w.reply_read(&read, &[found("v", 1)]);
     acknowledge(w, &before);
-    let write = put(w, "key", &large_value()).expect("at once");
-    assert_ne!(write.conn, before[0].conn, "writes leave the first connection");
+    let write = put(w, "key", &large_value()).expect("sent");
+    assert_ne!(write.conn, before[0].conn, "writes must move off the primary connection");
     assert_eq!(get(w, "key").conn, before[0].conn);
 }
 
@@ -74,15 +74,15 @@ fn reads_with_large_replies_use_several_connections() {
         let read = get(w, "key");
         w.reply_read(&read, &[found(&large_value(), 1)]);
     }
-    assert_eq!(conns(w, w.leader("key")).len(), 1, "one at a time crowd nobody");
+    assert_eq!(conns(w, w.leader("key")).len(), 1, "sequential reads must not grow the pool");
     let used: BTreeSet<ConnKey> = (0..4).map(|_| get(w, "key").conn).collect();
-    assert_eq!(used.len(), 3, "the second one left before the others had come");
+    assert_eq!(used.len(), 3, "the second read is sent before the extra connections are open");
 }
 
 #[test]
 fn full_request_window_opens_extra_connections() {
     let w = &mut World::ready_with(|config| config.window_requests = 1);
-    let write = put(w, "key", "v").expect("at once");
+    let write = put(w, "key", "v").expect("sent");
     assert_ne!(get(w, "key").conn, write.conn);
 }
 
@@ -90,18 +90,18 @@ fn full_request_window_opens_extra_connections() {
 fn shard_writes_are_never_in_flight_on_two_connections() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.attempt_timeout_ms) = (WINDOW_BYTES, 60_000));
     let before = saturate(w, "key");
-    assert!(put(w, "key", "v").is_none(), "it would overtake them");
+    assert!(put(w, "key", "v").is_none(), "the write must wait for the earlier writes");
     acknowledge(w, &before[..1]);
     assert!(w.requests.is_empty());
     acknowledge(w, &before[1..]);
     let moved = w.next_request();
     assert_ne!(moved.conn, before[0].conn);
-    let next = put(w, "key", "v").expect("at once");
+    let next = put(w, "key", "v").expect("sent");
     assert_eq!(next.conn, moved.conn);
 
-    // Nor on the way back.
+    // The same rule applies when the writes move back to the primary connection.
     w.advance_ms(10_001);
-    assert_eq!(conns(w, moved.store), [before[0].conn, moved.conn], "what is under way keeps its connection");
+    assert_eq!(conns(w, moved.store), [before[0].conn, moved.conn], "a connection with requests must stay open");
     assert!(put(w, "key", "v").is_none());
     acknowledge(w, &[moved, next]);
     assert_eq!(w.next_request().conn, before[0].conn);
@@ -112,14 +112,14 @@ fn shards_are_assigned_connections_round_robin() {
     let w = &mut world();
     let mut keys = BTreeMap::<StoreId, BTreeMap<_, String>>::new();
     for key in (0..100).map(|n| n.to_string()) {
-        let shard = w.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").id;
+        let shard = w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id;
         keys.entry(w.leader(&key)).or_default().insert(shard, key);
     }
     let keys: Vec<String> =
-        keys.into_values().find(|of| of.len() == 2).expect("eight shards, six stores").into_values().collect();
+        keys.into_values().find(|of| of.len() == 2).expect("a store leads two shards").into_values().collect();
     let before = saturate(w, &keys[0]);
     acknowledge(w, &before);
-    let mut used: BTreeSet<ConnKey> = keys.iter().map(|key| put(w, key, "v").expect("at once").conn).collect();
+    let mut used: BTreeSet<ConnKey> = keys.iter().map(|key| put(w, key, "v").expect("sent").conn).collect();
     used.insert(before[0].conn);
     assert_eq!(used.len(), 3);
 }
@@ -139,13 +139,17 @@ fn idle_extra_connections_are_closed() {
 #[test]
 fn primary_is_used_when_extra_connects_fail() {
     let w = &mut World::ready_with(|config| (config.window_bytes, config.attempt_timeout_ms) = (WINDOW_BYTES, 60_000));
-    let first = put(w, "key", &large_value()).expect("at once");
+    let first = put(w, "key", &large_value()).expect("sent");
     w.down.insert(first.store);
     for _ in 0..2 {
         assert_eq!(put(w, "key", "v").map(|request| request.conn), Some(first.conn));
     }
     let stats = w.session.stats();
-    assert_eq!((stats.extra_connects, stats.lost, stats.map_refetches), (3, 0, 0), "tried once");
+    assert_eq!(
+        (stats.extra_connects, stats.lost, stats.map_refetches),
+        (3, 0, 0),
+        "each extra connection is tried once"
+    );
     w.down.clear();
     w.advance_ms(1_001);
     get(w, "key");
@@ -171,7 +175,7 @@ fn write_timeout_keeps_a_responsive_pool_open() {
     let w = &mut world();
     let before = saturate(w, "key");
     acknowledge(w, &before);
-    let unanswered = put(w, "key", "v").expect("at once");
+    let unanswered = put(w, "key", "v").expect("sent");
     w.advance_ms(500);
     let read = get(w, "key");
     w.reply_read(&read, &[found("v", 1)]);
@@ -182,14 +186,14 @@ fn write_timeout_keeps_a_responsive_pool_open() {
 #[test]
 fn writes_stay_on_primary_until_the_pool_is_connected() {
     let w = &mut world();
-    let first = put(w, "key", &large_value()).expect("at once");
+    let first = put(w, "key", &large_value()).expect("sent");
     w.unresponsive.insert(first.store);
-    let second = put(w, "key", &large_value()).expect("at once");
-    // Connections are numbered in turn.
+    let second = put(w, "key", &large_value()).expect("sent");
+    // Connection keys are sequential, so `newest + 1` is the first extra connection.
     let newest = w.open.keys().chain(&w.closed).max().expect("some").0;
-    let welcome =
+    let accepted =
         Hello { status: HandshakeStatus::Accepted, cluster: w.map.cluster, ..Hello::client(CLIENT, first.store) };
-    w.session.opened(w.now, ConnKey(newest + 1), &welcome);
+    w.session.opened(w.now, ConnKey(newest + 1), &accepted);
     assert_eq!(put(w, "key", "v").map(|request| request.conn), Some(second.conn));
 }
 
@@ -202,10 +206,10 @@ fn read_picks_the_least_loaded_connection() {
     assert_eq!(get(w, "key").conn, lesser.conn);
 }
 
-/// A key that crowds a connection by itself, less than two long values do.
+/// Returns a key in the same shard that saturates a connection on its own, but is smaller than two large values.
 fn long_key_in_same_shard(w: &World, key: &str) -> String {
-    let shard = |key: &str| w.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").id;
-    (0..).map(|n| format!("{}{n}", large_value())).find(|long| shard(long) == shard(key)).expect("some key")
+    let shard = |key: &str| w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id;
+    (0..).map(|n| format!("{}{n}", large_value())).find(|long| shard(long) == shard(key)).expect("a key matches")
 }
 
 #[test]

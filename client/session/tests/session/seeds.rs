@@ -1,4 +1,4 @@
-//! Finding the cluster, and keeping up with its map.
+//! Tests of seed discovery and cluster map refresh.
 
 use crate::world::*;
 use ringkv_session::{Cause, Command, Completion, Error, Status, StoreId};
@@ -34,7 +34,7 @@ fn seeds_are_tried_until_one_gives_a_map() {
     w.unresponsive.extend((1..=3).map(|n| StoreId::new(n, 0)));
     let call = w.get("key");
     w.advance_ms(501);
-    let error = w.get_result(call).expect_err("no map");
+    let error = w.get_result(call).expect_err("no seed provided a map");
     assert_eq!(error.failure().map(|f| f.cause), Some(Cause::NoMap));
 }
 
@@ -47,9 +47,13 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     let request = w.next_request();
     w.reject(&request, Status::Moved, None);
     w.advance_ms(100);
-    let request =
-        w.requests.iter().position(|a| a.kind == Kind::Map).and_then(|at| w.requests.remove(at)).expect("a request");
-    assert_eq!(node::decode_map_request(request.body.clone()), Ok(0), "the same epoch may have other addresses");
+    let request = w
+        .requests
+        .iter()
+        .position(|a| a.kind == Kind::Map)
+        .and_then(|at| w.requests.remove(at))
+        .expect("a map request was sent");
+    assert_eq!(node::decode_map_request(request.body.clone()), Ok(0), "a forced refresh must send epoch 0");
     w.map.epoch = 2;
     for shard in &mut w.map.shards {
         shard.generation.0 = 5;
@@ -64,7 +68,7 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     let read = w.next_request().read();
     assert_eq!((read.header.generation.0, read.header.epoch), (5, 2));
 
-    // Another cluster's map is not taken.
+    // A map from another cluster is ignored.
     let mut w = World::ready();
     w.auto_map_replies = false;
     w.map.epoch = 9;
@@ -74,7 +78,7 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
     w.reply_read(&request, &[ReadResult::Absent]);
     w.advance_ms(60);
     let request = w.next_request();
-    assert_eq!(request.kind, Kind::Map, "the reply carried a newer epoch");
+    assert_eq!(request.kind, Kind::Map, "a newer epoch must trigger a refresh");
     w.map.cluster.0 = [9; 16];
     w.reply_map(&request);
     assert_eq!(w.session.map().map(|m| m.epoch), Some(1));
@@ -96,7 +100,7 @@ fn status_call_returns_store_status() {
     assert!(matches!(w.done.remove(&unknown_store), Some(Completion::Status(Err(Error::Rejected(_))))));
 }
 
-/// A node was started on other data: its address and numbers are those of the map, and what it holds is another cluster's.
+/// Simulates nodes restarted with another cluster's data: their addresses and IDs still match the client's map.
 #[test]
 fn no_keys_are_sent_to_a_foreign_cluster() {
     let mut w = World::ready();
@@ -108,7 +112,7 @@ fn no_keys_are_sent_to_a_foreign_cluster() {
     assert!(w.requests.is_empty(), "{:?}", w.requests);
     w.map.cluster.0 = [1; 16];
     w.advance_ms(900);
-    assert_eq!(w.requests.len(), 2, "it is ours again");
+    assert_eq!(w.requests.len(), 2, "requests must resume when the cluster ID matches");
     w.advance_ms(200);
     assert!(w.get_result(calls[0]).is_err() && w.write_result(calls[1]).is_err());
 }

@@ -1,4 +1,4 @@
-//! Step by step: what the session sends after what it hears.
+//! Scripted tests of routing, batching, redirects and retries.
 
 use crate::world::*;
 use bytes::Bytes;
@@ -22,7 +22,7 @@ fn a_put_goes_to_the_leader_of_its_shard() {
     assert_eq!((ops.client, ops.first_open_seq), (CLIENT, 1));
     let op = &ops.ops[0];
     assert_eq!((op.seq, op.kind, &op.key[..], &op.value[..]), (1, OpKind::Put, &b"key"[..], &b"10"[..]));
-    assert_eq!(op.expiry_ms, w.now.wall_ms + 60_000, "first contact: the own wall clock");
+    assert_eq!(op.expiry_ms, w.now.wall_ms + 60_000, "the first expiry must use the local wall clock");
     w.reply_write(&request, &[Status::Ok]);
     w.poll();
     assert_eq!(w.write_result(call), Ok(WriteAck { version: 100 }));
@@ -47,7 +47,7 @@ fn get_returns_value_or_none() {
         let request = w.next_request();
         let read = request.read();
         let wanted = |key: &[u8]| if key == b"c" { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
-        assert!(read.keys.iter().all(|(_, key)| read.level == wanted(key)), "one level to a request");
+        assert!(read.keys.iter().all(|(_, key)| read.level == wanted(key)), "read levels must not be mixed");
         let results: Vec<ReadResult> =
             read.keys.iter().map(|(_, k)| if k == b"a" { found("1", 7) } else { ReadResult::Absent }).collect();
         w.reply_read(&request, &results);
@@ -91,7 +91,7 @@ fn keys_are_batched_while_the_window_is_full() {
     w.reply_write(&first, &[Status::Ok]);
     w.poll();
     let sizes: Vec<usize> = w.requests.iter().map(|a| a.write().1.ops.len()).collect();
-    assert_eq!(sizes, [1, 1, 1, 6], "what waited travels together");
+    assert_eq!(sizes, [1, 1, 1, 6], "queued keys must share one request");
 }
 
 #[test]
@@ -106,14 +106,14 @@ fn a_redirect_is_followed_with_the_same_token() {
     assert_eq!(w.session.stats().redirects, 1);
     w.poll();
     let request = w.next_request();
-    assert_eq!(request.store, hint, "at once");
+    assert_eq!(request.store, hint, "the redirect must be followed immediately");
     let (header, again) = request.write();
     assert_eq!(again, first);
     assert_eq!(header.attempt, 1);
     w.reply_write(&request, &[Status::Ok]);
     w.poll();
     assert!(w.write_result(call).is_ok());
-    // The hint is remembered.
+    // The next call goes straight to the new leader.
     w.put("key", "11");
     w.poll();
     assert_eq!(w.next_request().store, hint);
@@ -130,7 +130,7 @@ fn without_leader_hint_replicas_are_tried_with_backoff() {
         stores.push(request.store);
         w.reject(&request, Status::NotLeader, None);
         w.poll();
-        assert!(w.requests.is_empty(), "not at once");
+        assert!(w.requests.is_empty(), "the retry must back off");
         w.advance_ms(200);
     }
     let replicas = w.replicas("key");
@@ -153,7 +153,7 @@ fn redirect_loop_backs_off() {
         w.reject(&request, Status::NotLeader, next);
         w.poll();
     }
-    assert_eq!(replies, 5, "four redirects, then a pause");
+    assert_eq!(replies, 5, "expected 4 redirects, then a backoff");
 }
 
 #[test]
@@ -181,17 +181,17 @@ fn unresponsive_connection_is_closed_and_requests_move() {
     let calls: Vec<_> = (0..40).map(|i| w.put(&format!("key{i}"), "v")).collect();
     w.poll();
     let leaders: Vec<_> = w.requests.iter().map(|a| (a.store, a.conn)).collect();
-    let (mute, conn) = leaders[0];
-    w.unresponsive.insert(mute);
+    let (silent, conn) = leaders[0];
+    w.unresponsive.insert(silent);
     while let Some(request) = w.requests.pop_front() {
-        if request.store != mute {
+        if request.store != silent {
             let count = request.write().1.ops.len();
             w.reply_write(&request, &vec![Status::Ok; count]);
         }
     }
     w.advance_ms(1_300);
     assert!(w.closed.contains(&conn));
-    assert!(w.requests.iter().all(|a| a.store != mute && a.write().0.attempt == 1));
+    assert!(w.requests.iter().all(|a| a.store != silent && a.write().0.attempt == 1));
     while let Some(request) = w.requests.pop_front() {
         let count = request.write().1.ops.len();
         w.reply_write(&request, &vec![Status::Ok; count]);
@@ -209,7 +209,7 @@ fn other_replicas_are_retried_while_a_connect_hangs() {
     open.into_iter().for_each(|conn| w.disconnect(conn));
     w.put("key", "10");
     w.advance_ms(500);
-    // The leader's machine is gone by now: nobody refuses its connects either.
+    // The leader's machine is now off, so connects to it hang instead of being refused.
     w.down.remove(&replicas[0]);
     w.unresponsive.insert(replicas[0]);
     w.advance_ms(200);
@@ -219,9 +219,9 @@ fn other_replicas_are_retried_while_a_connect_hangs() {
     assert!(store.is_some_and(|store| store != replicas[0]), "{store:?}");
 }
 
-/// Keys of two shards that the same store leads: there are more shards than stores.
+/// Returns keys of two shards with the same leader. They exist because there are more shards than stores.
 fn keys_with_same_leader(w: &World) -> [String; 2] {
-    let route = |key: &String| (w.leader(key), w.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").id);
+    let route = |key: &String| (w.leader(key), w.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").id);
     let mut seen: BTreeMap<String, (StoreId, ShardId)> = BTreeMap::new();
     for key in (0..1_000).map(|n| format!("k{n}")) {
         let (leader, shard) = route(&key);
@@ -242,7 +242,7 @@ fn multi_shard_read_gets_one_reply_per_shard() {
     let request = [w.next_request(), w.next_request()];
     assert_eq!(request[0].id, request[1].id);
     assert_eq!(w.session.queue_depths().requests, 1);
-    // The second shard answers first, then the first has moved its leadership.
+    // The second shard replies first. The first shard then redirects to a new leader.
     w.reply_read(&request[1], &[found("2", 7)]);
     w.poll();
     let second = calls[usize::from(request[1].read().keys.iter().any(|(_, key)| key == other.as_bytes()))];
@@ -253,9 +253,9 @@ fn multi_shard_read_gets_one_reply_per_shard() {
     w.poll();
     let again = w.next_request();
     assert_eq!((Some(again.store), again.read().header.attempt), (elsewhere, 1));
-    // An answer for a shard that was not asked about breaks the protocol.
+    // A late reply is ignored, but a reply for a shard that is not in the request is a protocol error.
     w.reply_read(&request[0], &[found("1", 7)]);
-    assert!(w.closed.is_empty(), "late answers are none");
+    assert!(w.closed.is_empty(), "a late reply must not close the connection");
     let mut wrong_shard = w.encode_read_part(&again, &[found("1", 7)]);
     wrong_shard[0] ^= 1;
     w.reply(&again, Kind::ReadReply, &wrong_shard);
@@ -320,7 +320,7 @@ fn get_many_returns_per_key_results_in_order() {
         w.advance_ms(60);
     }
     w.poll();
-    let Some(Completion::GetMany(results)) = w.done.remove(&call) else { panic!("not done") };
+    let Some(Completion::GetMany(results)) = w.done.remove(&call) else { panic!("call did not complete") };
     assert_eq!(results.len(), keys.len());
     for (key, result) in keys.iter().zip(results) {
         match key.last() {
@@ -418,7 +418,7 @@ fn cancelled_call_is_neither_sent_nor_completed() {
     w.session.cancel(call);
     w.advance_ms(20_000);
     assert!(w.done.is_empty());
-    assert_eq!(w.requests.len(), 1, "and not sent again");
+    assert_eq!(w.requests.len(), 1, "a cancelled write must not be retried");
 }
 
 #[test]
@@ -450,33 +450,35 @@ fn latency_is_reported_by_stage() {
     w.poll();
     let request = w.next_request();
     w.now.boot_ns += 5_000_000;
-    // The store says that it took two of these five.
+    // The reply header reports that 2 of these 5 ms were spent in the store.
     w.reply_read(&request, &[found("1", 7)]);
     w.poll();
     assert!(w.get_result(call).is_ok());
     let stages = w.session.stats().stages;
     assert_eq!((stages.keys, stages.round_trip_ns, stages.store_ns), (1, 5_000_000, 2_000_000));
     assert!(stages.queued_ns <= 3_000_000);
-    let refused = w.get("a");
+    let rejected = w.get("a");
     w.poll();
     let request = w.next_request();
     w.reject(&request, Status::Busy, None);
     w.poll();
-    assert_eq!(w.session.stats().stages.keys, 1, "a refusal answers nothing");
-    w.session.cancel(refused);
+    assert_eq!(w.session.stats().stages.keys, 1, "a rejection must not be counted");
+    w.session.cancel(rejected);
 }
 
-/// Asked for again, a large value would come in no faster.
+/// A timeout would not help: a retry would transfer the large value no faster.
 #[test]
 fn attempt_timeout_is_extended_while_a_reply_arrives() {
     let mut w = World::ready();
-    let other_key =
-        (0..1000).map(|n| format!("k{n}")).find(|key| w.leader(key) == w.leader("key")).expect("a neighbour");
+    let other_key = (0..1000)
+        .map(|n| format!("k{n}"))
+        .find(|key| w.leader(key) == w.leader("key"))
+        .expect("a key has the same leader");
     for stops in [false, true] {
         let call = w.get("key");
         w.poll();
         let request = w.next_request();
-        // Answered behind it.
+        // The reply to this read is queued behind the large reply.
         let next = w.get(&other_key);
         w.poll();
         let behind = w.next_request();

@@ -1,4 +1,4 @@
-//! A session and the stores it talks to, one step at a time: a test sees each request and says what is answered.
+//! A test harness that drives a session in virtual time. A test inspects each request and scripts its reply.
 
 use bytes::Bytes;
 use ringkv_session::{
@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub const CLIENT: ClientId = ClientId([9; 16]);
 
-/// A request as a store sees it; of a read the part of one shard.
+/// A request as a store receives it. A read is split into one `SentRequest` per shard.
 #[derive(Debug)]
 pub struct SentRequest {
     pub conn: ConnKey,
@@ -34,19 +34,19 @@ pub struct SentRequest {
 impl SentRequest {
     pub fn write(&self) -> (RequestHeader, Operations) {
         assert_eq!(self.kind, Kind::Write);
-        let request = WriteRequest::decode(self.body.clone()).expect("a write");
+        let request = WriteRequest::decode(self.body.clone()).expect("valid write request");
         (request.header, Operations::decode(request.body).expect("operations"))
     }
 
-    /// The shard that an answer must name.
+    /// Returns the shard ID for the reply header. The session checks it only for reads.
     fn shard(&self) -> ShardId {
         if self.kind == Kind::Read { self.read().header.shard } else { ShardId(0) }
     }
 
-    /// One shard's part of a read.
+    /// Decodes the request as one shard's part of a read.
     pub fn read(&self) -> ReadRequest {
         assert_eq!(self.kind, Kind::Read);
-        ReadRequest::decode_all(self.body.clone()).expect("a read").swap_remove(0)
+        ReadRequest::decode_all(self.body.clone()).expect("valid read request").swap_remove(0)
     }
 }
 
@@ -60,14 +60,14 @@ pub struct World {
     pub closed: Vec<ConnKey>,
     /// Stores that refuse connections.
     pub down: BTreeSet<StoreId>,
-    /// Stores whose connects are never answered.
+    /// Stores that never complete a connect.
     pub unresponsive: BTreeSet<StoreId>,
-    /// Requests for the map are answered without the test.
+    /// If true, `poll` replies to map requests automatically.
     pub auto_map_replies: bool,
     random: u64,
 }
 
-/// Three nodes of two stores, eight shards, three replicas.
+/// Returns a map with 3 nodes of 2 stores each, and 8 shards with 3 replicas each.
 pub fn map() -> ClusterMap {
     let member = |id: u32| Member {
         id: NodeId(id),
@@ -82,7 +82,7 @@ pub fn map() -> ClusterMap {
 }
 
 impl World {
-    /// A session that has not yet turned. Seeds are the nodes' common ports.
+    /// Creates a session that has not been polled yet. Its seeds are the node addresses.
     pub fn new(change: impl FnOnce(&mut SessionConfig)) -> World {
         let map = map();
         let mut config = SessionConfig::new(map.nodes.iter().map(|n| n.address).collect(), CLIENT);
@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    /// A session that has its map.
+    /// Creates a session that has already received its map.
     pub fn ready() -> World {
         World::ready_with(|_| {})
     }
@@ -120,7 +120,7 @@ impl World {
         world
     }
 
-    /// Turns until there is nothing more to do now. Connects are answered at once.
+    /// Polls the session until it is idle. Connects complete immediately, unless the store is unresponsive.
     pub fn poll(&mut self) {
         for _ in 0..20 {
             let mut actions = Actions::default();
@@ -139,7 +139,7 @@ impl World {
             }
             self.done.extend(actions.done);
             while let Some(at) = self.requests.iter().position(|a| self.auto_map_replies && a.kind == Kind::Map) {
-                let request = self.requests.remove(at).expect("just found");
+                let request = self.requests.remove(at).expect("index is valid");
                 self.reply_map(&request);
                 idle = false;
             }
@@ -147,7 +147,7 @@ impl World {
                 return;
             }
         }
-        panic!("the session never comes to rest");
+        panic!("the session is still busy after 20 polls");
     }
 
     fn connect(&mut self, key: ConnKey, address: SocketAddr, hello: Hello) {
@@ -155,7 +155,7 @@ impl World {
             let own = n.stores.iter().position(|&s| s == address);
             own.or((n.address == address).then_some(0)).map(|s| StoreId { node: n.id, store: s as u16 })
         });
-        let store = store.expect("an address of the map");
+        let store = store.expect("address is in the map");
         assert_eq!(hello.client, CLIENT);
         if self.unresponsive.contains(&store) {
             return;
@@ -172,9 +172,9 @@ impl World {
     }
 
     fn receive(&mut self, key: ConnKey, bytes: &[u8]) {
-        let (store, decoder) = self.open.get_mut(&key).expect("bytes only on open connections");
+        let (store, decoder) = self.open.get_mut(&key).expect("connection is open");
         decoder.feed(bytes);
-        while let Some(Message { kind, id, body }) = decoder.next().expect("the session speaks the protocol") {
+        while let Some(Message { kind, id, body }) = decoder.next().expect("valid frame") {
             let parts = match kind {
                 Kind::Read => split_by_shard(body),
                 _ => vec![body],
@@ -189,12 +189,12 @@ impl World {
         }
     }
 
-    /// The next request; there must be one.
+    /// Returns the oldest request. Panics if there is none.
     pub fn next_request(&mut self) -> SentRequest {
-        self.requests.pop_front().expect("a request")
+        self.requests.pop_front().expect("a request was sent")
     }
 
-    /// Goes on to when the session wants to be turned, at most `ms`.
+    /// Advances time by `ms`, polling the session at each of its deadlines on the way.
     pub fn advance_ms(&mut self, ms: u64) {
         let end = self.now.boot_ns + ms * 1_000_000;
         loop {
@@ -204,7 +204,7 @@ impl World {
             }
             self.set_time(due.max(self.now.boot_ns));
             self.poll();
-            assert!(self.session.next_deadline_ns() > self.now.boot_ns, "a turn that leaves work behind");
+            assert!(self.session.next_deadline_ns() > self.now.boot_ns, "the poll left overdue work");
         }
         self.set_time(end);
     }
@@ -252,7 +252,7 @@ impl World {
         self.reply(request, Kind::MapReply, &body);
     }
 
-    /// One status for each operation, versions from 100 on.
+    /// Replies to a write with one status per operation. Operation `i` gets version `100 + i` if it succeeds.
     pub fn reply_write(&mut self, request: &SentRequest, statuses: &[Status]) {
         let result = |(i, &status): (usize, &Status)| {
             let version = if status == Status::Ok { 100 + i as u64 } else { 0 };
@@ -276,7 +276,7 @@ impl World {
         body
     }
 
-    /// Refuses a request; of a read the part of one shard.
+    /// Rejects a write or map request, or one shard's part of a read.
     pub fn reject(&mut self, request: &SentRequest, status: Status, leader: Option<StoreId>) {
         let kind = if request.kind == Kind::Read { Kind::ReadReply } else { Kind::Refused };
         let mut body = Vec::new();
@@ -284,46 +284,46 @@ impl World {
         self.reply(request, kind, &body);
     }
 
-    /// The connection breaks.
+    /// Simulates the loss of a connection.
     pub fn disconnect(&mut self, conn: ConnKey) {
         self.open.remove(&conn);
         self.session.closed(self.now, conn);
     }
 
-    /// The first replica of a key's shard.
+    /// Returns the preferred leader of the key's shard, which is its first replica.
     pub fn leader(&self, key: &str) -> StoreId {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").replicas[0]
+        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas[0]
     }
 
     pub fn replicas(&self, key: &str) -> Vec<StoreId> {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("a shard").replicas.clone()
+        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas.clone()
     }
 
     pub fn write_result(&mut self, call: CallId) -> Result<WriteAck, Error> {
         match self.done.remove(&call) {
             Some(Completion::Write(result)) => result,
-            other => panic!("no write done: {other:?}"),
+            other => panic!("expected a completed write, got {other:?}"),
         }
     }
 
     pub fn get_result(&mut self, call: CallId) -> Result<Option<Value>, Error> {
         match self.done.remove(&call) {
             Some(Completion::Get(result)) => result,
-            other => panic!("no read done: {other:?}"),
+            other => panic!("expected a completed read, got {other:?}"),
         }
     }
 }
 
-/// The parts of a read, each as a read of its own.
+/// Splits a read request into one request body per shard.
 fn split_by_shard(body: Bytes) -> Vec<Bytes> {
     let encode_part = |part: ReadRequest| {
         let mut body = Vec::new();
         part.encode(&mut body);
         Bytes::from(body)
     };
-    let parts = ReadRequest::decode_all(body).expect("a read");
+    let parts = ReadRequest::decode_all(body).expect("valid read request");
     let shards: BTreeSet<ShardId> = parts.iter().map(|part| part.header.shard).collect();
-    assert_eq!(shards.len(), parts.len(), "answers name the shard alone");
+    assert_eq!(shards.len(), parts.len(), "a read must have at most one part per shard");
     parts.into_iter().map(encode_part).collect()
 }
 
