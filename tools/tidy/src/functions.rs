@@ -1,19 +1,19 @@
-//! Where each function starts and ends.
+//! Finds the functions of a Rust file and measures their length by brace matching.
 
 use crate::tree::File;
 
-/// One function with a body.
+/// A function that has a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Function {
-    /// Its name alone.
+    /// The unqualified name.
     pub name: String,
-    /// Byte offset of `fn`.
+    /// Byte offset of the `fn` keyword.
     pub offset: usize,
-    /// Lines from the `fn` to the closing brace, both counted.
+    /// Number of lines from `fn` to the closing brace, inclusive.
     pub lines: usize,
 }
 
-/// The functions of a Rust file, nested ones too.
+/// Returns the functions of a Rust file, including nested ones.
 pub fn functions(file: &File) -> Vec<Function> {
     let code = file.code.as_str();
     let mut found = Vec::new();
@@ -34,7 +34,7 @@ pub fn functions(file: &File) -> Vec<Function> {
     found
 }
 
-/// End of the body in `after` (the text behind `fn `), or `None` for a signature alone.
+/// Returns the end offset of the body in `after` (the text that follows `fn `), or `None` if there is no body.
 fn body_end(after: &str) -> Option<usize> {
     let mut depth = 0i32;
     let mut open = None;
@@ -53,7 +53,7 @@ fn body_end(after: &str) -> Option<usize> {
     closing_brace(after, open?)
 }
 
-/// The offset behind the brace that closes the one at `open`.
+/// Returns the offset just past the brace that matches the opening brace at `open`.
 pub fn closing_brace(code: &str, open: usize) -> Option<usize> {
     let mut depth = 0i32;
     for (at, byte) in code.bytes().enumerate().skip(open) {
@@ -69,7 +69,7 @@ pub fn closing_brace(code: &str, open: usize) -> Option<usize> {
     None
 }
 
-/// Whether `byte` can stand inside a word.
+/// Returns whether `byte` can be part of an ASCII identifier.
 pub fn is_word_byte(byte: Option<u8>) -> bool {
     byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }

@@ -1,11 +1,20 @@
-//! The project's own style test. It reads the source tree as text and fails on what no compiler looks at: files and functions
-//! that grew too long, words that do not belong in finished code, imports across crate boundaries, files that no `mod` reaches,
-//! format documents that no longer say what the code does, traces of the machine something was built on.
+//! A repository linter for the rules that the compiler and Clippy do not check.
 //!
-//! `cargo test -p tidy` judges the tree; `cargo run -p tidy` prints the figures too. Each rule has a canary beside it: a
-//! known-bad snippet that it must catch.
+//! It reads the source tree as text and reports:
+//!
+//! - files, functions, comment lines and Markdown lines that are too long;
+//! - placeholder macros, `allow` attributes and reminder markers;
+//! - imports that cross a crate or module boundary;
+//! - Rust files that no `mod` declaration reaches;
+//! - limits and magic strings on which the format documents and the code disagree;
+//! - repository paths in Markdown files that do not exist;
+//! - paths and registry hosts that are specific to one machine.
+//!
+//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints size metrics. Each rule has a canary test: a
+//! known-bad input that the rule must report.
 
 mod functions;
+mod markdown;
 mod mask;
 mod metrics;
 mod modules;
@@ -18,14 +27,14 @@ pub use tree::{File, Tree};
 
 use std::fmt;
 
-/// One thing that breaks a rule.
+/// A rule violation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// The file, relative to the root of the project.
+    /// The file, relative to the repository root.
     pub path: String,
-    /// The line, from 1; 0 when the whole file is meant.
+    /// The 1-based line number, or 0 if the finding applies to the whole file.
     pub line: usize,
-    /// What is wrong, and what to do instead.
+    /// A description of the violation and its remedy.
     pub message: String,
 }
 
@@ -48,7 +57,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Everything that the rules found in `tree`, in order of path and line.
+/// Runs all rules on `tree` and returns the findings, sorted by path and line.
 pub fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for rule in rules::ALL {

@@ -1,4 +1,6 @@
-//! `tidy [ROOT]`: judges the source tree, prints what it found and the figures; exits 1 when a rule is broken.
+//! The `tidy [ROOT]` command, which checks a source tree and prints the findings and size metrics.
+//!
+//! The exit status is 1 if there are findings, and 2 if the tree cannot be read.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,6 +22,6 @@ fn main() -> ExitCode {
         println!("{finding}");
     }
     print!("{}", Metrics::of(&tree));
-    println!("tidy: {} broken rules", findings.len());
+    println!("tidy: {} findings", findings.len());
     if findings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

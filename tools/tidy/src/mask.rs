@@ -1,6 +1,8 @@
-//! Blanks what is not code: comments, strings, character literals. Bytes keep their places, newlines stay.
+//! A minimal Rust lexer that masks comments and literals, so that rules can search the code as plain text.
+//!
+//! Masking preserves byte offsets and newlines.
 
-/// `text` with everything that is not code replaced by spaces, byte for byte.
+/// Returns `text` with every byte of a comment, string or character literal replaced by a space, except newlines.
 pub fn code(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -16,11 +18,27 @@ pub fn code(text: &str) -> String {
             rest = rest.get(first.len_utf8()..).unwrap_or_default();
         }
     }
-    assert_eq!(out.len(), text.len(), "masking must keep every byte in its place");
+    assert_eq!(out.len(), text.len(), "masking must preserve byte offsets");
     out
 }
 
-/// Bytes at the start of `rest` that are a comment or a literal, 0 when it starts with code.
+/// Returns the byte ranges of the comments in `text`. Comment markers inside literals are ignored.
+pub fn comments(text: &str) -> Vec<std::ops::Range<usize>> {
+    let mut ranges = Vec::new();
+    let mut at = 0;
+    while let Some(first) = text[at..].chars().next() {
+        let len = non_code_len(&text[at..], text[..at].chars().next_back());
+        if len > 0 && first == '/' {
+            ranges.push(at..at + len);
+        }
+        at += len.max(first.len_utf8());
+    }
+    ranges
+}
+
+/// Returns the length of the comment or literal at the start of `rest`, or 0 if `rest` starts with code.
+///
+/// `previous` is the preceding character. It distinguishes a raw string prefix from the end of an identifier.
 fn non_code_len(rest: &str, previous: Option<char>) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());
@@ -38,6 +56,7 @@ fn non_code_len(rest: &str, previous: Option<char>) -> usize {
     if !in_word { raw_string_len(rest) } else { 0 }
 }
 
+/// Returns the length of the block comment at the start of `rest`. Block comments can nest.
 fn block_comment_len(rest: &str) -> usize {
     let bytes = rest.as_bytes();
     let (mut depth, mut at) = (0, 0);
@@ -54,7 +73,7 @@ fn block_comment_len(rest: &str) -> usize {
     at
 }
 
-/// Length of the string literal that opens `rest` with its quotes.
+/// Returns the length of the string literal at the start of `rest`, including its quotes.
 fn string_len(rest: &str) -> usize {
     let mut escaped = false;
     for (at, byte) in rest.bytes().enumerate().skip(1) {
@@ -68,7 +87,7 @@ fn string_len(rest: &str) -> usize {
     rest.len()
 }
 
-/// Length of the character literal that opens `rest`; 0 for a lifetime.
+/// Returns the length of the character literal at the start of `rest`, or 0 for a lifetime.
 fn char_literal_len(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match (chars.next(), chars.next()) {
@@ -81,7 +100,7 @@ fn char_literal_len(rest: &str) -> usize {
     }
 }
 
-/// Length of the raw string (`r"`, `br#"`, ..) that opens `rest`; 0 when none does.
+/// Returns the length of the raw string (such as `r"` or `br#"`) at the start of `rest`, or 0 if there is none.
 fn raw_string_len(rest: &str) -> usize {
     let prefix = if rest.starts_with('r') {
         1

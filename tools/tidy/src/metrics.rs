@@ -1,4 +1,4 @@
-//! Numbers that people look at; nothing fails on them.
+//! Size and assertion-density metrics of the source tree. They are informational: no rule depends on them.
 
 use std::fmt;
 
@@ -6,28 +6,28 @@ use crate::functions::functions;
 use crate::modules::{reachable_files, test_ranges};
 use crate::tree::{File, Tree};
 
-/// Folders whose assertions are counted.
+/// Directories in which assertions are counted.
 const ASSERTION_DIRS: [&str; 2] = ["storage/src/", "server/core/src/"];
 
-/// What the tree looks like.
+/// Summary statistics of the Rust files in a source tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metrics {
-    /// Rust files.
+    /// Number of Rust files.
     pub files: usize,
-    /// Lines in them.
+    /// Total number of lines in those files.
     pub lines: usize,
-    /// Lines of the median file.
+    /// Median file length, in lines.
     pub file_lines_median: usize,
-    /// The longest file and its lines.
+    /// Path and line count of the longest file.
     pub longest_file: (String, usize),
-    /// Lines of the median function.
+    /// Median function length, in lines.
     pub function_lines_median: usize,
-    /// Per folder: assertions, and lines, tests left out.
+    /// For each measured crate: its directory, its number of assertions and its lines of code, excluding tests.
     pub assertions: Vec<(String, usize, usize)>,
 }
 
 impl Metrics {
-    /// Measures `tree`.
+    /// Computes the metrics of `tree`.
     pub fn of(tree: &Tree) -> Metrics {
         let files: Vec<&File> = tree.rust_files().collect();
         let longest = files.iter().max_by_key(|file| file.lines());
@@ -57,7 +57,7 @@ impl Metrics {
     }
 }
 
-/// The code of a file with its `#[cfg(test)]` items cut out.
+/// Returns the masked code of `file` without its `#[cfg(test)]` items.
 fn without_tests(file: &File) -> String {
     let tests = test_ranges(file);
     let kept = file.code.char_indices().filter(|(at, _)| !tests.iter().any(|range| range.contains(at)));

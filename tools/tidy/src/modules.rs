@@ -1,27 +1,29 @@
-//! Which files the `mod` declarations reach, and which of them are compiled for tests only.
+//! Module resolution: follows `mod` declarations from the crate roots to find the compiled files and the test-only
+//! ones.
 
 use std::collections::BTreeMap;
 
 use crate::functions::{closing_brace, is_word_byte};
 use crate::tree::{File, Tree};
 
-/// One `mod name;` in a file.
+/// A `mod name;` declaration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ModDecl {
-    /// The file it means, without `.rs`, relative to the folder of the file's own modules.
+    /// The module's path without `.rs`, relative to the directory that holds the declaring file's submodules.
     path: String,
-    /// What `#[path = ".."]` says, relative to the folder of the file.
+    /// The value of a `#[path = ".."]` attribute, relative to the directory of the declaring file.
     override_path: Option<String>,
-    /// Declared under `#[cfg(test)]`.
+    /// Whether the declaration is under `#[cfg(test)]`.
     test_only: bool,
 }
 
-/// Every Rust file that some crate compiles, with whether only tests do.
+/// Maps the path of every Rust file that a crate compiles to whether it is compiled only for tests.
 pub fn reachable_files(tree: &Tree) -> BTreeMap<String, bool> {
     let mut reachable = BTreeMap::new();
     let mut todo: Vec<(String, bool)> = tree.rust_files().filter_map(|file| crate_root(tree, &file.path)).collect();
     while let Some((path, test)) = todo.pop() {
         let Some(file) = tree.get(&path) else { continue };
+        // Visit a file again only to change it from test-only to production code.
         match reachable.get(&path) {
             Some(false) => continue,
             Some(true) if test => continue,
@@ -37,7 +39,7 @@ pub fn reachable_files(tree: &Tree) -> BTreeMap<String, bool> {
     reachable
 }
 
-/// Whether the file at `path` is the root of a crate, and if so whether of a test.
+/// If `path` is a crate root by Cargo's conventions, returns it and whether it is a test, benchmark or fuzz target.
 fn crate_root(tree: &Tree, path: &str) -> Option<(String, bool)> {
     let parts: Vec<&str> = path.split('/').collect();
     let has_manifest = |depth: usize| {
@@ -61,7 +63,7 @@ fn crate_root(tree: &Tree, path: &str) -> Option<(String, bool)> {
     is_root.then(|| (path.to_owned(), test))
 }
 
-/// Files that a declaration in the file at `path` can mean.
+/// Returns the files that `decl`, declared in the file at `path`, can refer to.
 fn candidates(path: &str, decl: &ModDecl) -> Vec<String> {
     let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
     if let Some(relative) = &decl.override_path {
@@ -78,7 +80,7 @@ fn join(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
 }
 
-/// `own` seen from `folder`, with its `..` taken.
+/// Joins `relative` to `folder` and resolves its `.` and `..` components.
 fn resolve_path(folder: &str, relative: &str) -> String {
     let mut parts: Vec<&str> = folder.split('/').collect();
     for part in relative.split('/') {
@@ -91,13 +93,15 @@ fn resolve_path(folder: &str, relative: &str) -> String {
     parts.join("/")
 }
 
-/// The `mod name;` declarations of a file, those inside `mod name { .. }` blocks too.
+/// Returns the `mod name;` declarations of `file`, including those inside inline modules.
 fn declarations(file: &File) -> Vec<ModDecl> {
     let mut found = Vec::new();
     collect(file, 0, file.code.len(), "", false, &mut found);
     found
 }
 
+/// Appends the declarations in the byte range `from..to` to `found`. `outer` is the path of the enclosing inline
+/// module.
 fn collect(file: &File, from: usize, to: usize, outer: &str, test_only: bool, found: &mut Vec<ModDecl>) {
     let code = file.code.as_str();
     let mut at = from;
@@ -126,7 +130,7 @@ fn collect(file: &File, from: usize, to: usize, outer: &str, test_only: bool, fo
     }
 }
 
-/// The text between the end of the item before and the `mod` at `offset`: its attributes and visibility.
+/// Returns the text between the previous item and the `mod` keyword at `offset`: the attributes and visibility.
 fn attributes_before(file: &File, offset: usize) -> &str {
     let before = file.code.get(..offset).unwrap_or_default();
     let start = before.rfind([';', '{', '}']).map_or(0, |at| at + 1);
@@ -138,7 +142,7 @@ fn path_attribute(attributes: &str) -> Option<String> {
     rest.split_once('"').map(|(path, _)| path.to_owned())
 }
 
-/// Byte ranges of a file that only tests compile: `#[cfg(test)]` items with a body.
+/// Returns the byte ranges of the `#[cfg(test)]` items in `file` that have a body.
 pub fn test_ranges(file: &File) -> Vec<std::ops::Range<usize>> {
     let mut ranges = Vec::new();
     for (offset, _) in file.code.match_indices("#[cfg(test)]") {

@@ -1,24 +1,24 @@
-//! The paths that code names: `use` trees taken apart, and `a::b::c` where it stands.
+//! Extracts Rust paths from masked code: flattened `use` trees, and inline paths such as `a::b::c`.
 
 use crate::functions::is_word_byte;
 
-/// One path with the offset at which it (or its `use`) begins.
+/// An occurrence of a Rust path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathRef {
-    /// Segments joined with `::`.
+    /// The segments, joined with `::`.
     pub path: String,
-    /// Byte offset.
+    /// Byte offset of the path, or of the `use` keyword that imports it.
     pub offset: usize,
 }
 
 impl PathRef {
-    /// Whether this path is `prefix` or lies below it.
+    /// Returns whether this path equals `prefix` or names an item inside it.
     pub fn is_under(&self, prefix: &str) -> bool {
         self.path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
     }
 }
 
-/// Every path named in masked code.
+/// Returns every imported path in `code`, and every inline path with at least two segments. `code` must be masked.
 pub fn paths(code: &str) -> Vec<PathRef> {
     let mut found = Vec::new();
     let mut at = 0;
@@ -40,6 +40,7 @@ pub fn paths(code: &str) -> Vec<PathRef> {
             path.push_str(tail.get(next.clone()).unwrap_or_default());
             at += 2 + next.end;
         }
+        // A leading `::`, as in `<T>::a::b`, means that the first segment is missing. Skip such a path.
         let continues = code.get(..word.start).is_some_and(|before| before.ends_with("::"));
         if path.contains("::") && !continues {
             found.push(PathRef { path, offset: word.start });
@@ -48,7 +49,7 @@ pub fn paths(code: &str) -> Vec<PathRef> {
     found
 }
 
-/// The next identifier at or behind `from`.
+/// Returns the byte range of the first word at or after `from`.
 fn next_word(code: &str, from: usize) -> Option<std::ops::Range<usize>> {
     let bytes = code.as_bytes();
     let start = (from..bytes.len()).find(|at| is_word_byte(bytes.get(*at).copied()))?;
@@ -56,7 +57,7 @@ fn next_word(code: &str, from: usize) -> Option<std::ops::Range<usize>> {
     Some(start..end)
 }
 
-/// Takes `a::{b, c::d as e}` apart.
+/// Flattens a `use` tree: for `a::{b, c::d as e}`, calls `found` with `a::b` and `a::c::d`.
 fn expand(prefix: &str, tree: &str, found: &mut impl FnMut(String)) {
     for branch in branches(tree) {
         let branch = branch.trim().trim_start_matches("::");
@@ -82,7 +83,7 @@ fn join_path(prefix: &str, head: &str) -> String {
     }
 }
 
-/// Splits at the commas that stand outside braces.
+/// Splits `tree` at the commas that are outside braces.
 fn branches(tree: &str) -> Vec<&str> {
     let (mut depth, mut start) = (0, 0);
     let mut found = Vec::new();

@@ -1,14 +1,24 @@
-//! The rules. Each takes the tree and gives what breaks it.
+//! The rules. Each one is a function from the source tree to its findings.
 
 mod dead;
 mod documents;
 mod imports;
+mod line_width;
 mod local_paths;
+mod markdown_paths;
 mod size;
 mod words;
 
 use crate::{Finding, Tree};
 
-/// Every rule, in the order in which they are told.
-pub const ALL: [fn(&Tree) -> Vec<Finding>; 6] =
-    [size::check, words::check, imports::check, dead::check, documents::check, local_paths::check];
+/// All rules.
+pub const ALL: [fn(&Tree) -> Vec<Finding>; 8] = [
+    size::check,
+    words::check,
+    imports::check,
+    dead::check,
+    documents::check,
+    local_paths::check,
+    line_width::check,
+    markdown_paths::check,
+];

@@ -1,64 +1,71 @@
-//! The source tree, read once into memory.
+//! An in-memory copy of the source tree, which all rules share.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::mask;
 
-/// Folders that hold no source of ours.
+/// Names of directories that are skipped at any depth.
 const SKIPPED_DIRS: [&str; 2] = ["target", ".git"];
-/// Ends of names that are read; everything else is data.
+/// Extensions of the files whose contents are read. All files in `.ci` are read too.
 const TEXT_EXTENSIONS: [&str; 8] = ["rs", "toml", "md", "sh", "yml", "txt", "tsv", "lock"];
 
-/// One text file.
+/// A text file.
 #[derive(Debug, Clone)]
 pub struct File {
-    /// Relative to the root, with `/`.
+    /// The path relative to the repository root, with `/` separators.
     pub path: String,
-    /// As it is.
+    /// The unmodified contents.
     pub text: String,
-    /// Rust only: the same bytes with comments, strings and character literals blanked, so that what is left is code. Offsets
-    /// and lines are those of `text`. Empty for other files.
+    /// For a Rust file, `text` with comments, strings and character literals replaced by spaces. Offsets and line
+    /// numbers match those of `text`. Empty for other files.
     pub code: String,
 }
 
 impl File {
-    /// A file from memory, as the canaries use it.
+    /// Creates a file from its path and contents, and masks it if it is Rust.
     pub fn new(path: impl Into<String>, text: impl Into<String>) -> File {
         let (path, text) = (path.into(), text.into());
         let code = if path.ends_with(".rs") { mask::code(&text) } else { String::new() };
         File { path, text, code }
     }
 
-    /// Whether this is Rust.
+    /// Returns whether this is a Rust source file.
     pub fn is_rust(&self) -> bool {
         self.path.ends_with(".rs")
     }
 
-    /// Number of lines.
+    /// Returns the number of lines.
     pub fn lines(&self) -> usize {
         self.text.lines().count()
     }
 
-    /// The line, from 1, of the byte at `offset`.
+    /// Returns the 1-based line number of the byte at `offset`.
     pub fn line_of(&self, offset: usize) -> usize {
         let end = offset.min(self.text.len());
         self.text.as_bytes().iter().take(end).filter(|byte| **byte == b'\n').count() + 1
     }
 }
 
-/// All text files of the project.
+/// The contents of the repository's text files, and the paths of all its files and directories.
 #[derive(Debug, Clone, Default)]
 pub struct Tree {
-    /// Sorted by path.
+    /// The text files, sorted by path.
     pub files: Vec<File>,
+    /// The paths of all files, text or not, and of the directories that contain them.
+    paths: BTreeSet<String>,
 }
 
 impl Tree {
-    /// Reads the tree under `root`, without build output and git's own files.
+    /// Reads the tree under `root`, skipping build output and `.git`.
+    ///
+    /// # Errors
+    /// Fails if a directory or text file cannot be read, or if a text file is not UTF-8.
     pub fn read(root: &Path) -> io::Result<Tree> {
         let mut files = Vec::new();
+        let mut paths = BTreeSet::new();
         let mut folders = vec![PathBuf::new()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(root.join(&folder))? {
@@ -69,32 +76,54 @@ impl Tree {
                     if !SKIPPED_DIRS.contains(&name.as_str()) {
                         folders.push(path);
                     }
-                } else if is_text(&path) {
+                    continue;
+                }
+                insert_with_parents(&mut paths, &path);
+                if is_text(&path) {
                     let text = fs::read_to_string(root.join(&path))?;
                     files.push(File::new(path.to_string_lossy(), text));
                 }
             }
         }
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Tree { files })
+        Ok(Tree { files, paths })
     }
 
-    /// A tree from memory, as the canaries use it.
+    /// Builds a tree from `(path, contents)` pairs, for tests.
     pub fn from_files(files: &[(&str, &str)]) -> Tree {
         let mut files: Vec<File> = files.iter().map(|(path, text)| File::new(*path, *text)).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        Tree { files }
+        let mut paths = BTreeSet::new();
+        files.iter().for_each(|file| insert_with_parents(&mut paths, Path::new(&file.path)));
+        Tree { files, paths }
     }
 
-    /// The Rust files.
+    /// Returns whether `path` is a file or a directory that contains files.
+    ///
+    /// `path` must be normalized and relative to the root. The empty string is the root itself.
+    pub fn exists(&self, path: &str) -> bool {
+        self.paths.contains(path)
+    }
+
+    /// Returns the Markdown files.
+    pub fn markdown_files(&self) -> impl Iterator<Item = &File> {
+        self.files.iter().filter(|file| file.path.ends_with(".md"))
+    }
+
+    /// Returns the Rust source files.
     pub fn rust_files(&self) -> impl Iterator<Item = &File> {
         self.files.iter().filter(|file| file.is_rust())
     }
 
-    /// The file at `path`.
+    /// Returns the text file at `path`, which is relative to the root.
     pub fn get(&self, path: &str) -> Option<&File> {
         self.files.binary_search_by(|file| file.path.as_str().cmp(path)).ok().and_then(|at| self.files.get(at))
     }
+}
+
+/// Records a file and its parent directories. Like Git, the tree has no empty directories.
+fn insert_with_parents(paths: &mut BTreeSet<String>, file: &Path) {
+    paths.extend(file.ancestors().map(|path| path.to_string_lossy().into_owned()));
 }
 
 fn is_text(path: &Path) -> bool {

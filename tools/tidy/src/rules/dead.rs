@@ -1,4 +1,4 @@
-//! Rust files that no `mod` reaches are compiled by nobody and rot.
+//! Reports Rust files that no `mod` declaration reaches. Such files are never compiled, so they go stale unnoticed.
 
 use crate::modules::reachable_files;
 use crate::{Finding, Tree};

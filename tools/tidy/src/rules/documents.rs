@@ -1,5 +1,7 @@
-//! The two format documents say what the code does: numbers of `wire/src/limits.rs` where PROTOCOL.md states them, and magic
-//! strings.
+//! Checks that the format documents agree with the code.
+//!
+//! `wire/PROTOCOL.md` must state every constant of `wire/src/limits.rs`. Every magic string in `wire/PROTOCOL.md` and
+//! `storage/FORMAT.md` must occur in the source of the same crate.
 
 use crate::tree::File;
 use crate::{Finding, Tree};
@@ -8,19 +10,19 @@ const LIMITS: &str = "wire/src/limits.rs";
 const PROTOCOL: &str = "wire/PROTOCOL.md";
 const FORMAT: &str = "storage/FORMAT.md";
 
-/// Where PROTOCOL.md states a limit, with `{}` for the number. A limit that is not listed here must be named or stated
-/// somewhere on the page.
+/// The phrase in which PROTOCOL.md states each limit, with `{}` for the value. For a constant that is not listed here,
+/// its name or value may appear anywhere in the document.
 const LIMIT_PHRASES: [(&str, &str); 10] = [
-    ("VERSION", "Version {}. All numbers little-endian"),
+    ("VERSION", "specifies protocol version {},"),
     ("KEY_BYTES_MAX", "key bytes, 1..={}"),
     ("VALUE_BYTES_MAX", "value bytes, at most {}"),
     ("FRAME_BYTES_MAX", "body bytes in this frame, at most {} - 32"),
     ("MESSAGE_BYTES_MAX", "bytes of the whole message, at most {}"),
     ("ENTRY_BODY_BYTES_MAX", "body bytes, at most {}"),
     ("OPERATIONS_MAX", "operations, 1..={}"),
-    ("EXPIRY_WINDOW_MS", "refuse an expiry outside (L, L + {}]"),
-    ("EXPIRY_DEFAULT_MS", "(at first contact: its own wall clock) plus {}"),
-    ("HELLO_TIMEOUT_MS", "exactly its size within {}"),
+    ("EXPIRY_WINDOW_MS", "rejects an expiry outside (L, L + {}]"),
+    ("EXPIRY_DEFAULT_MS", "The expiry is that estimate plus {}"),
+    ("HELLO_TIMEOUT_MS", "The hello must arrive within {}"),
 ];
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
@@ -40,7 +42,11 @@ fn check_limits(limits: &File, page: &File, findings: &mut Vec<Finding>) {
     let words = collapse_whitespace(&page.text);
     for (name, value, offset) in constants(limits) {
         let Some(value) = value else {
-            findings.push(Finding::new(limits, offset, format!("`{name}`: tidy cannot read this number")));
+            findings.push(Finding::new(
+                limits,
+                offset,
+                format!("cannot evaluate `{name}`: use only integer literals, `<<` and `*`"),
+            ));
             continue;
         };
         let forms = spellings(&name, value);
@@ -55,18 +61,19 @@ fn check_limits(limits: &File, page: &File, findings: &mut Vec<Finding>) {
             findings.push(Finding::new(
                 limits,
                 offset,
-                format!("{PROTOCOL} does not say so: `{expected}` is not on it"),
+                format!("{PROTOCOL} does not state this limit: expected `{expected}`"),
             ));
         }
     }
 }
 
-/// The text with line breaks and runs of spaces made one space.
+/// Replaces every run of whitespace with one space, so that phrases match across line breaks.
 fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// `pub const NAME: type = number;` with the number when it is a literal, a shift or a product of literals.
+/// Returns the name, value and offset of each `pub const` in `file`. The value is `None` unless it is a literal, or a
+/// shift or product of literals.
 fn constants(file: &File) -> Vec<(String, Option<u64>, usize)> {
     let mut found = Vec::new();
     for (offset, _) in file.code.match_indices("pub const ") {
@@ -89,7 +96,7 @@ fn evaluate(text: &str) -> Option<u64> {
     text.trim().replace('_', "").parse().ok()
 }
 
-/// The ways in which a page may write the number.
+/// Returns the accepted spellings of `value`, such as `16 MiB` or `2 s`. The preferred one is first.
 fn spellings(name: &str, value: u64) -> Vec<String> {
     let mut forms = Vec::new();
     if name.ends_with("_MS") && value.is_multiple_of(1_000) {
@@ -121,7 +128,7 @@ fn with_commas(value: u64) -> String {
     out
 }
 
-/// Whether `number` stands in `words` and is not a part of a longer one.
+/// Returns whether `number` occurs in `words` other than as part of a longer number.
 fn has_number(words: &str, number: &str) -> bool {
     words.match_indices(number).any(|(at, _)| {
         let before = at.checked_sub(1).and_then(|at| words.as_bytes().get(at)).copied();
@@ -130,7 +137,7 @@ fn has_number(words: &str, number: &str) -> bool {
     })
 }
 
-/// Every "magic `NAME`" of a page is a byte string in the code beside it.
+/// Checks that every "magic `NAME`" in `page` is a byte string literal in the crate that contains the page.
 fn check_magics(tree: &Tree, page: &File, findings: &mut Vec<Finding>) {
     let folder = page.path.split('/').next().unwrap_or_default();
     for (offset, _) in page.text.match_indices("magic `") {
@@ -139,7 +146,7 @@ fn check_magics(tree: &Tree, page: &File, findings: &mut Vec<Finding>) {
         let literal = format!("b\"{magic}\"");
         let mut code = tree.rust_files().filter(|file| file.path.starts_with(&format!("{folder}/src/")));
         if !code.any(|file| file.text.contains(&literal)) {
-            let message = format!("the magic `{magic}` is nowhere in {folder}/src (as {literal})");
+            let message = format!("magic `{magic}` does not occur in {folder}/src: expected the literal {literal}");
             findings.push(Finding::new(page, offset, message));
         }
     }
@@ -159,7 +166,7 @@ mod tests {
         assert_eq!(count_findings("pub const KEY_BYTES_MAX: usize = 65_534;", "key bytes, 1..=65,535 |"), 1);
         assert_eq!(count_findings("pub const VALUE_BYTES_MAX: usize = 16 << 20;", "value bytes, at most 16 MiB"), 0);
         assert_eq!(count_findings("pub const VALUE_BYTES_MAX: usize = 17 << 20;", "value bytes, at most 16 MiB"), 1);
-        assert_eq!(count_findings("pub const HELLO_TIMEOUT_MS: u64 = 3_000;", "exactly its size within 2 s"), 1);
+        assert_eq!(count_findings("pub const HELLO_TIMEOUT_MS: u64 = 3_000;", "The hello must arrive within 2 s"), 1);
         assert_eq!(count_findings("pub const NEW: u64 = 77;", "177 and 770"), 1);
         assert_eq!(count_findings("pub const NEW: u64 = 77;", "77 of them"), 0);
         assert_eq!(count_findings("pub const ODD: u64 = other();", "77"), 1);

@@ -1,11 +1,15 @@
-//! Imports across crate boundaries, as ARCHITECTURE.md's table has them.
+//! Enforces the dependency rules of `ARCHITECTURE.md`, in Rust paths and in Cargo manifests.
+//!
+//! [`CRATES`] lists the allowed dependencies between workspace crates. [`IMPORT_BANS`] confines I/O, clocks, runtimes
+//! and access to Raft to specific directories.
 
 use crate::modules::{reachable_files, test_ranges};
 use crate::paths::paths;
 use crate::tree::File;
 use crate::{Finding, Tree};
 
-/// Our own crates: folder, the name that code uses, those that it may import, those that its tests may import besides.
+/// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
+/// tests.
 const CRATES: [(&str, &str, &[&str], &[&str]); 7] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
@@ -20,14 +24,17 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 7] = [
     ("client/session", "ringkv_session", &["ringkv_wire"], &[]),
     ("client", "ringkv", &["ringkv_wire", "ringkv_session"], &[]),
 ];
-/// Every name of ours that an import can begin with. Tools and benches may import all but the node.
+/// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`.
 const WORKSPACE_CRATES: [&str; 8] =
     ["ringkv_wire", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_session", "ringkv", "kvnode", "kvsim"];
 
-/// Paths that some folders may not name outside their tests.
+/// A ban on naming certain Rust paths outside tests.
 struct ImportBan {
+    /// Directories in which the ban applies. The empty string means the whole repository.
     folders: &'static [&'static str],
+    /// Exempt file path prefixes. The prefix `a/b` covers both `a/b.rs` and the directory `a/b`.
     except: &'static [&'static str],
+    /// The banned Rust paths. Items inside them are banned too.
     banned: &'static [&'static str],
     reason: &'static str,
 }
@@ -35,19 +42,19 @@ struct ImportBan {
 const SANS_IO_CRATES: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
 const IO_DIRS: &[&str] = &["storage/src/disk", "storage/src/db"];
 
-const IMPORT_BANS: [ImportBan; 7] = [
+const IMPORT_BANS: [ImportBan; 8] = [
     ImportBan {
         folders: &[""],
         except: &["server/node/src/host/glommio"],
         banned: &["glommio"],
-        reason: "only host/glommio names glommio",
+        reason: "only server/node/src/host/glommio may use glommio",
     },
-    // Its examples are programs of users.
+    // The examples are applications, so they may use a runtime.
     ImportBan {
         folders: SANS_IO_CRATES,
         except: &["storage/examples"],
         banned: &["tokio"],
-        reason: "this crate knows no runtime",
+        reason: "this crate must not depend on an async runtime",
     },
     ImportBan {
         folders: &["wire", "server/core", "client/session", "server/shard"],
@@ -60,38 +67,44 @@ const IMPORT_BANS: [ImportBan; 7] = [
             "std::net::TcpListener",
             "std::net::UdpSocket",
         ],
-        reason: "this crate does no I/O and starts no threads",
+        reason: "this crate must not perform I/O or start threads or processes",
     },
     ImportBan {
         folders: &["storage"],
-        // Its examples are programs of users.
+        // The examples are applications, so they may perform I/O.
         except: &["storage/src/disk", "storage/src/db", "storage/examples"],
         banned: &["std::fs", "std::thread", "std::net", "io_uring", "rustix", "libc"],
-        reason: "the engine sees the world only through `Disk`",
+        reason: "the storage engine must perform all I/O through the `Disk` trait",
     },
     ImportBan {
         folders: &["storage"],
-        // Memory of its own, not a file's; and the log of the embedded database, which is a mapping.
-        except: &[
-            "storage/src/disk",
-            "storage/src/util/pages.rs",
-            "storage/src/util/atomic_words.rs",
-            "storage/src/db/journal",
-        ],
+        // `util/pages.rs` maps anonymous memory only. The journal of the embedded database is a mapped file.
+        except: &["storage/src/disk", "storage/src/util/pages.rs", "storage/src/db/journal"],
         banned: &["memmap2"],
-        reason: "files are mapped by the disks and by the mapped log",
+        reason: "only the disk backends and the journal may map files",
     },
     ImportBan {
         folders: SANS_IO_CRATES,
         except: IO_DIRS,
         banned: &["std::time::Instant", "std::time::SystemTime", "rand::rng", "rand::random", "rand::thread_rng"],
-        reason: "time and chance are arguments",
+        reason: "pass time and randomness as arguments, to keep this code deterministic",
     },
     ImportBan {
         folders: &["client", "tools", "benches"],
         except: &[],
         banned: &["io_uring"],
-        reason: "the ring belongs to storage and node",
+        reason: "only storage and server/node may use io_uring",
+    },
+    ImportBan {
+        folders: &["server/shard/src"],
+        except: &[
+            "server/shard/src/store/consensus/",
+            "server/shard/src/store/consensus.rs",
+            "server/shard/src/observer.rs",
+        ],
+        // The short forms occur after `use ringkv_core::raft;`.
+        banned: &["ringkv_core::raft::Raft", "ringkv_core::raft::Input", "raft::Raft", "raft::Input"],
+        reason: "only store/consensus and observer.rs may use Raft directly; call a function of store/consensus",
     },
 ];
 
@@ -114,13 +127,13 @@ fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
         let test = test_file || tests.iter().any(|range| range.contains(&path_ref.offset));
         let first = path_ref.path.split("::").next().unwrap_or_default();
         if file.code.contains(&format!("mod {first}")) {
-            continue; // a module of this file under the same name
+            continue; // The path refers to a local module of the same name.
         }
         if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test) {
             findings.push(Finding::new(
                 file,
                 path_ref.offset,
-                format!("`{first}` may not be imported here (ARCHITECTURE.md)"),
+                format!("`{first}` must not be imported here; see ARCHITECTURE.md"),
             ));
         }
         for rule in IMPORT_BANS {
@@ -134,7 +147,7 @@ fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
     }
 }
 
-/// The dependencies that a manifest names obey the same table.
+/// Checks the dependencies in a Cargo manifest against [`CRATES`], and that only `server/node` depends on glommio.
 fn check_manifest(file: &File, findings: &mut Vec<Finding>) {
     let mut section = "";
     for line in file.text.lines() {
@@ -148,17 +161,17 @@ fn check_manifest(file: &File, findings: &mut Vec<Finding>) {
         }
         let name = line.split(['.', ' ', '=']).next().unwrap_or_default().replace('-', "_");
         if WORKSPACE_CRATES.contains(&name.as_str()) && !may_import(&file.path, &name, test) {
-            let message = format!("may not depend on `{name}` (ARCHITECTURE.md)");
+            let message = format!("this crate must not depend on `{name}`; see ARCHITECTURE.md");
             findings.push(Finding::for_file(&file.path, message));
         }
         if name == "glommio" && !is_in(&file.path, "server/node") {
-            findings.push(Finding::for_file(&file.path, "only server/node depends on glommio"));
+            findings.push(Finding::for_file(&file.path, "only server/node may depend on glommio"));
         }
     }
 }
 
 fn may_import(path: &str, name: &str, test: bool) -> bool {
-    // `client/session` lies inside `client`: the deepest folder decides.
+    // `client/session` is inside `client`, so use the longest matching directory.
     let owner = CRATES.iter().filter(|(folder, ..)| is_in(path, folder)).max_by_key(|(folder, ..)| folder.len());
     match owner {
         Some((_, own, allowed, in_tests)) => {
@@ -182,7 +195,7 @@ mod tests {
 
     #[test]
     fn canary_workspace_crate_imports() {
-        assert_eq!(count_findings("wire/src/lib.rs", "use ringkv_storage::Log;"), 1);
+        assert_eq!(count_findings("wire/src/lib.rs", "use ringkv_storage::Wal;"), 1);
         assert_eq!(count_findings("wire/src/lib.rs", "fn f() { ringkv_core::raft::x() }"), 1);
         assert_eq!(count_findings("client/session/src/lib.rs", "use ringkv::Client;"), 1);
         assert_eq!(count_findings("client/src/lib.rs", "use {ringkv_session::S, ringkv_shard::T};"), 1);
@@ -194,14 +207,27 @@ mod tests {
 
     #[test]
     fn canary_runtime_and_io_imports() {
-        assert_eq!(count_findings("server/node/src/boot.rs", "use glommio::LocalExecutor;"), 1);
+        assert_eq!(count_findings("server/node/src/main.rs", "use glommio::LocalExecutor;"), 1);
         assert_eq!(count_findings("server/node/src/host/glommio/net.rs", "use glommio::LocalExecutor;"), 0);
         assert_eq!(count_findings("server/node/src/host.rs", "pub mod glommio;\nuse glommio::GlommioHost;"), 0);
         assert_eq!(count_findings("server/shard/src/store.rs", "fn f() { tokio::spawn(async {}); }"), 1);
         assert_eq!(count_findings("server/core/src/raft.rs", "use std::{collections::BTreeMap, time::Instant};"), 1);
         assert_eq!(count_findings("storage/src/wal.rs", "use std::fs;"), 1);
-        assert_eq!(count_findings("storage/src/disk/plain.rs", "use std::fs;"), 0);
+        assert_eq!(count_findings("storage/src/disk/posix.rs", "use std::fs;"), 0);
         assert_eq!(count_findings("storage/src/wal.rs", "#[cfg(test)]\nmod tests { use std::fs; }"), 0);
+    }
+
+    #[test]
+    fn canary_raft_outside_consensus() {
+        let in_shard = |path: &str, text: &str| count_findings(&format!("server/shard/{path}"), text);
+        let both = "use ringkv_core::raft::{Input, Raft, Role};";
+        assert_eq!(in_shard("src/store.rs", both), 2);
+        assert_eq!(in_shard("src/store.rs", "use ringkv_core::raft;\nfn f(raft: &raft::Raft) {}"), 1);
+        assert_eq!(in_shard("src/store/net/peers.rs", "fn f() { g(ringkv_core::raft::Input::Tick) }"), 1);
+        assert_eq!(in_shard("src/store.rs", "use ringkv_core::raft::{RaftCounters, Role};"), 0);
+        for path in ["src/store/consensus.rs", "src/store/consensus/read.rs", "src/observer.rs", "tests/store.rs"] {
+            assert_eq!(in_shard(path, both), 0, "{path}");
+        }
     }
 
     #[test]

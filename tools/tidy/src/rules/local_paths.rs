@@ -1,10 +1,11 @@
-//! Traces of the machine on which something was built: absolute paths, registry hosts, a lock file that points elsewhere.
+//! Reports details of a developer's machine: absolute paths, package registry hosts and non-default `Cargo.lock`
+//! sources.
 
 use crate::{Finding, Tree};
 
-/// Folders of somebody's machine. In halves, so that this file does not name them.
+/// Machine-specific directories. The literals are split so that this file passes its own check.
 const PATHS: [&str; 4] = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/Use", "rs/")];
-/// Hosts of package registries: which one serves a build is its machine's matter.
+/// Package registry hosts. The choice of a registry or mirror belongs in the configuration of the build machine.
 const HOSTS: [&str; 7] = [
     concat!("index.crates", ".io"),
     concat!("static.crates", ".io"),
@@ -14,7 +15,7 @@ const HOSTS: [&str; 7] = [
     concat!("archive.ubuntu", ".com"),
     concat!("proxy.golang", ".org"),
 ];
-/// The only source that Cargo.lock may name: cargo's own word for its default registry.
+/// The only source allowed in `Cargo.lock`: Cargo's identifier for its default registry.
 const LOCK_SOURCE: &str = concat!("registry+https://github.com/rust-lang/crates", ".io-index");
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
@@ -23,21 +24,29 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         if file.path == "Cargo.lock" {
             let sources = file.text.lines().filter_map(|line| line.strip_prefix("source = "));
             if let Some(other) = sources.map(|source| source.trim_matches('"')).find(|source| *source != LOCK_SOURCE) {
-                findings.push(Finding::for_file(&file.path, format!("a package from elsewhere: {other}")));
+                findings.push(Finding::for_file(
+                    &file.path,
+                    format!("package source is not the default registry: {other}"),
+                ));
             }
             continue;
         }
         for path in PATHS {
             for (offset, _) in file.text.match_indices(path) {
+                // Skip a match in the interior of a longer path, or after a shell variable.
                 let before = offset.checked_sub(1).and_then(|at| file.text.as_bytes().get(at)).copied();
                 if !before.is_some_and(|byte| byte.is_ascii_alphanumeric() || b"_-.$})".contains(&byte)) {
-                    findings.push(Finding::new(file, offset, format!("`{path}`: a path of somebody's machine")));
+                    findings.push(Finding::new(
+                        file,
+                        offset,
+                        format!("`{path}` is a machine-specific path; use a relative one"),
+                    ));
                 }
             }
         }
         for host in HOSTS {
             for (offset, _) in file.text.match_indices(host) {
-                findings.push(Finding::new(file, offset, format!("`{host}`: the host of a package registry")));
+                findings.push(Finding::new(file, offset, format!("`{host}` is a package registry host; remove it")));
             }
         }
     }

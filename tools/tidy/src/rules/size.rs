@@ -1,5 +1,7 @@
-//! Files up to 1,000 lines, functions up to 70. Functions that are longer today are listed in `tools/tidy/long-functions.txt`:
-//! they may shrink, they may not grow, and no new one may join.
+//! Limits files to 1,000 lines and functions to 70 lines.
+//!
+//! `tools/tidy/long-functions.txt` lists the exceptions for functions. It is a ratchet: a listed function must not
+//! grow, its entry must be lowered when it shrinks, and no entry may be added.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +10,13 @@ use crate::{Finding, Tree};
 
 const FILE_LINES_MAX: usize = 1_000;
 const FUNCTION_LINES_MAX: usize = 70;
-/// The known offenders: `path name lines`, one a line.
+/// The list of exceptions, with one `path name lines` entry per line.
 const RATCHET: &str = "tools/tidy/long-functions.txt";
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.rust_files().filter(|file| file.lines() > FILE_LINES_MAX) {
-        let message = format!("{} lines; a file has at most {FILE_LINES_MAX}: give it rooms", file.lines());
+        let message = format!("file has {} lines, the limit is {FILE_LINES_MAX}; split it into modules", file.lines());
         findings.push(Finding::for_file(&file.path, message));
     }
     let allowlist = parse_ratchet(tree, &mut findings);
@@ -24,19 +26,21 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
             let allowed =
                 allowlist.get(&(file.path.as_str(), function.name.as_str())).copied().unwrap_or(FUNCTION_LINES_MAX);
             if function.lines > allowed {
-                let message = format!("`{}` has {} lines; at most {allowed}", function.name, function.lines);
+                let message =
+                    format!("`{}` has {} lines but may have at most {allowed}", function.name, function.lines);
                 findings.push(Finding::new(file, function.offset, message));
             }
             let longest = seen.entry((file.path.as_str(), function.name)).or_default();
             *longest = function.lines.max(*longest);
         }
     }
+    // Report entries that allow more lines than the function has, so that it cannot grow back.
     for ((path, name), allowed) in allowlist {
         let current = seen.get(&(path, name.to_owned())).copied().unwrap_or_default();
         if current < allowed {
             let message = match current {
-                0 => format!("`{name}` in {path} is no longer too long: take it off the list"),
-                _ => format!("`{name}` in {path} shrank to {current} lines: write that number"),
+                0 => format!("`{name}` in {path} is no longer too long; remove its entry"),
+                _ => format!("`{name}` in {path} shrank to {current} lines; update its entry"),
             };
             findings.push(Finding::for_file(RATCHET, message));
         }
@@ -53,7 +57,7 @@ fn parse_ratchet<'t>(tree: &'t Tree, findings: &mut Vec<Finding>) -> BTreeMap<(&
             (Some(path), Some(name), Some(lines)) => {
                 allowlist.insert((path, name), lines);
             }
-            _ => findings.push(Finding::for_file(RATCHET, format!("not `path name lines`: {line}"))),
+            _ => findings.push(Finding::for_file(RATCHET, format!("expected `path name lines`, found: {line}"))),
         }
     }
     allowlist

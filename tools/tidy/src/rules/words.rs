@@ -1,19 +1,20 @@
-//! Words that do not belong in finished code.
+//! Reports leftovers of unfinished work: placeholder and debug macros, `allow` attributes, reminder markers and unused
+//! `matches!` results.
 
 use crate::functions::is_word_byte;
 use crate::tree::File;
 use crate::{Finding, Tree};
 
-/// In code: what it is, and what to do instead.
+/// Tokens that are banned in Rust code, each with its remedy.
 const BANNED_IN_CODE: [(&str, &str); 5] = [
-    ("todo!", "finish it, or leave it out"),
-    ("unimplemented!", "finish it, or leave it out"),
-    ("dbg!", "take it out; `tracing` stays"),
-    ("#[allow(", "`#[expect(lint, reason = \"..\")]` says why and goes when it is no longer needed"),
-    ("#![allow(", "`#![expect(lint, reason = \"..\")]` says why and goes when it is no longer needed"),
+    ("todo!", "implement this code or remove it"),
+    ("unimplemented!", "implement this code or remove it"),
+    ("dbg!", "remove it, or use `tracing`"),
+    ("#[allow(", "use `#[expect(lint, reason = \"..\")]`, which warns once it is no longer needed"),
+    ("#![allow(", "use `#![expect(lint, reason = \"..\")]`, which warns once it is no longer needed"),
 ];
 
-/// Anywhere in text: notes to oneself. Written in halves so that this file does not name them.
+/// Reminder markers, banned in all text. The literals are split so that this file passes its own check.
 const BANNED_MARKERS: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
@@ -26,7 +27,11 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         }
         for marker in BANNED_MARKERS {
             for offset in word_offsets(&file.text, marker) {
-                findings.push(Finding::new(file, offset, format!("a note to oneself ({marker}): do it, or file it")));
+                findings.push(Finding::new(
+                    file,
+                    offset,
+                    format!("`{marker}` marker: do the work or track it elsewhere"),
+                ));
             }
         }
         check_bare_matches(file, &mut findings);
@@ -34,7 +39,7 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Places of `word` that are not part of a longer word.
+/// Yields the offsets at which `word` occurs other than as part of a longer identifier.
 fn word_offsets<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
     text.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
         let before = offset.checked_sub(1).and_then(|at| text.as_bytes().get(at)).copied();
@@ -44,7 +49,7 @@ fn word_offsets<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize>
     })
 }
 
-/// `matches!(..);` as a statement computes a bool and drops it: an assertion that cannot fail.
+/// Reports `matches!(..);` used as a statement. It discards its result, so it looks like an assertion but cannot fail.
 fn check_bare_matches(file: &File, findings: &mut Vec<Finding>) {
     for offset in word_offsets(&file.code, "matches!") {
         let before = file.code.get(..offset).unwrap_or_default().trim_end();
@@ -60,7 +65,7 @@ fn check_bare_matches(file: &File, findings: &mut Vec<Finding>) {
         });
         let after = end.and_then(|end| file.code.get(end..)).unwrap_or_default();
         if starts_statement && after.trim_start().starts_with(';') {
-            findings.push(Finding::new(file, offset, "a bare `matches!(..);` checks nothing: put it in an `assert!`"));
+            findings.push(Finding::new(file, offset, "a bare `matches!(..);` checks nothing; wrap it in `assert!`"));
         }
     }
 }
