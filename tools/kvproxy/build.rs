@@ -1,5 +1,6 @@
-//! Finds out which clients and servers of Redis are installed, so that tests which need one that is not are counted as
-//! ignored instead of passing without a test.
+//! Detects which Redis servers and client libraries are installed, and sets a `have_*` cfg flag for each.
+//!
+//! A test that needs a missing program is then reported as ignored, instead of passing without checking anything.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,7 +9,7 @@ fn main() {
     println!("cargo::rustc-check-cfg=cfg(have_redis, have_python_redis, have_ioredis)");
     let manifest = std::env::var("CARGO_MANIFEST_DIR").unwrap_or_default();
     let ioredis = Path::new(&manifest).join("../../target/peers/node_modules/ioredis");
-    // What is not there is looked for again in every build.
+    // Cargo reruns this script on every build while one of these paths is missing, so a later install is detected.
     for path in ["/usr/bin/redis-server", "/usr/lib/python3/dist-packages/redis", "build.rs"] {
         println!("cargo::rerun-if-changed={path}");
     }

@@ -1,22 +1,25 @@
 #!/usr/bin/env bash
-# One of three Redis servers dies and comes back: whose keys move? Starts three redis-servers and a kvproxy on loopback, sets 100
-# keys through the proxy, kills server A, sets them again, starts A again, sets them once more, and shows each time which server took
-# how many. Exit code 1 when a key moved that should not have. Needs redis-server, redis-cli and a build of kvproxy (KVPROXY, or
-# target/release/kvproxy).
+# Demonstrates failover in ring mode: only the keys of a failed Redis server move.
+#
+# Starts 3 Redis servers (A, B, C) and a kvproxy on loopback. Writes 100 keys through the proxy 3 times: with all
+# servers up, after killing A, and after restarting A. Each round prints the number of keys that each server received.
+#
+# Requires redis-server, redis-cli and a kvproxy binary ($KVPROXY, by default target/release/kvproxy).
+# Exits with 1 if a key moved that should not have, and with 2 if the setup fails.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 proxy=${KVPROXY:-target/release/kvproxy}
-[ -x "$proxy" ] || { echo "$proxy is not there: cargo build --release -p kvproxy" >&2; exit 2; }
-command -v redis-server redis-cli >/dev/null || { echo "redis-server and redis-cli are needed: apt-get install redis-server redis-tools" >&2; exit 2; }
+[ -x "$proxy" ] || { echo "$proxy not found; run: cargo build --release -p kvproxy" >&2; exit 2; }
+command -v redis-server redis-cli >/dev/null || { echo "redis-server and redis-cli are required; run: apt-get install redis-server redis-tools" >&2; exit 2; }
 
 names=(A B C)
 ports=(27301 27302 27303)
-door=27300
+proxy_port=27300
 dir=$(mktemp -d)
 declare -A pids
 trap 'kill "${pids[@]}" 2>/dev/null || true; wait; rm -rf "$dir"' EXIT
 
-# start NAME PORT COMMAND..: in the background, until it answers.
+# start NAME PORT COMMAND...: runs COMMAND in the background and waits until PORT replies to PING.
 start() {
     local name=$1 port=$2; shift 2
     "$@" >>"$dir/log" 2>&1 </dev/null & pids[$name]=$!
@@ -25,13 +28,13 @@ start() {
 }
 server() { start "${names[$1]}" "${ports[$1]}" redis-server --port "${ports[$1]}" --bind 127.0.0.1 --save "" --appendonly no --dir "$dir"; }
 
-# Sets 100 keys through the proxy, and notes who has taken each: its value there is this round's.
+# round NAME: sets 100 keys to the value NAME through the proxy, then records which server has that value for each.
 round() {
     local round=$1 key at
     : >"$dir/$round"
     for key in $(seq 0 99); do
-        # A server that has just died may cost an error until that is found out.
-        until [ "$(redis-cli -p $door set "key:$key" "$round")" = OK ]; do sleep 0.05; done
+        # Retry: a write can fail until the proxy detects that a server is down.
+        until [ "$(redis-cli -p $proxy_port set "key:$key" "$round")" = OK ]; do sleep 0.05; done
     done
     for at in 0 1 2; do
         [ -n "${pids[${names[$at]}]:-}" ] || continue
@@ -41,20 +44,20 @@ round() {
     done
     sort -o "$dir/$round" "$dir/$round"
     printf '%-22s' "$round:"
-    for at in 0 1 2; do printf '  %s took %3d' "${names[$at]}" "$(grep -c " ${names[$at]}$" "$dir/$round" || true)"; done
+    for at in 0 1 2; do printf '  %s: %3d keys' "${names[$at]}" "$(grep -c " ${names[$at]}$" "$dir/$round" || true)"; done
     echo
 }
 
 for at in 0 1 2; do server $at; done
-start proxy $door "$proxy" --redis "$(printf '127.0.0.1:%s,' "${ports[@]}" | sed 's/,$//')" --listen 127.0.0.1:$door
+start proxy $proxy_port "$proxy" --redis "$(printf '127.0.0.1:%s,' "${ports[@]}" | sed 's/,$//')" --listen 127.0.0.1:$proxy_port
 round all-up
 kill -9 "${pids[A]}"; wait "${pids[A]}" 2>/dev/null || true; unset 'pids[A]'
 round A-dead
 server 0
-until redis-cli -p $door info | grep -q "127.0.0.1:${ports[0]}=up"; do sleep 0.1; done
+until redis-cli -p $proxy_port info | grep -q "127.0.0.1:${ports[0]}=up"; do sleep 0.1; done
 round A-back
 
 moved=$(join "$dir/all-up" "$dir/A-dead" | awk '$2 != "A" && $2 != $3' | wc -l)
-away=$(join "$dir/all-up" "$dir/A-back" | awk '$2 != $3' | wc -l)
-echo "while A was dead, $moved keys of B and C moved; since it is back, $away keys are elsewhere than at first"
-[ "$moved" = 0 ] && [ "$away" = 0 ]
+misplaced=$(join "$dir/all-up" "$dir/A-back" | awk '$2 != $3' | wc -l)
+echo "keys of B and C that moved while A was down: $moved; keys not on their original server afterwards: $misplaced"
+[ "$moved" = 0 ] && [ "$misplaced" = 0 ]

@@ -1,44 +1,48 @@
-# Shows that the judge can say no. Sourced by `run`.
+# The `--canary` mode, which verifies that the checks detect violations. Sourced by `run`.
 
-# A cluster whose disks are all set back to an older copy has lost what it acknowledged since; and copies of a good history with
-# one answer edited in each. Returns 0 when the judge says no to every one of them.
-canary_round() {
-    local i well=0
-    round_seed=$seed wanted=none
-    draw_plan "${nodes:-3}" "$round_seed"
-    dir=$tmp/canary load_began_us=${EPOCHREALTIME//[!0-9]/}
+# Runs two tests. The first records a valid history and lets `lincheck --canary` falsify results in it. The second rolls
+# all disks back to an older copy, which loses acknowledged writes. Returns 0 if lincheck rejects every bad history.
+run_canary() {
+    local i failed=0
+    round_seed=$seed selected_faults=none
+    generate_plan "${nodes:-3}" "$round_seed"
+    dir=$tmp/canary load_start_us=${EPOCHREALTIME//[!0-9]/}
     mkdir -p "$dir"
     : >"$dir/faults.txt"
-    say "canary: seed $round_seed: $nodes nodes, host $host"
-    cluster_up || { say "canary: the cluster does not come up"; return 1; }
+    say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
+    cluster_up || { say "canary: the cluster did not start"; return 1; }
     load 2 mixed verify
-    "$bin/lincheck" "$dir/history.jsonl" >"$dir/verdict.txt" || { say "$(cat "$dir/verdict.txt")"; say "canary: this history should have been good"; well=1; }
-    "$bin/lincheck" --canary "$dir/history.jsonl" >"$dir/edited.txt" || well=1
+    "$bin/lincheck" "$dir/history.jsonl" >"$dir/verdict.txt" || {
+        say "$(cat "$dir/verdict.txt")"
+        say "canary: lincheck did not accept the fault-free history"
+        failed=1
+    }
+    "$bin/lincheck" --canary "$dir/history.jsonl" >"$dir/edited.txt" || failed=1
     say "$(sed "s|^$dir/|    |" "$dir/edited.txt")"
 
-    set_back &
+    roll_back_disks &
     load 8 mixed verify
-    wait $! || { say "canary: the disks could not be set back"; well=1; }
+    wait $! || { say "canary: cannot roll back the disks"; failed=1; }
     cluster_down
     local verdict=0
     "$bin/lincheck" --show 1 "$dir/history.jsonl" >"$dir/verdict.txt" 2>&1 || verdict=$?
     if [ "$verdict" = 1 ]; then
-        say "    every disk set back to an older copy: rejected"
+        say "    all disks rolled back to an older copy: rejected"
     else
-        say "    every disk set back to an older copy: ACCEPTED ($verdict), the judge is blind"
-        well=1
+        say "    all disks rolled back to an older copy: ACCEPTED ($verdict); lincheck missed the lost writes"
+        failed=1
     fi
-    [ "$well" = 1 ] || say "canary: the judge says no when it should; $SECONDS s"
-    return "$well"
+    [ "$failed" = 1 ] || say "canary: all bad histories were rejected; $SECONDS s"
+    return "$failed"
 }
 
-# Copies all data while the nodes are down; 3 s later puts it back.
-set_back() {
+# Copies every node's data while the nodes are down, runs them for 3 s, and then restores the copies.
+roll_back_disks() {
     local i
-    rest 1500
+    sleep_ms 1500
     for i in $(seq 1 "$nodes"); do node_kill "$i"; done
     for i in $(seq 1 "$nodes"); do cp -a --sparse=always "$dir/n$i/data" "$dir/n$i/copy"; node_start "$i"; done
-    rest 3000
+    sleep_ms 3000
     for i in $(seq 1 "$nodes"); do node_kill "$i"; done
     for i in $(seq 1 "$nodes"); do rm -rf "$dir/n$i/data"; mv "$dir/n$i/copy" "$dir/n$i/data"; node_start "$i"; done
 }

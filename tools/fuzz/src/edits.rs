@@ -1,9 +1,12 @@
-//! Edits of files, as a fuzzer's bytes tell them.
+//! Interprets fuzzer input as a list of edits to valid files.
 
-/// Files and offsets beyond this are edited rarely by chance; everything of interest stands in front.
+/// Maximum number of edits per input. Further input is ignored.
 const EDITS_MAX: usize = 32;
 
-/// An edit: which file, where, and the bytes. From 6 + n bytes of input: file u8, offset u24, sealed u8, n u8, n bytes.
+/// An overwrite of part of a file.
+///
+/// The encoding takes 6 + n bytes: file u8, offset u24 (little-endian), flags u8 (bit 0 is `fix_checksums`), n u8, and
+/// n bytes of data.
 pub struct Edit<'b> {
     pub file: usize,
     pub offset: u64,
@@ -11,25 +14,25 @@ pub struct Edit<'b> {
     pub bytes: &'b [u8],
 }
 
-/// The edits that some input stands for.
+/// Parses `input` as a sequence of edits. The data of the last edit may be truncated.
 pub fn parse_edits(mut input: &[u8]) -> Vec<Edit<'_>> {
     let mut edits = Vec::new();
-    while let ([file, a, b, c, sealed, count, rest @ ..], true) = (input, edits.len() < EDITS_MAX) {
+    while let ([file, a, b, c, flags, count, rest @ ..], true) = (input, edits.len() < EDITS_MAX) {
         let (bytes, tail) = rest.split_at(rest.len().min(usize::from(*count)));
         let offset = u64::from(u32::from_le_bytes([*a, *b, *c, 0]));
-        edits.push(Edit { file: usize::from(*file), offset, fix_checksums: sealed & 1 == 1, bytes });
+        edits.push(Edit { file: usize::from(*file), offset, fix_checksums: flags & 1 == 1, bytes });
         input = tail;
     }
     edits
 }
 
-/// An edit, in the form that [`edits`] reads.
-pub fn encode_edit(file: u8, offset: u32, sealed: u8, bytes: &[u8]) -> Vec<u8> {
+/// Encodes one edit in the format that [`parse_edits`] reads.
+pub fn encode_edit(file: u8, offset: u32, flags: u8, bytes: &[u8]) -> Vec<u8> {
     let [a, b, c, _] = offset.to_le_bytes();
-    [&[file, a, b, c, sealed, bytes.len() as u8], bytes].concat()
+    [&[file, a, b, c, flags, bytes.len() as u8], bytes].concat()
 }
 
-/// A few edits.
+/// Returns the seed inputs of the `log` and `tree` targets.
 pub fn sample_edits() -> Vec<Vec<u8>> {
     vec![
         encode_edit(0, 0, 0, b"x"),

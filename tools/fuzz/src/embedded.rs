@@ -1,4 +1,6 @@
-//! The log of an embedded database with nonsense behind right checksums, and the database opened over it.
+//! Fuzz target for the embedded database's journal recovery.
+//!
+//! The target edits a valid journal segment, recomputes its checksums, and opens the database.
 
 use crate::edits::{Edit, encode_edit, parse_edits};
 use ringkv_storage::db::{Builder, Db, Durability, Error};
@@ -8,12 +10,12 @@ use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Where frames begin.
+/// Size of the segment header, and thus the offset of the first frame.
 const HEADER_BYTES: usize = 512;
 const FRAME_HEADER_BYTES: usize = 32;
 const FRAME_ALIGN: usize = 8;
 
-/// A database that was closed: its files, and the one that has the log.
+/// The files of a closed database, and the index of its journal segment among them.
 struct Fixture {
     files: Vec<(String, Vec<u8>)>,
     journal_index: usize,
@@ -27,42 +29,47 @@ fn options() -> Builder {
     Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20)
 }
 
-/// A directory in memory, where there is one: the disk has no say in what decoders do.
+/// Creates a temporary directory, in memory if possible, because the decoders do not depend on a real disk.
 fn temp_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let created = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-    created.expect("room for a database")
+    created.expect("cannot create a temporary directory")
 }
 
 fn build_fixture() -> Fixture {
     let (dir, long) = (temp_dir(), Duration::from_secs(1 << 30));
-    let db = options().open(dir.path()).expect("a new database opens");
-    let (users, rest) = (db.tree("users").expect("made"), db.tree("rest").expect("made"));
-    (0..20u8).for_each(|n| users.put(&[b'u', n], &[n; 40]).expect("written"));
-    users.put_with_ttl(b"soon", b"gone", long).expect("written");
-    users.delete(&[b'u', 3]).expect("written");
+    let db = options().open(dir.path()).expect("cannot create the database");
+    let (users, rest) =
+        (db.tree("users").expect("cannot create a tree"), db.tree("rest").expect("cannot create a tree"));
+    (0..20u8).for_each(|n| users.put(&[b'u', n], &[n; 40]).expect("write failed"));
+    users.put_with_ttl(b"soon", b"gone", long).expect("write failed");
+    users.delete(&[b'u', 3]).expect("write failed");
     let mut batch = db.batch();
     (0..5u8).for_each(|n| batch.put(if n % 2 == 0 { &users } else { &rest }, &[b'b', n], &[n; 9]));
-    db.write(batch, Durability::Synced).expect("written");
-    rest.increment(b"count", 7).expect("a counter");
+    db.write(batch, Durability::Synced).expect("write failed");
+    rest.increment(b"count", 7).expect("increment failed");
     drop((users, rest, db));
     let mut files = Vec::new();
     for sub in ["", "log", "tables"] {
         let Ok(entries) = fs::read_dir(dir.path().join(sub)) else { continue };
-        for path in entries.map(|entry| entry.expect("listed").path()).filter(|path| path.is_file()) {
-            let name = path.strip_prefix(dir.path()).expect("it is below").to_str().expect("our names");
-            files.push((name.to_owned(), fs::read(&path).expect("readable")));
+        for path in entries.map(|entry| entry.expect("cannot list files").path()).filter(|path| path.is_file()) {
+            let name = path
+                .strip_prefix(dir.path())
+                .expect("path is inside the directory")
+                .to_str()
+                .expect("file names are UTF-8");
+            files.push((name.to_owned(), fs::read(&path).expect("read failed")));
         }
     }
     let log = files.iter().position(|(name, bytes)| name.starts_with("log/") && bytes.len() > 1024);
-    Fixture { journal_index: log.expect("a log with records"), files }
+    Fixture { journal_index: log.expect("the journal has records"), files }
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
 }
 
-/// Where the frames of a good segment begin.
+/// Returns the frame offsets of a valid segment.
 fn frame_offsets(segment: &[u8]) -> Vec<usize> {
     let (mut at, mut all) = (HEADER_BYTES, Vec::new());
     while at + FRAME_HEADER_BYTES <= segment.len() && u32_at(segment, at) != 0 {
@@ -72,7 +79,7 @@ fn frame_offsets(segment: &[u8]) -> Vec<usize> {
     all
 }
 
-/// Corrects the checksums of the head, and of frames where good ones begin.
+/// Recomputes the checksums of the segment header, and of the frames at the offsets that they have in `original`.
 fn fix_checksums(bytes: &mut [u8], original: &[u8]) {
     let crc = crc32c::crc32c(&bytes[..60]);
     bytes[60..64].copy_from_slice(&crc.to_le_bytes());
@@ -90,18 +97,20 @@ fn fix_checksums(bytes: &mut [u8], original: &[u8]) {
 
 type Contents = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
 
-/// All that a database tells.
+/// Reads all keys and values of all trees.
 fn read_contents(db: &Db) -> Result<Contents, Error> {
     let tree = |name: String| {
         let items = db.tree(&name)?.range(..).map(|item| item.map(|(key, value)| (key.to_vec(), value.to_vec())));
         Ok((name, items.collect::<Result<_, _>>()?))
     };
-    // A name that was no text would be made anew.
+    // Skip names that were not valid UTF-8: opening the lossy name would create a new tree.
     db.tree_names().into_iter().filter(|name| !name.contains(char::REPLACEMENT_CHARACTER)).map(tree).collect()
 }
 
-/// A segment edited behind right checksums, unless an edit says otherwise: the database opens or tells an error, and what it tells once
-/// it tells again.
+/// Edits the journal and opens the database. Errors are allowed, but if the contents can be read, they must be the same
+/// after a reopen.
+///
+/// Checksums are recomputed only if every edit requests it.
 pub fn embedded(input: &[u8]) {
     FIXTURE.with(|fixture| {
         let fixture = fixture.get_or_init(build_fixture);
@@ -118,19 +127,20 @@ pub fn embedded(input: &[u8]) {
         let dir = temp_dir();
         for (name, bytes) in &fixture.files {
             let path = dir.path().join(name);
-            fs::create_dir_all(path.parent().expect("it is below")).expect("made");
-            fs::write(path, bytes).expect("written");
+            fs::create_dir_all(path.parent().expect("path has a parent")).expect("cannot create a directory");
+            fs::write(path, bytes).expect("write failed");
         }
-        fs::write(dir.path().join(name), &bytes).expect("written");
+        fs::write(dir.path().join(name), &bytes).expect("write failed");
         let Ok(db) = options().open(dir.path()) else { return };
         let Ok(before) = read_contents(&db) else { return };
         drop(db);
-        let db = options().open(dir.path()).expect("it was opened before");
-        assert!(read_contents(&db).expect("it was told before") == before, "it tells something else");
+        let db = options().open(dir.path()).expect("reopen failed after a successful open");
+        assert!(read_contents(&db).expect("read failed after reopen") == before, "contents changed after reopen");
     });
 }
 
-/// Edits of head, frames, and ops: names of trees come first, then what is in them.
+/// Returns seeds that edit the segment header, frame headers and operations. The journal starts with the operations
+/// that name the trees.
 pub fn seeds() -> Vec<Vec<u8>> {
     let frame = HEADER_BYTES as u32;
     vec![
@@ -139,7 +149,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         encode_edit(0, 16, 1, &[1, 2, 3, 4]),
         encode_edit(0, frame + 8, 1, &[200, 0, 0, 0]),
         encode_edit(0, frame + 16, 1, &[0xff; 8]),
-        // An op's kind, the lengths of its key and value, and the number of the first tree.
+        // Edits of the first operation: its kind, key length and value length, and the first tree's number.
         encode_edit(0, frame + 32, 1, &[2]),
         encode_edit(0, frame + 34, 1, &[0xff, 0xff]),
         encode_edit(0, frame + 40, 1, &[0xff, 0xff, 0xff, 0xff]),
@@ -159,7 +169,7 @@ mod tests {
         let mut fixed = journal.clone();
         fix_checksums(&mut fixed, journal);
         assert!(fixed == *journal && frame_offsets(journal).len() > 20);
-        // The first op names the first tree: that is what the seeds edit.
+        // The seeds rely on the first operation being the one that names the first tree.
         assert_eq!(&journal[HEADER_BYTES + 44..HEADER_BYTES + 49], b"users");
     }
 }

@@ -1,5 +1,7 @@
-//! Nonsense behind right checksums: what a store that writes it, or a peer that sends it, would bring. Checksums stop rot; here every
-//! edit is followed by correcting those of what it touched, so that the decoders behind them see it.
+//! Fuzz targets for SSTables and manifests that are malformed but have valid checksums.
+//!
+//! Checksums catch accidental corruption, but not bad data from a buggy store or peer. These targets recompute the
+//! checksums after editing a file, so that the edits reach the decoders.
 
 mod fixture;
 
@@ -19,7 +21,7 @@ const DIR: &str = "store-0000";
 const SHARD: ShardId = ShardId(3);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const SECTOR_BYTES: usize = 512;
-/// The longest bound that is written.
+/// Maximum length of a key bound in the manifest. Longer bounds are truncated when written.
 const BOUND_BYTES_MAX: usize = 1024;
 
 fn options() -> EngineOptions {
@@ -41,7 +43,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key/{number:04}").into_bytes()
 }
 
-/// Corrects all checksums of a table.
+/// Recomputes all checksums of a table, using the layout that it had before the edits.
 fn fix_table_checksums(bytes: &mut [u8], layout: &Layout) {
     let footer = bytes.len() - FOOTER_BYTES;
     let mut id = TableId([0; 16]);
@@ -65,13 +67,13 @@ fn overwrite(bytes: &mut [u8], offset: usize, part: &[u8]) {
     bytes[offset..].iter_mut().zip(part).for_each(|(to, from)| *to = *from);
 }
 
-/// Edits the tables of a store and seals them; answers those that were edited.
+/// Edits the tables in a copy of the fixture and recomputes their checksums. Returns the disk and the edited files.
 fn edit_tables(fixture: &Fixture, input: &[u8]) -> (FaultDisk, BTreeMap<String, Vec<u8>>) {
     let (disk, mut edited) = (fixture.disk.fork(1), BTreeMap::new());
     let paths: Vec<&String> = fixture.tables.keys().collect();
     for Edit { file, offset, bytes, .. } in parse_edits(input) {
         let path = paths[file % paths.len()];
-        let table = edited.entry(path.clone()).or_insert_with(|| disk.peek(path).expect("it is there"));
+        let table = edited.entry(path.clone()).or_insert_with(|| disk.peek(path).expect("table exists"));
         overwrite(table, offset as usize, bytes);
     }
     for (path, bytes) in &mut edited {
@@ -81,7 +83,7 @@ fn edit_tables(fixture: &Fixture, input: &[u8]) -> (FaultDisk, BTreeMap<String, 
     (disk, edited)
 }
 
-/// Everything that a walk tells, and whether it came to its end.
+/// Scans the whole tree. Returns the records, and whether the scan finished without an error.
 fn scan(tree: &Tree<FaultDisk>, direction: Direction) -> (Vec<(KeyspaceId, Bytes, Bytes)>, bool) {
     let (mut iter, mut all) = (tree.range(KeyRange::all(), direction), Vec::new());
     loop {
@@ -93,7 +95,7 @@ fn scan(tree: &Tree<FaultDisk>, direction: Direction) -> (Vec<(KeyspaceId, Bytes
     }
 }
 
-/// Opens a store and reads all of it: errors are fine, panics are not.
+/// Opens a store and reads all its trees. Errors are allowed; panics are not.
 fn read_all(disk: &FaultDisk) {
     let Ok(engine) = block_on(Engine::open(disk.clone(), DIR, options())) else { return };
     for shard in engine.shards() {
@@ -106,33 +108,37 @@ fn read_all(disk: &FaultDisk) {
     assert!(engine.stats().tables >= engine.stats().tables_without_filter);
 }
 
-/// A table from a peer: what is taken can be walked both ways, looked up and merged, and says the same each time.
+/// Installs a table as a snapshot from a peer. If the table is accepted, forward scans, reverse scans and lookups must
+/// agree, and compaction must preserve its contents.
 fn install(bytes: &[u8]) {
     let disk = FaultDisk::new(2);
-    let engine = block_on(Engine::open(disk, DIR, options())).expect("a new engine opens");
+    let engine = block_on(Engine::open(disk, DIR, options())).expect("cannot create the engine");
     let (tree, mut id) = (engine.tree(SHARD), [0; 16]);
     id.copy_from_slice(&bytes[bytes.len() - FOOTER_BYTES + 8..][..16]);
     let receiver = tree.receive();
-    block_on(receiver.write(id, bytes.len() as u64, 0, bytes)).expect("a good disk");
+    block_on(receiver.write(id, bytes.len() as u64, 0, bytes)).expect("no disk faults are injected");
     if block_on(receiver.install(flush_point(u64::MAX), &[id])).is_err() {
-        assert_eq!(tree.table_count(), 0, "refused, and taken");
+        assert_eq!(tree.table_count(), 0, "a rejected table was installed");
         return;
     }
     let (all, complete) = scan(&tree, Direction::Forward);
-    assert!(complete, "verified, and not readable");
+    assert!(complete, "a verified table cannot be scanned");
     let (mut reversed, complete) = scan(&tree, Direction::Reverse);
     reversed.reverse();
-    assert!(complete && reversed == all, "the other way it says something else");
+    assert!(complete && reversed == all, "forward and reverse scans differ");
     for (keyspace, key, value) in &all {
-        let got = block_on(tree.get(*keyspace, key)).expect("verified");
-        assert_eq!(got.map(|got| got.value).as_ref(), Some(value), "a walk and a lookup differ");
+        let got = block_on(tree.get(*keyspace, key)).expect("lookup failed in a verified table");
+        assert_eq!(got.map(|got| got.value).as_ref(), Some(value), "scan and lookup differ");
     }
-    block_on(tree.compact_fully()).expect("verified, and not merged");
-    assert!(scan(&tree, Direction::Forward) == (all, true), "a merge changed it");
+    block_on(tree.compact_fully()).expect("a verified table cannot be compacted");
+    assert!(scan(&tree, Direction::Forward) == (all, true), "compaction changed the contents");
 }
 
-/// Tables edited behind right checksums: first byte even: of today, odd: of version 1. An engine over them opens and reads without
-/// a panic, and who is sent such a table refuses it or can use it.
+/// Edits tables and recomputes their checksums. The first byte selects the format: even for the current version, odd
+/// for version 1.
+///
+/// The engine must not panic when it opens and reads the tables. A snapshot receiver must either reject an edited table
+/// or be able to use it.
 pub fn tables(input: &[u8]) {
     let Some((v1, input)) = input.split_first() else { return };
     with_fixture(v1 % 2 == 1, |fixture| {
@@ -142,24 +148,27 @@ pub fn tables(input: &[u8]) {
     });
 }
 
-/// The manifest and CURRENT edited behind right checksums; first byte as in [`tables`]. What is read is restated as it was when the
-/// engine opens, and the engine goes on.
+/// Edits the manifest and `CURRENT` and recomputes their checksums. The first byte is as in [`tables`].
+///
+/// If the manifest can be read, the engine must open, rewrite the manifest with the same contents, and accept new
+/// writes.
 pub fn manifest(input: &[u8]) {
     let Some((v1, input)) = input.split_first() else { return };
     with_fixture(v1 % 2 == 1, |fixture| {
         let disk = fixture.disk.fork(1);
         edit_manifest(&disk, input);
         let Ok(before) = block_on(read_trees(&disk, DIR, true)) else {
-            assert!(block_on(Engine::open(disk, DIR, options())).is_err(), "opened, and not readable");
+            assert!(block_on(Engine::open(disk, DIR, options())).is_err(), "opened with an unreadable manifest");
             return;
         };
-        let engine = block_on(Engine::open(disk.clone(), DIR, options())).expect("what can be read can be opened");
-        let after = block_on(read_trees(&disk, DIR, true)).expect("it was just written");
+        let engine =
+            block_on(Engine::open(disk.clone(), DIR, options())).expect("open failed with a readable manifest");
+        let after = block_on(read_trees(&disk, DIR, true)).expect("cannot read the rewritten manifest");
         let has_truncated_bound = |record: &TreeRecord| {
             let keys = record.tables.iter().flat_map(|table| [table.bounds.smallest(), table.bounds.largest()]);
             keys.map(|(_, key)| key.len()).any(|bytes| bytes > BOUND_BYTES_MAX)
         };
-        assert!(before.values().any(has_truncated_bound) || before == after, "restated differently");
+        assert!(before.values().any(has_truncated_bound) || before == after, "the rewritten manifest differs");
         for (shard, record) in before {
             let tree = engine.tree(shard);
             let _ignored = (
@@ -170,8 +179,8 @@ pub fn manifest(input: &[u8]) {
             );
             if let Some(index) = record.flush_point.index.checked_add(1) {
                 tree.put(index, KEYSPACE, b"more", Bytes::from_static(b"goes on"));
-                block_on(tree.flush(flush_point(index), Vec::new())).expect("a good disk");
-                let got = block_on(tree.get(KEYSPACE, b"more")).expect("it is in the newest table");
+                block_on(tree.flush(flush_point(index), Vec::new())).expect("no disk faults are injected");
+                let got = block_on(tree.get(KEYSPACE, b"more")).expect("cannot read the newest table");
                 assert_eq!(got.map(|got| got.version), Some(index));
             }
         }
@@ -180,15 +189,15 @@ pub fn manifest(input: &[u8]) {
 
 fn edit_manifest(disk: &FaultDisk, input: &[u8]) {
     let current = format!("{DIR}/CURRENT");
-    let manifest = disk.paths().into_iter().find(|path| path.contains("/MANIFEST-")).expect("it is there");
-    let mut pointer = disk.peek(&current).expect("it is there");
-    let mut bytes = disk.peek(&manifest).expect("it is there");
+    let manifest = disk.paths().into_iter().find(|path| path.contains("/MANIFEST-")).expect("manifest exists");
+    let mut pointer = disk.peek(&current).expect("CURRENT exists");
+    let mut bytes = disk.peek(&manifest).expect("manifest exists");
     let mut touched = Vec::new();
     for Edit { file, offset, bytes: part, .. } in parse_edits(input) {
         if file % 4 == 3 {
             overwrite(&mut pointer, offset as usize, part);
         } else {
-            // Far behind the last edit is nothing of interest.
+            // Restrict edits to the first 8 pages, because the rest of the file is unused.
             let offset = offset as usize % (8 * 4096).min(bytes.len());
             overwrite(&mut bytes, offset, part);
             touched.extend(offset / SECTOR_BYTES..(offset + part.len()).div_ceil(SECTOR_BYTES));
@@ -216,7 +225,7 @@ mod tests {
             with_fixture(v1, |fixture| {
                 assert!(fixture.tables.len() > 1);
                 for (path, layout) in &fixture.tables {
-                    let bytes = fixture.disk.peek(path).expect("it is there");
+                    let bytes = fixture.disk.peek(path).expect("table exists");
                     let mut fixed = bytes.clone();
                     fix_table_checksums(&mut fixed, layout);
                     assert!(fixed == bytes, "{path}");
@@ -224,7 +233,7 @@ mod tests {
                 }
                 let disk = fixture.disk.fork(1);
                 edit_manifest(&disk, &[]);
-                let engine = block_on(Engine::open(disk, DIR, options())).expect("it is good");
+                let engine = block_on(Engine::open(disk, DIR, options())).expect("fixture is valid");
                 assert!(
                     scan(&engine.tree(SHARD), Direction::Forward).1
                         && !scan(&engine.tree(SHARD), Direction::Forward).0.is_empty()

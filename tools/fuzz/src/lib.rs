@@ -1,12 +1,16 @@
-//! Every decoder of ringkv as a function of arbitrary bytes.
+//! Fuzz targets for ringkv's decoders.
 //!
-//! A target panics when a property is broken; that is what a fuzzer looks for. Properties: a decoder of outside bytes never
-//! panics; what it accepts stands for exactly the bytes it was given (encoding it again gives them back); what is read through
-//! checksums is what was written, or an error. Memory: the script `run` forbids single allocations above 64 MiB, so that a
-//! stranger's length cannot ask for more.
+//! A target is a function that takes arbitrary bytes and panics if one of these properties is violated:
 //!
-//! `tests/replay.rs` runs every target over its seeds, over mutations of them, and over `corpus/<target>`, on the stable
-//! toolchain. `fuzz/` holds the same targets for cargo-fuzz.
+//! - A decoder never panics on untrusted input.
+//! - Accepted input encodes back to the same bytes.
+//! - Checksummed data reads back as it was written, or fails with an error.
+//!
+//! The script `tools/fuzz/run` also limits single allocations to 64 MiB, which catches allocations sized by an
+//! untrusted length field.
+//!
+//! `tests/replay.rs` runs every target on the stable toolchain, with its seeds, mutations of them, and
+//! `corpus/<target>`. The `fuzz` subdirectory wraps the same targets for cargo-fuzz.
 
 mod edits;
 mod embedded;
@@ -19,12 +23,12 @@ mod wire;
 
 pub use seeds::seeds;
 
-/// A decoder under test.
+/// A named fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// Also the name of its corpus folder and of its binary in `fuzz/`.
+    /// The target's name, which is also its corpus directory and its value for the `DECODER` environment variable.
     pub name: &'static str,
-    /// Takes any bytes; panics when a property is broken.
+    /// Runs the target on any input. Panics if a property is violated.
     pub run: fn(&[u8]),
 }
 
@@ -51,11 +55,11 @@ pub const TARGETS: [Target; 19] = [
     Target { name: "resp", run: resp::resp },
 ];
 
-/// Runs the target called `name`.
+/// Runs the target called `name` on `bytes`.
 ///
 /// # Panics
-/// When there is none, or when it finds something.
+/// If there is no such target, or if a property is violated.
 pub fn run(name: &str, bytes: &[u8]) {
     let target = TARGETS.iter().find(|target| target.name == name);
-    (target.expect("a target of this name").run)(bytes);
+    (target.expect("unknown fuzz target").run)(bytes);
 }

@@ -1,11 +1,11 @@
-//! Writes the seeds of all targets into folders below the one that is named: what `tools/fuzz/run` starts from.
+//! Writes the seed inputs of every target to `DIR/<target>`. `tools/fuzz/run` uses them as the initial corpus.
 
 use std::path::PathBuf;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
     let Some(root) = env::args_os().nth(1).map(PathBuf::from) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: ringkv-fuzz FOLDER"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: ringkv-fuzz DIR"));
     };
     for target in ringkv_fuzz::TARGETS {
         let dir = root.join(target.name);

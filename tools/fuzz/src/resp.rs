@@ -1,10 +1,10 @@
-//! What clients and servers of the Redis protocol send to the proxy.
+//! Fuzz target for the proxy's decoders of the Redis protocol (RESP).
 
 use kvproxy::resp::ProtocolError;
 use kvproxy::resp::replies::{self, Reply, ReplyDecoder};
 use kvproxy::resp::requests::RequestDecoder;
 
-/// Commands and the error behind them, when they arrive in pieces of so many bytes.
+/// Decodes `stream` in chunks of `chunk_bytes`. Returns the commands, and the error that ended decoding, if any.
 fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
     let (mut requests, mut parsed) = (RequestDecoder::default(), Vec::new());
     for part in stream.chunks(chunk_bytes) {
@@ -19,19 +19,19 @@ fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Opti
         requests.release_if_empty();
         assert!(
             requests.capacity() <= 2 * stream.len() + 64,
-            "memory is taken for bytes that came, not for what they announce"
+            "memory use must depend on the bytes received, not on declared lengths"
         );
     }
     (parsed, None)
 }
 
-/// Replies, whether an error followed, when they arrive in pieces of so many bytes.
+/// Decodes `stream` in chunks of `chunk_bytes`. Returns the replies, and whether decoding ended with an error.
 fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
     let (mut replies, mut parsed) = (ReplyDecoder::default(), Vec::new());
     for part in stream.chunks(chunk_bytes) {
         let each = |reply: Reply<'_>| match reply {
             Reply::Complete(bytes) => parsed.push(bytes.to_vec()),
-            Reply::TooLong => panic!("none of these is long"),
+            Reply::TooLong => panic!("fuzz inputs are shorter than the reply limit"),
         };
         if replies.feed(part, each).is_err() {
             return (parsed, true);
@@ -40,15 +40,15 @@ fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
     (parsed, false)
 }
 
-/// A stream of commands, and of replies. First byte: the size of the pieces in which it arrives. However it arrives, the
-/// same commands and replies come out, up to the same error.
+/// Decodes the input both as commands and as replies. The first byte plus 1 is the chunk size. The results and errors
+/// must not depend on the chunk size.
 pub fn resp(bytes: &[u8]) {
     let Some((chunk_bytes, stream)) = bytes.split_first() else { return };
     let chunk_bytes = usize::from(*chunk_bytes) + 1;
     let (whole, chunked) = (parse_commands(stream, stream.len().max(1)), parse_commands(stream, chunk_bytes));
-    assert_eq!(whole, chunked, "commands hang on how they arrive");
+    assert_eq!(whole, chunked, "decoded commands depend on the chunk size");
     let (whole, chunked) = (parse_replies(stream, stream.len().max(1)), parse_replies(stream, chunk_bytes));
-    assert_eq!(whole, chunked, "replies hang on how they arrive");
+    assert_eq!(whole, chunked, "decoded replies depend on the chunk size");
     for reply in whole.0 {
         if let Some(elements) = replies::elements(&reply) {
             assert!(elements.iter().map(|element| element.len()).sum::<usize>() < reply.len());
@@ -57,7 +57,7 @@ pub fn resp(bytes: &[u8]) {
     }
 }
 
-/// What fuzzing starts from.
+/// Returns the seed inputs: valid and invalid streams, each with 3 chunk sizes.
 pub fn seeds() -> Vec<Vec<u8>> {
     let streams = [
         &b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4\r\n\x00\r\n\xff\r\n"[..],

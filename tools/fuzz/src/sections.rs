@@ -1,4 +1,4 @@
-//! The parts of a table by themselves, as a table behind right checksums would bring them.
+//! Fuzz targets that call the decoders of single SSTable sections directly.
 
 use bytes::Bytes;
 use ringkv_storage::sst::TableId;
@@ -13,8 +13,10 @@ use ringkv_wire::ring::hash::key_hash;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-/// The sections of a table by themselves, as a table that lies behind right checksums would bring them. First byte: how many
-/// blocks or pieces the footer claims; the block's trailer is corrected.
+/// Decodes the input as an index, a filter, properties, a footer and a block.
+///
+/// The first byte is the block count or filter partition count that a footer would declare. The checksums of the footer
+/// and the block are recomputed.
 pub fn sections(input: &[u8]) {
     let Some((claimed, section)) = input.split_first() else { return };
     let claimed = usize::from(*claimed);
@@ -39,12 +41,12 @@ pub fn sections(input: &[u8]) {
     block(section);
 }
 
-/// The last bytes as a footer whose checksum is right: what it says, said again, is the same.
+/// Decodes the last bytes as a footer with a recomputed checksum. An accepted footer must survive a round trip.
 fn footer(section: &[u8]) {
     let _ignored = Footer::decode(section, section.len() as u64, "fuzz");
     let Some(last) = section.len().checked_sub(FOOTER_BYTES).map(|start| &section[start..]) else { return };
     let mut fixed = last.to_vec();
-    // As long as it says, else nothing else is looked at.
+    // Use the file size that the footer declares, or decoding would stop at the size check.
     let file_bytes = last[24..32].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let mut id = TableId([0; 16]);
     id.0.copy_from_slice(&last[8..24]);
@@ -53,12 +55,12 @@ fn footer(section: &[u8]) {
     fixed[FOOTER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
     if let Ok(footer) = Footer::decode(&fixed, file_bytes, "fuzz") {
         let reencoded = Footer::decode(&footer.encode(), file_bytes, "fuzz");
-        assert_eq!(reencoded.ok(), Some(footer), "a footer does not survive being written");
+        assert_eq!(reencoded.ok(), Some(footer), "footer changed in a round trip");
     }
 }
 
-/// Blocks made smaller. First byte: how; three more: how long it was. What comes out is as long as was asked for, and made smaller
-/// again it comes back.
+/// Decompresses a block. The first byte selects the codec, and the next 3 are the uncompressed length. The output must
+/// not exceed that length, and must survive a compression round trip.
 pub fn compressed(input: &[u8]) {
     let Some(([codec, a, b, c], stored)) = input.split_first_chunk() else { return };
     let Some(codec) = Compression::from_kind(*codec % 3) else { return };
@@ -67,7 +69,7 @@ pub fn compressed(input: &[u8]) {
     assert!(raw.len() <= raw_len);
     let mut compressor = Compressor::new(codec);
     if let Some((codec, compressed)) = compressor.compress(&raw) {
-        assert!(codec.decompress(compressed, raw.len()) == Some(raw), "it does not come back");
+        assert!(codec.decompress(compressed, raw.len()) == Some(raw), "data changed in a compression round trip");
     }
 }
 

@@ -1,4 +1,4 @@
-//! What fuzzing starts from: real things, encoded.
+//! Seed inputs for the fuzz targets: valid encodings, and edits aimed at specific fields.
 
 use crate::edits::{encode_edit, sample_edits};
 use bytes::Bytes;
@@ -34,7 +34,8 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// The seeds of the target called `name`: each is accepted by it, or at least reaches deep.
+/// Returns the seed inputs of the target called `name`, or none for an unknown name. Each seed is either valid or
+/// reaches deep into the decoder.
 pub fn seeds(name: &str) -> Vec<Vec<u8>> {
     match name {
         "frame" => frames(),
@@ -74,7 +75,7 @@ fn frames() -> Vec<Vec<u8>> {
         frame::encode(Kind::Read, 7, b"hello", out);
         frame::encode(Kind::Peer, 8, &[3; 100], out);
     });
-    // Pieces of 64 bytes; as it is, and with checksums corrected.
+    // Both modes use 64-byte chunks. Mode 127 also recomputes the checksums.
     [126, 127].map(|mode| [&[mode], stream.as_slice()].concat()).to_vec()
 }
 
@@ -267,13 +268,13 @@ fn compressed() -> Vec<Vec<u8>> {
     let [a, b, c, _] = (raw.len() as u32).to_le_bytes();
     let encode = |codec: Compression| {
         let mut compressor = Compressor::new(codec);
-        let (codec, encode) = compressor.compress(&raw).expect("what repeats gets smaller");
+        let (codec, encode) = compressor.compress(&raw).expect("repetitive data compresses");
         [&[codec.kind(), a, b, c], encode].concat()
     };
     [Compression::Lz4, Compression::Zstd].map(encode).to_vec()
 }
 
-/// Edits of what batches carry: kinds, flags and lengths of records, states, votes and indexes.
+/// Returns edits of WAL batch contents: record kinds, flags and lengths, states, votes and indexes.
 fn records() -> Vec<Vec<u8>> {
     let page = 8 * 496;
     let each = |offset: u32, bytes: &[u8]| encode_edit(0, offset, 1, bytes);
@@ -288,7 +289,7 @@ fn records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Edits of blocks, trailers, indexes, filters, properties and footers, of both versions of tables.
+/// Returns edits of blocks, trailers, indexes, filters, properties and footers, for both table versions.
 fn tables() -> Vec<Vec<u8>> {
     let ends: Vec<u32> = (1..4).map(|pages| pages * 4096 - 128).collect();
     let mut seeds = Vec::new();
@@ -305,7 +306,7 @@ fn tables() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Edits of edits: heads, trees, tables and their bounds, of both versions; and of CURRENT.
+/// Returns edits of `CURRENT` and of manifest records (headers, trees, tables and key bounds), for both versions.
 fn manifests() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for v1 in [0, 1] {

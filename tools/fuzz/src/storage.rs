@@ -1,25 +1,25 @@
-//! What rests on disk: a good store with bytes edited, opened and read.
+//! Fuzz targets that edit the files of a valid WAL or tree, and then open and read it.
 
 use crate::edits::parse_edits;
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::manifest::FlushPoint;
-use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState, Wal, WalOptions};
+use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{Generation, KeyspaceId, ShardId, StoreId};
 use std::cell::OnceCell;
 
 const IDENTITY: [u8; 16] = [7; 16];
 const SECTOR_BYTES: usize = 512;
-/// Bytes of a sector that carry something.
+/// Payload bytes per WAL sector.
 const PAYLOAD_BYTES: u64 = 496;
 const WAL_DIR: &str = "store-0000/log";
 const SHARD: ShardId = ShardId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const KEYS: u32 = 300;
 
-/// A good log and a good tree, made once: each input edits a copy.
+/// Returns a copy of a fixture disk. The fixture is built once per thread.
 fn fork_fixture(make: fn() -> FaultDisk, cached: &'static std::thread::LocalKey<OnceCell<FaultDisk>>) -> FaultDisk {
     cached.with(|disk| disk.get_or_init(make).fork(1))
 }
@@ -48,32 +48,22 @@ fn entry(index: u64) -> Entry {
 
 fn valid_wal() -> FaultDisk {
     let disk = FaultDisk::new(1);
-    let state = ShardState {
-        shard: SHARD,
-        generation: Generation(1),
-        state: ReplicaState::Voter,
-        hard: HardState::default(),
-        compacted_index: 0,
-        compacted_term: 0,
-        flushed_index: 0,
-        acknowledged_index: 0,
-        config_index: 0,
-        config: Bytes::new(),
-    };
+    let state = ShardState::new_voter(SHARD, Generation(1));
     block_on(async {
-        let (wal, _) = Wal::open(disk.clone(), WAL_DIR, wal_options()).await.expect("a new log opens");
-        wal.append(vec![Record::ShardState(state)]).await.expect("a good disk");
+        let (wal, _) = Wal::open(disk.clone(), WAL_DIR, wal_options()).await.expect("cannot create the WAL");
+        wal.append(vec![Record::ShardState(state)]).await.expect("no disk faults are injected");
         for index in 1..=30 {
             let hard = HardState { term: 1 + index / 10, vote: Some(StoreId::new(2, 0)) };
             let hard = Record::HardState { shard: SHARD, generation: Generation(1), hard };
-            wal.append(vec![hard, Record::Entry(entry(index))]).await.expect("a good disk");
+            wal.append(vec![hard, Record::Entry(entry(index))]).await.expect("no disk faults are injected");
         }
     });
     disk.crash_process()
 }
 
-/// Recovery of a log whose segments were edited: it opens or says why not, and never panics. Sealed edits correct the checksum
-/// of the sectors they touch, as a store that writes nonsense would.
+/// Recovers a WAL with edited segments. Recovery may fail but must not panic.
+///
+/// An edit with `fix_checksums` also recomputes the checksums of its sectors, which simulates a buggy writer.
 pub fn wal(input: &[u8]) {
     let disk = fork_fixture(valid_wal, &WAL);
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
@@ -87,19 +77,19 @@ pub fn wal(input: &[u8]) {
     recover_twice(&disk);
 }
 
-/// What opens was told to a fresh process once more.
+/// Recovers the WAL. If that succeeds, a second recovery after a process crash must find the same entries.
 fn recover_twice(disk: &FaultDisk) {
     let Ok((wal, first)) = block_on(Wal::open(disk.clone(), WAL_DIR, wal_options())) else { return };
     drop(wal);
     let disk = disk.crash_process();
-    let (_, second) = block_on(Wal::open(disk, WAL_DIR, wal_options())).expect("what was recovered can be recovered");
+    let (_, second) = block_on(Wal::open(disk, WAL_DIR, wal_options())).expect("the second recovery failed");
     for (one, two) in first.shards.iter().zip(&second.shards) {
-        assert_eq!(one.entries, two.entries, "a second recovery finds other entries");
+        assert_eq!(one.entries, two.entries, "the second recovery found different entries");
     }
 }
 
-/// The same with every batch that an edit touched made whole again, its chain and those of all behind it included: so the decoders
-/// of records see the edits. Offsets count what sectors carry.
+/// Like [`wal`], but also recomputes the chained checksums of all batches, so that the edits reach the record decoders.
+/// Offsets count payload bytes only.
 pub fn records(input: &[u8]) {
     let disk = fork_fixture(valid_wal, &WAL);
     let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
@@ -114,7 +104,9 @@ pub fn records(input: &[u8]) {
     recover_twice(&disk);
 }
 
-/// Corrects all batches of a segment (FORMAT.md §1.2), the first of which follows the one with this chain; answers the last one's.
+/// Recomputes the checksums of all batches in a segment (`storage/FORMAT.md` §1.2).
+///
+/// `chain` is the checksum of the preceding batch. Returns the checksum of the last batch.
 fn fix_batch_checksums(disk: &FaultDisk, path: &str, mut chain: Option<u32>) -> Option<u32> {
     let Some(mut content) = disk.peek(path) else { return chain };
     let number =
@@ -127,6 +119,7 @@ fn fix_batch_checksums(disk: &FaultDisk, path: &str, mut chain: Option<u32>) -> 
         let Some(batch) =
             batch.filter(|batch| 64 + record_bytes <= batch.len() / SECTOR_BYTES * PAYLOAD_BYTES as usize)
         else {
+            // No plausible batch starts here. Try the next page.
             at += 8 * SECTOR_BYTES;
             continue;
         };
@@ -146,7 +139,7 @@ fn fix_batch_checksums(disk: &FaultDisk, path: &str, mut chain: Option<u32>) -> 
     chain
 }
 
-/// Corrects the checksums of the sectors that `bytes` bytes at `offset` touch (FORMAT.md §1.1).
+/// Recomputes the checksums of the sectors that overlap `offset..offset + bytes` (`storage/FORMAT.md` §1.1).
 fn fix_sector_checksums(disk: &FaultDisk, path: &str, offset: usize, bytes: usize) {
     let Some(content) = disk.peek(path) else { return };
     let first = offset / SECTOR_BYTES * SECTOR_BYTES;
@@ -172,18 +165,20 @@ fn engine_options() -> EngineOptions {
 fn valid_tree() -> FaultDisk {
     let disk = FaultDisk::new(2);
     block_on(async {
-        let engine = Engine::open(disk.clone(), "store-0000", engine_options()).await.expect("a new engine opens");
+        let engine =
+            Engine::open(disk.clone(), "store-0000", engine_options()).await.expect("cannot create the engine");
         let tree = engine.tree(SHARD);
         for number in 0..KEYS {
             tree.put(u64::from(number) + 1, KEYSPACE, &key(number), value(number));
         }
         let at = FlushPoint { index: u64::from(KEYS), term: 1, log_time_ms: 1, config_index: 0, config: Bytes::new() };
-        tree.flush(at, Vec::new()).await.expect("a good disk");
+        tree.flush(at, Vec::new()).await.expect("no disk faults are injected");
     });
     disk.crash_process()
 }
 
-/// Manifest, pointer and table, edited: the engine opens or says why not; every value that is read is the one that was written.
+/// Edits the manifest, `CURRENT` and a table without fixing checksums. Opening and reading may fail, but every value
+/// returned must be the one that was written.
 pub fn tree(input: &[u8]) {
     let disk = fork_fixture(valid_tree, &TREE);
     let files = disk.paths();
@@ -202,7 +197,7 @@ pub fn tree(input: &[u8]) {
     let mut all = tree.iter();
     while let Ok(Some((_, name, found))) = block_on(all.next()) {
         let number = std::str::from_utf8(&name[4..]).ok().and_then(|digits| digits.parse().ok());
-        assert_eq!(number.map(value), Some(found.value), "wrong data in a walk");
+        assert_eq!(number.map(value), Some(found.value), "wrong data in a scan");
     }
 }
 
@@ -213,11 +208,11 @@ mod tests {
     #[test]
     fn fixtures_are_valid() {
         let (_, recovered) =
-            block_on(Wal::open(fork_fixture(valid_wal, &WAL), WAL_DIR, wal_options())).expect("it is good");
+            block_on(Wal::open(fork_fixture(valid_wal, &WAL), WAL_DIR, wal_options())).expect("fixture is valid");
         assert_eq!(recovered.shards[0].entries.len(), 30);
         let disk = fork_fixture(valid_tree, &TREE);
-        let engine = block_on(Engine::open(disk, "store-0000", engine_options())).expect("it is good");
-        let found = block_on(engine.tree(SHARD).get(KEYSPACE, &key(7))).expect("it is good");
+        let engine = block_on(Engine::open(disk, "store-0000", engine_options())).expect("fixture is valid");
+        let found = block_on(engine.tree(SHARD).get(KEYSPACE, &key(7))).expect("fixture is valid");
         assert_eq!(found.map(|found| found.value), Some(value(7)));
     }
 
@@ -234,9 +229,9 @@ mod tests {
     #[test]
     fn fixing_a_valid_sector_checksum_is_a_no_op() {
         let disk = fork_fixture(valid_wal, &WAL);
-        let path = disk.paths().into_iter().find(|name| name.contains("segment-")).expect("a segment");
-        let before = disk.peek(&path).expect("it is there");
+        let path = disk.paths().into_iter().find(|name| name.contains("segment-")).expect("a segment exists");
+        let before = disk.peek(&path).expect("segment exists");
         fix_sector_checksums(&disk, &path, 4096, 1);
-        assert_eq!(disk.peek(&path).expect("it is there"), before, "a good sector already has this checksum");
+        assert_eq!(disk.peek(&path).expect("segment exists"), before, "a valid sector's checksum must not change");
     }
 }

@@ -1,4 +1,4 @@
-//! What travels, and what is encoded the same way.
+//! Fuzz targets for the wire protocol, the session table and `lincheck` histories.
 
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
@@ -15,13 +15,13 @@ use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::ring::topology::ClusterMap;
 
-/// Bytes of incomplete messages that the decoder may hold.
+/// Memory budget for the frame decoder's incomplete messages, and for the session table.
 const BUDGET_BYTES: usize = 1 << 20;
 
-/// What was accepted stands for exactly these bytes.
+/// Asserts that accepted input encodes back to `bytes`, or that the decoding error has a message.
 fn assert_round_trip(bytes: &[u8], reencoded: Result<Vec<u8>, WireError>) {
     match reencoded {
-        Ok(reencoded) => assert_eq!(reencoded, bytes, "decoded, and encoded to something else"),
+        Ok(reencoded) => assert_eq!(reencoded, bytes, "round trip changed the bytes"),
         Err(error) => assert!(!error.to_string().is_empty()),
     }
 }
@@ -32,8 +32,10 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// A stream of frames. First byte: bit 0 corrects the checksums of the frames, else nothing behind a header would be reached;
-/// the rest is the size of the pieces in which the stream arrives.
+/// Decodes a stream of frames.
+///
+/// Bit 0 of the first byte recomputes the frame checksums, without which mutated frames would never pass the header
+/// check. The other 7 bits, plus 1, are the size of the chunks in which the stream is fed.
 pub fn frame(bytes: &[u8]) {
     let Some((mode, stream)) = bytes.split_first() else { return };
     let mut stream = stream.to_vec();
@@ -47,21 +49,21 @@ pub fn frame(bytes: &[u8]) {
         loop {
             match decoder.next() {
                 Ok(None) => break,
-                Err(_) => return, // the connection ends here
+                Err(_) => return, // a real connection would close here
                 Ok(Some(message)) => {
                     decoded_bytes += message.body.len();
-                    assert!(decoded_bytes <= stream.len(), "more bytes were given than came");
+                    assert!(decoded_bytes <= stream.len(), "decoded more bytes than were received");
                     let reencoded = encoded(|out| frame::encode(message.kind, message.id, &message.body, out));
                     let mut second = Decoder::new(BUDGET_BYTES);
                     second.feed(&reencoded);
-                    assert_eq!(second.next(), Ok(Some(message)), "a message does not survive its own encoding");
+                    assert_eq!(second.next(), Ok(Some(message)), "round trip changed the message");
                 }
             }
         }
     }
 }
 
-/// Writes right checksums into the frames that follow each other from the start (PROTOCOL.md §3).
+/// Recomputes the checksums of consecutive frames from the start of `stream` (`wire/PROTOCOL.md` §3).
 pub fn fix_frame_checksums(stream: &mut [u8]) {
     let mut rest = stream;
     while rest.len() >= FRAME_HEADER_BYTES {
@@ -76,7 +78,7 @@ pub fn fix_frame_checksums(stream: &mut [u8]) {
     }
 }
 
-/// A hello, as it comes and with its checksum corrected.
+/// Decodes a handshake message, both unchanged and with a recomputed checksum.
 pub fn hello(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<HELLO_BYTES>() else { return };
     let mut fixed = *bytes;
@@ -87,7 +89,7 @@ pub fn hello(bytes: &[u8]) {
     }
 }
 
-/// What clients ask: a write with its operations, a read, a request for the map.
+/// Decodes the input as each client request: a write with its operations, a read, and a map request.
 pub fn request(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let write = WriteRequest::decode(body.clone()).map(|request| {
@@ -106,7 +108,9 @@ pub fn request(bytes: &[u8]) {
     );
 }
 
-/// What stores answer. A status of a later version reads as unknown, so the second encoding is what must last.
+/// Decodes the input as each kind of reply.
+///
+/// An unrecognized status code decodes as unknown, so the first round trip may change the bytes. The second must not.
 pub fn reply(bytes: &[u8]) {
     assert_stable_encoding(bytes, |body| {
         let (header, results) = decode_write_reply(body)?;
@@ -130,35 +134,35 @@ pub fn reply(bytes: &[u8]) {
         Ok(encoded(|out| node::encode_status_reply(&header, &json, out)))
     });
     let refusal = StatusHeader::decode(&mut Reader::new(Bytes::copy_from_slice(bytes)));
-    assert!(bytes.len() >= 48 || refusal.is_err(), "a header of {} bytes", bytes.len());
+    assert!(bytes.len() >= 48 || refusal.is_err(), "accepted a header of only {} bytes", bytes.len());
 }
 
 fn assert_stable_encoding(bytes: &[u8], reencode: impl Fn(Bytes) -> Result<Vec<u8>, WireError>) {
     let Ok(once) = reencode(Bytes::copy_from_slice(bytes)) else { return };
-    assert_eq!(once.len(), bytes.len(), "decoded, and encoded to another length");
-    assert_eq!(reencode(Bytes::from(once.clone())), Ok(once), "the second encoding differs");
+    assert_eq!(once.len(), bytes.len(), "round trip changed the length");
+    assert_eq!(reencode(Bytes::from(once.clone())), Ok(once), "the second round trip changed the bytes");
 }
 
-/// Raft messages between stores: several in one body.
+/// Decodes a batch of Raft messages.
 pub fn peer(bytes: &[u8]) {
     let messages = PeerMessage::decode_all(Bytes::copy_from_slice(bytes));
     assert_round_trip(
         bytes,
         messages.map(|messages| {
             let length: usize = messages.iter().map(PeerMessage::encoded_bytes).sum();
-            assert!(length >= bytes.len(), "longer than it said");
+            assert!(length >= bytes.len(), "encoded_bytes is less than the encoded length");
             encoded(|out| messages.iter().for_each(|message| message.encode(out)))
         }),
     );
 }
 
-/// Snapshot messages between stores.
+/// Decodes a snapshot transfer message.
 pub fn snapshot(bytes: &[u8]) {
     let message = SnapshotMessage::decode(Bytes::copy_from_slice(bytes));
     assert_round_trip(bytes, message.map(|message| encoded(|out| message.encode(out))));
 }
 
-/// The cluster map, and a group's configuration.
+/// Decodes the input as a cluster map and as a Raft configuration.
 pub fn map(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let map = ClusterMap::decode(body.clone()).map(|map| {
@@ -172,7 +176,7 @@ pub fn map(bytes: &[u8]) {
     assert_round_trip(bytes, Configuration::decode(body).map(|config| encoded(|out| config.encode(out))));
 }
 
-/// An entry of the log with its header, and the operations of a body.
+/// Decodes the input as a Raft log entry and as the operations in an entry's body.
 pub fn operations(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let mut reader = Reader::new(body.clone());
@@ -183,21 +187,22 @@ pub fn operations(bytes: &[u8]) {
     assert_round_trip(bytes, Operations::decode(body).map(|operations| encoded(|out| operations.encode(out))));
 }
 
-/// The session table of a shard.
+/// Decodes a shard's session table.
 pub fn sessions(bytes: &[u8]) {
     if let Ok(mut table) = Sessions::decode(bytes, BUDGET_BYTES) {
-        assert_eq!(table.encode(), bytes, "decoded, and encoded to something else");
+        assert_eq!(table.encode(), bytes, "round trip changed the bytes");
         table.set_log_time(u64::MAX);
     }
 }
 
-/// A history as lincheck reads it: judged in bounded steps, and the same after being written and read again.
+/// Parses a `lincheck` history, which must survive a round trip. A history of up to 64 operations is also checked, with
+/// a step limit.
 pub fn history(bytes: &[u8]) {
     let Ok(history) = lincheck::read(bytes) else { return };
     let mut text = Vec::new();
     assert!(lincheck::write(&history, &mut text).is_ok());
     let reencoded = lincheck::read(text.as_slice());
-    assert!(reencoded.is_ok_and(|reencoded| reencoded == history), "a history does not survive being written");
+    assert!(reencoded.is_ok_and(|reencoded| reencoded == history), "round trip changed the history");
     if history.len() <= 64 {
         let report = lincheck::check_with(&history, 10_000);
         assert_eq!(report.operations, history.len());

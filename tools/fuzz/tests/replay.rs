@@ -1,17 +1,17 @@
-//! Every target on the stable toolchain: its seeds, mutations of them, what its dictionary spells, and the inputs kept in
-//! `corpus/<target>`.
+//! Runs every fuzz target on the stable toolchain, with its seeds, mutations of them, inputs generated from its
+//! dictionary, and the inputs in `corpus/<target>`.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-/// Mutations of each seed.
+/// Number of mutations per seed.
 const MUTATIONS: u64 = 60;
 
-/// Inputs that are spelled with a dictionary, unless `FUZZ_SECONDS` says for how long to spell.
+/// Number of inputs generated per dictionary, unless `FUZZ_SECONDS` sets a duration instead.
 const DICTIONARY_INPUTS: u64 = 20_000;
 
-/// Numbers that are the same in every run (splitmix64).
+/// A deterministic random number generator (SplitMix64).
 struct TestRng(u64);
 
 impl TestRng {
@@ -27,7 +27,8 @@ impl TestRng {
         (self.next() % n.max(1) as u64) as usize
     }
 
-    /// A few bytes flipped, overwritten by what counts and lengths like least, cut off or repeated.
+    /// Applies 1 to 3 mutations: a bit flip, 4 bytes of 0xff or 0x00 (extreme counts and lengths), a truncation, or a
+    /// repeated suffix.
     fn mutate(&mut self, seed: &[u8]) -> Vec<u8> {
         let mut bytes = seed.to_vec();
         for _ in 0..=self.below(3) {
@@ -43,7 +44,7 @@ impl TestRng {
         bytes
     }
 
-    /// Words of a dictionary one behind the other, now and then a piece of a seed or a byte.
+    /// Concatenates random dictionary words, with an occasional random byte or slice of a seed.
     fn generate(&mut self, words: &[Vec<u8>], seeds: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for _ in 0..=self.below(12) {
@@ -61,7 +62,7 @@ impl TestRng {
     }
 }
 
-/// The words of a libFuzzer dictionary: one in quotes a line, bytes as `\xNN`.
+/// Parses a libFuzzer dictionary: one quoted word per line, with `\xNN` escapes.
 fn parse_dictionary(text: &str) -> Vec<Vec<u8>> {
     let quoted = text.lines().filter_map(|line| line.trim().strip_prefix('"')?.strip_suffix('"'));
     let word = |quoted: &str| {
@@ -100,7 +101,7 @@ fn mutated_seeds_pass() {
 
 #[test]
 fn dictionary_inputs_pass() {
-    let seconds = env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS is a number"));
+    let seconds = env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS must be a number"));
     let deadline = Instant::now() + Duration::from_secs(seconds.unwrap_or_default());
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut generated = 0;
@@ -119,7 +120,7 @@ fn dictionary_inputs_pass() {
             generated += 1;
         }
     }
-    println!("{generated} inputs spelled");
+    println!("{generated} inputs generated");
     assert!(generated > 0, "no dictionary in {}", dir.display());
 }
 

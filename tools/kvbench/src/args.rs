@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments and their conversion to a [`Workload`].
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,134 +7,142 @@ use anyhow::bail;
 use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
-/// Measures ringkv, or a peer of it: loads keys and reads them, writes, mixes both, as fast as answers come or at a fixed rate.
+/// Benchmarks ringkv, Redis or etcd with read, write and mixed workloads, in a closed loop or at a fixed rate.
 ///
-/// Exit code: 0 when every call went well, 1 when some did not, 2 when the run could not be made.
+/// Exit code: 0 if every call succeeded, 1 if some calls failed, 2 if the benchmark could not run.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 pub struct Args {
-    /// What is done, in this order. `mixed` has --reads-percent; `verify` reads every key once; YCSB's E would need scans.
-    #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "WORK")]
-    pub work: Vec<PhaseName>,
-    /// Addresses of any nodes of a ringkv cluster, separated by commas.
+    /// Phases to run, in order. `mixed` uses --reads-percent. `verify` reads every key once. YCSB E is not available
+    /// because it needs scans.
+    #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
+    pub phases: Vec<PhaseName>,
+    /// Comma-separated addresses of one or more nodes of a ringkv cluster.
     #[arg(long, required_unless_present_any = ["target", "with"], value_delimiter = ',', value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
-    /// Something else than ringkv: `redis://HOST:PORT`, `etcd://HOST:PORT` (a cargo feature), or `nothing`, which measures kvbench itself.
+    /// A target other than ringkv: `redis://HOST:PORT`, `etcd://HOST:PORT` (needs the `etcd` cargo feature), or `null`,
+    /// which measures the overhead of kvbench itself.
     #[arg(long, conflicts_with = "seeds", value_name = "URL")]
     pub target: Option<String>,
-    /// The keyspace of ringkv.
+    /// Name of the ringkv keyspace to use.
     #[arg(long, default_value = "default")]
     pub keyspace: String,
 
-    /// Distinct keys, of 16 bytes each.
-    #[arg(long, default_value_t = 100_000, help_heading = "Work")]
+    /// Number of distinct keys. Each key has 16 bytes.
+    #[arg(long, default_value_t = 100_000, help_heading = "Workload")]
     pub keys: u64,
-    /// First bytes of every key, at most 8. With --history the default is fresh for each run: its keys must start absent.
-    #[arg(long, help_heading = "Work")]
+    /// Key prefix, at most 8 bytes [default: `k`; random with --history, whose keys must not exist yet].
+    #[arg(long, help_heading = "Workload")]
     pub prefix: Option<String>,
-    /// Bytes of every value.
-    #[arg(long, default_value_t = 100, help_heading = "Work")]
+    /// Size of each value, in bytes.
+    #[arg(long, default_value_t = 100, help_heading = "Workload")]
     pub value_bytes: usize,
-    /// Keys in one call: 1 is get and put, more is get_many and put_many.
-    #[arg(long, default_value_t = 1, help_heading = "Work")]
+    /// Keys per call: 1 uses get and put, more uses get_many and put_many.
+    #[arg(long, default_value_t = 1, help_heading = "Workload")]
     pub batch: usize,
-    /// How keys are chosen [default: zipfian for YCSB, latest for its D, uniform else].
-    #[arg(long, value_enum, help_heading = "Work")]
+    /// Key distribution [default: latest for YCSB D, zipfian for the other YCSB phases, otherwise uniform].
+    #[arg(long, value_enum, help_heading = "Workload")]
     pub distribution: Option<DistributionName>,
-    /// Skew of zipfian and latest.
-    #[arg(long, default_value_t = 0.99, help_heading = "Work")]
+    /// Skew of the zipfian and latest distributions.
+    #[arg(long, default_value_t = 0.99, help_heading = "Workload")]
     pub theta: f64,
-    /// hotspot: share of the keys that is hot.
-    #[arg(long, default_value_t = 0.2, value_name = "SHARE", help_heading = "Work")]
+    /// For the hotspot distribution: fraction of the keys that are hot.
+    #[arg(long, default_value_t = 0.2, value_name = "FRACTION", help_heading = "Workload")]
     pub hot_keys: f64,
-    /// hotspot: share of the calls that goes to hot keys.
-    #[arg(long, default_value_t = 0.8, value_name = "SHARE", help_heading = "Work")]
+    /// For the hotspot distribution: fraction of the calls that go to hot keys.
+    #[arg(long, default_value_t = 0.8, value_name = "FRACTION", help_heading = "Workload")]
     pub hot_calls: f64,
-    /// mixed: reads of 100 calls.
-    #[arg(long, default_value_t = 95, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Work")]
+    /// For the mixed phase: percentage of calls that are reads.
+    #[arg(long, default_value_t = 95, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Workload")]
     pub reads_percent: u8,
-    /// mixed: of 100 writing calls so many delete a key.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Work")]
+    /// For the mixed phase: percentage of write calls that delete a key.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Workload")]
     pub deletes_percent: u8,
-    /// Seed of all choices.
-    #[arg(long, default_value_t = 1, help_heading = "Work")]
+    /// Seed for the random choice of keys and operations.
+    #[arg(long, default_value_t = 1, help_heading = "Workload")]
     pub seed: u64,
 
-    /// Ends each phase but load and verify after so many seconds [default: 10, of a search 3 at each rate; none with --ops].
-    #[arg(long, value_name = "S", help_heading = "Pace")]
+    /// Duration of each phase except load and verify, in seconds [default: 10; 3 per rate with --find-knee; unlimited
+    /// with --ops].
+    #[arg(long, value_name = "S", help_heading = "Load")]
     pub seconds: Option<f64>,
-    /// Ends each phase but load and verify after so many keys.
-    #[arg(long, value_name = "KEYS", help_heading = "Pace")]
+    /// Ends each phase except load and verify after this number of keys.
+    #[arg(long, value_name = "KEYS", help_heading = "Load")]
     pub ops: Option<u64>,
-    /// Runs each phase but load and verify so long before it counts [default: 1; 0 with --ops or --history].
-    #[arg(long, value_name = "S", help_heading = "Pace")]
+    /// Unmeasured warm-up before each phase except load and verify, in seconds [default: 1; 0 with --ops or --history].
+    #[arg(long, value_name = "S", help_heading = "Load")]
     pub warmup: Option<f64>,
-    /// An open loop: so many keys a second, such as 50000, 50k or 1.5m; latencies count from when a call was meant to be made.
-    #[arg(long, value_name = "KEYS/S", value_parser = parse_rate, help_heading = "Pace")]
+    /// Runs an open loop at this rate in keys/s, such as 50000, 50k or 1.5m. Latency is measured from each call's
+    /// scheduled start.
+    #[arg(long, value_name = "KEYS/S", value_parser = parse_rate, help_heading = "Load")]
     pub rate: Option<f64>,
-    /// Searches for the knee: raises the rate from --rate [default: 1k] until it is not served well.
-    #[arg(long, help_heading = "Pace")]
+    /// Searches for the highest sustainable rate (the knee of the latency curve), starting at --rate [default: 1k].
+    #[arg(long, help_heading = "Load")]
     pub find_knee: bool,
-    /// --find-knee: a rate is not served well when its p99 is beyond this, when less than 95% is answered, or on errors.
-    #[arg(long, default_value_t = 10.0, value_name = "MS", help_heading = "Pace")]
+    /// For --find-knee: p99 latency limit, in ms. A rate also fails on any error, or if throughput is below 95% of the
+    /// rate.
+    #[arg(long, default_value_t = 10.0, value_name = "MS", help_heading = "Load")]
     pub p99_ms: f64,
-    /// Callers at the same time, over all clients [default: 64; 1024 in an open loop].
-    #[arg(long, help_heading = "Pace")]
+    /// Number of concurrent callers, across all clients [default: 64; 1024 in an open loop].
+    #[arg(long, help_heading = "Load")]
     pub tasks: Option<usize>,
-    /// How long a caller rests between two calls, ms.
-    #[arg(long, default_value_t = 0, value_name = "MS", help_heading = "Pace")]
-    pub rest_ms: u64,
+    /// Pause of each caller between two calls, in ms.
+    #[arg(long, default_value_t = 0, value_name = "MS", help_heading = "Load")]
+    pub think_time_ms: u64,
 
-    /// Threads that make calls, each with clients of its own [default: one, or one for each CPU of --pin].
+    /// Number of worker threads, each with its own clients [default: 1, or one per CPU in --pin].
     #[arg(long, help_heading = "Client")]
     pub threads: Option<usize>,
-    /// CPUs to pin them to, in turn.
+    /// CPUs to pin the worker threads to, assigned round-robin.
     #[arg(long, value_delimiter = ',', value_name = "CPU", help_heading = "Client")]
     pub pin: Vec<usize>,
-    /// Clients over all threads, each with its own connections [default: one for each thread].
+    /// Number of clients across all threads, each with its own connections [default: one per thread].
     #[arg(long, help_heading = "Client")]
     pub clients: Option<usize>,
-    /// Connections of a client to one store at most; it makes more than one while that is crowded.
+    /// Maximum connections from a client to one store. The client opens more than one only while that store's
+    /// connections are saturated.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Client")]
     pub connections: u8,
-    /// What reads lean on: the leader's lease where it has one, or always a round to its followers. Both are linearizable.
+    /// How the leader confirms a read: with its lease if it has one, or always with a ReadIndex round to its followers.
+    /// Both are linearizable.
     #[arg(long, value_enum, default_value_t = ReadMode::Lease, help_heading = "Client")]
     pub read_level: ReadMode,
-    /// How long a client looks for answers before its thread sleeps, us; for clients with a core of their own.
+    /// Time that a client busy-polls for replies before its thread sleeps, in us. Use it only with a dedicated core.
     #[arg(long, default_value_t = 0, value_name = "US", help_heading = "Client")]
     pub spin_us: u64,
-    /// How long a call may take, ms.
+    /// Timeout of each call, in ms.
     #[arg(long, default_value_t = 10_000, value_name = "MS", help_heading = "Client")]
     pub timeout_ms: u64,
 
-    /// Prints a line for each second.
+    /// Prints throughput and latency once per second.
     #[arg(long, help_heading = "Output")]
     pub per_second: bool,
-    /// Tells where the time of a key went on average: in the client, on the way, in the store.
+    /// Prints the mean latency per key by stage: client queue, network and store.
     #[arg(long, help_heading = "Output")]
     pub breakdown: bool,
-    /// Writes the figures and their conditions here as JSON; `-` is standard output.
+    /// Writes the results and the run's conditions to this file as JSON; `-` is standard output.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub json: Option<PathBuf>,
-    /// Writes all latencies here, as HdrHistogram's tools plot them; of several phases each into a file of its own.
+    /// Writes the latency distribution in HdrHistogram's .hgrm format, one file per phase.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub hgrm: Option<PathBuf>,
-    /// Draws latency by percentile, throughput over time, and latency by rate.
+    /// Writes SVG charts of latency by percentile, throughput over time, and latency by rate.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub svg: Option<PathBuf>,
-    /// Compares with an earlier --json; of a file with several runs, such as JSON lines, with their medians.
+    /// Compares this run with an earlier --json file. If the file holds several runs, their medians are used.
     #[arg(long, value_name = "OLD.json", help_heading = "Output")]
     pub compare: Option<PathBuf>,
-    /// Runs nothing: compares OLD.json with this.
-    #[arg(long, value_name = "NEW.json", requires = "compare", conflicts_with_all = ["seeds", "target"], help_heading = "Output")]
+    /// Compares OLD.json with this file instead of running a benchmark.
+    #[arg(long, value_name = "NEW.json", help_heading = "Output")]
+    #[arg(requires = "compare", conflicts_with_all = ["seeds", "target"])]
     pub with: Option<PathBuf>,
-    /// Writes every call here as JSON lines, for lincheck.
+    /// Records every call in this file as JSON lines, for lincheck.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub history: Option<PathBuf>,
-    /// Folder of the fdatasync probe: should lie on the disk of the nodes.
+    /// Directory for the fdatasync probe's file. It should be on the same disk as the nodes' data.
     #[arg(long, default_value = ".", value_name = "DIR", help_heading = "Output")]
     pub probe_dir: PathBuf,
-    /// A condition for the record, such as `servers=pinned to CPU 0`; may be given several times.
+    /// Adds a note to the report's conditions, such as `servers=pinned to CPU 0`. May be repeated.
     #[arg(long = "condition", value_name = "NAME=TEXT", value_parser = parse_condition, help_heading = "Output")]
     pub conditions: Vec<(String, String)>,
 }
@@ -148,14 +156,14 @@ pub enum ReadMode {
 }
 
 const EXAMPLES: &str = "Examples:
-  kvbench --seeds 127.0.0.1:7400                                    loads 100,000 keys, reads them for 10 s
-  kvbench --seeds 127.0.0.1:7400 load put get --batch 64            batches of 64
-  kvbench --seeds 127.0.0.1:7400 ycsb-a --rate 50k --per-second     YCSB A at 50,000 a second
-  kvbench --seeds 127.0.0.1:7400 get --find-knee                    how much is served with a p99 of 10 ms?
-  kvbench --target redis://127.0.0.1:6379 load get                  the same work on Redis
-  kvbench --compare old.json --with new.json                        two runs side by side";
+  kvbench --seeds 127.0.0.1:7400                                    load 100,000 keys, then read them for 10 s
+  kvbench --seeds 127.0.0.1:7400 load put get --batch 64            use batches of 64 keys
+  kvbench --seeds 127.0.0.1:7400 ycsb-a --rate 50k --per-second     run YCSB A at 50,000 keys/s
+  kvbench --seeds 127.0.0.1:7400 get --find-knee                    find the highest rate with a p99 within 10 ms
+  kvbench --target redis://127.0.0.1:6379 load get                  run the same workload on Redis
+  kvbench --compare old.json --with new.json                        compare two earlier runs";
 
-/// What a phase does.
+/// Command-line name of a [`PhaseKind`].
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum PhaseName {
     Load,
@@ -180,11 +188,11 @@ pub enum DistributionName {
 }
 
 fn parse_condition(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("not NAME=TEXT")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=TEXT")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// A number, perhaps with `k` or `m` behind it.
+/// Parses a number with an optional suffix: `k` (thousand) or `m` (million).
 fn parse_rate(text: &str) -> Result<f64, String> {
     let lower = text.to_ascii_lowercase();
     let (digits, factor) = match (lower.strip_suffix('k'), lower.strip_suffix('m')) {
@@ -192,12 +200,13 @@ fn parse_rate(text: &str) -> Result<f64, String> {
         (_, Some(digits)) => (digits, 1e6),
         _ => (lower.as_str(), 1.0),
     };
-    let number: f64 = digits.parse().map_err(|_| format!("{text} is no number"))?;
+    let number: f64 =
+        digits.parse().map_err(|_| format!("{text} is not a rate; expected a number such as 50000, 50k or 1.5m"))?;
     Ok(number * factor)
 }
 
 impl Args {
-    /// The threads and clients that are asked for.
+    /// Returns the thread and client configuration. Every thread gets at least one client.
     pub fn thread_config(&self) -> anyhow::Result<ThreadConfig> {
         let threads = self.threads.unwrap_or(self.pin.len().max(1));
         let clients = self.clients.unwrap_or(threads);
@@ -207,12 +216,12 @@ impl Args {
         Ok(ThreadConfig { threads, clients: clients.max(threads), pin: self.pin.clone() })
     }
 
-    /// How long a call may take.
+    /// Returns the timeout of each call.
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// The work that is asked for.
+    /// Applies the defaults and returns the validated workload.
     pub fn workload(&self) -> anyhow::Result<Workload> {
         let seconds = self.seconds.or(match self.ops {
             Some(_) => None,
@@ -246,17 +255,17 @@ impl Args {
             distribution: self.distribution(),
             seed: self.seed,
             deletes_percent: self.deletes_percent,
-            think_time: Duration::from_millis(self.rest_ms),
+            think_time: Duration::from_millis(self.think_time_ms),
             warmup: Duration::from_secs_f64(warmup),
             load_mode,
-            phases: self.work.iter().map(|work| self.phase(*work, seconds)).collect(),
+            phases: self.phases.iter().map(|name| self.phase(*name, seconds)).collect(),
         };
         workload.validate()?;
         Ok(workload)
     }
 
-    fn phase(&self, work: PhaseName, seconds: Option<f64>) -> Phase {
-        let kind = match work {
+    fn phase(&self, name: PhaseName, seconds: Option<f64>) -> Phase {
+        let kind = match name {
             PhaseName::Load => PhaseKind::Load,
             PhaseName::Get => PhaseKind::Get,
             PhaseName::Put => PhaseKind::Put,
@@ -299,50 +308,49 @@ mod tests {
 
     #[test]
     fn arguments_are_checked() {
-        assert!(parsed("").is_err(), "seeds are needed");
+        assert!(parsed("").is_err(), "--seeds is required");
         assert!(parsed("--seeds 127.0.0.1:1 load dance").is_err());
         assert!(parsed("--seeds 127.0.0.1:1 --reads-percent 101").is_err());
         assert!(parsed("--seeds 127.0.0.1:1 --condition bare").is_err());
-        assert!(parsed("--seeds 127.0.0.1:1 --target nothing").is_err());
+        assert!(parsed("--seeds 127.0.0.1:1 --target null").is_err());
         assert!(parsed("--seeds 127.0.0.1:1 --rate fast").is_err());
         let args = parsed("--seeds 127.0.0.1:1,127.0.0.1:2 --batch 64 --distribution zipfian --seconds 2").unwrap();
         let workload = args.workload().unwrap();
         assert_eq!(args.seeds.len(), 2);
         assert_eq!(workload.distribution, Some(Distribution::Zipfian { theta: 0.99 }));
-        assert_eq!(workload.phases[0].seconds, None, "loading is not cut short");
+        assert_eq!(workload.phases[0].seconds, None, "the load phase must have no time limit");
         assert_eq!(workload.phases[1].seconds, Some(2.0));
         for negative in ["--seconds=-1", "--warmup=-1", "--rate=-1", "--find-knee --p99-ms 0"] {
-            let args = parsed(&format!("--target nothing {negative}")).unwrap();
+            let args = parsed(&format!("--target null {negative}")).unwrap();
             assert!(args.workload().is_err(), "{negative}");
         }
     }
 
     #[test]
     fn each_load_mode_has_its_defaults() {
-        let closed = workload("--target nothing");
+        let closed = workload("--target null");
         assert_eq!((closed.load_mode, closed.tasks, closed.warmup), (LoadMode::Closed, 64, Duration::from_secs(1)));
-        let open = workload("--target nothing get --rate 1.5m");
+        let open = workload("--target null get --rate 1.5m");
         assert_eq!((open.load_mode, open.tasks), (LoadMode::Rate(1.5e6), 1_024));
-        let ramp = workload("--target nothing get --find-knee --rate 20K");
+        let ramp = workload("--target null get --find-knee --rate 20K");
         assert_eq!(ramp.load_mode, LoadMode::RateRamp(RateRamp { start_rate: 20_000.0, p99_us: 10_000.0 }));
         assert_eq!(ramp.phases[0].seconds, Some(3.0));
-        let counted = workload("--target nothing get --ops 7");
+        let counted = workload("--target null get --ops 7");
         assert_eq!((counted.phases[0].keys, counted.phases[0].seconds), (7, None));
         assert_eq!(counted.warmup, Duration::ZERO);
     }
 
     #[test]
     fn thread_count_defaults_to_pinned_cpu_count() {
-        let thread_config = parsed("--target nothing --pin 1,2").unwrap().thread_config().unwrap();
+        let thread_config = parsed("--target null --pin 1,2").unwrap().thread_config().unwrap();
         assert_eq!((thread_config.threads, thread_config.clients), (2, 2));
-        let thread_config = parsed("--target nothing --threads 2 --clients 5").unwrap().thread_config().unwrap();
+        let thread_config = parsed("--target null --threads 2 --clients 5").unwrap().thread_config().unwrap();
         assert_eq!((thread_config.threads, thread_config.clients), (2, 5));
     }
 
     #[test]
     fn history_runs_get_a_fresh_key_prefix() {
-        let (one, two) =
-            (workload("--target nothing --history h").prefix, workload("--target nothing --history h").prefix);
+        let (one, two) = (workload("--target null --history h").prefix, workload("--target null --history h").prefix);
         assert_eq!(one.len(), 8);
         assert_ne!(one, two);
     }

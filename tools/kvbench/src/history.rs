@@ -1,4 +1,4 @@
-//! Records every call in the form that `lincheck` judges.
+//! Records every call as a history that the `lincheck` linearizability checker can verify.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::target::{Failure, ReadResult};
 
-/// Collects operations.
+/// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
 pub struct Recorder {
     started: Instant,
@@ -23,54 +23,55 @@ impl Default for Recorder {
     }
 }
 
-/// The text that stands for a value: what stands before its first space, unique for each write.
+/// Returns the tag that identifies a value in a history: the bytes before its first space, unique to each write.
 pub fn tag_of(value: &[u8]) -> String {
     let tag = value.split(|byte| *byte == b' ').next().unwrap_or_default();
     String::from_utf8_lossy(tag).into_owned()
 }
 
-/// One thread's part of a history.
+/// The operations recorded by one worker thread.
 #[derive(Debug)]
 pub struct WorkerHistory {
     started: Instant,
     ops: Vec<Op>,
 }
 
-/// Who called, and when.
+/// The client that made a call, and the call's start and end times.
 #[derive(Debug, Clone, Copy)]
 pub struct CallSpan {
-    /// Number of the client. Calls of one client travel together, whoever made them: that is who asks, in a history.
+    /// Client number. A client batches the calls of all its callers, so a history identifies the client, not the
+    /// caller.
     pub client: u64,
-    /// When the call was made.
+    /// Time at which the call started.
     pub invoked: Instant,
-    /// When it was answered.
+    /// Time at which the reply arrived.
     pub completed: Instant,
 }
 
 impl Recorder {
-    /// An empty part.
+    /// Returns an empty per-worker history that shares this recorder's time origin.
     pub fn worker_history(&self) -> WorkerHistory {
         WorkerHistory { started: self.started, ops: Vec::new() }
     }
 
-    /// Takes a part.
+    /// Adds the operations of one worker.
     pub fn append(&mut self, history: WorkerHistory) {
         self.ops.extend(history.ops);
     }
 
-    /// Notes for each operation the shard that `shard_of` names for its key.
+    /// Sets each operation's shard to the result of `shard_of` for its key.
     pub fn assign_shards(&mut self, shard_of: impl Fn(&[u8]) -> Option<u64>) {
         for op in &mut self.ops {
             op.shard = shard_of(op.key.as_bytes());
         }
     }
 
-    /// What has been recorded so far comes to this.
+    /// Summarizes the operations recorded so far.
     pub fn summary(&self) -> HistorySummary {
         HistorySummary::from_ops(&self.ops)
     }
 
-    /// All operations in the order of their calls.
+    /// Returns all operations, sorted by start time.
     pub fn into_ops(mut self) -> Vec<Op> {
         self.ops.sort_by_key(|op| (op.call, op.client));
         self.ops
@@ -83,12 +84,12 @@ impl Recorder {
 }
 
 impl WorkerHistory {
-    /// Nanoseconds since the recorder was made.
+    /// Returns the nanoseconds from the recorder's creation to `when`.
     fn elapsed_ns(&self, when: Instant) -> u64 {
         u64::try_from(when.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// A read and its answer.
+    /// Records a get and its result.
     pub fn record_get(&mut self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
         let mut op = self.op(key, Kind::Get, span);
         match reply {
@@ -102,14 +103,14 @@ impl WorkerHistory {
         self.ops.push(op);
     }
 
-    /// A write and its answer.
+    /// Records a put and its result.
     pub fn record_put(&mut self, key: &[u8], value: &Bytes, span: CallSpan, reply: &Result<u64, Failure>) {
         let mut op = self.op(key, Kind::Put, span);
         op.value = Some(tag_of(value));
         self.ops.push(with_outcome(op, reply));
     }
 
-    /// A removal and its answer.
+    /// Records a delete and its result.
     pub fn record_delete(&mut self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
         let op = self.op(key, Kind::Delete, span);
         self.ops.push(with_outcome(op, reply));
@@ -130,7 +131,7 @@ impl WorkerHistory {
     }
 }
 
-/// A write with what its caller was told.
+/// Fills in a write's outcome from its reply. A write with an unknown outcome has no return time.
 fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
     match reply {
         Ok(version) => op.version = Some(*version),
@@ -141,20 +142,20 @@ fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
     op
 }
 
-/// What a history comes to.
+/// Operation counts and the longest unavailable periods of a history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct HistorySummary {
-    /// Calls, counted by key.
+    /// Number of operations. A batch counts once per key.
     pub operations: u64,
-    /// Answered as asked.
+    /// Operations that succeeded.
     pub acknowledged: u64,
-    /// Surely not done.
+    /// Operations that were definitely not applied.
     pub failed: u64,
-    /// Not known.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Longest time between two acknowledged answers, ms.
+    /// Longest time between two consecutive successful replies, in ms.
     pub longest_gap_ms: f64,
-    /// The same within one shard, the worst of all; 0 when shards are not recorded.
+    /// Longest such gap within any one shard, in ms; 0 if shards were not recorded.
     pub longest_shard_gap_ms: f64,
 }
 
@@ -180,7 +181,7 @@ impl HistorySummary {
     }
 }
 
-/// Longest distance between neighbours of `times`, which are in nanoseconds.
+/// Returns the largest gap, in ms, between consecutive `times`, which are in nanoseconds.
 fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
     times.sort_unstable();
     let gaps = times.windows(2).map(|pair| pair[1] - pair[0]);
@@ -194,7 +195,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn lincheck_reads_what_is_recorded() {
+    fn lincheck_reads_the_recorded_history() {
         let mut recorder = Recorder::default();
         let mut history = recorder.worker_history();
         let (key, value) = (Bytes::from("k1"), Bytes::from("3.1 k1 filler"));

@@ -1,16 +1,18 @@
-//! Load and latency measurement: phases of loading, reading, writing and mixed work, as fast as answers come or at a fixed rate,
-//! against ringkv through its public client or against its peers; latency percentiles, a search for the knee, a meter of
-//! scheduling hiccups and a probe of the disk beside every phase, histories for `lincheck`.
+//! Load generator and latency benchmark for ringkv, Redis and etcd.
 //!
-//! The binary `kvbench` is a thin shell; `kvctl demo` calls [`run`] too.
+//! A run is a sequence of load, read, write or mixed phases. It reports throughput and latency percentiles, can search
+//! for the highest sustainable rate, and can record a history for `lincheck`. A hiccup meter and an fdatasync probe
+//! measure host noise during every phase. The `kvbench` binary is a thin wrapper around this library, and `kvctl demo`
+//! calls [`run`].
 //!
-//! A closed loop ([`Pace::Closed`]): each of `tasks` callers waits for its answer before it asks again. A stall of the store delays
-//! the calls that would have come in the meantime, so percentiles are of the calls that were made. An open loop
-//! ([`Pace::Rate`]): calls are due at fixed times and their latencies count from then, so that a stall is felt by every call that
-//! was due in it.
+//! In a closed loop ([`LoadMode::Closed`]), each of the `tasks` callers waits for its reply before it makes the next
+//! call. A stall of the target also delays the calls that would have started during the stall, so the percentiles
+//! understate it (coordinated omission). In an open loop ([`LoadMode::Rate`]), calls are scheduled at fixed times and
+//! latency is measured from the scheduled time. A stall then affects every call that was due during it.
 //!
-//! The loop is light, since it shares a machine with what it measures. Work is split over lanes, one thread each, that share
-//! nothing while a phase runs; per call a lane locks nothing and allocates nothing beyond what the client's own calls take.
+//! The generator often shares a machine with its target, so its own overhead is kept low. Work is split across workers,
+//! one thread each, that share nothing during a phase. Per call, a worker takes no lock and allocates only as much as
+//! the client's own call does.
 
 mod history;
 mod measure;
@@ -26,11 +28,11 @@ pub use measure::latency::{Latencies, Percentiles};
 pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
-pub use target::{
-    Connector, Failure, NullConnector, NullTarget, ReadResult, Redis, RedisConnector, Target, VersionedValue,
-};
+pub use target::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue};
 #[cfg(feature = "etcd")]
-pub use target::{Etcd, EtcdSource};
+pub use target::{Etcd, EtcdConnector};
+#[cfg(feature = "redis")]
+pub use target::{Redis, RedisConnector};
 pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::Key;
 pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};
@@ -43,32 +45,37 @@ use tokio::task::LocalSet;
 
 use runner::worker::Worker;
 
-/// Told of each second of a stretch: its name, its rate in an open loop, and its figures.
+/// Callback for each measured second. It receives the phase name, the offered rate in keys/s (open loop only), and that
+/// second's results.
 pub type SecondCallback = Box<dyn Fn(&str, Option<f64>, &SecondReport)>;
 
-/// What a run needs beside its workload.
+/// Options of a run that are not part of its workload.
 #[derive(Default)]
 pub struct RunOptions {
-    /// Folder in which the fdatasync probe keeps its file; no probe when `None`. It should lie on the disk of the stores.
+    /// Directory for the fdatasync probe's file, ideally on the target's disk. `None` disables the probe.
     pub probe_dir: Option<PathBuf>,
-    /// Told of each phase; hidden when `None`.
+    /// Progress bar to update during each phase. `None` shows no progress.
     pub progress: Option<ProgressBar>,
-    /// Called when a second is over.
+    /// Called at the end of each second.
     pub on_second: Option<SecondCallback>,
 }
 
 impl fmt::Debug for RunOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Surroundings").field("probe_dir", &self.probe_dir).finish_non_exhaustive()
+        f.debug_struct("RunOptions").field("probe_dir", &self.probe_dir).finish_non_exhaustive()
     }
 }
 
-/// Runs the phases of `workload` on this thread, spreading its callers over `targets`, and gives what was measured.
+/// Runs the phases of `workload` on the current thread and returns the report. Callers are spread over `targets`
+/// round-robin.
 ///
-/// Failing calls are counted, not errors of the run. `recorder` receives every call when it is given.
+/// Failed calls are counted in the report and do not fail the run. If `recorder` is given, it records every call.
+///
+/// # Errors
+/// Returns an error if [`Workload::validate`] rejects the workload.
 ///
 /// # Panics
-/// When `targets` is empty.
+/// Panics if `targets` is empty.
 pub async fn run<T: Target>(
     targets: &[T],
     workload: &Workload,

@@ -1,4 +1,4 @@
-//! `kvbench`: load and latency of a ringkv cluster, or of a peer.
+//! The `kvbench` command: measures throughput and latency of a ringkv cluster, Redis or etcd.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -23,19 +23,20 @@ use args::{Args, ReadMode};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-/// `mi_option_purge_delay` of mimalloc.h, which the bindings do not name.
+/// `mi_option_purge_delay` from mimalloc.h. The Rust bindings have no constant for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 fn main() -> ExitCode {
-    // Memory is never given back: that stops a lane for milliseconds, which would stand in the store's latencies.
-    // SAFETY: there is no other thread yet that could read the option.
+    // Never return memory to the kernel: a purge stalls a worker for milliseconds, which would be measured as target
+    // latency.
+    // SAFETY: no other thread exists yet, so nothing reads the option concurrently.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     match measure(&Args::parse()) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(errors) => {
-            eprintln!("kvbench: {errors} keys did not go well");
+            eprintln!("kvbench: operations on {errors} keys failed");
             ExitCode::from(1)
         }
         Err(error) => {
@@ -45,9 +46,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs and tells; gives how many keys did not go well.
+/// Runs the benchmark, writes the results, and returns the number of failed keys.
 fn measure(args: &Args) -> anyhow::Result<u64> {
-    // Before the run: what cannot be read should not cost one.
+    // Check the input and output paths first, so that a bad path does not waste a run.
     output::check_paths(args)?;
     let old = args.compare.as_deref().map(output::read).transpose()?;
     if let (Some((old_name, old)), Some(with)) = (&old, &args.with) {
@@ -61,13 +62,13 @@ fn measure(args: &Args) -> anyhow::Result<u64> {
     let mut report = runtime.block_on(run(&RunSpec { args, workload, thread_config }, recorder.as_mut()))?;
     report
         .conditions
-        .more
+        .extra
         .extend(args.conditions.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))));
     output::write_results(args, &report, recorder, old)?;
     Ok(report.errors())
 }
 
-/// What is to be run.
+/// The parsed configuration of one run.
 struct RunSpec<'a> {
     args: &'a Args,
     workload: Workload,
@@ -77,36 +78,37 @@ struct RunSpec<'a> {
 async fn run(spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
     let Some(target) = spec.args.target.as_deref() else { return run_ringkv(spec, recorder).await };
     let (mut report, server_info) = match target {
-        "nothing" => {
-            let source = NullConnector(spec.workload.prefix.clone(), spec.workload.value_bytes);
-            (run_on(&source, spec, recorder).await?, BTreeMap::new())
+        "null" => {
+            let connector = NullConnector(spec.workload.prefix.clone(), spec.workload.value_bytes);
+            (run_on(&connector, spec, recorder).await?, BTreeMap::new())
         }
         url if url.starts_with("redis://") => {
-            let source = RedisConnector::new(url, spec.args.timeout())?;
-            let server_info = source.server_info().await?;
-            (run_on(&source, spec, recorder).await?, server_info)
+            let connector = RedisConnector::new(url, spec.args.timeout())?;
+            let server_info = connector.server_info().await?;
+            (run_on(&connector, spec, recorder).await?, server_info)
         }
         url if url.starts_with("etcd://") => etcd(url, spec, recorder).await?,
-        other => bail!("what is {other}? `redis://HOST:PORT`, `etcd://HOST:PORT` or `nothing`"),
+        other => bail!("unknown target {other}; expected `redis://HOST:PORT`, `etcd://HOST:PORT` or `null`"),
     };
-    report.conditions.more.extend(server_info.into_iter().map(|(name, text)| (name, Value::from(text))));
-    report.conditions.more.insert("target".to_owned(), Value::from(target));
+    report.conditions.extra.extend(server_info.into_iter().map(|(name, text)| (name, Value::from(text))));
+    report.conditions.extra.insert("target".to_owned(), Value::from(target));
     Ok(report)
 }
 
 type TargetReport = (Report, BTreeMap<String, String>);
 
 #[cfg(feature = "etcd")]
-async fn etcd(url: &str, asked: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
-    let source = kvbench::EtcdSource::new(url.trim_start_matches("etcd://"), asked.args.timeout());
-    let told = source.survey().await?;
-    Ok((run_on(&source, asked, recorder).await?, told))
+async fn etcd(url: &str, spec: &RunSpec<'_>, recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
+    let connector = kvbench::EtcdConnector::new(url.trim_start_matches("etcd://"), spec.args.timeout());
+    let server_info = connector.server_info().await?;
+    Ok((run_on(&connector, spec, recorder).await?, server_info))
 }
 
 #[cfg(not(feature = "etcd"))]
-async fn etcd(_url: &str, _asked: &RunSpec<'_>, _recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
+async fn etcd(_url: &str, _spec: &RunSpec<'_>, _recorder: Option<&mut Recorder>) -> anyhow::Result<TargetReport> {
     bail!(
-        "this kvbench was built without etcd: cargo build --release -p kvbench --features etcd (needs protobuf-compiler and libprotobuf-dev)"
+        "this kvbench was built without etcd; install protobuf-compiler and libprotobuf-dev, then run \
+         `cargo build --profile dist -p kvbench --features etcd`"
     )
 }
 
@@ -120,13 +122,13 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     };
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
     let client = builder.clone().connect().await.context("connecting to the cluster")?;
-    let map = client.map().await.context("asking for the cluster's map")?;
+    let map = client.map().await.context("fetching the cluster map")?;
     drop(client);
     let mut report = run_on(&builder, spec, recorder.as_deref_mut()).await?;
-    report.conditions.more.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
-    report.conditions.more.insert("read_level".to_owned(), Value::from(level as u8));
-    report.conditions.more.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
-    report.conditions.more.insert("keyspace".to_owned(), Value::from(keyspace));
+    report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
+    report.conditions.extra.insert("read_level".to_owned(), Value::from(level as u8));
+    report.conditions.extra.insert("spin_us".to_owned(), Value::from(spec.args.spin_us));
+    report.conditions.extra.insert("keyspace".to_owned(), Value::from(keyspace));
     if let Some(recorder) = recorder {
         let keyspace = map.keyspace(keyspace).map(|keyspace| keyspace.id);
         recorder.assign_shards(|key| Some(u64::from(map.shard_of(keyspace?, key)?.id.0)));
@@ -135,9 +137,9 @@ async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> 
     Ok(report)
 }
 
-/// The run itself, on whatever it is.
+/// Starts the worker threads, connects them through `connector`, and runs the workload.
 async fn run_on<S: Connector>(
-    source: &S,
+    connector: &S,
     spec: &RunSpec<'_>,
     recorder: Option<&mut Recorder>,
 ) -> anyhow::Result<Report> {
@@ -146,20 +148,20 @@ async fn run_on<S: Connector>(
         let (bar, to_stderr) = (bar.clone(), output::is_json_on_stdout(spec.args));
         let print_second = move |name: &str, rate: Option<f64>, second: &SecondReport| {
             let line = format_second(name, rate, second);
-            // What cannot be printed now is no reason to end a run.
+            // A failure to print progress must not end the run.
             bar.suspend(|| if to_stderr { eprintln!("{line}") } else { drop(output::print(&format!("{line}\n"))) });
         };
         Box::new(print_second) as kvbench::SecondCallback
     });
     let probe_dir = Some(spec.args.probe_dir.clone());
     let options = RunOptions { probe_dir, progress: Some(bar), on_second };
-    let bench = Bench::start(source, &spec.thread_config).await.context("connecting")?;
+    let bench = Bench::start(connector, &spec.thread_config).await.context("connecting")?;
     let report = bench.run(&spec.workload, &options, recorder).await;
     bench.shutdown();
     Ok(report?)
 }
 
-/// One second, on one line.
+/// Formats one second's results as a line.
 fn format_second(name: &str, rate: Option<f64>, second: &SecondReport) -> String {
     let rate = rate.map(|rate| format!(" of {}", thousands(rate))).unwrap_or_default();
     let [p50, p99, max] = [second.p50_us, second.p99_us, second.max_us].map(kvbench::micros);
@@ -171,7 +173,7 @@ fn format_second(name: &str, rate: Option<f64>, second: &SecondReport) -> String
     )
 }
 
-/// What the cluster's map says about it. `connections_per_store`: of all clients together, at most.
+/// Describes the cluster for the report. `connections_per_store` is the maximum across all clients.
 fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
     let stores: usize = map.nodes.iter().map(|node| node.stores.len()).sum();
     let counts = [

@@ -1,4 +1,4 @@
-//! HEADER NEEDED.
+//! Measurement primitives: latency histograms, per-second counters, and detection of host noise.
 
 pub(crate) mod counters;
 pub(crate) mod hiccups;

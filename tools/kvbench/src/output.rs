@@ -1,4 +1,4 @@
-//! What a run leaves: tables, files.
+//! Writes the results of a run: tables on the terminal, and JSON, history, SVG and `.hgrm` files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,32 +11,32 @@ use kvbench::{Recorder, Report};
 
 use crate::args::Args;
 
-/// Whether standard output is for JSON alone.
+/// Returns whether standard output is reserved for JSON (`--json -`).
 pub fn is_json_on_stdout(args: &Args) -> bool {
     args.json.as_deref() == Some(Path::new("-"))
 }
 
-/// A file's name without its extension, and the reports in it.
+/// A file's stem and the reports in that file.
 type NamedReports = (String, Vec<Report>);
 
 /// Reads a file of reports.
 pub fn read(path: &Path) -> anyhow::Result<NamedReports> {
     let text = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-    let reports = compare::read(&text).with_context(|| format!("{} is no report of kvbench", path.display()))?;
+    let reports = compare::read(&text).with_context(|| format!("{} is not a kvbench JSON report", path.display()))?;
     Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), reports))
 }
 
-/// Refuses to begin a run whose outcome has nowhere to go.
+/// Checks that the directory of every output file exists.
 pub fn check_paths(args: &Args) -> anyhow::Result<()> {
     let files = [&args.history, &args.json, &args.svg, &args.hgrm];
     for path in files.into_iter().flatten().filter(|path| *path != Path::new("-")) {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        anyhow::ensure!(folder.is_dir(), "{}: there is no folder {}", path.display(), folder.display());
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        anyhow::ensure!(dir.is_dir(), "cannot write {}: directory {} does not exist", path.display(), dir.display());
     }
     Ok(())
 }
 
-/// Prints on standard output. A reader that has gone away wants no more.
+/// Prints to standard output. A broken pipe is not an error.
 pub fn print(text: &str) -> std::io::Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error),
@@ -44,7 +44,7 @@ pub fn print(text: &str) -> std::io::Result<()> {
     }
 }
 
-/// Tells all that was asked for, the figures first.
+/// Prints the result tables, then writes each requested output file.
 pub fn write_results(
     args: &Args,
     report: &Report,
@@ -89,7 +89,7 @@ fn write(path: &Path, write_body: impl FnOnce(&mut BufWriter<File>) -> std::io::
     write_body(&mut file).and_then(|()| file.flush()).with_context(|| format!("writing {}", path.display()))
 }
 
-/// A file for each phase: `run.hgrm` itself for a single one, `run-get.hgrm`, `run-get-2.hgrm` and so on for several.
+/// Returns one path per phase: `run.hgrm` for a single phase, otherwise `run-get.hgrm`, `run-get-2.hgrm` and so on.
 fn phase_paths(path: &Path, report: &Report) -> Vec<PathBuf> {
     if report.phases.len() == 1 {
         return vec![path.to_owned()];

@@ -1,4 +1,6 @@
-//! What a run tells: JSON for machines, a table for people.
+//! The report of a run, which serializes to JSON and displays as a table.
+//!
+//! JSON keys must stay stable, because `--compare` reads the reports of earlier versions.
 
 pub mod compare;
 pub(crate) mod environment;
@@ -20,106 +22,110 @@ use crate::runner::IntervalResult;
 use crate::workload::PhaseKind;
 use crate::workload::distribution::Distribution;
 
-/// A whole run.
+/// The results of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// In the order in which they ran.
+    /// Results per phase, in execution order.
     pub phases: Vec<PhaseReport>,
-    /// What the recorded history comes to, when one was recorded.
+    /// Summary of the history, if one was recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<HistorySummary>,
-    /// What it was measured on.
+    /// The machine and the settings of the run.
     pub conditions: Environment,
 }
 
-/// One phase. Of a search for the knee it tells what the best rate came to.
+/// The results of one phase. After a knee search, the figures are those of the highest sustained rate.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PhaseReport {
     /// `load`, `get`, `put`, `delete`, `mixed`, `ycsb-a` and so on, or `verify`.
     pub phase: String,
-    /// How keys were chosen: `uniform`, `zipfian 0.99`; `in order` where each was taken once.
+    /// Key distribution, such as `uniform` or `zipfian 0.99`; `in order` for a sequential phase.
     #[serde(default)]
     pub distribution: String,
-    /// How long it took.
+    /// Duration of the phase.
     pub seconds: f64,
-    /// Calls made.
+    /// Number of completed calls.
     pub calls: u64,
-    /// Keys asked for in them.
+    /// Number of keys in those calls.
     pub keys: u64,
-    /// Calls a second.
+    /// Calls per second.
     pub ops_per_s: f64,
-    /// Keys a second.
+    /// Keys per second.
     pub keys_per_s: f64,
-    /// In an open loop: keys a second that were to be asked for.
+    /// Open loop only: the offered rate, in keys/s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offered_keys_per_s: Option<f64>,
-    /// Latency of a call, microseconds. In an open loop it counts from when the call was meant to be made.
+    /// Call latency in microseconds. An open loop measures it from the call's scheduled start.
     pub latency_us: Percentiles,
-    /// The same, less what the machine stood still while a call was under way; absent when nobody could tell.
+    /// Call latency with host stall time subtracted. `None` if stalls could not be detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unstalled_us: Option<Percentiles>,
-    /// In an open loop: how late calls were made, microseconds. What the callers, all waiting, could not make in time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub late_us: Option<Percentiles>,
-    /// In an open loop: calls that were due and could not be made before the end. Their latencies count, up to the end.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub unmade: u64,
-    /// Where the time of a key went on average, when the client can tell.
+    /// Open loop only: delay from a call's scheduled start to its actual start, in microseconds. It grows when all
+    /// callers are busy.
+    #[serde(rename = "late_us", default, skip_serializing_if = "Option::is_none")]
+    pub start_delay_us: Option<Percentiles>,
+    /// Open loop only: calls that were due but had not started when the phase ended. Each is recorded with the latency
+    /// from its scheduled start to the end of the phase.
+    #[serde(rename = "unmade", default, skip_serializing_if = "is_zero")]
+    pub unsent: u64,
+    /// Mean latency per key by stage, if the client reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breakdown_us: Option<Breakdown>,
-    /// Of a search: the highest rate that was served well, keys a second.
+    /// Knee search only: the highest sustained rate, in keys/s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub knee_keys_per_s: Option<f64>,
-    /// Of a search: every rate that was tried, lowest first.
+    /// Knee search only: every rate tried, in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<RateStep>,
-    /// Second by second; the last is a part of one.
+    /// Results per second. The last entry may cover less than a second.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub per_second: Vec<SecondReport>,
-    /// All latencies.
+    /// The full latency histogram.
     #[serde(skip)]
     pub latencies: Latencies,
-    /// Calls and keys that did not go well.
+    /// Error counts, including those of the warm-up.
     pub errors: Errors,
-    /// The machine at the same time.
+    /// Host noise during the phase.
     #[serde(flatten)]
-    pub beside: NoiseReport,
+    pub noise: NoiseReport,
 }
 
-/// Where the time of a key went on average, microseconds. Keys of one call travel in several requests and end at different
-/// times: the call takes as long as its slowest.
+/// Mean latency per key by stage, in microseconds.
+///
+/// The keys of one call may be sent in several requests and complete at different times. The call takes as long as its
+/// slowest key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Breakdown {
-    /// In the client, until it was sent.
+    /// Time queued in the client before the key was sent.
     pub queued: f64,
-    /// On the way there and back: kernels on both sides, and sockets' buffers.
-    pub way: f64,
-    /// In the store, from the turn that took it in to its answer.
+    /// Time in the network in both directions, including both kernels and the socket buffers.
+    #[serde(rename = "way")]
+    pub network: f64,
+    /// Time in the store, from the event-loop iteration that received the request to the reply.
     pub store: f64,
-    /// Keys that were sent once more.
-    #[serde(default)]
-    pub again: u64,
+    /// Number of keys that were resent.
+    #[serde(rename = "again", default)]
+    pub retries: u64,
 }
 
 impl Breakdown {
-    fn from_stages(stages: LatencyBreakdown, again: u64) -> Option<Breakdown> {
+    fn from_stages(stages: LatencyBreakdown, retries: u64) -> Option<Breakdown> {
         let mean = |sum_ns: u64| sum_ns as f64 / stages.keys as f64 / 1_000.0;
         (stages.keys > 0).then(|| Breakdown {
             queued: mean(stages.queued_ns),
-            way: mean(stages.round_trip_ns - stages.store_ns),
+            network: mean(stages.round_trip_ns - stages.store_ns),
             store: mean(stages.store_ns),
-            again,
+            retries,
         })
     }
 
-    /// As a line of text.
+    /// Formats the breakdown of `phase` as one line.
     pub fn line(&self, phase: &str) -> String {
-        let all = self.queued + self.way + self.store;
+        let all = self.queued + self.network + self.store;
         let part = |name: &str, us: f64| format!("{name} {} ({:.0}%)", micros(us), 100.0 * us / all);
-        let parts =
-            [part("queued in the client", self.queued), part("on the way", self.way), part("in the store", self.store)];
-        let again = if self.again > 0 { format!("; sent again: {} keys", self.again) } else { String::new() };
-        format!("{phase}, mean of a key: {}: {}{again}", micros(all), parts.join(", "))
+        let parts = [part("client queue", self.queued), part("network", self.network), part("store", self.store)];
+        let retries = if self.retries > 0 { format!("; retried: {} keys", self.retries) } else { String::new() };
+        format!("{phase}, mean per key: {}: {}{retries}", micros(all), parts.join(", "))
     }
 }
 
@@ -127,25 +133,25 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// One second of a phase.
+/// The results of one second of a phase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct SecondReport {
-    /// When it was over, seconds from the start of the phase.
+    /// End of this second, in seconds since the phase started.
     pub second: f64,
-    /// Keys a second.
+    /// Keys per second.
     pub keys_per_s: f64,
-    /// Median latency of the calls answered in it, microseconds.
+    /// Median latency of the calls that completed in this second, in microseconds.
     pub p50_us: f64,
-    /// 99th percentile.
+    /// 99th percentile latency, in microseconds.
     pub p99_us: f64,
-    /// The slowest.
+    /// Maximum latency, in microseconds.
     pub max_us: f64,
-    /// Keys that did not go well.
+    /// Number of failed keys.
     pub errors: u64,
 }
 
 impl SecondReport {
-    /// Of a tally of `width` seconds that ended at `second`.
+    /// Summarizes `counters`, which cover the `width` seconds that ended at `second`.
     pub fn new(second: f64, width: f64, counters: &Counters) -> SecondReport {
         SecondReport {
             second,
@@ -158,45 +164,47 @@ impl SecondReport {
     }
 }
 
-/// The seconds that are whole, or nearly. (The last may be a part of one, in which callers stop one after the other.)
+/// Yields the entries that cover more than 0.9 s. This skips a partial last second, in which callers are stopping.
 pub(crate) fn full_seconds(seconds: &[SecondReport]) -> impl Iterator<Item = &SecondReport> {
     let mut before = 0.0;
     seconds.iter().filter(move |second| second.second - std::mem::replace(&mut before, second.second) > 0.9)
 }
 
-/// One rate of a search for the knee.
+/// The results of one rate in a knee search.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct RateStep {
-    /// Keys a second that were to be asked for.
+    /// Offered rate, in keys/s.
     pub offered_keys_per_s: f64,
-    /// Keys a second that were answered.
+    /// Achieved rate, in keys/s.
     pub keys_per_s: f64,
-    /// Latency of a call from when it was meant to be made, microseconds.
+    /// Call latency from the scheduled start, in microseconds.
     pub latency_us: Percentiles,
-    /// Calls that could not be made before the end.
-    pub unmade: u64,
-    /// Keys that did not go well.
+    /// Calls that were due but had not started when the step ended.
+    #[serde(rename = "unmade")]
+    pub unsent: u64,
+    /// Number of failed keys.
     pub errors: u64,
-    /// Whether the rate was served well.
-    pub well: bool,
+    /// Whether the target sustained the rate.
+    #[serde(rename = "well")]
+    pub sustained: bool,
 }
 
 impl RateStep {
-    /// What came of one rate.
-    pub fn new(report: &PhaseReport, offered_keys_per_s: f64, well: bool) -> RateStep {
+    /// Summarizes `report`, which was measured at `offered_keys_per_s`.
+    pub fn new(report: &PhaseReport, offered_keys_per_s: f64, sustained: bool) -> RateStep {
         RateStep {
             offered_keys_per_s,
             keys_per_s: report.keys_per_s,
             latency_us: report.latency_us,
-            unmade: report.unmade,
+            unsent: report.unsent,
             errors: report.errors.total(),
-            well,
+            sustained,
         }
     }
 }
 
 impl PhaseReport {
-    /// Rates and percentiles of a stretch; what ran beside it is filled in by the caller.
+    /// Computes the rates and percentiles of an interval. The caller fills in the noise and open-loop fields.
     pub(crate) fn new(kind: PhaseKind, distribution: Distribution, interval: IntervalResult) -> PhaseReport {
         let seconds = interval.elapsed.as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
@@ -223,13 +231,13 @@ impl PhaseReport {
 }
 
 impl Report {
-    /// Keys that did not go well, over all phases.
+    /// Returns the number of failed keys across all phases.
     pub fn errors(&self) -> u64 {
         self.phases.iter().map(|phase| phase.errors.total()).sum()
     }
 }
 
-/// Calls from which on the farthest percentiles mean something.
+/// Minimum number of calls for p99.99 and higher percentiles to be meaningful.
 pub(crate) const TAIL_CALLS_MIN: u64 = 100_000;
 
 impl fmt::Display for Report {
@@ -245,18 +253,18 @@ impl fmt::Display for Report {
             row.extend(percentile_cells(&phase.latency_us, show_tail));
             row.push(phase.errors.total().to_string());
             table.add_row(row);
-            if let (Some(percent), Some(unstalled)) = (phase.beside.stalled_percent, phase.unstalled_us) {
-                let name = format!("  less standstills ({percent:.1}%)");
+            if let (Some(percent), Some(unstalled)) = (phase.noise.stalled_percent, phase.unstalled_us) {
+                let name = format!("  minus host stalls ({percent:.1}%)");
                 table.add_row(
                     [name, String::new(), String::new()].into_iter().chain(percentile_cells(&unstalled, show_tail)),
                 );
             }
             if let Some(offered) = phase.offered_keys_per_s {
-                let mut row = vec!["  offered, late by".to_owned(), thousands(offered), String::new()];
-                row.extend(percentile_cells(&phase.late_us.unwrap_or_default(), show_tail));
+                let mut row = vec!["  offered, start delay".to_owned(), thousands(offered), String::new()];
+                row.extend(percentile_cells(&phase.start_delay_us.unwrap_or_default(), show_tail));
                 table.add_row(row);
             }
-            for (name, noise) in [("hiccups", Some(phase.beside.hiccup_us)), ("fdatasync", phase.beside.fdatasync_us)] {
+            for (name, noise) in [("hiccups", Some(phase.noise.hiccup_us)), ("fdatasync", phase.noise.fdatasync_us)] {
                 let Some(noise) = noise else { continue };
                 let mut row = vec![format!("  {name}"), String::new(), String::new()];
                 row.extend(percentile_cells(&noise, show_tail));
@@ -271,32 +279,32 @@ impl fmt::Display for Report {
     }
 }
 
-/// The percentiles of one row.
+/// Formats the latency cells of one table row.
 fn percentile_cells(percentiles: &Percentiles, show_tail: bool) -> Vec<String> {
     let common = [percentiles.p50, percentiles.p90, percentiles.p99, percentiles.p999];
-    let show_tail = [percentiles.p9999, percentiles.p99999].into_iter().filter(|_| show_tail);
-    common.into_iter().chain(show_tail).chain([percentiles.max]).map(micros).collect()
+    let tail = [percentiles.p9999, percentiles.p99999].into_iter().filter(|_| show_tail);
+    common.into_iter().chain(tail).chain([percentiles.max]).map(micros).collect()
 }
 
-/// The rates of a search.
+/// Writes the table of the rates that a knee search tried.
 fn fmt_knee_table(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut table = Table::new();
     table.load_style(TableStyle::new());
-    table.set_header([phase.phase.as_str(), "offered/s", "answered/s", "p50", "p99", "p99.9", "max", "unmade", ""]);
+    table.set_header([phase.phase.as_str(), "offered/s", "achieved/s", "p50", "p99", "p99.9", "max", "unsent", ""]);
     for step in &phase.rates {
         let [p50, p99, p999, max] =
             [step.latency_us.p50, step.latency_us.p99, step.latency_us.p999, step.latency_us.max].map(micros);
         let is_knee = phase.knee_keys_per_s == Some(step.offered_keys_per_s);
         let verdict = if is_knee {
-            "the knee"
-        } else if step.well {
+            "knee"
+        } else if step.sustained {
             ""
         } else {
-            "too much"
+            "overloaded"
         };
-        let [offered, answered] = [step.offered_keys_per_s, step.keys_per_s].map(thousands);
+        let [offered, achieved] = [step.offered_keys_per_s, step.keys_per_s].map(thousands);
         let cells =
-            [String::new(), offered, answered, p50, p99, p999, max, step.unmade.to_string(), verdict.to_owned()];
+            [String::new(), offered, achieved, p50, p99, p999, max, step.unsent.to_string(), verdict.to_owned()];
         table.add_row(cells);
     }
     for column in table.column_iter_mut().skip(1).take(7) {
@@ -305,11 +313,11 @@ fn fmt_knee_table(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Resul
     write!(f, "\n\n{table}")?;
     match phase.knee_keys_per_s {
         Some(rate) => write!(f, "\nknee of {}: {} keys/s", phase.phase, thousands(rate)),
-        None => write!(f, "\n{}: no rate was served well", phase.phase),
+        None => write!(f, "\n{}: no rate was sustained", phase.phase),
     }
 }
 
-/// `1234567.8` as `1,234,568`.
+/// Rounds a number and adds thousands separators: `1234567.8` becomes `1,234,568`.
 pub fn thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut out = String::new();
@@ -322,7 +330,7 @@ pub fn thousands(number: f64) -> String {
     out
 }
 
-/// Microseconds in the unit that reads best.
+/// Formats a duration given in microseconds as `us`, `ms` or `s`, depending on its size.
 pub fn micros(us: f64) -> String {
     match us {
         us if us < 1_000.0 => format!("{us:.0} us"),
@@ -348,10 +356,10 @@ mod tests {
     fn latency_breakdown_sums_to_the_total() {
         let stages = LatencyBreakdown { keys: 4, queued_ns: 40_000, round_trip_ns: 360_000, store_ns: 160_000 };
         let breakdown = Breakdown::from_stages(stages, 3).unwrap();
-        assert_eq!(breakdown, Breakdown { queued: 10.0, way: 50.0, store: 40.0, again: 3 });
+        assert_eq!(breakdown, Breakdown { queued: 10.0, network: 50.0, store: 40.0, retries: 3 });
         let line = breakdown.line("get");
-        assert!(line.contains("100 us") && line.contains("on the way 50 us (50%)"), "{line}");
-        assert!(line.ends_with("sent again: 3 keys"), "{line}");
+        assert!(line.contains("100 us") && line.contains("network 50 us (50%)"), "{line}");
+        assert!(line.ends_with("retried: 3 keys"), "{line}");
         assert_eq!(Breakdown::from_stages(LatencyBreakdown::default(), 0), None);
     }
 }

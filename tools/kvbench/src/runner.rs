@@ -1,4 +1,6 @@
-//! Leads the lanes through the phases of a run and puts together what they tell.
+//! Coordinates a run: sends each phase to the workers and aggregates their per-second reports.
+//!
+//! The unit of work is an *interval*: a warm-up, a measured phase, or one rate of a knee search.
 
 pub(crate) mod knee;
 pub(crate) mod threads;
@@ -22,24 +24,24 @@ use crate::runner::knee::{KneeSearch, Trial};
 use crate::runner::worker::{OpenLoopStats, WorkerCommand, WorkerHandle, WorkerReport};
 use crate::workload::{LoadMode, Phase, RateRamp, Workload};
 
-/// How long lanes have before an open loop begins.
+/// Time that workers get to prepare before an open loop starts.
 const START_DELAY: Duration = Duration::from_millis(50);
-/// How often the progress bar is told.
+/// Update interval of the progress bar.
 const PROGRESS_TICK: Duration = Duration::from_millis(100);
 
-/// The conductor of one run.
+/// The coordinator of one run.
 pub(crate) struct Runner<'a> {
     pub workers: &'a [WorkerHandle],
     pub workload: Arc<Workload>,
     pub options: &'a RunOptions,
     pub recorder: Option<&'a mut Recorder>,
-    /// Stretches so far.
+    /// Number of intervals started so far.
     pub interval_id: u64,
-    /// When the machine stood still in the present phase.
+    /// Host stalls of the current phase.
     pub stalls: Arc<Stalls>,
 }
 
-/// What one stretch of work came to.
+/// The combined results of all workers for one interval.
 pub(crate) struct IntervalResult {
     pub counters: Counters,
     pub open_loop: OpenLoopStats,
@@ -48,11 +50,11 @@ pub(crate) struct IntervalResult {
 }
 
 impl Runner<'_> {
-    /// Runs one phase to its end.
+    /// Runs one phase, including its warm-up.
     pub async fn run_phase(&mut self, phase: &Phase) -> PhaseReport {
-        let each_once = phase.kind.is_sequential();
+        let sequential = phase.kind.is_sequential();
         let mut warmup_errors = Errors::default();
-        if !self.workload.warmup.is_zero() && !each_once {
+        if !self.workload.warmup.is_zero() && !sequential {
             let seconds = Some(self.workload.warmup.as_secs_f64());
             let warm = Phase { keys: u64::MAX / 2, seconds, ..phase.clone() };
             let rate = match self.workload.load_mode {
@@ -64,27 +66,27 @@ impl Runner<'_> {
         let monitor = NoiseMonitor::start(self.options.probe_dir.as_deref(), phase.kind.writes());
         self.stalls = monitor.stalls();
         let mut report = match self.workload.load_mode {
-            LoadMode::Rate(rate) if !each_once => self.run_at_rate(phase, rate).await,
-            LoadMode::RateRamp(ramp) if !each_once => self.find_knee(phase, ramp).await,
+            LoadMode::Rate(rate) if !sequential => self.run_at_rate(phase, rate).await,
+            LoadMode::RateRamp(ramp) if !sequential => self.find_knee(phase, ramp).await,
             _ => {
                 let interval = self.run_interval(phase, None, phase.kind.name()).await;
                 PhaseReport::new(phase.kind, self.workload.distribution_of(phase.kind), interval)
             }
         };
-        report.beside = monitor.stop();
-        report.unstalled_us = report.unstalled_us.filter(|_| report.beside.stalled_percent.is_some());
+        report.noise = monitor.stop();
+        report.unstalled_us = report.unstalled_us.filter(|_| report.noise.stalled_percent.is_some());
         report.errors.add(&warmup_errors);
         report
     }
 
     async fn run_at_rate(&mut self, phase: &Phase, rate: f64) -> PhaseReport {
         let interval = self.run_interval(phase, Some(rate), phase.kind.name()).await;
-        let (late, unmade) = (interval.open_loop.start_delay.percentiles(), interval.open_loop.unsent);
+        let (start_delay, unsent) = (interval.open_loop.start_delay.percentiles(), interval.open_loop.unsent);
         let report = PhaseReport::new(phase.kind, self.workload.distribution_of(phase.kind), interval);
-        PhaseReport { offered_keys_per_s: Some(rate), late_us: Some(late), unmade, ..report }
+        PhaseReport { offered_keys_per_s: Some(rate), start_delay_us: Some(start_delay), unsent, ..report }
     }
 
-    /// Rising rates; tells of the best that was served well, or of the last when none was.
+    /// Runs a knee search. Returns the report of the highest sustained rate, or of the last rate if none was sustained.
     async fn find_knee(&mut self, phase: &Phase, ramp: RateRamp) -> PhaseReport {
         let mut search = KneeSearch::new(ramp);
         let (mut best, mut last, mut rates, mut errors) = (None, None, Vec::new(), Errors::default());
@@ -104,7 +106,7 @@ impl Runner<'_> {
         PhaseReport { knee_keys_per_s: search.knee(), rates, errors, ..result }
     }
 
-    /// All lanes at work until there is none left.
+    /// Runs one interval on all workers and waits until they finish.
     async fn run_interval(&mut self, phase: &Phase, rate: Option<f64>, name: &str) -> IntervalResult {
         let bar = self.options.progress.clone().unwrap_or_else(ProgressBar::hidden);
         let total_keys = match (phase.seconds, rate) {
@@ -116,7 +118,7 @@ impl Runner<'_> {
         bar.set_length(timed.map_or(total_keys, |seconds| (seconds * 1e3) as u64));
         bar.set_message(name.to_owned());
         let (report, mut report_rx) = mpsc::unbounded_channel();
-        // The first calls of an open loop would be late by what it takes the lanes to get ready.
+        // Without this delay, the workers' setup time would make the first calls of an open loop late.
         let started = Instant::now() + rate.map_or(Duration::ZERO, |_| START_DELAY);
         self.dispatch(phase, rate, started, &report);
         drop(report);
@@ -130,7 +132,8 @@ impl Runner<'_> {
                     Some(report) => self.on_report(&mut aggregator, report),
                 },
                 _ = ticks.tick() => {
-                    let completed = self.workers.iter().map(|worker| worker.keys_completed.load(Ordering::Relaxed)).sum();
+                    let completed =
+                        self.workers.iter().map(|worker| worker.keys_completed.load(Ordering::Relaxed)).sum();
                     bar.set_position(timed.map_or(completed, |_| started.elapsed().as_millis() as u64));
                     let rate = completed as f64 / started.elapsed().as_secs_f64().max(PROGRESS_TICK.as_secs_f64());
                     bar.set_message(format!("{name}: {} keys/s", crate::thousands(rate)));
@@ -142,7 +145,7 @@ impl Runner<'_> {
         aggregator.finish(elapsed, self.options)
     }
 
-    /// Gives each lane its share of the keys.
+    /// Splits the keys evenly across the workers and sends each worker its command.
     fn dispatch(
         &mut self,
         phase: &Phase,
@@ -169,7 +172,7 @@ impl Runner<'_> {
                 report_tx: report_tx.clone(),
             };
             worker.keys_completed.store(0, Ordering::Relaxed);
-            // A lane that is gone does not tell that it is done, and is missed.
+            // A dead worker never reports `Done`, and the aggregator counts that as an error.
             drop(worker.commands.send(command));
         }
     }
@@ -189,15 +192,15 @@ impl Runner<'_> {
     }
 }
 
-/// A stretch as it is being told.
+/// Merges the workers' reports while an interval runs.
 struct Aggregator<'n> {
     name: &'n str,
     rate: Option<f64>,
     total: Counters,
     open_loop: OpenLoopStats,
-    /// Seconds of which not all lanes have told.
+    /// Seconds that some workers have not reported yet.
     pending_seconds: BTreeMap<u64, Counters>,
-    /// Seconds over, of each lane.
+    /// Number of completed seconds, per worker.
     seconds_reported: Vec<u64>,
     reports: Vec<SecondReport>,
     remainder: Counters,
@@ -224,12 +227,12 @@ impl<'n> Aggregator<'n> {
     fn on_second(&mut self, worker: usize, second: u64, counters: &Counters, options: &RunOptions) {
         self.total.merge(counters);
         self.pending_seconds.entry(second).or_default().merge(counters);
-        if let Some(over) = self.seconds_reported.get_mut(worker) {
-            *over = second + 1;
+        if let Some(reported) = self.seconds_reported.get_mut(worker) {
+            *reported = second + 1;
         }
-        let over = self.seconds_reported.iter().copied().min().unwrap_or_default();
+        let complete = self.seconds_reported.iter().copied().min().unwrap_or_default();
         while let Some((second, counters)) = self.pending_seconds.pop_first() {
-            if second >= over {
+            if second >= complete {
                 self.pending_seconds.insert(second, counters);
                 break;
             }
@@ -255,7 +258,7 @@ impl<'n> Aggregator<'n> {
 
     fn finish(mut self, elapsed: Duration, options: &RunOptions) -> IntervalResult {
         let mut last = self.reports.len() as u64;
-        // Lanes that ended before the others leave seconds open.
+        // A worker that finished early leaves the later seconds pending.
         let open: Vec<_> = std::mem::take(&mut self.pending_seconds).into_iter().collect();
         for (second, counters) in open {
             self.emit_second(second, &counters, 1.0, options);

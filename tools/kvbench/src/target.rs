@@ -1,4 +1,4 @@
-//! What is measured: anything that gets and puts.
+//! The [`Target`] and [`Connector`] traits, which abstract the key-value store under test.
 
 use std::future::Future;
 use std::time::Instant;
@@ -11,70 +11,73 @@ use crate::workload::keys::Key;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod null;
+#[cfg(feature = "redis")]
 mod redis;
 mod ringkv;
 
 #[cfg(feature = "etcd")]
-pub use self::etcd::{Etcd, EtcdSource};
+pub use self::etcd::{Etcd, EtcdConnector};
+#[cfg(feature = "redis")]
 pub use self::redis::{Redis, RedisConnector};
 pub use null::{NullConnector, NullTarget};
 
-/// What a read found.
+/// A value and its version, as returned by a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionedValue<B> {
     /// The value.
     pub bytes: B,
-    /// Log index of the write that made it, 0 when not known.
+    /// Version of the write that set the value (the Raft log index in ringkv), or 0 if unknown.
     pub version: u64,
 }
 
 impl VersionedValue<Bytes> {
-    /// The same, borrowed.
+    /// Returns a borrowed view of the value.
     pub fn borrowed(&self) -> VersionedValue<&[u8]> {
         VersionedValue { bytes: &self.bytes, version: self.version }
     }
 }
 
-/// What came of reading a key.
+/// The result of reading one key. `Ok(None)` means that the key is absent.
 pub type ReadResult<'a> = Result<Option<VersionedValue<&'a [u8]>>, Failure>;
 
-/// What became of a call that did not succeed. For reads always `NotApplied`.
+/// The outcome of a failed call. A failed read is always `NotApplied`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// Surely not done.
+    /// The operation was definitely not applied.
     NotApplied,
-    /// Done, but the answer is lost.
+    /// The write was applied, but its result was lost.
     Applied,
-    /// Perhaps done, perhaps later.
+    /// The write may have been applied, or may still be applied later.
     Unknown,
 }
 
-/// A store as the bench sees it: one client, of which each clone shares the connections. It stays on the thread that made it.
+/// A client of the store under test. Clones share their connections and stay on the thread that created the client.
 pub trait Target: Clone + 'static {
-    /// The value of a key, `None` when absent.
+    /// Returns the value of `key`, or `None` if the key is absent.
     fn get(&self, key: Key) -> impl Future<Output = Result<Option<VersionedValue<Bytes>>, Failure>>;
-    /// Sets a key; gives the version.
+    /// Sets `key` to `value` and returns the write's version.
     fn put(&self, key: Key, value: Bytes) -> impl Future<Output = Result<u64, Failure>>;
-    /// Removes a key, whether it is there or not; gives the version.
+    /// Deletes `key`, which need not exist, and returns the write's version.
     fn delete(&self, key: Key) -> impl Future<Output = Result<u64, Failure>>;
-    /// Reads many keys, and shows what came of each, in their order, with the time at which all were there; gives that time.
+    /// Reads a batch of keys and returns the time at which the batch completed. Calls `on_result` with that time and
+    /// each key's result, in the order of `keys`.
     fn get_many(
         &self,
         keys: impl ExactSizeIterator<Item = Key>,
         on_result: impl FnMut(Instant, ReadResult<'_>),
     ) -> impl Future<Output = Instant>;
-    /// What it counted so far, and where the time of its keys went, when it knows.
+    /// Returns the client's cumulative counters and latency breakdown, if it keeps them.
     fn stats(&self) -> impl Future<Output = Option<SessionStats>> {
         std::future::ready(None)
     }
-    /// Sets many keys; gives their versions, in their order.
+    /// Writes a batch and returns each write's version, in the order of `pairs`.
     fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Future<Output = impl Iterator<Item = Result<u64, Failure>>>;
 }
 
-/// A store that can be connected to, from any thread.
+/// Creates clients of the store under test, on any thread.
 pub trait Connector: Clone + Send + 'static {
-    /// Its clients.
+    /// The client type.
     type Target: Target;
-    /// Connects one more client.
+    /// Connects a new client.
     fn connect(&self) -> impl Future<Output = anyhow::Result<Self::Target>>;
 }

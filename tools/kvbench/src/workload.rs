@@ -1,4 +1,4 @@
-//! What a run does.
+//! Workload definitions: phases, operation mixes, load modes and their validation.
 
 pub(crate) mod distribution;
 pub(crate) mod keys;
@@ -9,32 +9,32 @@ use std::time::Duration;
 use crate::workload::distribution::Distribution;
 use crate::workload::keys::PREFIX_BYTES_MAX;
 
-/// The work of one run.
+/// The workload of one run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
-    /// Number of distinct keys.
+    /// Number of distinct keys, 1 to 100 million.
     pub keys: u64,
-    /// First bytes of every key, at most 8; a key has 16 bytes in all.
+    /// Key prefix, at most 8 bytes. A whole key has 16 bytes.
     pub prefix: String,
-    /// Bytes of every value.
+    /// Size of each value.
     pub value_bytes: usize,
-    /// Keys in one call: 1 is `get` and `put`, more is `get_many` and `put_many`.
+    /// Keys per call, 1 to 65,536: 1 uses `get` and `put`, more uses `get_many` and `put_many`.
     pub batch: usize,
-    /// Callers at the same time, over all clients.
+    /// Number of concurrent callers across all clients, 1 to 65,536.
     pub tasks: usize,
-    /// How keys are chosen; when not said, as each kind of work has it. Loading and verifying take each key once.
+    /// Key distribution. `None` uses each phase's default. Load and verify phases ignore it and visit each key once.
     pub distribution: Option<Distribution>,
-    /// Seed of all choices.
+    /// Seed for the random choice of keys and operations.
     pub seed: u64,
-    /// Of 100 writing calls of mixed work so many delete one key instead.
+    /// Percentage of the write calls in a mixed phase that delete one key instead.
     pub deletes_percent: u8,
-    /// How long a caller rests between two calls.
+    /// Pause of each caller between two calls.
     pub think_time: Duration,
-    /// How long each phase but load and verify runs before it counts.
+    /// Unmeasured warm-up before each phase except load and verify.
     pub warmup: Duration,
-    /// When calls are made. Load and verify always go as fast as they are answered.
+    /// Closed or open loop. Load and verify phases always use a closed loop.
     pub load_mode: LoadMode,
-    /// What is done, in this order.
+    /// Phases to run, in order.
     pub phases: Vec<Phase>,
 }
 
@@ -57,89 +57,89 @@ impl Default for Workload {
     }
 }
 
-/// When calls are made.
+/// Determines when calls start.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum LoadMode {
-    /// A closed loop: each caller asks again when it has its answer.
+    /// Closed loop: each caller starts its next call when the previous one completes.
     Closed,
-    /// An open loop: so many keys a second, whatever becomes of the calls before. A latency counts from when its call was
-    /// meant to be made.
+    /// Open loop at this rate in keys/s, independent of earlier calls. Latency is measured from each call's scheduled
+    /// start.
     Rate(f64),
-    /// Open loops of rising rates.
+    /// A series of open loops that searches for the highest sustainable rate.
     RateRamp(RateRamp),
 }
 
-/// How far rates rise, see [`crate::runner::knee`].
+/// Parameters of the search for the highest sustainable rate (the knee of the latency curve).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RateRamp {
-    /// The first rate, keys a second.
+    /// First rate to try, in keys/s.
     pub start_rate: f64,
-    /// A rate is too much when its 99th percentile is beyond this, microseconds.
+    /// Highest p99 latency at which a rate counts as sustained, in microseconds.
     pub p99_us: f64,
 }
 
-/// One phase.
+/// One phase of a workload.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Phase {
-    /// What is asked.
+    /// The operations to run.
     pub kind: PhaseKind,
-    /// Keys asked for in all.
+    /// Total number of keys to read or write.
     pub keys: u64,
-    /// Ends earlier when this many seconds have passed.
+    /// Time limit in seconds, which can end the phase before `keys` is reached.
     pub seconds: Option<f64>,
 }
 
-/// What is asked in a phase.
+/// The operation mix of a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PhaseKind {
     /// Writes every key once, in order.
     Load,
-    /// Reads of chosen keys.
+    /// Reads random keys.
     Get,
-    /// Writes of chosen keys.
+    /// Writes random keys.
     Put,
-    /// Removals of chosen keys, one a call.
+    /// Deletes random keys, one per call.
     Delete,
-    /// Reads and writes of chosen keys.
+    /// Reads and writes random keys.
     Mixed {
-        /// Of 100 calls so many are reads.
+        /// Percentage of calls that are reads.
         reads_percent: u8,
     },
     /// One of YCSB's core workloads (Cooper et al. 2010).
     Ycsb(Ycsb),
-    /// Reads of every key once, in order.
+    /// Reads every key once, in order.
     Verify,
 }
 
-/// YCSB's core workloads but E, which scans.
+/// The YCSB core workloads, except E, which needs scans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ycsb {
-    /// Half reads, half writes.
+    /// 50% reads, 50% updates.
     A,
-    /// 95 of 100 are reads.
+    /// 95% reads, 5% updates.
     B,
-    /// Reads.
+    /// 100% reads.
     C,
-    /// 95 of 100 read the latest keys, the others insert new ones.
+    /// 95% reads that favor the latest keys, 5% inserts.
     D,
-    /// Half reads; half read a key and write it.
+    /// 50% reads, 50% read-modify-writes.
     F,
 }
 
-/// What one call does.
+/// The operation of one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WorkloadOp {
     Get,
     Put,
     Delete,
-    /// A put of keys that were never written.
+    /// A put of new keys.
     Insert,
-    /// A get, and a put of the same keys.
+    /// A get followed by a put of the same keys.
     ReadModifyWrite,
 }
 
 impl PhaseKind {
-    /// Its name in tables and JSON.
+    /// Returns the phase's name in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
             PhaseKind::Load => "load",
@@ -156,18 +156,18 @@ impl PhaseKind {
         }
     }
 
-    /// Whether it takes each key once, in order.
+    /// Returns whether the phase visits each key once, in order.
     pub fn is_sequential(self) -> bool {
         matches!(self, PhaseKind::Load | PhaseKind::Verify)
     }
 
-    /// Whether any of its calls may write.
+    /// Returns whether the phase can write.
     pub fn writes(self) -> bool {
-        // The last of a hundred calls does, if any.
+        // The highest draw selects a write if any draw does.
         self.pick_op(0, || 99) != WorkloadOp::Get
     }
 
-    /// How keys are chosen when the workload does not say.
+    /// Returns the phase's default key distribution.
     pub fn distribution(self) -> Distribution {
         match self {
             PhaseKind::Ycsb(Ycsb::D) => Distribution::Latest { theta: 0.99 },
@@ -176,7 +176,7 @@ impl PhaseKind {
         }
     }
 
-    /// What a call does, by two numbers below 100 that chance gives.
+    /// Chooses the operation of a call. `percent` returns a random number below 100 and is called at most twice.
     pub(crate) fn pick_op(self, deletes_percent: u8, mut percent: impl FnMut() -> u8) -> WorkloadOp {
         let reads = match self {
             PhaseKind::Load | PhaseKind::Put => return WorkloadOp::Put,
@@ -196,55 +196,55 @@ impl PhaseKind {
     }
 }
 
-/// A workload that cannot be run.
+/// The reason why a workload is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WorkloadError {
-    /// A number that must be at least 1.
+    /// The named parameter is 0.
     #[error("{0} must be at least 1")]
     Zero(&'static str),
-    /// A number beyond its limit.
-    #[error("{what} is {got}, at most {max}")]
+    /// A parameter exceeds its limit.
+    #[error("{name} is {got}, but the maximum is {max}")]
     TooLarge {
-        /// Which.
-        what: &'static str,
-        /// The number.
+        /// Name of the parameter.
+        name: &'static str,
+        /// The given value.
         got: u64,
-        /// Its limit.
+        /// The limit.
         max: u64,
     },
-    /// The skew of a Zipfian distribution.
+    /// The Zipfian skew is out of range.
     #[error("theta must be a number above 0 and at most 10")]
     Theta,
-    /// The shares of a hot spot.
+    /// A hotspot fraction is out of range.
     #[error("hot-keys and hot-calls must be above 0 and below 1")]
     HotSpot,
-    /// A rate that is none, or so low that nothing happens.
-    #[error("rates must be at least 1 and finite, and limits above 0")]
+    /// The rate is below 1 key/s or not finite, or the p99 limit is not positive.
+    #[error("rates must be at least 1 and finite, and the p99 limit must be above 0")]
     Rate,
-    /// Fewer callers than threads.
-    #[error("{tasks} tasks for {threads} threads: each thread needs one")]
+    /// There are fewer callers than worker threads.
+    #[error("{tasks} tasks for {threads} threads: each thread needs at least one task")]
     TooFewTasks {
-        /// Callers.
+        /// Number of callers.
         tasks: usize,
-        /// Threads.
+        /// Number of worker threads.
         threads: usize,
     },
 }
 
-/// Keys in one call, at most.
+/// Maximum keys per call.
 const BATCH_MAX: u64 = 65_536;
-/// Callers, at most.
+/// Maximum number of callers.
 const TASKS_MAX: u64 = 65_536;
-/// Keys of a run, at most: numbers of 8 digits and more must stay distinct within a key.
+/// Maximum number of distinct keys. The longest prefix leaves 8 digits for the key number.
 const KEYS_MAX: u64 = 100_000_000;
 
 impl Workload {
-    /// How `kind` chooses keys here.
+    /// Returns the key distribution that phases of `kind` use in this workload.
     pub fn distribution_of(&self, kind: PhaseKind) -> Distribution {
         self.distribution.unwrap_or(kind.distribution())
     }
 
-    /// Whether keys are deleted, so that one that is absent is no error.
+    /// Returns whether any phase deletes keys, in which case an absent key is not an error.
     pub fn has_deletes(&self) -> bool {
         self.phases.iter().any(|phase| match phase.kind {
             PhaseKind::Delete => true,
@@ -253,12 +253,15 @@ impl Workload {
         })
     }
 
-    /// Refuses what cannot be run.
+    /// Checks the parameters against their limits.
+    ///
+    /// # Errors
+    /// Returns the first violation found.
     pub fn validate(&self) -> Result<(), WorkloadError> {
         let at_least_one = [("keys", self.keys), ("batch", self.batch as u64), ("tasks", self.tasks as u64)];
-        for (what, number) in at_least_one {
+        for (name, number) in at_least_one {
             if number == 0 {
-                return Err(WorkloadError::Zero(what));
+                return Err(WorkloadError::Zero(name));
             }
         }
         let value_max = ringkv_wire::limits::VALUE_BYTES_MAX as u64;
@@ -269,9 +272,9 @@ impl Workload {
             ("value-bytes", self.value_bytes as u64, value_max),
             ("the length of the prefix", self.prefix.len() as u64, PREFIX_BYTES_MAX as u64),
         ];
-        for (what, got, max) in bounded {
+        for (name, got, max) in bounded {
             if got > max {
-                return Err(WorkloadError::TooLarge { what, got, max });
+                return Err(WorkloadError::TooLarge { name, got, max });
             }
         }
         let share = |share: f64| share > 0.0 && share < 1.0;

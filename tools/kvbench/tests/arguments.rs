@@ -1,5 +1,5 @@
-//! The command line from outside.
-#![expect(clippy::unwrap_used, reason = "a test may end by a panic")]
+//! End-to-end tests of the `kvbench` command line.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::process::Command;
 
@@ -17,9 +17,9 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["--seeds", "127.0.0.1:1", "--rate", "0"], "rates must be at least 1"),
         (vec!["--seeds", "127.0.0.1:1", "--timeout-ms", "200"], "connecting to the cluster"),
         (vec!["--target", "redis://127.0.0.1:1", "--timeout-ms", "200"], "connecting to Redis"),
-        (vec!["--target", "carrier-pigeon://loft"], "what is carrier-pigeon://loft?"),
-        (vec!["--target", "nothing", "--tasks", "2", "--threads", "3"], "2 tasks for 3 threads"),
-        (vec!["--target", "nothing", "--pin", "99999"], "there is no CPU 99999"),
+        (vec!["--target", "carrier-pigeon://loft"], "unknown target carrier-pigeon://loft"),
+        (vec!["--target", "null", "--tasks", "2", "--threads", "3"], "2 tasks for 3 threads"),
+        (vec!["--target", "null", "--pin", "99999"], "CPU 99999 does not exist"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_kvbench")).args(&args).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stderr);
@@ -31,7 +31,7 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
 fn run_kvbench(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
-    command.args(["--target", "nothing", "--keys", "1000", "--json", "run.json"]).args(args).current_dir(dir.path());
+    command.args(["--target", "null", "--keys", "1000", "--json", "run.json"]).args(args).current_dir(dir.path());
     let output = command.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let json = std::fs::read(dir.path().join("run.json"));
@@ -63,7 +63,7 @@ fn open_loop_holds_its_rate_and_reports_each_second() {
         run_kvbench(&["get", "--rate", "2k", "--seconds", "2.2", "--warmup", "0", "--per-second"]);
     assert_eq!(code, Some(0), "{printed}");
     let phase = &json["phases"][0];
-    assert_eq!(phase["keys"], 4_400, "as many as were due: {phase}");
+    assert_eq!(phase["keys"], 4_400, "every scheduled call must be made: {phase}");
     assert_eq!(phase["offered_keys_per_s"], 2_000.0);
     assert!(phase["late_us"]["p50"].is_f64());
     assert!(phase["per_second"].as_array().unwrap().len() >= 2, "{phase}");
@@ -86,9 +86,9 @@ fn knee_search_reports_every_rate_tried() {
     ]);
     assert_eq!(code, Some(0), "{printed}");
     let phase = &json["phases"][0];
-    assert_eq!(phase["knee_keys_per_s"], serde_json::Value::Null, "nothing is that fast");
-    assert!(phase["rates"].as_array().unwrap().len() > 3, "it looks below the first rate: {phase}");
-    assert!(printed.contains("no rate was served well"), "{printed}");
+    assert_eq!(phase["knee_keys_per_s"], serde_json::Value::Null, "no rate can meet a 1 ns limit");
+    assert!(phase["rates"].as_array().unwrap().len() > 3, "the search must try lower rates: {phase}");
+    assert!(printed.contains("no rate was sustained"), "{printed}");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn output_files_are_written_to_the_given_paths() {
         assert_eq!(output.status.code(), Some(0), "{args:?}: {printed}{}", String::from_utf8_lossy(&output.stderr));
         printed
     };
-    let short = ["--target", "nothing", "--keys", "1000", "--seconds", "0.1", "--warmup", "0"];
+    let short = ["--target", "null", "--keys", "1000", "--seconds", "0.1", "--warmup", "0"];
     let run = [&short[..], &["get", "put", "get", "--hgrm", "a.hgrm", "--svg", "a.svg", "--json", "a.json"]].concat();
     kvbench(&run);
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_else(|_| panic!("no {name}"));
@@ -113,7 +113,7 @@ fn output_files_are_written_to_the_given_paths() {
     let search =
         ["get", "--find-knee", "--rate", "500", "--p99-ms", "0.000001", "--svg", "b.svg", "--compare", "a.json"];
     let printed = kvbench(&[&short[..], &search].concat());
-    assert!(printed.contains("now / a") && printed.contains("not alike: loop"), "{printed}");
+    assert!(printed.contains("now / a") && printed.contains("differs: loop"), "{printed}");
     assert!(read("b.svg").contains("Latency by rate: get"));
     assert!(kvbench(&["--compare", "a.json", "--with", "a.json"]).contains("1.00"));
     let missing =

@@ -1,5 +1,5 @@
-//! The bench against a map in memory: what it counts, what it tells, what it records.
-#![expect(clippy::unwrap_used, reason = "a test may end by a panic")]
+//! Tests the library's counters, reports and histories against an in-memory map.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use kvbench::{
     ThreadConfig, VersionedValue, Workload, Ycsb, run,
 };
 
-/// A map; every `fail_every`th write fails with an unknown outcome.
+/// An in-memory target. Every `fail_every`th write is applied but reports an unknown outcome.
 #[derive(Clone, Default)]
 struct MemoryTarget {
     map: Arc<Mutex<BTreeMap<Key, VersionedValue<Bytes>>>>,
@@ -56,14 +56,14 @@ impl Target for MemoryTarget {
         for key in keys {
             replies.push(self.get(key).await);
         }
-        let until = Instant::now();
+        let completed = Instant::now();
         for reply in &replies {
             on_result(
-                until,
+                completed,
                 reply.as_ref().map(|found| found.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure),
             );
         }
-        until
+        completed
     }
 
     async fn put_many(&self, pairs: Vec<(Key, Bytes)>) -> impl Iterator<Item = Result<u64, Failure>> {
@@ -164,8 +164,8 @@ async fn history_of_an_in_memory_map_is_linearizable() {
     let report = run(&[memory], &with_deletes, &RunOptions::default(), Some(&mut recorder)).await.unwrap();
     let ops = recorder.into_ops();
     let deleted = ops.iter().filter(|op| op.kind == lincheck::Kind::Delete).count();
-    assert!((20..=70).contains(&deleted), "a fifth of about 167 writing calls: {deleted}");
-    assert!(report.phases.iter().all(|phase| phase.errors.absent == 0), "a deleted key is no error");
+    assert!((20..=70).contains(&deleted), "expected 20% of about 167 write calls: {deleted}");
+    assert!(report.phases.iter().all(|phase| phase.errors.absent == 0), "reading a deleted key is not an error");
     assert_eq!(ops.len() as u64, report.phases.iter().map(|phase| phase.keys).sum::<u64>());
     let verdict = lincheck::check(&ops);
     assert!(verdict.is_ok(), "{:?}", verdict.findings.first());
@@ -185,7 +185,7 @@ async fn threads_insert_distinct_keys_and_share_one_history() {
     assert_eq!(report.errors(), 0, "no key is read before it was inserted");
     assert_eq!(report.conditions.client_threads, 2);
     let inserted = memory.map.lock().unwrap().len() - 500;
-    assert!((100..=220).contains(&inserted), "5 of 100 keys: {inserted}");
+    assert!((100..=220).contains(&inserted), "expected 5% of 3,000 keys: {inserted}");
     let ops = recorder.into_ops();
     let clients: std::collections::BTreeSet<u64> = ops.iter().map(|op| op.client).collect();
     assert!(clients.len() >= 2);

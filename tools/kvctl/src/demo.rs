@@ -1,4 +1,7 @@
-//! `kvctl demo`: the life of a small cluster in less than a minute.
+//! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure and recovery.
+//!
+//! The nodes are child processes on loopback (`cluster`). `steps` contains the default scenario, and `kills` the
+//! repeated failover measurement of `--kills`.
 
 mod cluster;
 mod input;
@@ -22,44 +25,47 @@ use cluster::{Cluster, ClusterConfig};
 use input::Input;
 use progress::Progress;
 
-/// What the demo shows.
+/// Arguments of `kvctl demo`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
-    /// Nodes to start, all on this machine.
+    /// Number of nodes to start on this machine.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=15))]
     nodes: u16,
-    /// Replicas of each shard. With more than three the demo kills the leader of the key `key`, which it has set to 10.
+    /// Replicas per shard. With more than 3, the demo kills the leader of the shard that holds the marker key `key`
+    /// instead of the busiest leader.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
     replicas: u8,
-    /// How the nodes do their I/O.
+    /// I/O backend of the nodes.
     #[arg(long, value_enum, default_value_t = IoBackend::Auto)]
-    host: IoBackend,
-    /// Lines of key<TAB>value to load [default: the Apache licence].
+    io_backend: IoBackend,
+    /// File of key<TAB>value lines to load [default: the Apache license text].
     #[arg(long, value_name = "FILE")]
     input: Option<PathBuf>,
-    /// Writes the outcome here as JSON; `-` is standard output, the story then goes to standard error.
+    /// Write the results to this file as JSON. `-` selects standard output and moves the progress lines to standard
+    /// error.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Instead of the tale: kills the busiest leader so many times, one after the other, starts it again each time, and tells
-    /// how long it took until every shard was served again.
-    #[arg(long, value_name = "N", conflicts_with_all = ["input", "keep"], value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    /// Measure failover time instead: kill and restart the busiest leader N times, and report how long it took until
+    /// every shard accepted writes again.
+    #[arg(long, value_name = "N", conflicts_with_all = ["input", "keep"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     kills: Option<u32>,
-    /// Leaves the cluster running, and says what to try.
+    /// Leave the cluster running, and print commands to try.
     #[arg(long)]
     keep: bool,
-    /// Where the nodes keep their data [default: a folder of its own beside the build's output].
+    /// Empty directory for the nodes' data and logs [default: a new directory under target/ringkv-demo].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum IoBackend {
-    /// The fastest that works here.
+    /// The fastest backend that works on this machine.
     Auto,
     /// io_uring.
     Glommio,
     /// Ordinary system calls.
-    Plain,
+    Epoll,
 }
 
 impl IoBackend {
@@ -67,26 +73,28 @@ impl IoBackend {
         match self {
             IoBackend::Auto => "auto",
             IoBackend::Glommio => "glommio",
-            IoBackend::Plain => "plain",
+            IoBackend::Epoll => "epoll",
         }
     }
 }
 
-/// Runs the demo. Exit code 0 only when nothing was lost and everything healed, 1 when not, 2 when it could not be shown.
+/// Runs the demo. Returns exit code 0 if no data was lost and the cluster recovered, and 1 otherwise.
+///
+/// Returns an error (exit code 2) if the demo could not run to its end.
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     if u16::from(args.replicas) > args.nodes {
-        bail!("{} replicas need as many nodes, there are {}", args.replicas, args.nodes);
+        bail!("--replicas {} needs at least as many nodes, but --nodes is {}", args.replicas, args.nodes);
     }
     if args.replicas < 3 {
-        bail!("with fewer than 3 replicas nothing survives the loss of a leader");
+        bail!("--replicas must be at least 3: a smaller group cannot survive the loss of its leader");
     }
-    let input = args.input.as_deref().map_or_else(|| Ok(Input::licence()), Input::read)?;
+    let input = args.input.as_deref().map_or_else(|| Ok(Input::license()), Input::read)?;
     let (dir, _lock) = data_dir(&args)?;
     let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
     let config = ClusterConfig {
         nodes: args.nodes,
         replicas: args.replicas,
-        io_backend: args.host.name().to_owned(),
+        io_backend: args.io_backend.name().to_owned(),
         dir: dir.clone(),
         keep: args.keep,
     };
@@ -96,7 +104,8 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     }
     let result = tokio::select! {
         result = steps::run_steps(&mut cluster, &input, &args, &progress) => result,
-        // Nodes that are to be kept would live on, and nobody was told where.
+        // With `--keep`, the nodes are in their own process groups and do not receive Ctrl-C. They must be stopped
+        // here, because their PIDs have not been printed yet.
         _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
     };
     progress.finish();
@@ -105,13 +114,13 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         Err(error) => {
             let liveness = cluster.check_alive();
             cluster.stop();
-            progress.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
+            progress.line(&format!("\n  Node data and logs are in {}", dir.display()));
             liveness?;
             return Err(error);
         }
     };
     if !args.keep {
-        summary.ended_badly = cluster.stop();
+        summary.unclean_exits = cluster.stop();
     }
     summary.seconds = progress.elapsed_secs();
     progress.line(&format!("\n{}\n", summary.verdict()));
@@ -121,13 +130,13 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     } else if summary.passed() {
         let _best_effort = fs::remove_dir_all(&dir);
     } else {
-        progress.line(&format!("  The data and logs of the nodes are in {}\n", dir.display()));
+        progress.line(&format!("  Node data and logs are in {}\n", dir.display()));
     }
     write_json(&args, &summary)?;
     Ok(if summary.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// Writes what came out where `--json` wants it.
+/// Writes `result` to the destination of `--json`, if that flag was given.
 fn write_json(args: &DemoArgs, result: &impl Serialize) -> anyhow::Result<()> {
     let Some(path) = args.json.as_deref() else { return Ok(()) };
     let text = serde_json::to_string_pretty(result)?;
@@ -135,13 +144,14 @@ fn write_json(args: &DemoArgs, result: &impl Serialize) -> anyhow::Result<()> {
         crate::print_or_exit(text);
         return Ok(());
     }
-    fs::write(path, text + "\n").with_context(|| format!("writing {}", path.display()))
+    fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Held by a demo in its folder as long as it runs.
+/// Lock file that a demo holds in its directory while it runs.
 const LOCK_FILE: &str = "demo-runs";
 
-/// An empty folder for this cluster, locked. Folders of demos that were interrupted are removed.
+/// Creates and locks an empty directory for the cluster. If the default location is used, directories of earlier demos
+/// are removed first.
 fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
     let dir = match &args.data_dir {
         Some(dir) => dir.clone(),
@@ -151,39 +161,41 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
             demos.join(format!("{}-{}", if args.keep { "kept" } else { "run" }, std::process::id()))
         }
     };
-    fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     if fs::read_dir(&dir)?.next().is_some() {
-        bail!("{} is not empty", dir.display());
+        bail!("{} is not empty; pass an empty or new directory to --data-dir", dir.display());
     }
     let lock = File::create(dir.join(LOCK_FILE))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     Ok((dir, lock))
 }
 
-/// Removes what demos left behind that run no more, in this process's container or another one; not those that were to be kept.
+/// Removes the directories of demos that are no longer running, except those started with `--keep`.
+///
+/// The test is the lock and not the PID in the name, because the demo may be running in another container.
 fn remove_stale_dirs(demos: &Path) {
     let Ok(entries) = fs::read_dir(demos) else { return };
     for entry in entries.flatten() {
-        let runs = entry.file_name().to_str().is_some_and(|name| name.starts_with("run-"));
-        let Some(lock) = File::open(entry.path().join(LOCK_FILE)).ok().filter(|_| runs) else { continue };
+        let is_run = entry.file_name().to_str().is_some_and(|name| name.starts_with("run-"));
+        let Some(lock) = File::open(entry.path().join(LOCK_FILE)).ok().filter(|_| is_run) else { continue };
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
             let _best_effort = fs::remove_dir_all(entry.path());
         }
     }
 }
 
-/// What to try with a cluster that was left running.
+/// Returns example commands for a cluster that was left running.
 fn keep_instructions(cluster: &Cluster) -> String {
     let seeds: Vec<String> = cluster.seeds().iter().map(ToString::to_string).collect();
     let exe = std::env::current_exe().map_or_else(|_| "kvctl".to_owned(), |exe| exe.display().to_string());
     let first = seeds.first().cloned().unwrap_or_default();
     format!(
-        "  The nodes keep running, their data and logs are in {}. Try:\n\n    \
+        "  The nodes are still running. Their data and logs are in {}. Try:\n\n    \
          {exe} status --seeds {}\n    \
          {exe} get --seeds {first} line/0001\n    \
          {exe} put --seeds {first} greeting hello\n    \
-         kill -9 {}        # one of them; `status` shows the others taking over\n    \
-         kill {}        # ends all of them\n",
+         kill -9 {}        # kill one node; `status` shows the failover\n    \
+         kill {}        # stop all nodes\n",
         cluster.dir().display(),
         seeds.join(","),
         cluster.pids().first().cloned().unwrap_or_default(),
@@ -205,13 +217,13 @@ mod tests {
         ["run-1", "kept-1"].into_iter().for_each(|name| drop(lock(name)));
         let running = lock("run-2");
         flock(&running, FlockOperation::NonBlockingLockExclusive).unwrap();
-        fs::create_dir(demos.path().join("run-somebody's")).unwrap();
+        fs::create_dir(demos.path().join("run-unrelated")).unwrap();
         remove_stale_dirs(demos.path());
         let mut left: Vec<_> = fs::read_dir(demos.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         left.sort();
-        assert_eq!(left, ["kept-1", "run-2", "run-somebody's"]);
+        assert_eq!(left, ["kept-1", "run-2", "run-unrelated"]);
     }
 }

@@ -1,4 +1,4 @@
-//! One call from the command line.
+//! The `get`, `put` and `del` subcommands.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::process::ExitCode;
@@ -9,21 +9,21 @@ use ringkv::{Client, Error};
 
 use crate::ClusterArgs;
 
-/// A client of the cluster that the arguments name.
+/// Connects to the cluster given by `args`.
 pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Client> {
     let builder = Client::builder().seeds(&args.seeds).keyspace(args.keyspace.as_str());
     let timeout = Duration::from_millis(args.timeout_ms);
     let client = builder.connect_timeout(timeout).call_timeout(timeout).connect().await;
     client.map_err(|error| match error {
-        Error::Deadline(_) => anyhow!("no cluster answers at {}", args.seeds.join(", ")),
+        Error::Deadline(_) => anyhow!("cannot connect to {}: timed out; is kvnode running?", args.seeds.join(", ")),
         other => other.into(),
     })
 }
 
-/// Prints a value, with a newline behind it only for a terminal.
+/// Prints a key's value, or returns exit code 1 if the key is absent. A newline is added only on a terminal.
 pub async fn get(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
     let Some(value) = connect(args).await?.get(key).await? else {
-        eprintln!("kvctl: absent");
+        eprintln!("kvctl: key not found");
         return Ok(ExitCode::from(1));
     };
     let mut out = io::stdout().lock();
@@ -35,12 +35,12 @@ pub async fn get(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sets a key.
+/// Sets a key. The value `-` is read from standard input.
 pub async fn put(args: &ClusterArgs, key: String, value: String) -> anyhow::Result<ExitCode> {
     let value = match value.as_str() {
         "-" => {
             let mut bytes = Vec::new();
-            io::stdin().lock().read_to_end(&mut bytes).context("reading the value from standard input")?;
+            io::stdin().lock().read_to_end(&mut bytes).context("cannot read the value from standard input")?;
             bytes
         }
         _ => value.into_bytes(),
@@ -50,9 +50,9 @@ pub async fn put(args: &ClusterArgs, key: String, value: String) -> anyhow::Resu
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes a key.
+/// Deletes a key.
 pub async fn delete(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
     let written = connect(args).await?.delete(key).await?;
-    crate::print_best_effort(format_args!("gone, version {}", written.version));
+    crate::print_best_effort(format_args!("deleted, version {}", written.version));
     Ok(ExitCode::SUCCESS)
 }

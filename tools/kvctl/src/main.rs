@@ -1,4 +1,4 @@
-//! `kvctl`: administration, demonstration and inspection of ringkv.
+//! `kvctl`: the command-line client for ringkv, with a demo and offline tools for a store's files.
 
 mod demo;
 mod kv;
@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use tracing_subscriber::EnvFilter;
 
-/// Talks to a ringkv cluster, shows one at work, or looks into the files of a store.
+/// Command-line client, demo and offline inspection tool for ringkv.
 #[derive(Debug, Parser)]
 #[command(version, subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
@@ -22,64 +22,67 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Starts nodes on loopback, loads and reads a text, kills the busiest leader in the middle of writes, checks that nothing
-    /// acknowledged was lost, and heals the cluster. Less than a minute.
+    /// Run a local cluster through a leader failure, in less than a minute.
+    ///
+    /// Starts nodes on loopback, loads a text and runs a short benchmark. Then kills the busiest leader during writes,
+    /// verifies every acknowledged write, and restarts the node. Exit code: 0 if all checks pass, 1 if one fails, 2 if
+    /// the demo cannot run.
     Demo(demo::DemoArgs),
-    /// Prints the value of a key. Exit code 1 when it is absent.
+    /// Print the value of a key. Exits with 1 if the key is absent.
     Get {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// The key.
+        /// Key to read.
         key: String,
     },
-    /// Sets a key.
+    /// Set a key.
     Put {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// The key.
+        /// Key to set.
         key: String,
-        /// The value; `-` reads it from standard input.
+        /// Value to store; `-` reads it from standard input.
         value: String,
     },
-    /// Removes a key.
+    /// Delete a key.
     #[command(visible_alias = "delete")]
     Del {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// The key.
+        /// Key to delete.
         key: String,
     },
-    /// Shows every store: its shards, who leads them, how far they are.
+    /// Show the state of every store. Exits with 1 if a store is unreachable, has failed, or has corrupt tables.
     Status {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// Prints the stores' own JSON instead of a table.
+        /// Print the stores' status JSON instead of tables.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        what: status::StatusSections,
+        sections: status::StatusSections,
     },
-    /// Looks into the log of a store whose node is not running.
+    /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
-    /// Looks into tables.
+    /// Inspect SSTables offline.
     #[command(subcommand)]
     Sst(offline::sst::SstCommand),
-    /// Tells what a damaged store of a lone replica would lose, and rewrites its trees from what is readable when told
-    /// to.
+    /// Report the data that a corrupt single-replica shard has lost and, with --accept-loss, rebuild it from its
+    /// readable blocks.
     Repair(offline::repair::RepairArgs),
 }
 
-/// Which cluster.
+/// Connection arguments shared by the online subcommands.
 #[derive(Debug, Clone, Args)]
 struct ClusterArgs {
-    /// Addresses of any nodes, separated by commas.
+    /// Comma-separated addresses of one or more nodes.
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
     seeds: Vec<String>,
-    /// The keyspace.
+    /// Keyspace to use.
     #[arg(long, default_value = "default")]
     keyspace: String,
-    /// How long to try, ms.
+    /// Timeout for connecting and for each call, in milliseconds.
     #[arg(long, default_value_t = 5_000, value_name = "MS")]
     timeout_ms: u64,
 }
@@ -91,7 +94,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("kvctl: starting the runtime: {error}");
+            eprintln!("kvctl: cannot start the async runtime: {error}");
             return ExitCode::from(2);
         }
     };
@@ -110,42 +113,43 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Get { cluster, key } => kv::get(&cluster, key).await,
         Command::Put { cluster, key, value } => kv::put(&cluster, key, value).await,
         Command::Del { cluster, key } => kv::delete(&cluster, key).await,
-        Command::Status { cluster, json, what } => status::show(&cluster, json, &what).await,
+        Command::Status { cluster, json, sections } => status::show(&cluster, json, &sections).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,
     }
 }
 
-/// Prints a line on standard output, for which the program was called: where it cannot, it ends. A reader that has gone away
-/// (`kvctl sst dump | head`) is no error: nobody wants the rest.
+/// Prints a line of the command's main output, and exits if that fails.
+///
+/// A closed pipe, as in `kvctl sst dump | head`, exits with code 0. Any other error exits with code 2.
 fn print_or_exit(line: impl std::fmt::Display) {
     if let Err(error) = writeln!(io::stdout(), "{line}") {
         if error.kind() == io::ErrorKind::BrokenPipe {
             std::process::exit(0);
         }
-        eprintln!("kvctl: standard output: {error}");
+        eprintln!("kvctl: cannot write to standard output: {error}");
         std::process::exit(2);
     }
 }
 
-/// Prints a line on standard output about something that is to go on, or is done, whoever hears of it.
+/// Prints a line and ignores errors. Used where a failed write must not abort the operation or change its exit code.
 fn print_best_effort(line: impl std::fmt::Display) {
     let _best_effort = writeln!(io::stdout(), "{line}");
 }
 
-/// `HOST:PORT`, a name or an address.
+/// Validates a `HOST:PORT` seed. The host may be a name or an IP address.
 fn parse_seed(text: &str) -> Result<String, String> {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
     if matches!(port, Some(Ok(_))) {
         Ok(text.to_owned())
     } else {
-        Err("a host and a port, as localhost:7400".to_owned())
+        Err("expected HOST:PORT, e.g. localhost:7400".to_owned())
     }
 }
 
-/// The folder of build output that holds this executable, for instance `target`; the system's temporary folder when nothing can
-/// be written there.
+/// Returns the build directory that contains this executable, usually `target`. Falls back to the temporary directory
+/// if the build directory is not writable.
 fn build_dir() -> PathBuf {
     let exe = std::env::current_exe().ok();
     let dir = exe.as_deref().and_then(|exe| exe.parent()?.parent()).map(PathBuf::from);
@@ -177,7 +181,7 @@ mod tests {
             "put --seeds 127.0.0.1:1 key",
             "demo --nodes 0",
             "demo --nodes 99",
-            "demo --host windows",
+            "demo --io-backend windows",
             "status",
             "wal dump",
             "wal dump dir --shard seven",

@@ -1,5 +1,7 @@
-//! Offline tools: the files of a store whose node is not running. All but `repair --accept-loss` read them without
-//! changing a byte.
+//! Offline tools that work on the files of a stopped node: `wal`, `sst` and `repair`.
+//!
+//! They lock the data directory, so that no node can start meanwhile, and validate files with the storage crate's own
+//! readers. All except `repair --accept-loss` use a read-only disk. This module defines their common corruption report.
 
 mod data_dir;
 pub mod repair;
@@ -13,22 +15,21 @@ use std::process::ExitCode;
 use ringkv_storage::error::{DiskError, StorageError};
 use serde_json::{Value, json};
 
-/// Exit code when bytes at rest are not what was written. What cannot be read at all ends with 2, as everything does
-/// that `kvctl` cannot do.
+/// Exit code for corrupt data. All other failures, such as a path that cannot be opened, exit with 2.
 pub const EXIT_CORRUPT: u8 = 4;
 
-/// One finding of damage, as it is told.
+/// One corruption report.
 struct Corruption {
     file: String,
-    /// Where in the file; `None` when the device itself refuses.
+    /// Byte offset in the file. `None` if the device returned an error without an offset.
     offset: Option<u64>,
     expected: String,
     got: String,
-    /// Of a table's block: from the first key up to the second its keys may have been.
+    /// Range of the keys that may be affected, for a corrupt SSTable or block.
     key_range: Option<(String, String)>,
 }
 
-/// A value without the quotes of JSON; nothing for null.
+/// Formats a JSON value for a table cell: strings without quotes, and null as an empty string.
 fn unquoted(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -38,7 +39,7 @@ fn unquoted(value: &Value) -> String {
 }
 
 impl Corruption {
-    /// Damage below `root`; any other error is given back.
+    /// Converts a corruption error for a file under `root`. Any other error is returned as `Err`.
     fn from_error(root: &Path, error: StorageError) -> anyhow::Result<Corruption> {
         let full_path = |path: &str| root.join(path).display().to_string();
         match error {
@@ -53,7 +54,7 @@ impl Corruption {
                 Ok(Corruption {
                     file,
                     offset,
-                    expected: "what was written".to_owned(),
+                    expected: "readable data".to_owned(),
                     got: error.to_string(),
                     key_range: None,
                 })
@@ -64,14 +65,15 @@ impl Corruption {
 
     fn to_json(&self) -> Value {
         let Corruption { file, offset, expected, got, key_range } = self;
-        let mut object = json!({ "kind": "damage", "file": file, "offset": offset, "expected": expected, "got": got });
+        let mut object =
+            json!({ "kind": "corruption", "file": file, "offset": offset, "expected": expected, "got": got });
         if let Some((from, to)) = key_range {
             (object["keys_from"], object["keys_to"]) = (json!(from), json!(to));
         }
         object
     }
 
-    /// The exit code that goes with it.
+    /// Returns the exit code for corrupt data.
     fn exit_code() -> ExitCode {
         ExitCode::from(EXIT_CORRUPT)
     }
@@ -81,7 +83,7 @@ impl std::fmt::Display for Corruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Corruption { file, expected, got, .. } = self;
         let at = self.offset.map_or_else(String::new, |offset| format!(" at offset {offset}"));
-        write!(f, "DAMAGED {file}{at}: expected {expected}, got {got}")?;
+        write!(f, "CORRUPT {file}{at}: expected {expected}, got {got}")?;
         match &self.key_range {
             Some((from, to)) => write!(f, "; keys from {from} to {to}"),
             None => Ok(()),

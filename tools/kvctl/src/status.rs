@@ -1,4 +1,4 @@
-//! How the stores are.
+//! `kvctl status`: fetches the status of every store, and prints it as tables or JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -12,66 +12,67 @@ use serde::{Deserialize, Serialize};
 use crate::ClusterArgs;
 use crate::kv::connect;
 
-/// A store's own word, as its status JSON has it. Fields that are not named here are kept.
+/// A store's status JSON. Unknown fields are preserved.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoreStatus {
-    /// `n1/0`.
+    /// Store ID, e.g. `n1/0`.
     pub store: String,
-    /// Its node.
+    /// Node ID.
     pub node: u32,
-    /// It may vote.
+    /// Whether all peers have admitted the store, so that it may vote.
     pub admitted: bool,
-    /// Why its log failed, if it did.
+    /// The error that stopped the store, if any.
     #[serde(default)]
     pub failed: Option<String>,
-    /// Its replicas.
+    /// The store's replicas.
     pub shards: Vec<ShardStatus>,
-    /// What was counted, and the rest.
+    /// All other fields, including `counters` and `engine`.
     #[serde(flatten)]
     pub more: BTreeMap<String, serde_json::Value>,
 }
 
-/// One replica.
+/// Status of one replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ShardStatus {
-    /// `s1.7`.
+    /// Shard ID, e.g. `s1.7`.
     pub shard: String,
-    /// `leader`, `follower`, ..
+    /// Raft role, e.g. `leader` or `follower`.
     pub role: String,
-    /// Its term.
+    /// Current term.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The leader's store ID, if known.
     pub leader: Option<String>,
-    /// Committed up to here.
+    /// Commit index.
     pub commit: u64,
-    /// Applied up to here.
+    /// Applied index.
     pub applied: u64,
-    /// Last entry of its log.
+    /// Index of the last log entry.
     pub last: u64,
-    /// Its log begins behind this index.
-    pub floor: u64,
-    /// What is wrong with its tables, if anything is.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
+    /// Compacted index. The Raft log starts after it.
+    #[serde(rename = "floor")]
+    pub compacted_index: u64,
+    /// Description of the corruption in the replica's tables, if any.
+    #[serde(rename = "damage", default, skip_serializing_if = "Option::is_none")]
+    pub corruption: Option<String>,
 }
 
 impl StoreStatus {
-    /// Shards that this store leads.
+    /// Returns the number of shards that this store leads.
     pub fn leader_count(&self) -> usize {
         self.shards.iter().filter(|shard| shard.role == "leader").count()
     }
 
-    /// Shards whose tables are damaged, with what is wrong.
+    /// Returns the name and error of each shard with corrupt tables.
     pub fn corrupt_shards(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.shards.iter().filter_map(|shard| Some((shard.shard.as_str(), shard.damage.as_deref()?)))
+        self.shards.iter().filter_map(|shard| Some((shard.shard.as_str(), shard.corruption.as_deref()?)))
     }
 
-    /// What it has counted since it was opened.
+    /// Returns the store's counters, which start at zero when the store opens.
     pub fn counters(&self) -> BTreeMap<String, u64> {
         self.numeric_section("counters")
     }
 
-    /// What its storage engine holds and has done since it was opened, and what follows from that.
+    /// Returns the storage engine's statistics, plus the derived read, write and space amplification.
     pub fn engine(&self) -> BTreeMap<String, String> {
         let numbers = self.numeric_section("engine");
         let ratio = |of: u64, by: u64| format!("{:.2}", of as f64 / by.max(1) as f64);
@@ -100,13 +101,13 @@ impl StoreStatus {
         counters.map_or_else(BTreeMap::new, |counters| counters.iter().filter_map(counted).collect())
     }
 
-    /// Writes it has taken since it was opened.
+    /// Returns the `writes` counter.
     pub fn writes(&self) -> u64 {
         self.counters().get("writes").copied().unwrap_or_default()
     }
 }
 
-/// The stores of the cluster, by id.
+/// Returns the IDs of all stores in the cluster.
 pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
     let of_node = |node: &NodeInfo| {
         let id = node.id;
@@ -115,13 +116,13 @@ pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
     map.nodes.iter().flat_map(of_node).collect()
 }
 
-/// Asks one store.
+/// Fetches the status of one store.
 pub async fn fetch(client: &Client, store: StoreId) -> anyhow::Result<StoreStatus> {
     let text = client.store_status(store).await?;
-    serde_json::from_str(&text).with_context(|| format!("store {store} answers what is no status: {text}"))
+    serde_json::from_str(&text).with_context(|| format!("store {store} returned invalid status JSON: {text}"))
 }
 
-/// Asks every store; those that do not answer are given with the reason.
+/// Fetches the status of all stores concurrently. Each store has its own result.
 pub async fn fetch_all(client: &Client) -> anyhow::Result<Vec<(StoreId, anyhow::Result<StoreStatus>)>> {
     let map = client.map().await?;
     let requests = stores(&map).into_iter().map(|store| {
@@ -135,21 +136,21 @@ pub async fn fetch_all(client: &Client) -> anyhow::Result<Vec<(StoreId, anyhow::
     Ok(replies)
 }
 
-/// What is shown besides the stores.
+/// Optional sections of the status output.
 #[derive(Debug, clap::Args)]
 pub struct StatusSections {
-    /// Shows every shard too.
+    /// Also show every replica of every shard.
     #[arg(long)]
     shards: bool,
-    /// Shows what each store's storage engine holds, owes and has written.
+    /// Also show each store's storage engine statistics.
     #[arg(long)]
     engine: bool,
-    /// Shows what every store has counted since it was opened.
+    /// Also show each store's counters since it was opened.
     #[arg(long)]
     counters: bool,
 }
 
-/// `kvctl status`. Exit code 1 when a store does not answer, its log failed, or tables of it are damaged.
+/// Runs `kvctl status`. Returns exit code 1 if a store is unreachable, has failed, or has corrupt tables.
 pub async fn show(args: &ClusterArgs, json: bool, sections: &StatusSections) -> anyhow::Result<ExitCode> {
     let client = connect(args).await?;
     let replies = fetch_all(&client).await?;
@@ -176,15 +177,15 @@ pub async fn show(args: &ClusterArgs, json: bool, sections: &StatusSections) -> 
 
 type StatusReplies = [(StoreId, anyhow::Result<StoreStatus>)];
 
-/// What is wrong with a store, a line each.
+/// Returns one message per problem of a store.
 fn problems(store: StoreId, reply: &anyhow::Result<StoreStatus>) -> Vec<String> {
     match reply {
-        Err(error) => vec![format!("{store} does not answer: {error:#}")],
+        Err(error) => vec![format!("cannot get the status of {store}: {error:#}")],
         Ok(status) => {
             let failed = status.failed.iter().map(|reason| format!("{store} has failed: {reason}"));
             let corrupt = status
                 .corrupt_shards()
-                .map(|(shard, detail)| format!("{store} has damaged tables of {shard}: {detail}"));
+                .map(|(shard, detail)| format!("{store} has corrupt tables in shard {shard}: {detail}"));
             failed.chain(corrupt).collect()
         }
     }
@@ -192,14 +193,14 @@ fn problems(store: StoreId, reply: &anyhow::Result<StoreStatus>) -> Vec<String> 
 
 fn stores_table(replies: &StatusReplies) -> Table {
     let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(["store", "state", "shards", "leads", "writes", "behind"]);
+    table.load_style(TableStyle::new()).set_header(["store", "state", "shards", "leaders", "writes", "apply lag"]);
     for (store, reply) in replies {
         match reply {
             Ok(status) => {
                 let state = match (&status.failed, status.admitted, status.corrupt_shards().next()) {
                     (Some(_), ..) => "failed",
                     (None, false, _) => "not admitted yet",
-                    (None, true, Some(_)) => "serving, damaged",
+                    (None, true, Some(_)) => "serving, corrupt",
                     (None, true, None) => "serving",
                 };
                 let lag: u64 = status.shards.iter().map(|shard| shard.commit.saturating_sub(shard.applied)).sum();
@@ -214,7 +215,7 @@ fn stores_table(replies: &StatusReplies) -> Table {
                 ]);
             }
             Err(_) => {
-                table.add_row([store.to_string(), "no answer".to_owned()]);
+                table.add_row([store.to_string(), "unreachable".to_owned()]);
             }
         }
     }
@@ -223,17 +224,24 @@ fn stores_table(replies: &StatusReplies) -> Table {
 
 fn shards_table(replies: &StatusReplies) -> Table {
     let mut table = Table::new();
-    table
-        .load_style(TableStyle::new())
-        .set_header(["shard", "store", "role", "term", "floor", "applied", "commit", "last"]);
+    table.load_style(TableStyle::new()).set_header([
+        "shard",
+        "store",
+        "role",
+        "term",
+        "compacted",
+        "applied",
+        "commit",
+        "last",
+    ]);
     let mut rows = Vec::new();
     for status in replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()) {
         rows.extend(status.shards.iter().map(|shard| (shard.shard.clone(), status.store.clone(), shard)));
     }
     rows.sort_by(|a, b| natural_sort_key(&a.0).cmp(&natural_sort_key(&b.0)).then_with(|| a.1.cmp(&b.1)));
     for (name, store, shard) in rows {
-        let numbers =
-            [shard.term, shard.floor, shard.applied, shard.commit, shard.last].map(|number| number.to_string());
+        let numbers = [shard.term, shard.compacted_index, shard.applied, shard.commit, shard.last]
+            .map(|number| number.to_string());
         table.add_row([name, store, shard.role.clone()].into_iter().chain(numbers));
     }
     table
@@ -244,7 +252,7 @@ fn counters_table(replies: &StatusReplies) -> Table {
     metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
 }
 
-/// A row for each number that a store tells, a column for each store.
+/// Builds a table with one row per metric and one column per store.
 fn metrics_table(
     replies: &StatusReplies,
     title: &str,
@@ -263,7 +271,7 @@ fn metrics_table(
     table
 }
 
-/// `s1.10` behind `s1.9`.
+/// Returns a sort key that orders `s1.9` before `s1.10`.
 pub fn natural_sort_key(name: &str) -> (usize, String) {
     (name.len(), name.to_owned())
 }
@@ -275,18 +283,20 @@ mod tests {
     #[test]
     fn store_status_json_is_parsed_and_rendered() {
         let text = r#"{"store":"n1/0","node":1,"admitted":true,"failed":null,"connections":2,"counters":{"writes":7},
-            "memory_budget_bytes":1000,"engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
-            "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,"floor":0},
-                      {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,"floor":0,
-                       "damage":"a block"}]}"#;
+            "memory_budget_bytes":1000,
+            "engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
+            "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,
+                       "floor":0},
+                      {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,
+                       "floor":0,"damage":"a block"}]}"#;
         let status: StoreStatus = serde_json::from_str(text).unwrap();
         assert_eq!((status.leader_count(), status.writes()), (1, 7));
         assert!(serde_json::to_string(&status).unwrap().contains(r#""damage":"a block""#));
         let lines = problems(StoreId::new(1, 0), &Ok(status.clone()));
-        assert_eq!(lines, ["n1/0 has damaged tables of s1.1: a block"]);
+        assert_eq!(lines, ["n1/0 has corrupt tables in shard s1.1: a block"]);
         let replies = [(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err(anyhow::anyhow!("gone")))];
         let rendered = stores_table(&replies).to_string();
-        assert!(rendered.contains("serving, damaged") && rendered.contains("no answer"), "{rendered}");
+        assert!(rendered.contains("serving, corrupt") && rendered.contains("unreachable"), "{rendered}");
         let engine = metrics_table(&replies, "engine", StoreStatus::engine).to_string();
         let has = |name: &str, value: &str| engine.lines().any(|line| line.contains(name) && line.contains(value));
         assert!(has("write amplification", "2.50") && has("space amplification", "1.80"), "{engine}");

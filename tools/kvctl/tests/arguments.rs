@@ -1,9 +1,9 @@
-//! The command line from outside: wrong arguments and absent clusters end soon, with an exit code and a sentence.
+//! Command-line tests: invalid arguments and unreachable clusters fail quickly, with an exit code and a message.
 
 use std::process::{Command, Output};
 
 fn kvctl(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kvctl")).args(args).output().expect("kvctl can be started")
+    Command::new(env!("CARGO_BIN_EXE_kvctl")).args(args).output().expect("cannot start kvctl")
 }
 
 fn stderr(output: &Output) -> String {
@@ -13,10 +13,10 @@ fn stderr(output: &Output) -> String {
 #[test]
 fn invalid_arguments_exit_with_2_and_an_explanation() {
     for (args, expected) in [
-        (vec!["demo", "--replicas", "5"], "5 replicas need as many nodes, there are 3"),
-        (vec!["demo", "--nodes", "3", "--replicas", "1"], "fewer than 3 replicas"),
+        (vec!["demo", "--replicas", "5"], "--replicas 5 needs at least as many nodes, but --nodes is 3"),
+        (vec!["demo", "--nodes", "3", "--replicas", "1"], "--replicas must be at least 3"),
         (vec!["demo", "--input", "no-such-file.tsv"], "no-such-file.tsv"),
-        (vec!["demo", "--host", "windows"], "invalid value 'windows'"),
+        (vec!["demo", "--io-backend", "windows"], "invalid value 'windows'"),
         (vec!["get", "--seeds", "127.0.0.1", "key"], "invalid value '127.0.0.1'"),
         (vec!["get", "key"], "--seeds"),
         (vec!["fly"], "unrecognized subcommand"),
@@ -29,11 +29,11 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
 
 #[test]
 fn unreachable_cluster_is_reported() {
-    // A port that was free a moment ago.
+    // The listener is dropped at once, so the port is closed.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let output = kvctl(&["get", "--seeds", &port.to_string(), "--timeout-ms", "300", "key"]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("no cluster answers"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("is kvnode running?"), "{}", stderr(&output));
 }
 
 #[test]

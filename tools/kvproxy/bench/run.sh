@@ -1,23 +1,33 @@
 #!/usr/bin/env bash
-# What the proxy costs: proxy and servers on one core, redis-benchmark on the other, 50 connections, 16-byte keys, 100-byte values.
-#   tools/kvproxy/bench/run.sh ring|cluster [DEPTH ..]        depths 1 16 64 unless told otherwise
-# `ring`: three Redis servers behind the proxy, beside the same load on one of them directly.
-# `cluster`: three nodes, three replicas, durable on a majority. Prints one JSON line a row: operations a second, p50 and p99 in ms.
-# Needs release builds of kvproxy and kvnode, redis-server and redis-benchmark. Environment: SERVERS and LOAD are the two cores,
-# REQUESTS how many a row (fewer at depth 1).
+# Measures kvproxy's throughput and latency with redis-benchmark: 50 connections, 16-byte keys, 100-byte values.
+# The proxy and the servers share one core, and redis-benchmark runs on another.
+#
+# Usage: tools/kvproxy/bench/run.sh ring|cluster [DEPTH ...]
+#   ring      3 Redis servers behind the proxy, compared with the same load sent directly to one of them
+#   cluster   3 ringkv nodes with 3 replicas; writes are durable on a majority
+#   DEPTH     pipeline depths (default: 1 16 64)
+#
+# Environment:
+#   SERVERS   core for the proxy and the servers (default: 0)
+#   LOAD      core for redis-benchmark (default: 1)
+#   REQUESTS  requests per measurement (default: 2000000); depth 1 uses 5% of this number
+#
+# Prints one JSON line per measurement, with operations per second and p50 and p99 latency in ms.
+# Builds kvproxy and kvnode with the dist profile. Requires redis-server, redis-cli and redis-benchmark.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
-what=${1:?ring or cluster}; shift
+mode=${1:?usage: run.sh ring|cluster [DEPTH ...]}; shift
+cargo build --profile dist -p kvproxy -p kvnode
 depths=("${@:-1}"); [ $# -gt 0 ] || depths=(1 16 64)
-on=(taskset -c "${SERVERS:-0}")
+pinned=(taskset -c "${SERVERS:-0}")
 dir=$(mktemp -d)
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null || true; wait; rm -rf "$dir"' EXIT
-start() { "${on[@]}" "$@" >>"$dir/log" 2>&1 </dev/null & pids+=($!); }
-up() { for _ in $(seq 100); do redis-cli -p "$1" ping >/dev/null 2>&1 && return; sleep 0.1; done; cat "$dir/log"; exit 1; }
+start() { "${pinned[@]}" "$@" >>"$dir/log" 2>&1 </dev/null & pids+=($!); }
+wait_ready() { for _ in $(seq 100); do redis-cli -p "$1" ping >/dev/null 2>&1 && return; sleep 0.1; done; cat "$dir/log"; exit 1; }
 
-# row NAME PORT DEPTH
-row() {
+# measure NAME PORT DEPTH: runs the SET and GET benchmarks against PORT and prints a JSON line for each.
+measure() {
     local n=${REQUESTS:-2000000}
     [ "$3" -gt 1 ] || n=$((n / 20))
     taskset -c "${LOAD:-1}" redis-benchmark -p "$2" -c 50 -P "$3" -n "$n" -r 1000000 -d 100 -t set,get --csv 2>/dev/null |
@@ -25,23 +35,24 @@ row() {
             printf "{\"what\":\"%s\",\"op\":\"%s\",\"depth\":%d,\"per_s\":%d,\"p50_ms\":%s,\"p99_ms\":%s}\n", name, $2, depth, $4, $10, $14 }'
 }
 
-case $what in
+case $mode in
     ring)
-        for port in 27101 27102 27103; do start redis-server --port $port --bind 127.0.0.1 --save "" --appendonly no; up $port; done
-        start target/release/kvproxy --redis 127.0.0.1:27101,127.0.0.1:27102,127.0.0.1:27103 --listen 127.0.0.1:27100
-        up 27100
-        for depth in "${depths[@]}"; do row redis-directly 27101 "$depth"; row kvproxy-ring 27100 "$depth"; done
+        for port in 27101 27102 27103; do start redis-server --port $port --bind 127.0.0.1 --save "" --appendonly no; wait_ready $port; done
+        start target/dist/kvproxy --redis 127.0.0.1:27101,127.0.0.1:27102,127.0.0.1:27103 --listen 127.0.0.1:27100
+        wait_ready 27100
+        for depth in "${depths[@]}"; do measure redis-directly 27101 "$depth"; measure kvproxy-ring 27100 "$depth"; done
         ;;
     cluster)
         members=()
         for n in 1 2 3; do members+=(--member "$n@127.0.0.1:$((27200 + n * 10))"); done
         for n in 1 2 3; do
-            start target/release/kvnode --data-dir "$dir/$n" --node-id "$n" --listen "127.0.0.1:$((27200 + n * 10))" --stores 1 --cores 1 \
+            start target/dist/kvnode --data-dir "$dir/$n" --node-id "$n" --listen "127.0.0.1:$((27200 + n * 10))" --stores 1 --cores 1 \
                 --pin none --spin-us 0 --cluster 000102030405060708090a0b0c0d0e0f "${members[@]}"
         done
-        start target/release/kvproxy --seeds 127.0.0.1:27210 --listen 127.0.0.1:27200
-        up 27200
+        start target/dist/kvproxy --seeds 127.0.0.1:27210 --listen 127.0.0.1:27200
+        wait_ready 27200
+        # Wait until every shard has a leader.
         until redis-cli -p 27200 mset $(seq 400) | grep -q OK; do sleep 0.2; done
-        for depth in "${depths[@]}"; do row kvproxy-cluster 27200 "$depth"; done
+        for depth in "${depths[@]}"; do measure kvproxy-cluster 27200 "$depth"; done
         ;;
 esac

@@ -1,12 +1,12 @@
-//! What may be held for all clients together.
+//! Memory budget for the request and reply buffers of all clients together.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Said to who asks for more when too much is held already.
-pub const BUDGET_EXCEEDED_REPLY: &[u8] = b"-NOTAPPLIED too many bytes are held for all clients\r\n";
+/// Error reply for a request that would exceed the budget.
+pub const BUDGET_EXCEEDED_REPLY: &[u8] = b"-NOTAPPLIED proxy buffer memory limit reached; retry later\r\n";
 
-/// Bytes held for all clients together.
+/// Counts the bytes buffered for all clients against one limit.
 #[derive(Debug)]
 pub struct MemoryBudget {
     used_bytes: Cell<usize>,
@@ -14,29 +14,32 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// At most so many bytes.
+    /// Creates an empty budget with a limit of `max_bytes`.
     pub fn new(max_bytes: usize) -> Rc<MemoryBudget> {
         Rc::new(MemoryBudget { used_bytes: Cell::new(0), max_bytes })
     }
 
-    /// Counts bytes that are now held instead of those that were; false when that is too much.
+    /// Replaces a charge of `old_bytes` with one of `new_bytes`.
+    ///
+    /// Returns false if the charge grew and the total is now above the limit. The new charge is recorded even then, so
+    /// the caller must still release it.
     pub fn update(&self, old_bytes: usize, new_bytes: usize) -> bool {
         self.used_bytes.set(self.used_bytes.get() - old_bytes + new_bytes);
         new_bytes <= old_bytes || self.used_bytes.get() <= self.max_bytes
     }
 
-    /// Bytes held now.
+    /// Returns the number of bytes currently charged.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.get()
     }
 
-    /// Holds nothing yet.
+    /// Creates an empty reservation in this budget.
     pub fn reservation(self: &Rc<MemoryBudget>) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0 }
     }
 }
 
-/// Bytes that are held for as long as this lives.
+/// A charge against a [`MemoryBudget`] that is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     budget: Rc<MemoryBudget>,
@@ -44,7 +47,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Holds so many more, unless that is too much.
+    /// Reserves `bytes` more. Returns false, and changes nothing, if that would exceed the limit.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
         let new_bytes = self.bytes + bytes;
         let fits = self.budget.update(self.bytes, new_bytes);

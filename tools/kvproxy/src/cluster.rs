@@ -1,4 +1,7 @@
-//! A ringkv cluster behind the proxy: what comes in one piece of a pipeline travels as one batch.
+//! Cluster mode: executes Redis commands on a ringkv cluster.
+//!
+//! The commands that a client has sent together form a [`Pipeline`]. The pipeline is split into batches of commands
+//! that do not conflict on a key. The batches run one after another, each as multi-key calls of the ringkv client.
 
 mod batch;
 mod op;
@@ -15,27 +18,29 @@ use ringkv::Client;
 use std::rc::Rc;
 use tokio::task::spawn_local;
 
-/// The cluster.
+/// The backend for a ringkv cluster.
 pub struct Cluster {
     client: Client,
-    /// Bytes that one answer may have.
+    /// Limit on the total size of the values in one reply.
     max_reply_bytes: usize,
     metrics: Rc<Metrics>,
 }
 
 impl Cluster {
-    /// Through this client. An answer of more than `answer_bytes` becomes an error.
+    /// Creates a backend that uses `client`. A reply whose values exceed `max_reply_bytes` is replaced by an error.
     pub fn new(client: Client, max_reply_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
         Rc::new(Cluster { client, max_reply_bytes, metrics })
     }
 
-    /// An empty batch, to be answered in this version. What is in it is held in `budget` until then.
+    /// Creates an empty pipeline whose replies are encoded in `version`.
+    ///
+    /// Its commands are charged to `budget` until the whole pipeline has finished.
     pub fn pipeline(self: &Rc<Cluster>, version: Version, budget: &Rc<MemoryBudget>) -> Pipeline {
         Pipeline { cluster: self.clone(), ops: Vec::new(), version, reservation: budget.reservation() }
     }
 }
 
-/// Commands of one client that came together.
+/// Commands that were read together from one client, in order.
 pub struct Pipeline {
     cluster: Rc<Cluster>,
     ops: Vec<(ReplySlot, Op)>,
@@ -44,7 +49,9 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// Takes a command, or refuses it.
+    /// Queues `command` and reserves its reply slot in `outbox`.
+    ///
+    /// A command that is unknown, invalid or over the memory budget gets an error reply at once instead.
     pub fn push(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
         match op::parse(command) {
             Some(Ok(_)) if !self.reservation.try_grow(command.raw.len()) => outbox.push_reply(BUDGET_EXCEEDED_REPLY),
@@ -56,15 +63,16 @@ impl Pipeline {
         }
     }
 
-    /// Sends what was taken; the answers go to the places of the commands.
+    /// Spawns a local task that executes the queued commands and fills their reply slots in `outbox`.
     pub fn send(self, outbox: &Rc<Outbox>) {
         if self.ops.is_empty() {
             return;
         }
-        self.cluster.metrics.batches.inc();
+        self.cluster.metrics.pipelines.inc();
         spawn_local(self.run(outbox.clone()));
     }
 
+    /// Runs one batch at a time, so that a command sees the effect of earlier commands on the same key.
     async fn run(self, outbox: Rc<Outbox>) {
         let (slots, ops): (Vec<ReplySlot>, Vec<Op>) = self.ops.into_iter().unzip();
         let (mut slots, mut ops) = (slots.into_iter(), &ops[..]);

@@ -1,4 +1,7 @@
-//! One client: commands in, answers out, and what it may cost.
+//! The task that serves one client connection.
+//!
+//! The task reads and dispatches commands, writes replies from the client's [`Outbox`], and enforces the per-client
+//! limits. It applies backpressure by not reading from the socket while commands are waiting to be dispatched.
 
 use crate::budget::BUDGET_EXCEEDED_REPLY;
 use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, READ_BYTES};
@@ -16,49 +19,52 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-/// A client that has all its answers is listened to no longer than this.
+/// Maximum time that a lingering close waits for the client to close its side.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Why a connection ends.
+/// The reason that a connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The client left, or said `QUIT`, or the proxy drains: everything was answered.
+    /// The client closed its side or sent `QUIT`, or the proxy is shutting down. All replies were written.
     Done,
-    /// It sent what is no command.
+    /// The client violated the protocol.
     Protocol,
-    /// It sent no command and took no bytes for too long.
+    /// The client neither sent a complete command nor read a reply within the idle timeout.
     Idle,
-    /// Too many bytes wait for it, or for all.
+    /// The client exceeded its output limit or the shared memory budget.
     Memory,
-    /// The socket failed.
+    /// A socket operation failed.
     Socket,
 }
 
-/// A client's connection.
+/// The state of one client connection.
 struct Conn {
     stream: TcpStream,
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
     requests: RequestDecoder,
-    /// Bytes of `requests` that the budget knows.
+    /// Capacity of `requests` as last charged to the memory budget.
     charged_bytes: usize,
     state: ConnState,
-    /// The version of the commands that are not answered: those of another wait for them, since they take other ways.
+    /// Protocol version of the pending commands. After a version switch, later commands wait for these: each version
+    /// uses its own server connection, so they could otherwise overtake.
     pending_version: Version,
     write_buf: Vec<u8>,
     sent: usize,
-    /// Bytes of commands since all were answered.
+    /// Bytes of commands dispatched since the last time that no command was pending.
     pending_bytes: usize,
-    /// Nothing more is read: it left, quits, is drained or talks nonsense.
+    /// Reading has stopped because of end of stream, `QUIT`, shutdown or a protocol error.
     read_closed: bool,
     protocol_error: bool,
-    /// Whole commands may be left in `requests`.
+    /// `requests` may contain complete commands that have not been dispatched.
     has_input: bool,
-    /// When a command came or an answer left.
+    /// The last time that a command was dispatched or reply bytes were written.
     last_activity: Instant,
 }
 
-/// Serves a client until it ends, one way or another. `drain` tells it to end as soon as it has its answers.
+/// Serves one client until its connection closes, and returns the reason.
+///
+/// When `drain` changes, the task stops reading, replies to the commands already read, and closes the connection.
 pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
     if stream.set_nodelay(true).is_err() {
         return CloseReason::Socket;
@@ -82,7 +88,7 @@ pub async fn serve(stream: TcpStream, id: u64, shared: Rc<Shared>, drain: watch:
     };
     let reason = conn.run(drain).await;
     if matches!(reason, CloseReason::Done | CloseReason::Protocol) {
-        // In time it has left, or it never will: either is an end.
+        // The result does not matter: the connection is closed after a timeout or an error too.
         let _ = tokio::time::timeout(LINGER, conn.linger()).await;
     }
     outbox.close();
@@ -98,7 +104,7 @@ impl Conn {
             if let Err(reason) = self.write_replies() {
                 return reason;
             }
-            // While commands wait to be taken, nothing more is read.
+            // Backpressure: do not read while commands are waiting to be dispatched.
             let wants_read = !self.read_closed && !self.has_input;
             let (stream, outbox) = (&self.stream, &self.outbox);
             let wants_write = self.sent < self.write_buf.len();
@@ -107,7 +113,7 @@ impl Conn {
                 ready = stream.writable(), if wants_write => ready.is_ok().then_some(Wakeup::Write),
                 () = outbox.wake.notified() => Some(Wakeup::Write),
                 () = &mut timer => Some(Wakeup::Timer),
-                // The sender lives as long as the door does.
+                // The sender outlives the accept loop and the drain, so this fires only on shutdown.
                 _ = drain.changed(), if !self.read_closed => Some(Wakeup::Drain),
             };
             match wakeup {
@@ -116,11 +122,13 @@ impl Conn {
                 Some(Wakeup::Drain) => self.read_closed = true,
                 Some(Wakeup::Read) => match self.receive() {
                     Err(reason) => return reason,
-                    // A client with much to say lets the others speak in between.
+                    // A full buffer suggests more input. Yield, so that this client cannot starve the others.
                     Ok(bytes) if bytes == READ_BYTES => tokio::task::yield_now().await,
                     Ok(_) => {}
                 },
                 Some(Wakeup::Timer) => {
+                    // Activity does not reset the timer, so compute the actual idle time now.
+                    // A client that is waiting for the backend is never idle.
                     let remaining = self.shared.limits.idle_timeout.saturating_sub(self.last_activity.elapsed());
                     let has_pending = self.outbox.pending() > 0;
                     if remaining.is_zero() && !has_pending {
@@ -133,8 +141,9 @@ impl Conn {
         }
     }
 
-    /// Lets the client take its answers. A socket that is closed while bytes lie in it that nobody read resets the connection, and
-    /// takes the answers with it that are still on their way.
+    /// Performs a lingering close: shuts down the write side and discards input until the client closes.
+    ///
+    /// Closing a socket that has unread input resets the connection, which would discard the replies still in flight.
     async fn linger(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         loop {
@@ -147,7 +156,7 @@ impl Conn {
         }
     }
 
-    /// Reads what is there; the number of bytes.
+    /// Reads once from the socket into `requests`, without blocking. Returns the number of bytes read.
     fn receive(&mut self) -> Result<usize, CloseReason> {
         let mut scratch = self.shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
@@ -163,7 +172,7 @@ impl Conn {
         Ok(bytes)
     }
 
-    /// Takes the whole commands that are there, as many as may be asked at once.
+    /// Dispatches buffered commands until a pending limit is reached, the protocol version changes or the client quits.
     fn dispatch_commands(&mut self) {
         if !self.has_input || !self.shared.backend.is_ready(&self.outbox) {
             return;
@@ -206,6 +215,7 @@ impl Conn {
             self.last_activity = Instant::now();
         }
         self.requests.release_if_empty();
+        // Charge the request buffer, which may hold an incomplete command. Disconnect the client if it does not fit.
         if !self.shared.budget.update(self.charged_bytes, self.requests.capacity()) {
             self.outbox.push_reply(BUDGET_EXCEEDED_REPLY);
             self.outbox.abort();
@@ -213,7 +223,7 @@ impl Conn {
         self.charged_bytes = self.requests.capacity();
     }
 
-    /// Writes what can be written; the end when everything is done, or can never be.
+    /// Writes replies until none is ready or the socket would block. Returns `Err` if the connection should now close.
     fn write_replies(&mut self) -> Result<(), CloseReason> {
         loop {
             if self.sent == self.write_buf.len() {
@@ -223,6 +233,7 @@ impl Conn {
                 self.outbox.take_output(&mut self.write_buf);
             }
             if self.write_buf.is_empty() {
+                // Free the buffer, so that an idle connection holds no memory for replies.
                 self.write_buf = Vec::new();
                 break;
             }
@@ -245,7 +256,7 @@ impl Conn {
     }
 }
 
-/// What happened.
+/// The event that woke the connection task.
 enum Wakeup {
     Read,
     Write,
@@ -253,7 +264,7 @@ enum Wakeup {
     Drain,
 }
 
-/// Says why a client is turned away, if it can be said at once.
+/// Sends the error reply for the connection limit, if that is possible without blocking.
 pub fn reject(stream: &TcpStream) -> io::Result<()> {
     zero_if_would_block(stream.try_write(b"-ERR max number of clients reached\r\n")).map(drop)
 }

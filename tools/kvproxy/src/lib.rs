@@ -1,8 +1,10 @@
-//! The Redis protocol in front of independent Redis servers (a consistent-hash ring) or of a ringkv cluster.
+//! A Redis protocol proxy for a ringkv cluster, or for independent Redis servers on a consistent-hash ring.
 //!
-//! One thread. Each client has a task ([`conn`]) and a queue of answers ([`outbox`]) that keeps them in the order of its
-//! commands. Behind it stands one of two: [`ring`], whose links to servers are shared by all clients, or [`cluster`],
-//! where what came together becomes one batch of the ringkv client.
+//! The proxy runs on one thread. Each client has a task ([`conn`]) and a reply queue ([`outbox`]) that restores command
+//! order. Commands on keys go to one of two backends:
+//!
+//! - [`ring`] routes each key to a Redis server, over connections that all clients share.
+//! - [`cluster`] turns a client's pipeline into multi-key calls of the ringkv client.
 
 pub mod budget;
 pub mod cluster;

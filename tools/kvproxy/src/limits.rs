@@ -1,50 +1,54 @@
-//! Every limit of the proxy, once.
+//! The proxy's size limits and timeouts: fixed constants, and the configurable [`Limits`].
 
 use std::time::Duration;
 
-/// Longest command, bytes, and longest string in it: the longest value of ringkv is 16 MiB.
+/// Maximum size of a command, and of one argument. It leaves space for ringkv's largest value, 16 MiB.
 pub const COMMAND_BYTES_MAX: usize = 32 << 20;
-/// Most arguments of a command, its name among them.
+/// Maximum number of arguments in a command, including its name.
 pub const ARGUMENTS_MAX: usize = 65_536;
-/// Longest line: an inline command, an error, a number.
+/// Maximum length of a protocol line, such as an inline command, an error or a length header.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
-/// Arrays in arrays, in replies. Redis itself nests a handful.
+/// Maximum nesting depth of arrays in a reply. Redis itself uses only a few levels.
 pub const DEPTH_MAX: usize = 32;
-/// Longest reply of a Redis server; a longer one becomes an error.
+/// Maximum size of a reply from a Redis server. A larger reply is replaced by an error.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
-/// Commands of one client without an answer: beyond it no more are taken, and no more than [`READ_BYTES`] read.
+/// Maximum number of pending commands per client. At the limit, dispatch pauses and at most [`READ_BYTES`] more are
+/// read.
 pub const PENDING_MAX: usize = 1024;
-/// Bytes of commands of one client without an answer: beyond it no more are taken until all are answered.
+/// Maximum size of one client's pending commands. At the limit, dispatch pauses until all of them have replies.
 pub const PENDING_BYTES_MAX: usize = 8 << 20;
-/// Bytes of commands that wait for one Redis server; beyond it a command is refused.
+/// Maximum size of the unsent commands on one server connection. Further commands are rejected with `NOTAPPLIED`.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Bytes read at once.
+/// Maximum size of one socket read.
 pub const READ_BYTES: usize = 64 << 10;
-/// How long a connection to a Redis server may take, and a probe of its health.
+/// Timeout for connecting to a Redis server, and for one health probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between probes of a server that is well.
+/// Interval between health probes of a server that is up.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Probes in a row without an answer that make a server down. One that refuses connections is down at once.
+/// Number of consecutive failed probes that mark a server down. A refused connection marks it down at once.
 pub const PROBES_MISSED_MAX: u32 = 2;
-/// Probes in a row that are answered while nothing moves on another connection to the server on which commands wait: that
-/// connection is dead. A server carries out one command after the other, so what was sent before a probe is answered by then.
+/// Number of consecutive successful probes after which a stalled server connection is dropped.
+///
+/// A connection is stalled if it has pending commands but transfers no bytes. Redis executes commands serially, so a
+/// command sent before a probe should have its reply by the time that the probe does.
 pub const PROBES_STALLED_MAX: u32 = 10;
-/// The first pause before a server that is down is probed again; it doubles up to [`BACKOFF_MAX`].
+/// Initial delay between probes of a server that is down. The delay doubles up to [`BACKOFF_MAX`].
 pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest pause.
+/// Maximum delay between probes of a server that is down, before jitter of ±25%.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
-/// What an operator may choose.
+/// The limits that command-line flags set.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Clients at a time.
+    /// Maximum number of concurrent client connections.
     pub max_connections: usize,
-    /// A client that sends no whole command and takes no bytes for so long is cut off.
+    /// A client is disconnected after this time without a complete command or a reply read, unless a command is
+    /// pending.
     pub idle_timeout: Duration,
-    /// Bytes of answers that may wait for one client.
+    /// Maximum bytes of replies buffered for one client. A client that exceeds it is disconnected.
     pub output_bytes: usize,
-    /// Bytes held for all clients together.
+    /// Maximum bytes of requests and replies buffered for all clients together.
     pub total_bytes: usize,
-    /// How long clients may take to get their answers once the proxy was told to end.
+    /// Maximum time that shutdown waits for clients to receive their replies.
     pub drain_timeout: Duration,
 }

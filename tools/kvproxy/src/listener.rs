@@ -1,4 +1,4 @@
-//! The door: takes clients in, counts them, and closes when told.
+//! The accept loop, graceful shutdown, and the state that all client connections share.
 
 use crate::budget::MemoryBudget;
 use crate::cluster::{Cluster, Pipeline};
@@ -17,27 +17,29 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Pause after a failed accept: mostly there are no file descriptors left, and the next would fail as well.
+/// Delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would fail too.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Who holds the keys.
+/// The system that stores the keys.
 pub enum Backend {
-    /// Independent Redis servers.
+    /// Independent Redis servers on a consistent-hash ring.
     Ring(Rc<Router>),
     /// A ringkv cluster.
     Cluster(Rc<Cluster>),
 }
 
-/// The commands of one client that came together.
+/// Passes the commands that were read together from one client to the backend.
 pub enum Dispatcher<'a> {
-    /// Each is sent as it is taken.
+    /// Forwards each command as soon as it is dispatched.
     Ring(&'a Router, Version),
-    /// They are sent as one.
+    /// Collects the commands until [`Dispatcher::send`].
     Cluster(Pipeline),
 }
 
 impl Backend {
-    /// Whether commands of this client can be taken: a cluster takes the next batch after the one before.
+    /// Returns whether the client that owns `outbox` may dispatch commands now.
+    ///
+    /// Cluster mode runs one pipeline per client at a time, which keeps the commands on each key in order.
     pub fn is_ready(&self, outbox: &Outbox) -> bool {
         match self {
             Backend::Ring(_) => true,
@@ -45,7 +47,7 @@ impl Backend {
         }
     }
 
-    /// For commands that came together, to be answered in this version.
+    /// Creates a dispatcher for one group of commands, whose replies are encoded in `version`.
     pub fn dispatcher(&self, version: Version, budget: &Rc<MemoryBudget>) -> Dispatcher<'_> {
         match self {
             Backend::Ring(router) => Dispatcher::Ring(router, version),
@@ -55,7 +57,7 @@ impl Backend {
 }
 
 impl Dispatcher<'_> {
-    /// Takes a command about keys.
+    /// Dispatches a command that the proxy does not handle locally. Its reply goes to `outbox`.
     pub fn dispatch(&mut self, command: &Command<'_>, outbox: &Rc<Outbox>) {
         match self {
             Dispatcher::Ring(router, version) => router.dispatch(command, *version, outbox),
@@ -63,7 +65,7 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// No more commands came with these.
+    /// Ends the group of commands. In cluster mode, this starts the pipeline.
     pub fn send(self, outbox: &Rc<Outbox>) {
         if let Dispatcher::Cluster(pipeline) = self {
             pipeline.send(outbox);
@@ -71,29 +73,29 @@ impl Dispatcher<'_> {
     }
 }
 
-/// What all clients share.
+/// State shared by all client connections.
 pub struct Shared {
-    /// Who holds the keys.
+    /// The system that stores the keys.
     pub backend: Backend,
-    /// What clients may cost.
+    /// The configured limits.
     pub limits: Limits,
-    /// What is counted.
+    /// Counters for Prometheus and `INFO`.
     pub metrics: Rc<Metrics>,
-    /// Bytes held for all.
+    /// Memory budget for the buffers of all clients.
     pub budget: Rc<MemoryBudget>,
-    /// Where every socket is read into.
+    /// Read buffer for all client sockets, so that an idle connection needs none of its own.
     pub scratch: RefCell<Vec<u8>>,
     started: Instant,
 }
 
 impl Shared {
-    /// For this backend.
+    /// Creates the shared state, with a memory budget of `limits.total_bytes`.
     pub fn new(backend: Backend, limits: Limits, metrics: Rc<Metrics>) -> Rc<Shared> {
         let (budget, scratch) = (MemoryBudget::new(limits.total_bytes), RefCell::new(vec![0; READ_BYTES]));
         Rc::new(Shared { backend, limits, metrics, budget, scratch, started: Instant::now() })
     }
 
-    /// What `INFO` tells.
+    /// Returns the text of the `INFO` reply.
     pub fn info(&self) -> String {
         let mode = match &self.backend {
             Backend::Ring(_) => "ring",
@@ -105,13 +107,13 @@ impl Shared {
             ("process_id", u64::from(std::process::id())),
             ("connected_clients", u64::try_from(self.metrics.clients.get()).unwrap_or(0)),
             ("maxclients", self.limits.max_connections as u64),
-            ("held_bytes", self.budget.used_bytes() as u64),
+            ("buffered_bytes", self.budget.used_bytes() as u64),
             ("total_connections_received", self.metrics.connections.get()),
             ("rejected_connections", self.metrics.rejected.get()),
             ("total_commands_processed", self.metrics.commands.get()),
         ];
         for (name, number) in numbers {
-            // Writing into a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "{name}:{number}\r\n");
         }
         if let Backend::Ring(router) = &self.backend {
@@ -124,7 +126,10 @@ impl Shared {
     }
 }
 
-/// Serves clients until `stop` says so; then lets them have their answers, for as long as the limits allow.
+/// Accepts and serves clients until `stop` completes, then shuts down gracefully.
+///
+/// Shutdown closes the listener and waits up to [`Limits::drain_timeout`] for clients to receive their replies. This
+/// function must run inside a `LocalSet`.
 pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<Output = ()>) {
     let (drain, draining) = watch::channel(false);
     let mut clients = JoinSet::new();
@@ -136,13 +141,13 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) if clients.len() >= shared.limits.max_connections => reject(&stream, &shared),
                 Ok((stream, from)) => {
-                    tracing::debug!(client = next, %from, "taken in");
+                    tracing::debug!(client = next, %from, "client connected");
                     shared.metrics.connections.inc();
                     clients.spawn_local(serve_client(stream, next, shared.clone(), draining.clone()));
                     next += 1;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a client failed");
+                    tracing::warn!(%error, "cannot accept a client connection; retrying");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },
@@ -152,17 +157,17 @@ pub async fn serve(listener: TcpListener, shared: Rc<Shared>, stop: impl Future<
         shared.metrics.buffered_bytes.set(shared.budget.used_bytes() as i64);
     }
     drop(listener);
-    tracing::info!(clients = clients.len(), "draining");
+    tracing::info!(clients = clients.len(), "shutting down; draining client connections");
     drain.send_replace(true);
     let all = async { while clients.join_next().await.is_some() {} };
     if tokio::time::timeout(shared.limits.drain_timeout, all).await.is_err() {
-        tracing::warn!(clients = clients.len(), "cut off before they had all their answers");
+        tracing::warn!(clients = clients.len(), "drain timeout expired; closing connections with undelivered replies");
     }
 }
 
 async fn serve_client(stream: TcpStream, id: u64, shared: Rc<Shared>, draining: watch::Receiver<bool>) {
     let end = conn::serve(stream, id, shared.clone(), draining).await;
-    tracing::debug!(client = id, ?end, "left");
+    tracing::debug!(client = id, ?end, "client disconnected");
     match end {
         CloseReason::Done => {}
         CloseReason::Protocol => shared.metrics.record_disconnect("protocol"),
@@ -175,6 +180,6 @@ async fn serve_client(stream: TcpStream, id: u64, shared: Rc<Shared>, draining: 
 fn reject(stream: &TcpStream, shared: &Shared) {
     shared.metrics.rejected.inc();
     if let Err(error) = conn::reject(stream) {
-        tracing::debug!(%error, "a client that was turned away did not hear it");
+        tracing::debug!(%error, "cannot send the connection limit error to a rejected client");
     }
 }

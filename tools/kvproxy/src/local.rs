@@ -1,4 +1,4 @@
-//! Commands that the proxy answers by itself: about the connection, and about the proxy.
+//! Commands that the proxy handles without a backend: connection management and server information.
 
 use crate::listener::Shared;
 use crate::resp::requests::Command;
@@ -6,28 +6,28 @@ use crate::resp::{Version, write};
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
 
-/// Longest name that a client may give its connection, bytes.
+/// Maximum length of a connection name (`CLIENT SETNAME`).
 const NAME_BYTES_MAX: usize = 256;
 
-/// What a connection has agreed on.
+/// Per-connection state that local commands read and change.
 #[derive(Debug)]
 pub struct ConnState {
-    /// Its number.
+    /// The connection ID, as reported by `CLIENT ID` and `HELLO`.
     pub id: u64,
-    /// What answers look like.
+    /// The protocol version in which replies are encoded.
     pub version: Version,
     name: Bytes,
-    /// The client said `QUIT`: it gets what it has asked for, and the connection ends.
+    /// The client sent `QUIT` or an HTTP request. The connection closes after the pending replies are written.
     pub quitting: bool,
 }
 
 impl ConnState {
-    /// Of connection number `id`.
+    /// Creates the initial state of connection `id`: RESP2, without a name.
     pub fn new(id: u64) -> ConnState {
         ConnState { id, version: Version::Two, name: Bytes::new(), quitting: false }
     }
 
-    /// The answer to a command about the connection or the proxy; `None` when it is about keys.
+    /// Executes `command` and returns its encoded reply, or returns `None` if it is not a local command.
     pub fn handle_local(&mut self, command: &Command<'_>, shared: &Shared) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         let result = match parse_local(command.name())? {
@@ -48,7 +48,7 @@ impl ConnState {
             }
             LocalCommand::Http => {
                 self.quitting = true;
-                Err("ERR this is no HTTP server".into())
+                Err("ERR HTTP is not supported on this port".into())
             }
             LocalCommand::Reset => {
                 (self.version, self.name) = (Version::Two, Bytes::new());
@@ -89,7 +89,7 @@ impl ConnState {
             rest = more;
         }
         if let [option, ..] = rest {
-            return Err(format!("ERR HELLO: the option '{}' is not possible here", printable(option)));
+            return Err(format!("ERR HELLO: option '{}' is not supported", printable(option)));
         }
         self.version = version;
         name.into_iter().for_each(|name| self.name = name);
@@ -121,14 +121,14 @@ impl ConnState {
                 self.name = checked_name(name)?;
                 write::simple(out, "OK");
             }
-            // What a library says of itself: nobody here asks for it.
+            // Client libraries send their name and version. The proxy has no use for either.
             (b"SETINFO", [_, _]) => write::simple(out, "OK"),
             _ => return Err(format!("ERR unknown subcommand '{}' of CLIENT", printable(subcommand))),
         }
         Ok(())
     }
 
-    /// Of Redis's settings, what tools ask for and the proxy can truly say.
+    /// Handles `CONFIG GET` for [`SETTINGS`]. A pattern is either `*` or an exact name.
     fn config(&self, command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         let patterns = match command.args() {
             [_, get, patterns @ ..] if get.eq_ignore_ascii_case(b"GET") && !patterns.is_empty() => patterns,
@@ -146,7 +146,7 @@ impl ConnState {
     }
 }
 
-/// It keeps no files of its own, and knows one database.
+/// The Redis settings that tools query and that are true of the proxy: it persists nothing and has one database.
 const SETTINGS: [(&str, &str); 3] = [("appendonly", "no"), ("databases", "1"), ("save", "")];
 
 enum LocalCommand {
@@ -160,12 +160,13 @@ enum LocalCommand {
     Config,
     Quit,
     Reset,
-    /// A request of a browser, whose body would be commands: any page may send one to a local port.
+    /// Part of an HTTP request, which closes the connection. Any web page can send a request to a local port, and its
+    /// body would otherwise run as inline commands (cross-protocol scripting).
     Http,
 }
 
 fn parse_local(name: &[u8]) -> Option<LocalCommand> {
-    // Most commands are GET and SET: their length tells them apart at once.
+    // Fast path: the length alone rules out `GET` and `SET`, the most frequent commands.
     if name.len() < 4 || name.len() > 7 {
         return None;
     }
@@ -199,12 +200,12 @@ fn echo(command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
 fn select(command: &Command<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     match command.args() {
         [_, b"0"] => ok(out),
-        [_, _] => Err("ERR DB index is out of range: there is only 0".into()),
+        [_, _] => Err("ERR DB index is out of range: only database 0 exists".into()),
         _ => Err(wrong_arguments(command.name())),
     }
 }
 
-/// Nothing is told about commands: clients that ask take it as an old server's answer.
+/// Handles `COMMAND` by reporting no commands. Clients treat this like the reply of an old server.
 fn command_info(command: &Command<'_>, version: Version, out: &mut Vec<u8>) -> Result<(), String> {
     let subcommand = command.arg(1).map(<[u8]>::to_ascii_uppercase);
     match subcommand.as_deref() {
@@ -221,6 +222,6 @@ fn checked_name(name: &[u8]) -> Result<Bytes, String> {
     if valid {
         Ok(Bytes::copy_from_slice(name))
     } else {
-        Err("ERR a connection's name is short, without spaces".into())
+        Err("ERR invalid client name: use at most 256 printable ASCII characters, without spaces".into())
     }
 }

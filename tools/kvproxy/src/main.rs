@@ -1,4 +1,4 @@
-//! `kvproxy`: the Redis protocol in front of Redis servers or of a ringkv cluster.
+//! The `kvproxy` binary: parses the command line, then runs the proxy or prints a ring report.
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Lets every Redis client talk to independent Redis servers on a consistent-hash ring, or to a ringkv cluster.
+/// Redis protocol proxy for a ringkv cluster, or for independent Redis servers on a consistent-hash ring.
 #[derive(Debug, Parser)]
 #[command(version, arg_required_else_help = true, args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -36,62 +36,62 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Prints a ring: each server's share, and what a leave or a join would move, beside what `hash % N` would.
+    /// Print each server's share of the ring, and the keys that a join or leave would move compared with `hash % N`.
     Ring(RingArgs),
 }
 
 #[derive(Debug, Args)]
 struct ServeArgs {
-    /// Redis servers, separated by commas, each with a weight if you like: 100 is ordinary, 200 takes twice as many keys.
+    /// Redis servers, separated by commas. The default weight is 100; a weight of 200 gets twice as many keys.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT[*WEIGHT]", conflicts_with = "seeds")]
     redis: Vec<Server>,
-    /// Addresses of any nodes of a ringkv cluster, separated by commas.
+    /// Addresses of one or more nodes of a ringkv cluster, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
-    /// Keyspace of the cluster.
+    /// Keyspace to use in the cluster.
     #[arg(long, default_value = "default", conflicts_with = "redis")]
     keyspace: String,
-    /// How long a call to the cluster may take before its answer is an error, ms.
+    /// Timeout for one call to the cluster, in milliseconds.
     #[arg(long, default_value_t = 10_000, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: u64,
-    /// Where clients connect.
+    /// Address on which to accept clients.
     #[arg(long, default_value = "127.0.0.1:6380", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// Allows addresses beyond loopback: nothing is encrypted, nobody is asked for a password.
+    /// Allow listening on non-loopback addresses. The proxy has no encryption and no authentication.
     #[arg(long)]
     insecure: bool,
-    /// Counters for Prometheus over HTTP here.
+    /// Serve Prometheus metrics over HTTP on this address.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Clients at a time.
+    /// Maximum number of concurrent client connections.
     #[arg(long, default_value_t = 10_000, value_name = "N")]
-    connections_max: usize,
-    /// A client that sends no whole command and takes no bytes for so long is cut off, s.
+    max_connections: usize,
+    /// Disconnect a client that neither sends a complete command nor reads a reply for this many seconds.
     #[arg(long, default_value_t = 300, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
-    idle_s: u64,
-    /// Answers that may wait for one client, MiB; one with more is cut off.
+    idle_timeout_s: u64,
+    /// Maximum size of the replies buffered for one client, in MiB. A client that exceeds it is disconnected.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
-    output_mib: u32,
-    /// What may be held for all clients together, MiB.
+    output_buffer_mib: u32,
+    /// Maximum size of the requests and replies buffered for all clients together, in MiB.
     #[arg(long, default_value_t = 512, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
-    total_mib: u32,
-    /// How long clients may take to get their answers after SIGTERM, s.
+    total_buffer_mib: u32,
+    /// Maximum time to wait for clients to receive their replies after SIGTERM or SIGINT, in seconds.
     #[arg(long, default_value_t = 10, value_name = "S")]
-    drain_s: u64,
+    drain_timeout_s: u64,
 }
 
 #[derive(Debug, Args)]
 struct RingArgs {
-    /// Servers, as when serving.
+    /// Redis servers, separated by commas, each with an optional weight (default 100).
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT[*WEIGHT]")]
     redis: Vec<Server>,
-    /// Who joins; one more ordinary server when not said.
+    /// Server whose join is simulated. The default is a new server of weight 100.
     #[arg(long, value_name = "HOST:PORT[*WEIGHT]")]
     join: Option<Server>,
-    /// Every virtual node too.
+    /// Also list every virtual node.
     #[arg(long)]
     tokens: bool,
-    /// JSON instead of tables.
+    /// Print JSON instead of tables.
     #[arg(long)]
     json: bool,
 }
@@ -125,27 +125,32 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
 }
 
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    ensure!(!(args.redis.is_empty() && args.seeds.is_empty()), "say --redis or --seeds: who holds the keys?");
+    ensure!(!(args.redis.is_empty() && args.seeds.is_empty()), "no backend given; specify --redis or --seeds");
     for address in [Some(args.listen), args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
-        ensure!(safe, "{address} is beyond loopback, and nothing is encrypted: say --insecure to allow it");
+        ensure!(
+            safe,
+            "{address} is not a loopback address, and the proxy has no encryption or authentication; \
+             pass --insecure to allow it"
+        );
     }
-    raise_file_limit(args.connections_max);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+    raise_file_limit(args.max_connections);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
     LocalSet::new().block_on(&runtime, run(args))
 }
 
 async fn run(args: ServeArgs) -> anyhow::Result<()> {
     let mib = |mib: u32| mib as usize * (1 << 20);
     let limits = Limits {
-        max_connections: args.connections_max,
-        idle_timeout: Duration::from_secs(args.idle_s),
-        output_bytes: mib(args.output_mib),
-        total_bytes: mib(args.total_mib),
-        drain_timeout: Duration::from_secs(args.drain_s),
+        max_connections: args.max_connections,
+        idle_timeout: Duration::from_secs(args.idle_timeout_s),
+        output_bytes: mib(args.output_buffer_mib),
+        total_bytes: mib(args.total_buffer_mib),
+        drain_timeout: Duration::from_secs(args.drain_timeout_s),
     };
     let (metrics, registry) = Metrics::new();
-    // Before the first client, so that none of the signals is missed.
+    // Install the signal handlers before accepting clients, so that a signal always triggers a graceful shutdown.
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let stop = async move {
         tokio::select! {
@@ -159,35 +164,35 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
         let builder = ringkv::Client::builder().seeds(&args.seeds).keyspace(args.keyspace);
         let client = builder.call_timeout(Duration::from_millis(args.timeout_ms)).connect().await;
         Backend::Cluster(Cluster::new(
-            client.context("connecting to the cluster")?,
+            client.context("cannot connect to the cluster")?,
             limits.output_bytes,
             metrics.clone(),
         ))
     };
     if let Some(address) = args.metrics {
-        let listener = TcpListener::bind(address).await.with_context(|| format!("listening on {address}"))?;
-        print_line(format_args!("counters at http://{}/metrics", listener.local_addr()?));
+        let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+        print_line(format_args!("metrics at http://{}/metrics", listener.local_addr()?));
         spawn_local(scrape::serve(listener, Rc::new(registry)));
     }
-    let listener = TcpListener::bind(args.listen).await.with_context(|| format!("listening on {}", args.listen))?;
+    let listener = TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     print_line(format_args!("listening on {}", listener.local_addr()?));
     listener::serve(listener, Shared::new(backend, limits, metrics), stop).await;
     Ok(())
 }
 
-/// A client takes a file descriptor: asks for as many as may be needed, and goes on with what it gets.
+/// Raises the soft limit on open files to `connections` plus a reserve. Logs a warning if that is not possible.
 fn raise_file_limit(connections: usize) {
     let limit = getrlimit(Resource::Nofile);
     let wanted = connections as u64 + 256;
     if limit.current.is_some_and(|current| current < wanted) {
         let current = Some(limit.maximum.map_or(wanted, |max| max.min(wanted)));
         if setrlimit(Resource::Nofile, Rlimit { current, maximum: limit.maximum }).is_err() || current < Some(wanted) {
-            tracing::warn!(wanted, ?current, "there are fewer file descriptors than clients allowed");
+            tracing::warn!(wanted, ?current, "open file limit is too low for --max-connections; raise `ulimit -n`");
         }
     }
 }
 
-/// Prints a line on standard output. A reader that has gone away is no error: nobody wants the rest.
+/// Prints a line to standard output. Unlike `println!`, it ignores errors such as a closed pipe.
 fn print_line(line: impl std::fmt::Display) {
     use std::io::Write;
     let _ignored = writeln!(std::io::stdout(), "{line}");
@@ -202,7 +207,8 @@ mod tests {
     fn arguments_are_checked() {
         Cli::command().debug_assert();
         let parsed = |line: &str| Cli::try_parse_from(std::iter::once("kvproxy").chain(line.split_whitespace()));
-        for bad in ["", "--redis a", "--redis a:1 --seeds b:1", "ring", "ring --redis a:1*0", "--redis a:1 --idle-s 0"]
+        for bad in
+            ["", "--redis a", "--redis a:1 --seeds b:1", "ring", "ring --redis a:1*0", "--redis a:1 --idle-timeout-s 0"]
         {
             assert!(parsed(bad).is_err(), "{bad}");
         }

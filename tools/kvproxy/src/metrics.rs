@@ -1,4 +1,4 @@
-//! What the proxy counts, for Prometheus and for `INFO`.
+//! The proxy's metrics, exported to Prometheus and in part through `INFO`.
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -7,64 +7,64 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::rc::Rc;
 
-/// A label of one name.
+/// A label set with one name-value pair.
 type Labels = [(&'static str, String); 1];
 
-/// The counters. Adds are plain relaxed ones of one thread.
+/// All counters and gauges. Updates are uncontended relaxed atomic operations.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// Clients taken in.
+    /// Client connections accepted.
     pub connections: Counter,
-    /// Clients there are.
+    /// Client connections currently open.
     pub clients: Gauge,
-    /// Clients turned away since there were too many.
+    /// Client connections rejected at the connection limit.
     pub rejected: Counter,
-    /// Clients cut off, by reason.
+    /// Client connections closed abnormally, by `reason`: `protocol`, `idle`, `memory` or `socket`.
     pub disconnects: Family<Labels, Counter>,
-    /// Commands taken.
+    /// Commands received from clients.
     pub commands: Counter,
-    /// Errors given, by kind: `notapplied`, `unknown`, `other`.
+    /// Error replies, by `kind`: `notapplied`, `unknown` or `other`.
     pub errors: Family<Labels, Counter>,
-    /// Bytes from clients.
+    /// Bytes received from clients.
     pub bytes_in: Counter,
-    /// Bytes to clients.
+    /// Bytes sent to clients.
     pub bytes_out: Counter,
-    /// Bytes held for clients.
+    /// Bytes charged to the memory budget, sampled when a connection opens or closes.
     pub buffered_bytes: Gauge,
-    /// Of each Redis server: 1 when it serves its keys.
+    /// Ring mode: 1 if the Redis server is up and 0 if it is down, by `server`.
     pub server_up: Family<Labels, Gauge>,
-    /// Of each Redis server: commands sent.
+    /// Ring mode: commands routed to the Redis server, by `server`.
     pub server_commands: Family<Labels, Counter>,
-    /// Batches sent to the cluster.
-    pub batches: Counter,
+    /// Cluster mode: pipelines started. A pipeline runs as one or more batches.
+    pub pipelines: Counter,
 }
 
 impl Metrics {
-    /// New counters, and the registry that shows them.
+    /// Creates the metrics, and a registry that exports them with the prefix `kvproxy`.
     pub fn new() -> (Rc<Metrics>, Registry) {
         let metrics = Metrics::default();
         let mut registry = Registry::with_prefix("kvproxy");
-        registry.register("connections", "Clients taken in", metrics.connections.clone());
-        registry.register("clients", "Clients there are", metrics.clients.clone());
-        registry.register("refused", "Clients turned away since there were too many", metrics.rejected.clone());
-        registry.register("cut", "Clients cut off, by reason", metrics.disconnects.clone());
-        registry.register("commands", "Commands taken", metrics.commands.clone());
-        registry.register("errors", "Errors given, by kind", metrics.errors.clone());
-        registry.register("bytes_in", "Bytes from clients", metrics.bytes_in.clone());
-        registry.register("bytes_out", "Bytes to clients", metrics.bytes_out.clone());
-        registry.register("held_bytes", "Bytes held for clients", metrics.buffered_bytes.clone());
-        registry.register("server_up", "1 when a Redis server serves its keys", metrics.server_up.clone());
-        registry.register("server_commands", "Commands sent to a Redis server", metrics.server_commands.clone());
-        registry.register("batches", "Batches sent to the cluster", metrics.batches.clone());
+        registry.register("connections", "Client connections accepted", metrics.connections.clone());
+        registry.register("clients", "Client connections currently open", metrics.clients.clone());
+        registry.register("rejected_connections", "Connections rejected at the limit", metrics.rejected.clone());
+        registry.register("disconnects", "Connections closed abnormally, by reason", metrics.disconnects.clone());
+        registry.register("commands", "Commands received from clients", metrics.commands.clone());
+        registry.register("errors", "Error replies, by kind", metrics.errors.clone());
+        registry.register("bytes_in", "Bytes received from clients", metrics.bytes_in.clone());
+        registry.register("bytes_out", "Bytes sent to clients", metrics.bytes_out.clone());
+        registry.register("buffered_bytes", "Bytes buffered for all clients", metrics.buffered_bytes.clone());
+        registry.register("server_up", "1 if the Redis server is up, otherwise 0", metrics.server_up.clone());
+        registry.register("server_commands", "Commands routed to the Redis server", metrics.server_commands.clone());
+        registry.register("pipelines", "Pipelines sent to the cluster", metrics.pipelines.clone());
         (Rc::new(metrics), registry)
     }
 
-    /// Counts a client that is cut off.
+    /// Counts a connection that was closed abnormally for `reason`.
     pub fn record_disconnect(&self, reason: &'static str) {
         self.disconnects.get_or_create(&[("reason", reason.to_owned())]).inc();
     }
 
-    /// Counts an answer, when it is an error.
+    /// Counts the encoded `reply` if it is an error.
     pub fn record_reply(&self, reply: &[u8]) {
         let Some(text) = reply.strip_prefix(b"-") else { return };
         let kind = match () {
@@ -76,10 +76,10 @@ impl Metrics {
     }
 }
 
-/// The text that Prometheus reads.
+/// Renders `registry` in the OpenMetrics text format.
 pub fn render(registry: &Registry) -> String {
     let mut text = String::new();
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     encode(&mut text, registry).map(|()| text).unwrap_or_default()
 }
 

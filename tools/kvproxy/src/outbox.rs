@@ -1,4 +1,7 @@
-//! The answers of one client, in the order of its commands, whatever the order in which they come.
+//! Per-client reorder buffer for replies.
+//!
+//! Each command reserves a slot. Backends fill the slots in any order, and replies are released in command order. All
+//! buffered bytes count against the client's output limit and the shared memory budget.
 
 use crate::budget::MemoryBudget;
 use crate::metrics::Metrics;
@@ -10,62 +13,62 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::sync::Notify;
 
-/// What a command waits for.
+/// The state of one command's reply.
 #[derive(Debug)]
 enum SlotState {
-    /// One answer.
+    /// The reply has not arrived.
     Waiting,
-    /// Nothing more: an earlier command is not answered yet.
+    /// The reply is complete, but an earlier command has no reply yet.
     Ready(Bytes),
-    /// The answers of several servers.
+    /// The command was split across servers, and some partial replies have not arrived.
     Gather(Box<Gather>),
 }
 
-/// A command's place in the order of its client's commands.
+/// Identifies the slot that a command's reply belongs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplySlot {
     seq: u64,
-    /// Which part of the answer, where it has several.
+    /// Index of the partial reply, for a command that was split across servers.
     part: u32,
 }
 
 impl ReplySlot {
-    /// Part `part` of the same command.
+    /// Returns the slot for partial reply `part` of the same command.
     pub fn with_part(self, part: u32) -> ReplySlot {
         ReplySlot { part, ..self }
     }
 }
 
-/// The answers of one client.
+/// The reply queue of one client.
 #[derive(Debug)]
 pub struct Outbox {
     inner: RefCell<Inner>,
-    /// Told when there is something to write, or the client is lost.
+    /// Wakes the connection task when there are bytes to write or a memory limit was exceeded.
     pub wake: Notify,
     metrics: Rc<Metrics>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    /// Number of the command of the first slot.
+    /// Sequence number of the command at the front of `slots`.
     first_seq: u64,
     slots: VecDeque<SlotState>,
-    /// Answers in order, to be written.
+    /// Replies that are ready to be written, in command order.
     out: Vec<u8>,
-    /// Bytes of answers that are not in order yet, or not whole.
+    /// Bytes held in `slots`: replies that arrived early, and partial replies.
     out_of_order_bytes: usize,
-    /// Bytes that were taken to be written.
+    /// Bytes that the connection task has taken and may still be writing.
     in_flight_bytes: usize,
     max_bytes: usize,
     budget: Rc<MemoryBudget>,
-    /// What `budget` was told.
+    /// Bytes currently charged to `budget`.
     charged_bytes: usize,
-    /// Too much waits for this client, or the client is gone.
+    /// A memory limit was exceeded or the connection has closed. Further replies are discarded.
     aborted: bool,
 }
 
 impl Outbox {
-    /// For a client that may have `most` bytes of answers waiting.
+    /// Creates an outbox that aborts when it buffers more than `max_bytes`, or when its growth exceeds `budget`.
     pub fn new(max_bytes: usize, budget: Rc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
         let inner = Inner {
             first_seq: 0,
@@ -81,12 +84,12 @@ impl Outbox {
         Rc::new(Outbox { inner: RefCell::new(inner), wake: Notify::new(), metrics })
     }
 
-    /// A place for the answer of the next command.
+    /// Reserves the slot for the next command's reply.
     pub fn reserve(&self) -> ReplySlot {
         self.push_slot(SlotState::Waiting)
     }
 
-    /// The same, for an answer in several parts.
+    /// Reserves the slot for the next command's reply, which `gather` assembles from partial replies.
     pub fn reserve_gather(&self, gather: Gather) -> ReplySlot {
         self.push_slot(SlotState::Gather(Box::new(gather)))
     }
@@ -97,19 +100,21 @@ impl Outbox {
         ReplySlot { seq: inner.first_seq + inner.slots.len() as u64 - 1, part: 0 }
     }
 
-    /// The next command is answered already.
+    /// Queues the encoded `reply` for the next command.
     pub fn push_reply(&self, reply: &[u8]) {
         let slot = self.reserve();
         self.complete(slot, Reply::Complete(reply));
     }
 
-    /// An answer, or a part of one. It is kept until those before it are there.
+    /// Fills `reply_slot` with a reply or a partial reply, and releases the replies that are now in order.
+    ///
+    /// Does nothing if the slot is already filled or the outbox is aborted.
     pub fn complete(&self, reply_slot: ReplySlot, reply: Reply<'_>) {
         let inner = &mut *self.inner.borrow_mut();
         let Some(at) = reply_slot.seq.checked_sub(inner.first_seq).filter(|_| !inner.aborted) else { return };
         let bytes = match reply {
             Reply::Complete(bytes) => bytes,
-            Reply::TooLong => b"-ERR the answer is longer than this proxy takes\r\n",
+            Reply::TooLong => b"-ERR server reply exceeds the proxy's reply size limit\r\n",
         };
         let Some(state) = inner.slots.get_mut(at as usize) else { return };
         let combined;
@@ -131,6 +136,7 @@ impl Outbox {
             }
         };
         self.metrics.record_reply(bytes);
+        // A reply that is not at the front of the queue waits in its slot for the earlier ones.
         if at > 0 {
             *state = SlotState::Ready(Bytes::copy_from_slice(bytes));
             inner.out_of_order_bytes += bytes.len();
@@ -146,22 +152,24 @@ impl Outbox {
         }
     }
 
-    /// Commands that are not answered.
+    /// Returns the number of commands whose replies have not been released.
     pub fn pending(&self) -> usize {
         self.inner.borrow().slots.len()
     }
 
-    /// Too much waits: the client must go.
+    /// Returns whether the outbox is aborted, in which case the connection must close.
     pub fn is_aborted(&self) -> bool {
         self.inner.borrow().aborted
     }
 
-    /// The client must go once it has what can be written at once.
+    /// Aborts the outbox. The connection closes after writing as much as it can without blocking.
     pub fn abort(&self) {
         self.inner.borrow_mut().aborted = true;
     }
 
-    /// The bytes to be written, in exchange for an empty buffer. They are held until the next call.
+    /// Swaps the released replies into `empty`, which must be an empty buffer.
+    ///
+    /// The bytes count against the limits until the next call.
     pub fn take_output(&self, empty: &mut Vec<u8>) {
         let mut inner = self.inner.borrow_mut();
         std::mem::swap(&mut inner.out, empty);
@@ -169,7 +177,7 @@ impl Outbox {
         inner.update_budget();
     }
 
-    /// The client is gone: nothing is kept any more.
+    /// Discards all replies, including future ones, and releases their memory. Called when the connection has closed.
     pub fn close(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.aborted = true;
@@ -181,7 +189,7 @@ impl Outbox {
 }
 
 impl Inner {
-    /// Moves what is in order now.
+    /// Moves the complete replies at the front of `slots` to `out`.
     fn drain_ready(&mut self) {
         while let Some(SlotState::Ready(bytes)) = self.slots.front() {
             self.out.extend_from_slice(bytes);
@@ -191,7 +199,7 @@ impl Inner {
         }
     }
 
-    /// Tells the budget; false when this client has too much.
+    /// Updates the charge to the budget. Aborts the outbox and returns false if either limit is exceeded.
     fn update_budget(&mut self) -> bool {
         let bytes = self.out.len() + self.out_of_order_bytes + self.in_flight_bytes;
         let fits = self.budget.update(self.charged_bytes, bytes) && bytes <= self.max_bytes;
@@ -257,7 +265,7 @@ mod tests {
         assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (6, 6));
         outbox.push_reply(&[b'y'; 4]);
         assert!(!outbox.is_aborted());
-        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (4, 4), "the first have left");
+        assert_eq!((take_text(&outbox).len(), budget.used_bytes()), (4, 4), "written bytes are released");
         outbox.push_reply(&[b'z'; 7]);
         assert!(outbox.is_aborted());
     }
@@ -273,7 +281,7 @@ mod tests {
         assert_eq!((take_text(&outbox).as_str(), take_text(&outbox).as_str()), ("*2\r\n:1\r\n:2\r\n", ""));
         assert_eq!((budget.used_bytes(), outbox.pending()), (0, 1));
         outbox.complete(slots[1].with_part(0), Reply::Complete(b"*1\r\n$100\r\n..............."));
-        assert!(outbox.is_aborted(), "more than it may have waits, though nothing is whole");
+        assert!(outbox.is_aborted(), "a partial reply alone can exceed the limit");
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! RESP, versions 2 and 3: where messages end, what commands say, how replies are written.
+//! The Redis serialization protocol (RESP2 and RESP3): framing, decoding and encoding.
 //!
-//! `redis-protocol` reads what is whole. Before it stands [`framer`], since a decoder that starts anew with each piece
-//! of a long message takes time in the square of its length, and one that follows nesting by recursion can be made to
-//! run out of stack.
+//! [`framer`] finds message boundaries incrementally, and the `redis-protocol` crate decodes only complete messages.
+//! That decoder alone would restart on each chunk of a long message, which takes quadratic time. It also recurses into
+//! nested arrays, so a peer could overflow the stack.
 
 pub mod framer;
 pub mod inline;
@@ -10,47 +10,47 @@ pub mod replies;
 pub mod requests;
 pub mod write;
 
-/// Which version of the protocol a client asked for with `HELLO`.
+/// The protocol version of a connection, selected with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// The one every connection starts with.
+    /// RESP2, the initial version of every connection.
     #[default]
     Two,
-    /// Maps and nulls of their own.
+    /// RESP3, which adds types such as maps and a dedicated null.
     Three,
 }
 
-/// What a peer sent that is no RESP, or more than is taken. The connection ends with it.
+/// Input that is not valid RESP or exceeds a limit. The connection must be closed after this error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// A length or count that is no number, is negative, or is too large.
+    /// A length or count is not a number, is negative, or is too large.
     #[error("invalid {what} length")]
     Length {
-        /// `bulk` or `multibulk`, as Redis names them.
+        /// The kind of length, in Redis' terms: `bulk` or `multibulk`.
         what: &'static str,
     },
-    /// A command's argument that is no bulk string.
+    /// A command argument is not a bulk string. Holds its type byte.
     #[error("expected '$', got '{}'", char::from(*.0).escape_default())]
     Argument(u8),
-    /// A reply of no known type.
-    #[error("no reply begins with '{}'", char::from(*.0).escape_default())]
+    /// A reply has an unknown type byte.
+    #[error("unknown reply type '{}'", char::from(*.0).escape_default())]
     Type(u8),
-    /// A line that does not end.
+    /// A line is longer than [`LINE_BYTES_MAX`](crate::limits::LINE_BYTES_MAX).
     #[error("too big inline request")]
     LineTooLong,
-    /// A line or string without its end of line.
-    #[error("expected the end of a line")]
+    /// A line or bulk string lacks its terminator.
+    #[error("expected CRLF")]
     MissingLineEnd,
-    /// Arrays in arrays.
-    #[error("nested deeper than {0}")]
+    /// Arrays are nested too deeply. Holds the limit.
+    #[error("arrays are nested deeper than {0} levels")]
     TooDeep(usize),
-    /// All of a command.
-    #[error("a command of more than {0} bytes")]
+    /// A command is too large. Holds the limit in bytes.
+    #[error("command exceeds the limit of {0} bytes")]
     CommandTooLarge(usize),
-    /// An inline command with a quote that is not closed.
+    /// An inline command has an unclosed or misplaced quote, or an invalid escape.
     #[error("unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// The decoder does not agree with the framer.
-    #[error("no command")]
+    /// The decoder rejected a command that the framer accepted.
+    #[error("cannot decode the command")]
     Undecodable,
 }

@@ -1,4 +1,7 @@
-//! The ring over independent Redis servers: each key to the first server clockwise that is up.
+//! Ring mode: shards keys over independent Redis servers by consistent hashing.
+//!
+//! A key belongs to the first server clockwise from its position that is up. Commands are forwarded over a shared
+//! [`link`] per server, and [`health`] probes decide which servers are up.
 
 pub mod fan_out;
 pub mod health;
@@ -25,20 +28,20 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-/// Said when no server is up.
+/// Error reply for a command that arrives while all servers are down.
 const NO_SERVER_UP: &str = "NOTAPPLIED no server is up";
 
-/// Servers and the ring that spreads keys over them.
+/// Routes commands to the Redis servers that own their keys.
 pub struct Router {
     ring: Ring,
     servers: Vec<Rc<Upstream>>,
 }
 
-/// A server at work.
+/// The connections, health and metrics of one Redis server.
 struct Upstream {
     name: String,
     health: Cell<Health>,
-    /// For clients of either version.
+    /// One link per protocol version: RESP2, then RESP3.
     links: [Rc<Link>; 2],
     sent: Counter,
     up: Gauge,
@@ -62,7 +65,9 @@ impl Upstream {
         }
     }
 
-    /// Asks how the server is, again and again; at once when a connection to it fails.
+    /// Probes the server forever, and aborts its links while it is down.
+    ///
+    /// If a link fails while the server is up, the next probe starts at once.
     async fn monitor_health(self: Rc<Upstream>) {
         let mut probe = Probe::default();
         loop {
@@ -73,8 +78,8 @@ impl Upstream {
             self.up.set(i64::from(health.up));
             if before.up != health.up {
                 match health.up {
-                    true => tracing::info!(server = self.name, "up: it serves its keys"),
-                    false => tracing::warn!(server = self.name, "down: its keys go to its successors"),
+                    true => tracing::info!(server = self.name, "server is up; routing its keys to it"),
+                    false => tracing::warn!(server = self.name, "server is down; routing its keys to its successors"),
                 }
             }
             match result {
@@ -91,10 +96,10 @@ impl Upstream {
 }
 
 impl Router {
-    /// Starts links and probes on the local task set, and gives the servers a second to answer.
+    /// Spawns the link and probe tasks on the current `LocalSet`, then waits up to 1 s for all servers to be up.
     ///
     /// # Errors
-    /// When the list of servers is wrong.
+    /// If `servers` is empty, or contains a duplicate or a hash collision.
     pub async fn start(servers: &[Server], metrics: &Metrics) -> Result<Rc<Router>, ServersError> {
         let ring = servers::ring(servers)?;
         let upstreams: Vec<Rc<Upstream>> = servers.iter().map(|server| Upstream::new(server, metrics)).collect();
@@ -111,23 +116,23 @@ impl Router {
         Ok(Rc::new(Router { ring, servers: upstreams }))
     }
 
-    /// Each server's name, and whether it is up.
+    /// Returns each server's name and whether it is up.
     pub fn server_states(&self) -> impl Iterator<Item = (&str, bool)> {
         self.servers.iter().map(|upstream| (upstream.name.as_str(), upstream.health.get().up))
     }
 
-    /// Who serves a key now.
+    /// Returns the index of the server that currently owns `key`, or `None` if all servers are down.
     fn owner(&self, key: &[u8]) -> Option<usize> {
         let up = |at: usize| self.servers.get(at).is_some_and(|upstream| upstream.health.get().up);
         self.ring.first_successor(servers::key_position(key).1, up)
     }
 
-    /// Takes a command: its answer, or the refusal, goes to `outbox`.
+    /// Routes `command`. Its reply goes to `outbox`, as does the error if it cannot be routed.
     pub fn dispatch(&self, command: &Command<'_>, version: Version, outbox: &Rc<Outbox>) {
         let result = match key_specs::routing(command.name()) {
             Some(Routing::Split(split)) => self.route_split(split, command, version, outbox),
             Some(Routing::Unsupported(reason)) => {
-                Err(format!("ERR {} is not possible through this proxy: {reason}", printable(command.name())))
+                Err(format!("ERR {} is not supported by this proxy: {reason}", printable(command.name())))
             }
             Some(routing) => self.route_single(routing, command, version, outbox),
             None => Err(format!("ERR unknown command '{}'", printable(command.name()))),
@@ -137,7 +142,7 @@ impl Router {
         }
     }
 
-    /// A command for one server.
+    /// Forwards a command whose keys must all belong to one server.
     fn route_single(
         &self,
         routing: Routing,
@@ -152,7 +157,7 @@ impl Router {
         for at in keys {
             let key_owner = self.owner(command.arg(at).unwrap_or_default()).ok_or(NO_SERVER_UP)?;
             if owner.is_some_and(|owner| owner != key_owner) {
-                return Err("CROSSSLOT the keys are in different servers: a tag {..} keeps keys together".into());
+                return Err("CROSSSLOT keys belong to different servers; use a hash tag {...} to colocate them".into());
             }
             owner = Some(key_owner);
         }
@@ -162,7 +167,7 @@ impl Router {
         Ok(())
     }
 
-    /// A command whose keys may be in several servers.
+    /// Splits a multi-key command into one subcommand per server, and reserves a slot that combines the replies.
     fn route_split(
         &self,
         split: Split,
@@ -175,14 +180,16 @@ impl Router {
         if rest.is_empty() || !rest.len().is_multiple_of(step) {
             return Err(wrong_arguments(command.name()));
         }
+        // Group the keys by owner. Each part holds a server index and the positions of its keys in the command.
         let mut parts: Vec<(usize, Vec<u32>)> = Vec::new();
-        for (place, key) in rest.iter().step_by(step).enumerate() {
+        for (position, key) in rest.iter().step_by(step).enumerate() {
             let owner = self.owner(key).ok_or(NO_SERVER_UP)?;
             match parts.iter_mut().find(|(server, _)| *server == owner) {
-                Some((_, positions)) => positions.push(place as u32),
-                None => parts.push((owner, vec![place as u32])),
+                Some((_, positions)) => positions.push(position as u32),
+                None => parts.push((owner, vec![position as u32])),
             }
         }
+        // If one server owns all keys, forward the command unchanged.
         if let [(server, _)] = parts[..] {
             let Some(upstream) = self.servers.get(server) else { return Err(NO_SERVER_UP.into()) };
             upstream.sent.inc();
@@ -193,22 +200,22 @@ impl Router {
         let commands: Vec<Vec<u8>> =
             parts.iter().map(|(_, positions)| build_subcommand(command.name(), rest, positions, step)).collect();
         let owners: Vec<usize> = parts.iter().map(|(server, _)| *server).collect();
-        let join = match split {
+        let combine = match split {
             Split::Mget => Combine::Elements(parts.into_iter().map(|(_, positions)| positions).collect()),
             Split::Mset => Combine::Ok,
             Split::Remove | Split::Count => Combine::Sum,
         };
-        let place = outbox.reserve_gather(Gather::new(join, owners.len(), writes));
+        let slot = outbox.reserve_gather(Gather::new(combine, owners.len(), writes));
         for (part, (owner, command)) in owners.into_iter().zip(commands).enumerate() {
             let Some(upstream) = self.servers.get(owner) else { continue };
             upstream.sent.inc();
-            upstream.link(version).send(&command, outbox, place.with_part(part as u32));
+            upstream.link(version).send(&command, outbox, slot.with_part(part as u32));
         }
         Ok(())
     }
 }
 
-/// The command for those keys of `rest` that stand at `places`, each with the `step - 1` arguments behind it.
+/// Encodes command `name` for the keys at `positions`. In `rest`, each key is followed by `step - 1` other arguments.
 fn build_subcommand(name: &[u8], rest: &[&[u8]], positions: &[u32], step: usize) -> Vec<u8> {
     let mut out = Vec::new();
     write::array(&mut out, 1 + positions.len() * step);
@@ -220,12 +227,12 @@ fn build_subcommand(name: &[u8], rest: &[&[u8]], positions: &[u32], step: usize)
     out
 }
 
-/// Said of a command whose keys are not where they should be.
+/// Returns Redis' error text for a wrong number of arguments to command `name`.
 pub(crate) fn wrong_arguments(name: &[u8]) -> String {
     format!("ERR wrong number of arguments for '{}' command", printable(name).to_lowercase())
 }
 
-/// A stranger's word, short and without control characters.
+/// Escapes untrusted bytes for an error message, and truncates the result to 64 characters.
 pub(crate) fn printable(name: &[u8]) -> String {
     name.escape_ascii().take(64).map(char::from).collect()
 }

@@ -1,4 +1,4 @@
-//! The counters over HTTP, for Prometheus.
+//! HTTP endpoint for Prometheus metrics.
 
 use crate::metrics::render;
 use hyper::body::Bytes;
@@ -13,10 +13,12 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// A scrape takes no longer.
+/// Maximum duration of one scrape, so that a silent connection cannot block the next one.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers every request with the counters, one connection at a time: there is one who asks.
+/// Replies to every HTTP request with the metrics, regardless of its path. Never returns.
+///
+/// Connections are served one at a time, which is enough for a single scraper.
 pub async fn serve(listener: TcpListener, registry: Rc<Registry>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -32,12 +34,12 @@ pub async fn serve(listener: TcpListener, registry: Rc<Registry>) {
         http.timer(TokioTimer::new()).keep_alive(false);
         let served = timeout(SCRAPE_TIMEOUT, http.serve_connection(TokioIo::new(stream), service)).await;
         if !matches!(served, Ok(Ok(()))) {
-            tracing::debug!("a scrape was not finished");
+            tracing::debug!("metrics scrape failed or timed out");
         }
     }
 }
 
-/// A page in one piece.
+/// A response body that consists of one chunk.
 struct Body(Option<Bytes>);
 
 impl hyper::body::Body for Body {

@@ -1,7 +1,11 @@
-//! What must hold at every step, checked from outside: by what each step did to a replica, by what each disk durably holds,
-//! by what each store says to others. The names are those of Raft's paper, figure 3.
+//! Invariant checkers that observe the simulated cluster from outside the stores.
 //!
-//! A check costs what changed: a step that changed nothing costs a comparison.
+//! The checkers have three inputs: each replica's state after every Raft step, the WAL writes that each disk has made
+//! durable, and the messages that each store sends to its peers. Property names such as Election Safety come from
+//! figure 3 of the Raft paper.
+//!
+//! The checks are incremental. Their cost is proportional to the change, so a step that changes nothing costs one
+//! comparison.
 
 mod applied;
 mod bounds;
@@ -38,21 +42,21 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// One life of a store.
+/// One process lifetime of a store: the store's ID and the number of earlier starts.
 pub type StoreRun = (StoreId, u32);
 
 #[derive(Default)]
 struct State {
     groups: BTreeMap<ShardId, RaftGroup>,
     applied: BTreeMap<ShardId, AppliedLog>,
-    /// The last index that each replica applied in its present life.
+    /// The last index that each replica has applied in its current process lifetime.
     applied_index: BTreeMap<(StoreId, ShardId), u64>,
     disk_states: DiskStates,
     digests: Digests,
     violations: Vec<String>,
 }
 
-/// Sees every step, every write that becomes durable and every promise that leaves a store.
+/// Checks every Raft step, durable WAL write, vote and acknowledgement of a run, and collects the violations.
 pub struct Checker {
     exec: Executor,
     events: Rc<Events>,
@@ -60,21 +64,21 @@ pub struct Checker {
     on_elected: RefCell<Option<ElectionCallback>>,
 }
 
-/// Hears who was elected to lead what.
+/// Callback that receives the new leader and its shard after each election.
 pub type ElectionCallback = Rc<dyn Fn(StoreId, ShardId)>;
 
 impl Checker {
-    /// Has seen nothing. `events` hears of every new role.
+    /// Creates a checker that records every change of role or term in `events`.
     pub fn new(exec: Executor, events: Rc<Events>) -> Checker {
         Checker { exec, events, state: RefCell::default(), on_elected: RefCell::default() }
     }
 
-    /// From now on `elected` hears of every new leader.
+    /// Sets the callback that is invoked for every newly elected leader, replacing any previous one.
     pub fn set_election_callback(&self, elected: ElectionCallback) {
         *self.on_elected.borrow_mut() = Some(elected);
     }
 
-    /// Something is wrong.
+    /// Records a violation, prefixed with the current virtual time.
     pub fn report_violation(&self, message: String) {
         let ms = self.exec.now_ns() / 1_000_000;
         self.state.borrow_mut().violations.push(format!("at {ms} ms: {message}"));
@@ -84,27 +88,28 @@ impl Checker {
         violations.into_iter().for_each(|message| self.report_violation(message));
     }
 
-    /// Whether something is wrong.
+    /// Returns whether any violation has been recorded and not yet taken.
     pub fn has_violations(&self) -> bool {
         !self.state.borrow().violations.is_empty()
     }
 
-    /// All that is wrong.
+    /// Removes and returns all recorded violations, oldest first.
     pub fn take_violations(&self) -> Vec<String> {
         std::mem::take(&mut self.state.borrow_mut().violations)
     }
 
-    /// Elections that somebody won.
+    /// Returns the number of elections won so far, summed over all shards.
     pub fn elections(&self) -> usize {
         self.state.borrow().groups.values().map(|group| group.leaders.len()).sum()
     }
 
-    /// Index of the last entry that anybody applied.
+    /// Returns the highest index that any replica of `shard` has applied, or 0 if there is none.
     pub fn last_applied(&self, shard: ShardId) -> u64 {
         self.state.borrow().applied.get(&shard).map_or(0, AppliedLog::last_index)
     }
 
-    /// A store begins a life, on the disk that it had; `config` as it is given to it. Gives the eyes of this life.
+    /// Registers the start of a store with `config` on its existing disk. Returns the observer to install in the store
+    /// for this process lifetime.
     pub fn on_store_start(self: &Rc<Checker>, run: StoreRun, config: &StoreConfig) -> Rc<dyn StoreObserver> {
         let mut state = self.state.borrow_mut();
         state.disk_states.entry(run.0).or_insert_with(|| DiskState::new(config.wal_identity())).on_store_start();
@@ -112,22 +117,23 @@ impl Checker {
         Rc::new(CheckerHook { checker: self.clone(), run })
     }
 
-    /// A write to a file of a store's log is durable, as the disk tells.
+    /// Records that the disk has made a write to one of the store's WAL files durable.
     pub fn on_wal_synced(&self, store: StoreId, file: &str, offset: u64, bytes: &[u8]) {
         if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
             disk_state.on_synced(file, offset, bytes);
         }
     }
 
-    /// A store's log or manifest was damaged in silence, or wiped: from now on it is held to no promise about what is durable. Wrong
-    /// data is wrong all the same.
+    /// Exempts a store from the durability checks because its WAL or manifest was silently corrupted or wiped. The
+    /// checks for incorrect data still apply.
     pub fn mark_wal_corrupt(&self, store: StoreId) {
         if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
             disk_state.corrupt = true;
         }
     }
 
-    /// A store hands whole frames to the network, for another store.
+    /// Checks that the votes and acknowledgements in `frames` are durable on the sender's disk. `frames` must consist
+    /// of complete frames.
     pub fn on_send(&self, from: StoreId, to: StoreId, frames: &Bytes) {
         let promises = persist_before_send::votes_and_acks(frames);
         if promises.is_empty() {
@@ -143,23 +149,24 @@ impl Checker {
         self.report_violations(violations);
     }
 
-    /// A replica's whole state came to this.
+    /// Compares a replica's state digest with the first digest seen for the same shard and index.
     pub fn on_digest(&self, store: StoreId, shard: ShardId, digest: Digest) {
         let found = self.state.borrow_mut().digests.check(store, shard, digest);
         found.into_iter().for_each(|message| self.report_violation(message));
     }
 
-    /// A client's session between two turns, of whose calls `asked` are waited for, in a cluster of so many stores.
+    /// Checks the queue bounds of a client session between two polls. `pending` is the number of calls that callers are
+    /// waiting for, and `stores` is the number of stores in the cluster.
     pub fn check_session(&self, depths: &QueueDepths, pending: usize, stores: usize) {
         self.report_violations(bounds::check_session_bounds(depths, pending, stores));
     }
 
-    /// What is wrong with a log that takes so many bytes of its disk at rest.
+    /// Returns a violation if `bytes`, the disk usage of an idle store's WAL, exceeds its bound.
     pub fn check_idle_wal(&self, store: StoreId, bytes: u64, limits: &StoreLimits) -> Option<String> {
         bounds::check_wal_size(bytes, limits).map(|message| format!("{store}: {message}"))
     }
 
-    /// A store between two turns; now and then is enough.
+    /// Checks a store's status and resource bounds between two event-loop iterations. Periodic calls are sufficient.
     pub fn check_store(&self, run: StoreRun, view: &StoreView, limits: &StoreLimits) {
         let mut violations = self.state.borrow_mut().check_store(run, view);
         violations.extend(bounds::check_store_bounds(view, limits));
@@ -177,8 +184,9 @@ impl State {
         let mut violations = Vec::new();
         if let Some(disk_state) = disk_states.get_mut(&run.0) {
             let found = disk_state.on_open(shard, view, |index| group.committed_term(index));
-            violations
-                .extend(found.into_iter().map(|message| format!("Promises survive: {} {shard}: {message}", run.0)));
+            violations.extend(
+                found.into_iter().map(|message| format!("Durability after restart: {} {shard}: {message}", run.0)),
+            );
         }
         violations.extend(group.on_open(run, view, disk_states));
         let applied = view.summary().commit;
@@ -198,7 +206,7 @@ impl State {
     }
 }
 
-/// Looks on one life of a store.
+/// Forwards the observer callbacks of one store lifetime to the checker.
 struct CheckerHook {
     checker: Rc<Checker>,
     run: StoreRun,

@@ -1,4 +1,4 @@
-//! What the commands share: the shape of a run, and running it.
+//! Command-line arguments and helpers shared by the subcommands.
 
 pub mod fuzz;
 pub mod replay;
@@ -10,40 +10,42 @@ use kvsim::faults::id_set::IdSet;
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::{self, Outcome};
 
-/// What is fixed; the seed decides the rest.
+/// Overrides for a run's parameters. The seed determines all other parameters.
 #[derive(Debug, Clone, Args)]
 pub struct SimArgs {
-    /// Nodes; the seed decides when not given.
+    /// Number of nodes [default: chosen by the seed].
     #[arg(long)]
     nodes: Option<usize>,
-    /// Shards, rounded up to a power of two; the seed decides when not given.
+    /// Number of shards, rounded up to a power of two [default: chosen by the seed].
     #[arg(long)]
     shards: Option<usize>,
-    /// Virtual minutes of load and faults; 2 when nothing is said.
+    /// Duration of the workload and faults, in virtual minutes [default: 2].
     #[arg(long)]
     minutes: Option<u64>,
-    /// The same in virtual seconds.
+    /// Duration of the workload and faults, in virtual seconds.
     #[arg(long, conflicts_with = "minutes")]
     virtual_seconds: Option<u64>,
-    /// Operations per virtual second of all clients together; the seed decides when not given.
+    /// Total operations per virtual second across all clients [default: chosen by the seed].
     #[arg(long)]
     ops: Option<u64>,
-    /// No faults.
+    /// Inject no faults.
     #[arg(long)]
-    calm: bool,
-    /// Also faults beyond what is promised: answers may then be errors, never wrong.
+    no_faults: bool,
+    /// Also inject faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
+    /// not.
     #[arg(long)]
-    beyond: bool,
-    /// Memtables of a few entries, and a log that forgets soon: thousands of flushes, merges and, with many shards, snapshots.
+    beyond_fault_model: bool,
+    /// Use very small memtables and WAL segments, to cause thousands of flushes, compactions and (with many shards)
+    /// snapshot transfers.
     #[arg(long)]
-    tiny: bool,
-    /// Kinds of faults, instead of those that the seed chooses.
-    #[arg(long, value_delimiter = ',', conflicts_with = "calm")]
+    tiny_limits: bool,
+    /// Comma-separated fault kinds to inject [default: chosen by the seed].
+    #[arg(long, value_delimiter = ',', conflicts_with = "no_faults")]
     faults: Option<Vec<FaultKind>>,
-    /// Faults to leave out, by their ordinals: `3,7,9-20,40-`. The others stay as they are.
+    /// IDs of faults to skip, e.g. `3,7,9-20,40-`. The other faults keep their kinds and times.
     #[arg(long, default_value_t, hide_default_value = true)]
     skip_faults: IdSet,
-    /// At most so many clients.
+    /// Maximum number of clients.
     #[arg(long)]
     clients: Option<usize>,
 }
@@ -56,9 +58,9 @@ impl SimArgs {
             shards: self.shards,
             seconds: self.virtual_seconds.or(minutes),
             ops_per_s: self.ops,
-            no_faults: self.calm,
-            beyond_fault_model: self.beyond,
-            tiny_limits: self.tiny,
+            no_faults: self.no_faults,
+            beyond_fault_model: self.beyond_fault_model,
+            tiny_limits: self.tiny_limits,
             faults: self.faults.clone(),
             skip_faults: self.skip_faults.clone(),
             clients: self.clients,
@@ -67,47 +69,50 @@ impl SimArgs {
     }
 }
 
-/// One seed and its shape.
+/// A seed and its parameter overrides.
 #[derive(Debug, Clone, Args)]
 pub struct SeedArgs {
-    /// The seed.
+    /// Seed of the run.
     #[arg(long)]
     pub seed: u64,
     #[command(flatten)]
-    shape: SimArgs,
-    /// Short for `--virtual-seconds`.
+    sim: SimArgs,
+    /// Alias for `--virtual-seconds`.
     #[arg(long, conflicts_with_all = ["minutes", "virtual_seconds"])]
     seconds: Option<u64>,
 }
 
 impl SeedArgs {
     pub fn options(&self) -> Options {
-        let options = self.shape.options();
+        let options = self.sim.options();
         Options { seconds: self.seconds.or(options.seconds), ..options }
     }
 }
 
-/// Runs a seed, twice unless `once`: equal traces, or that is what is wrong. Also the processor time it took, ns.
+/// Runs a seed and returns its outcome and the CPU time used, in nanoseconds.
+///
+/// Unless `once` is set, the seed runs twice, and different trace hashes are reported as a violation.
 pub fn run_seed(seed: u64, options: &Options, once: bool) -> (Outcome, u64) {
     let started = cpu_ns();
     let mut first = sim::run(seed, options);
     if !once {
         let second = sim::run(seed, options);
         if first.trace != second.trace {
-            let message = format!("two runs of one seed differ: traces {:016x} and {:016x}", first.trace, second.trace);
+            let message =
+                format!("nondeterministic run: trace hashes {:016x} and {:016x} differ", first.trace, second.trace);
             first.violations.push(message);
         }
     }
     (first, cpu_ns().saturating_sub(started))
 }
 
-/// Processor time of this thread, ns: a busy machine makes a run late, not slow.
+/// Returns this thread's CPU time in nanoseconds. Unlike elapsed time, it excludes waiting for a busy machine.
 fn cpu_ns() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Prints a line on standard output. A reader that has gone away is no error: nobody wants the rest.
+/// Prints a line to standard output. Write errors are ignored, so that a closed pipe does not cause a panic.
 pub fn print_line(line: impl std::fmt::Display) {
     use std::io::Write;
     let _ignored = writeln!(std::io::stdout(), "{line}");

@@ -1,6 +1,8 @@
-//! Who causes the faults: picks one, lets it last, undoes it, and again, until the load ends.
+//! Fault injection. The injector starts faults at random intervals until the workload ends.
 //!
-//! Faults are numbered, and each has its own dice: so one can be left out and the others stay what they were.
+//! Each fault runs as its own task, which applies the fault, waits, and undoes it if it is temporary. Faults may
+//! overlap. Each has a sequential ID and its own RNG stream, so skipping one leaves the kinds and times of the others
+//! unchanged.
 
 mod clock;
 mod disk;
@@ -22,27 +24,27 @@ use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
 
-/// A fault that was caused.
+/// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InjectedFault {
-    /// Its ordinal among all faults of the seed, those left out included.
+    /// The fault's position in the seed's sequence of faults, counting skipped ones.
     pub id: u32,
-    /// Its kind.
+    /// The kind of fault.
     pub kind: FaultKind,
-    /// When, virtual ns.
+    /// The virtual time at which the fault started, in nanoseconds.
     pub at_ns: u64,
 }
 
-/// Causes faults until a time, then undoes all of them.
+/// Injects the faults of a run and heals them afterward.
 pub struct FaultInjector {
     cluster: Rc<Cluster>,
     clients: Rc<Clients>,
-    /// Those under way.
+    /// The tasks of the active faults.
     group: TaskGroup,
     injected: RefCell<Vec<InjectedFault>>,
 }
 
-/// One fault, from its beginning to its end.
+/// One active fault.
 struct Fault {
     injector: Rc<FaultInjector>,
     kind: FaultKind,
@@ -51,13 +53,13 @@ struct Fault {
 }
 
 impl FaultInjector {
-    /// Faults for this cluster and these clients.
+    /// Creates an injector that targets `cluster` and `clients`.
     pub fn new(cluster: Rc<Cluster>, clients: Rc<Clients>) -> Rc<FaultInjector> {
         let group = cluster.exec.new_group();
         Rc::new(FaultInjector { cluster, clients, group, injected: RefCell::default() })
     }
 
-    /// Causes faults, several at a time, until `until_ns`.
+    /// Injects faults, which may overlap, until the virtual time `until_ns`.
     pub async fn run(self: Rc<FaultInjector>, until_ns: u64) {
         let (exec, plan) = (self.cluster.exec.clone(), &self.cluster.plan);
         if plan.faults.is_empty() {
@@ -70,6 +72,7 @@ impl FaultInjector {
                 return;
             }
             let kind = *rng.pick(&plan.faults);
+            // A skipped fault still waits for its interval above, so later faults keep their start times.
             if plan.skip_faults.contains(id) {
                 continue;
             }
@@ -81,12 +84,13 @@ impl FaultInjector {
         }
     }
 
-    /// What was caused so far, in order.
+    /// Returns the faults injected so far, in order.
     pub fn injected(&self) -> Vec<InjectedFault> {
         self.injected.borrow().clone()
     }
 
-    /// Undoes everything and starts what is down.
+    /// Cancels all active faults, heals links and disks, and restarts every node that is down or has failed. Clock
+    /// errors and corrupted data remain.
     pub fn stop(&self) {
         let cluster = &self.cluster;
         cluster.exec.kill(self.group);
@@ -136,19 +140,19 @@ impl Fault {
         &self.injector.cluster.nodes
     }
 
-    /// Any node.
+    /// Returns the index of a random node.
     fn random_node(&self) -> usize {
         self.rng.below(self.nodes().len() as u64) as usize
     }
 
-    /// Lasts so long, or until all faults end.
+    /// Sleeps for a random time in the given range, or until the fault phase ends if that is sooner.
     async fn sleep_between_ms(&self, low_ms: u64, high_ms: u64) {
         let exec = &self.cluster().exec;
         let end = exec.now_ns() + self.rng.between(low_ms, high_ms) * MS;
         exec.sleep_until(end.min(self.until_ns)).await;
     }
 
-    /// An operator restarts a node whose store has stopped or has a poisoned log.
+    /// Restarts node `n`, as an operator would, if one of its stores has stopped or has a poisoned WAL.
     fn restart_if_failed(&self, n: usize) {
         let cluster = self.cluster();
         if cluster.needs_restart(n) {

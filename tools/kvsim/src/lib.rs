@@ -1,9 +1,18 @@
-//! Whole ringkv clusters from one seed, on a virtual clock, network and disk.
+//! Deterministic simulation testing for ringkv.
 //!
-//! One thread, no real time, no real chance: a run is a seed, and the same seed gives the same trace. The stores and the
-//! client's session are the code that ships; only their hosts and disks are virtual. At every step at most one leader per
-//! shard and term, one history of applied entries per shard; at the end the cluster must become live, every history
-//! linearizable, nothing acknowledged lost, all replicas equal.
+//! The simulator runs a whole cluster on one thread with a virtual clock, network and disk. The stores and the client
+//! session are the production code; only their hosts and disks are simulated. A seed determines the cluster's shape,
+//! the workload and the faults, and the same seed always produces the same trace hash.
+//!
+//! Raft's safety properties are checked after every step. After the faults end, the cluster must accept writes again,
+//! the client history must be linearizable, no acknowledged write may be lost, and all replicas must converge.
+//!
+//! - [`plan`] derives a run's parameters from its seed, and [`sim`] executes the run.
+//! - [`world`] simulates the executor, clocks, network and nodes.
+//! - [`workload`] drives the clients, [`faults`] injects faults, and [`checker`] checks invariants.
+//! - [`report`] formats the results, and [`shrink`] minimizes a failing run.
+//!
+//! See `docs/testing.md` for an overview.
 
 pub mod checker;
 pub mod faults;

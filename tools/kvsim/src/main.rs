@@ -1,4 +1,4 @@
-//! `kvsim`: runs seeds, follows one, makes one smaller.
+//! The `kvsim` command, which runs, fuzzes, replays and shrinks deterministic cluster simulations.
 
 mod cli;
 
@@ -6,11 +6,12 @@ use clap::{Parser, Subcommand};
 use cli::{fuzz, replay, run, shrink};
 use std::process::ExitCode;
 
-/// A sixth of a run went into the system's allocator.
+/// The simulator allocates heavily, and mimalloc is faster than the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Whole ringkv clusters from one seed, on a virtual clock, network and disk. Exit code 1 when something is wrong.
+/// Deterministic simulator for ringkv clusters, with a virtual clock, network and disk. Exits with code 1 if a check
+/// fails.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
@@ -20,13 +21,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs one seed, twice, and says what happened.
+    /// Run one seed and report the outcome. The seed runs twice to check determinism.
     Run(run::RunArgs),
-    /// Runs many seeds, each twice, and counts what they reach.
+    /// Run many seeds, each twice, and report failures and coverage.
     Fuzz(fuzz::FuzzArgs),
-    /// Follows one seed up to a virtual time: what the stores log, faults, elections, answers; then how the stores are.
+    /// Replay one seed up to a virtual time, printing store logs, faults, elections, replies and the stores' status.
     Replay(replay::ReplayArgs),
-    /// Looks for a smaller variant of a failing seed: fewer faults, less time, fewer clients.
+    /// Minimize a failing seed by using fewer faults, a shorter duration and fewer clients.
     Shrink(shrink::ShrinkArgs),
 }
 
@@ -51,7 +52,7 @@ mod tests {
         for bad in [
             "run",
             "run --seed 1 --minutes 1 --seconds 5",
-            "run --seed 1 --calm --faults reset",
+            "run --seed 1 --no-faults --faults reset",
             "run --seed 1 --faults no-such-fault",
             "run --seed 1 --skip-faults x",
             "fuzz --seconds 1 --jobs 0",
@@ -60,11 +61,13 @@ mod tests {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         for good in [
-            "run --seed 1 --minutes 3 --nodes 5 --shards 8 --faults kill-process,reset --skip-faults 3,7,9-20,40- --once --json",
+            "run --seed 1 --minutes 3 --nodes 5 --shards 8 --faults kill-process,reset \
+             --skip-faults 3,7,9-20,40- --once --json",
             "run --seed 1 --seconds 5",
             "run --seed 1 --virtual-seconds 5 --clients 1",
-            "fuzz --seconds 60 --from 100 --jobs 2 --virtual-seconds 30 --require-marks --json",
+            "fuzz --seconds 60 --from 100 --jobs 2 --virtual-seconds 30 --require-coverage --json",
             "fuzz --seeds 20",
+            "run --seed 1 --no-faults --beyond-fault-model --tiny-limits",
             "replay --seed 1 --until 37.5s --from-time 30s -v",
             "replay --seed 1 --json",
             "shrink --seed 1 --runs 50",

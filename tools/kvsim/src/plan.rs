@@ -1,6 +1,7 @@
-//! What one seed means: shape of the cluster, its machines, its load, and which faults it may meet.
+//! Derives a run's parameters from its seed: cluster shape, store limits, workload and enabled fault kinds.
 //!
-//! Not every run meets every fault (Groce and others, "Swarm testing", 2012): a fault that dominates would hide the others.
+//! Each run enables only a random subset of the fault kinds, because a dominant fault would mask the others (Groce et
+//! al., "Swarm Testing", 2012). The order of the RNG draws defines the meaning of every seed.
 
 use crate::faults::id_set::IdSet;
 pub use crate::faults::kind::FaultKind;
@@ -12,74 +13,76 @@ use ringkv_shard::config::StoreLimits;
 
 const MS: u64 = 1_000_000;
 
-/// What the caller fixes; the seed decides the rest.
+/// Overrides for a run's parameters. The seed determines every parameter that is not set here.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: Option<usize>,
-    /// Shards: rounded up to a power of two.
+    /// Number of shards, rounded up to a power of two.
     pub shards: Option<usize>,
-    /// Virtual seconds of load and faults, 120 when not given; what comes after is not counted.
+    /// Duration of the workload and faults in virtual seconds, 120 by default. The final checks take additional time.
     pub seconds: Option<u64>,
-    /// Operations per virtual second of all clients together.
+    /// Total operations per virtual second across all clients.
     pub ops_per_s: Option<u64>,
-    /// Kinds of faults that happen, instead of those that the seed chooses.
+    /// Fault kinds to inject instead of those that the seed selects.
     pub faults: Option<Vec<FaultKind>>,
-    /// Faults that are left out, by their ordinals; the others stay as they are.
+    /// IDs of faults to skip. The other faults keep their kinds and times.
     pub skip_faults: IdSet,
-    /// At most so many clients.
+    /// Maximum number of clients.
     pub clients: Option<usize>,
-    /// No faults at all.
+    /// Disables all faults.
     pub no_faults: bool,
-    /// Also faults beyond what is promised: then answers may be errors, never wrong, and shards may stay silent.
+    /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
+    /// not.
     pub beyond_fault_model: bool,
-    /// Memtables of a few entries and the smallest log, whatever the seed says: a run flushes and merges thousands of times.
+    /// Uses very small memtables, tables and WAL segments, so that a run flushes and compacts thousands of times.
     pub tiny_limits: bool,
-    /// Says every virtual second how the stores are.
+    /// Logs the status of every store once per virtual second.
     pub verbose: bool,
-    /// Tells each event as it happens, through `tracing`.
+    /// Logs each event through `tracing` as it happens.
     pub trace_events: bool,
-    /// Says nothing of itself before this virtual time, ns.
+    /// Virtual time, in nanoseconds, before which the periodic status is not logged.
     pub quiet_until_ns: u64,
-    /// Ends the run at this virtual time, says how the stores are then, and judges no history; ns.
+    /// Virtual time, in nanoseconds, at which to stop the run and log the stores' status. The history of a stopped run
+    /// is not checked.
     pub until_ns: Option<u64>,
 }
 
-/// One run.
+/// The complete parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed.
+    /// The seed from which all RNG streams are derived.
     pub seed: u64,
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Stores on each.
+    /// Number of stores per node.
     pub stores: usize,
-    /// log2 of the number of shards.
+    /// Base-2 logarithm of the number of shards.
     pub shard_bits: u8,
-    /// Replicas of each shard.
+    /// Number of replicas per shard.
     pub replicas: u8,
-    /// How long load and faults last, ns.
+    /// Duration of the workload and faults, in virtual nanoseconds.
     pub load_ns: u64,
-    /// What clients ask.
+    /// The client workload.
     pub workload: Workload,
-    /// Faults that may happen; empty: none.
+    /// The enabled fault kinds. If empty, no faults are injected.
     pub faults: Vec<FaultKind>,
-    /// Faults that are left out.
+    /// IDs of faults to skip.
     pub skip_faults: IdSet,
-    /// Faults may go beyond the promise.
+    /// Whether faults outside the fault model are enabled. If so, lease reads and the recovery checks are disabled.
     pub beyond_fault_model: bool,
-    /// Shortest and longest time between two faults, ns.
+    /// Minimum and maximum interval between the starts of two faults, in nanoseconds.
     pub fault_gap_ns: (u64, u64),
-    /// The network when nothing is wrong.
+    /// Link quality in the absence of faults.
     pub lan: LinkQuality,
-    /// The stores' sizes: small, so that segments switch, memtables flush, followers fall behind the log.
+    /// Store limits. They are small so that WAL segments roll over, memtables flush and followers need snapshots.
     pub limits: StoreLimits,
-    /// Most that a boot-time clock runs too fast or too slow at first, ppm.
+    /// Maximum initial drift of a node's boot-time clock in either direction, in parts per million.
     pub drift_ppm: u64,
 }
 
 impl Plan {
-    /// What `seed` means under `options`.
+    /// Derives the plan for `seed`, applying the overrides in `options`.
     pub fn new(seed: u64, options: &Options) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 0);
         let nodes = options.nodes.unwrap_or(*rng.pick(&[3, 3, 3, 4, 5])).max(1);
@@ -112,7 +115,8 @@ impl Plan {
     }
 }
 
-/// What is asked for is drawn as well: so it changes nothing else.
+/// Selects the fault kinds. The random draws happen even if `options` lists the kinds, so that later draws are
+/// unaffected.
 fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
     let share = *rng.pick(&[2, 4, 8]);
     let allowed = FaultKind::value_variants()
@@ -156,7 +160,7 @@ fn apply_tiny_limits(limits: StoreLimits, tiny: bool) -> StoreLimits {
     }
 }
 
-/// Drawn apart: so it changes nothing else.
+/// Uses a separate RNG stream, so that this draw does not affect the other parameters.
 fn random_ingress_bytes(seed: u64) -> usize {
     *SimRng::new(seed, Stream::Plan, 3).pick(&[200, 4 << 10, 256 << 10])
 }

@@ -1,4 +1,4 @@
-//! What is said of a run: a line, a failure with its last events, JSON.
+//! Text and JSON reports of runs. A failure report includes the recent events and commands to reproduce the run.
 
 pub mod coverage;
 pub mod events;
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-/// Operations told with a failure.
+/// Number of client operations included in a failure report.
 const REPORTED_OPERATIONS: usize = 30;
 
-/// The command line that makes a run again, without the program's name.
+/// Returns the `kvsim` arguments that reproduce a run, without the program name.
 pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     let mut line = format!("{subcommand} --seed {seed}");
     let mut number = |name: &str, n: Option<u64>| {
@@ -31,13 +31,13 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     number("clients", options.clients.map(|n| n as u64));
     number("ops", options.ops_per_s);
     if options.no_faults {
-        line.push_str(" --calm");
+        line.push_str(" --no-faults");
     }
     if options.beyond_fault_model {
-        line.push_str(" --beyond");
+        line.push_str(" --beyond-fault-model");
     }
     if options.tiny_limits {
-        line.push_str(" --tiny");
+        line.push_str(" --tiny-limits");
     }
     if let Some(kinds) = &options.faults {
         let names: Vec<String> = kinds.iter().map(|kind| kind.name()).collect();
@@ -49,17 +49,19 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     line
 }
 
-/// One line about a run; more when something is wrong.
+/// Formats a one-line summary of a run. For a failed run, appends the violations, the recent events and the commands to
+/// reproduce it.
 pub fn format_outcome(seed: u64, options: &Options, outcome: &Outcome) -> String {
     let (attempted, acknowledged) = outcome.operations;
     let mut text = format!(
-        "seed {seed}: trace {:016x}, {:.1} virtual s, {} faults, {attempted} operations, {acknowledged} acknowledged, {} elections, {} polls: {}",
+        "seed {seed}: trace {:016x}, {:.1} virtual s, {} faults, {attempted} operations, \
+         {acknowledged} acknowledged, {} elections, {} polls: {}",
         outcome.trace,
         outcome.virtual_ns as f64 / 1e9,
         outcome.faults.len(),
         outcome.elections,
         outcome.polls,
-        if outcome.violations.is_empty() { "ok" } else { "WRONG" },
+        if outcome.violations.is_empty() { "ok" } else { "FAILED" },
     );
     if outcome.violations.is_empty() {
         return text;
@@ -67,18 +69,18 @@ pub fn format_outcome(seed: u64, options: &Options, outcome: &Outcome) -> String
     for violation in &outcome.violations {
         let _infallible = write!(text, "\n  {}", violation.trim_end());
     }
-    text.push_str("\n  before that:");
+    text.push_str("\n  recent events:");
     for event in &outcome.events {
         let _infallible = write!(text, "\n    {event}");
     }
     let until = format!("{:.3}s", outcome.virtual_ns as f64 / 1e9 + 0.001);
-    let _infallible = write!(text, "\n  again:   kvsim {}", command_line("run", seed, options));
-    let _infallible = write!(text, "\n  follow:  kvsim {} --until {until} -v", command_line("replay", seed, options));
-    let _infallible = write!(text, "\n  smaller: kvsim {}", command_line("shrink", seed, options));
+    let _infallible = write!(text, "\n  rerun:  kvsim {}", command_line("run", seed, options));
+    let _infallible = write!(text, "\n  replay: kvsim {} --until {until} -v", command_line("replay", seed, options));
+    let _infallible = write!(text, "\n  shrink: kvsim {}", command_line("shrink", seed, options));
     text
 }
 
-/// One operation, for people.
+/// Formats a client operation and its result as human-readable text.
 pub fn format_operation(op: &Op) -> String {
     let mut text = format!("client {} {:?} {}", op.client, op.kind, op.key).to_lowercase();
     if let Some(value) = &op.value {
@@ -92,7 +94,7 @@ pub fn format_operation(op: &Op) -> String {
         Some(took_ms) => {
             let _infallible = write!(text, ": {:?} after {took_ms:.1} ms", op.outcome);
         }
-        None => text.push_str(": no answer"),
+        None => text.push_str(": outcome unknown"),
     }
     if let Some(version) = op.version {
         let _infallible = write!(text, ", index {version}");
@@ -100,7 +102,7 @@ pub fn format_operation(op: &Op) -> String {
     text
 }
 
-/// The last events of the nodes that `wrong` speaks of, and the last operations, in order.
+/// Returns the latest events and client operations for the nodes and keys that `violations` mention, in time order.
 pub fn recent_events(cluster: &Cluster, history: &[Op], violations: &[String]) -> Vec<String> {
     let (nodes, keys) = involved_nodes_and_keys(cluster, history, violations);
     let mut ops: Vec<&Op> = history.iter().filter(|op| keys.is_empty() || keys.contains(op.key.as_str())).collect();
@@ -114,7 +116,8 @@ pub fn recent_events(cluster: &Cluster, history: &[Op], violations: &[String]) -
     lines
 }
 
-/// The nodes and the keys that messages speak of: nodes by name, else those of the shards or keys named, else all.
+/// Extracts the nodes and keys mentioned in the first line of each violation. If no node is named, uses the replicas of
+/// the named shards and keys. If there are none, uses all nodes.
 fn involved_nodes_and_keys<'h>(
     cluster: &Cluster,
     history: &'h [Op],
@@ -139,7 +142,7 @@ fn involved_nodes_and_keys<'h>(
     (nodes, keys)
 }
 
-/// One run as JSON.
+/// Returns the JSON report of one run, which took `cpu_ns` nanoseconds of CPU time.
 pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Value {
     let mut faults: BTreeMap<String, u64> = BTreeMap::new();
     for fault in &outcome.faults {
@@ -160,7 +163,7 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
     })
 }
 
-/// The end of many runs as JSON.
+/// Returns the JSON summary of many runs, which took `real_s` seconds of real time.
 pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
     let probes: BTreeMap<&str, Value> = totals
         .probes

@@ -1,26 +1,29 @@
-//! A smaller variant of a seed that still fails in the same way: fewer faults, less time, fewer clients.
+//! Test-case minimization. Finds a variant of a failing run with fewer faults, a shorter duration and fewer clients.
 //!
-//! Each fault has dice of its own (see [`crate::faults`]), so leaving one out leaves the others as they are. What is tried is
-//! delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002): halves first, then
-//! smaller parts. Each variant runs once: a second run would be the same.
+//! Each fault has its own RNG stream (see [`crate::faults`]), so skipping one leaves the others unchanged. Faults are
+//! removed by delta debugging, first in halves and then in smaller chunks (Zeller and Hildebrandt, "Simplifying and
+//! Isolating Failure-Inducing Input", 2002). Runs are deterministic, so each variant runs only once.
 
 use crate::faults::id_set::IdSet;
 use crate::plan::{FaultKind, Options};
 use crate::sim::Outcome;
 use std::collections::BTreeSet;
 
-/// The smallest variant found.
+/// The smallest failing variant found so far.
 #[derive(Clone, Debug)]
 pub struct ShrinkResult {
-    /// What to run.
+    /// The options that reproduce the variant.
     pub options: Options,
-    /// What that comes to.
+    /// The variant's outcome.
     pub outcome: Outcome,
-    /// Runs that it took.
+    /// Number of runs used by the search.
     pub runs: u64,
 }
 
-/// Which property a message says is broken: its words without times, names and numbers, or where it panicked.
+/// Normalizes a violation message, so that violations of the same property compare equal.
+///
+/// Returns the source location for a panic. Otherwise returns the first eight purely alphabetic words of the first
+/// line, which drops times, IDs and numbers.
 pub fn violated_property(message: &str) -> String {
     let message =
         message.split_once(" ms: ").filter(|(head, _)| head.starts_with("at ")).map_or(message, |(_, rest)| rest);
@@ -32,8 +35,10 @@ pub fn violated_property(message: &str) -> String {
     words.filter(is_word).take(8).collect::<Vec<_>>().join(" ")
 }
 
-/// Tries smaller variants of `options` with `run`, at most `runs_max` of them. `say` hears of each that still fails. `None`:
-/// nothing fails to begin with.
+/// Searches for a smaller variant of `options` that violates the same property, calling `run` at most `runs_max` times
+/// (but at least once).
+///
+/// `on_progress` is called for each smaller variant that still fails. Returns `None` if the original run passes.
 pub fn shrink(
     options: &Options,
     runs_max: u64,
@@ -56,14 +61,14 @@ pub fn shrink(
 struct Shrinker<R, S> {
     run: R,
     on_progress: S,
-    /// The property that must stay broken.
+    /// The normalized violation that a variant must reproduce.
     target: String,
     runs: u64,
     runs_max: u64,
 }
 
 impl<R: FnMut(&Options) -> Outcome, S: FnMut(&ShrinkResult)> Shrinker<R, S> {
-    /// Whether this variant fails in the same way; if so it is the best so far.
+    /// Runs a variant. If it violates the target property, stores it in `best` and returns true.
     fn try_variant(&mut self, best: &mut ShrinkResult, options: Options) -> bool {
         if self.runs >= self.runs_max {
             return false;
@@ -78,7 +83,8 @@ impl<R: FnMut(&Options) -> Outcome, S: FnMut(&ShrinkResult)> Shrinker<R, S> {
         same
     }
 
-    /// A shorter load: until just behind the failure, an eighth, a quarter, a half, three quarters; until none of them fails.
+    /// Shortens the workload until no shorter candidate fails. The candidates are 1/8, 1/4, 1/2 and 3/4 of the current
+    /// duration, and the first whole second after the failure.
     fn shrink_duration(&mut self, best: &mut ShrinkResult) {
         loop {
             let current_s = best.outcome.load_ns / 1_000_000_000;
@@ -106,7 +112,7 @@ impl<R: FnMut(&Options) -> Outcome, S: FnMut(&ShrinkResult)> Shrinker<R, S> {
         }
     }
 
-    /// Without all faults of a kind.
+    /// Tries removing all faults, then all faults of each kind.
     fn shrink_fault_kinds(&mut self, best: &mut ShrinkResult) {
         let kinds: BTreeSet<FaultKind> = best.outcome.faults.iter().map(|fault| fault.kind).collect();
         if !kinds.is_empty() && self.try_keeping(best, &[]) {
@@ -119,7 +125,7 @@ impl<R: FnMut(&Options) -> Outcome, S: FnMut(&ShrinkResult)> Shrinker<R, S> {
         }
     }
 
-    /// Without parts of the faults, ever smaller ones.
+    /// Tries removing chunks of the faults. The chunk size is halved whenever no chunk can be removed.
     fn shrink_faults(&mut self, best: &mut ShrinkResult) {
         let mut parts = 2;
         loop {
@@ -154,14 +160,14 @@ mod tests {
         let one = violated_property("at 1234 ms: s1.0: two leaders of term 3: n1/0 and n2/0");
         assert_eq!(one, "two leaders of term and");
         assert_eq!(one, violated_property("at 9 ms: s1.7: two leaders of term 14: n3/1 and n2/0"));
-        assert_ne!(one, violated_property("at 9 ms: n1/0 s1.7: commit went back from 4 to 3"));
+        assert_ne!(one, violated_property("at 9 ms: n1/0 s1.7: commit index decreased from 4 to 3"));
         let panic = violated_property("at 77 ms: panic at server/core/src/raft.rs:10:5: index 3 of 2");
         assert_eq!(panic, "panic at server/core/src/raft.rs:10:5");
         let history = violated_property("key k1: not linearizable: no order explains these 3 operations\n  at 5 ms: x");
         assert_eq!(history, "not linearizable no order explains these operations".replace("not", "key not"));
     }
 
-    /// Fails when faults 3 and 40 both happen: at 1.2 and 16 seconds.
+    /// Simulates a run that fails only if faults 3 and 40 are both injected, at 1.2 s and 16 s.
     fn fake_run(options: &Options) -> Outcome {
         let load_ns = options.seconds.unwrap_or(120) * 1_000_000_000;
         let kind = |n: u32| if n.is_multiple_of(2) { FaultKind::Reset } else { FaultKind::Pause };
@@ -178,7 +184,7 @@ mod tests {
 
     #[test]
     fn shrinking_keeps_only_the_necessary_faults() {
-        let shrunk = shrink(&Options::default(), 500, fake_run, |_| {}).expect("it fails");
+        let shrunk = shrink(&Options::default(), 500, fake_run, |_| {}).expect("the original run must fail");
         let remaining: Vec<u32> = shrunk.outcome.faults.iter().map(|fault| fault.id).collect();
         assert_eq!(remaining, [3, 40]);
         assert_eq!(shrunk.options.skip_faults.to_string(), "0-2,4-39,41-");

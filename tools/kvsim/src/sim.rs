@@ -1,4 +1,8 @@
-//! One run: a cluster under load and faults, then quiet, then judgement.
+//! Executes one simulation run.
+//!
+//! A run has three phases. First the clients run their workload while faults are injected. Then the faults are healed,
+//! and the cluster must become available and converge. Finally the client history is checked for lost writes and
+//! linearizability. A violation ends the first two phases early.
 
 use crate::checker::lost_writes::lost_writes;
 use crate::faults::{FaultInjector, InjectedFault};
@@ -21,60 +25,61 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
-/// How long after the last fault every shard must take writes again, ms.
+/// Time after the last fault within which every shard must accept writes again.
 const LIVENESS_TIMEOUT_MS: u64 = 10_000;
-/// How long all replicas may then take to reach the same state, ns.
+/// Time that the replicas then have to converge to the same state.
 const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
 
-/// Keys that the auditor reads at once: a thousand, one by one, take a store too long whose reads are slow and right.
+/// Keys per request in the final read of all keys. Reading 1,000 keys one by one could time out on a store that is slow
+/// but correct.
 const AUDIT_BATCH_KEYS: usize = 50;
-/// How often all stores are looked at as a whole, ns.
+/// Interval between the periodic checks of stores and client sessions.
 const CHECK_INTERVAL_NS: u64 = 1_000 * MS;
 
-/// How often all replicas' states are digested under load, s.
+/// Interval between periodic digests of all replicas.
 const DIGEST_INTERVAL_S: u64 = 10;
-/// How often it is looked whether the replicas have come to the same index, ns.
+/// Interval between checks for convergence.
 const CONVERGE_POLL_NS: u64 = 10 * MS;
-/// How often a replica whose tree is being repaired is asked for its state again, ns.
+/// Interval between digest attempts on a replica whose tree is being repaired.
 const REPAIR_POLL_NS: u64 = 500 * MS;
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Hash of all that happened.
+    /// The trace hash, which covers task scheduling, network deliveries, faults, applied entries and replies.
     pub trace: u64,
-    /// What is wrong; empty: nothing.
+    /// The violations found. Empty if the run passed.
     pub violations: Vec<String>,
-    /// Operations asked, and how many of them were acknowledged.
+    /// Number of operations attempted and acknowledged.
     pub operations: (usize, usize),
-    /// Elections won.
+    /// Number of elections won.
     pub elections: usize,
-    /// Faults that were caused.
+    /// The faults that were injected.
     pub faults: Vec<InjectedFault>,
-    /// How long the load lasted, or was to last, ns.
+    /// Planned duration of the workload, in virtual nanoseconds.
     pub load_ns: u64,
-    /// Operations asked within the load, and how many of them were acknowledged.
+    /// Number of operations attempted and acknowledged, counting only those that began during the workload.
     pub load_operations: (usize, usize),
-    /// Clients.
+    /// Number of workload clients.
     pub clients: usize,
-    /// What stores, logs, clients and disks have counted, in all their lives.
+    /// Counters of the stores, WALs, clients and disks, summed across restarts.
     pub counters: BTreeMap<String, u64>,
-    /// When something is wrong: the last events of the nodes concerned, a line each.
+    /// For a failed run, the recent events of the nodes involved, one line each.
     pub events: Vec<String>,
-    /// Polls of tasks.
+    /// Number of task polls.
     pub polls: u64,
-    /// Virtual time, ns.
+    /// Virtual time at the end of the run, in nanoseconds.
     pub virtual_ns: u64,
-    /// What clients asked and were told.
+    /// All client operations and their results.
     pub history: Vec<Op>,
 }
 
-/// Runs a seed. A panic inside is something wrong.
+/// Runs a seed with the production store. A panic during the run is reported as a violation.
 pub fn run(seed: u64, options: &Options) -> Outcome {
     run_with(seed, options, production_runner())
 }
 
-/// As [`run`], with another store.
+/// Like [`run`], but starts each store with `runner`.
 pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
     let plan = Plan::new(seed, options);
     let exec = Executor::new(seed);
@@ -110,12 +115,12 @@ thread_local! {
     static CURRENT_EXECUTOR: RefCell<Option<Executor>> = const { RefCell::new(None) };
 }
 
-/// Virtual time of the run that this thread is at, ns; 0 when there is none.
+/// Returns the virtual time in nanoseconds of the run on this thread, or 0 if there is none.
 pub fn virtual_now_ns() -> u64 {
     CURRENT_EXECUTOR.with_borrow(|exec| exec.as_ref().map_or(0, Executor::now_ns))
 }
 
-/// From now on a panic says nothing at once: where it was is told with the outcome of its run.
+/// Installs a process-wide panic hook that prints nothing. It saves the panic's location for the run's outcome.
 pub fn silence_panics() {
     std::panic::set_hook(Box::new(|info| PANIC_LOCATION.set(info.location().map(|location| location.to_string()))));
 }
@@ -126,11 +131,11 @@ struct Simulation {
     harness_group: TaskGroup,
     clients: Rc<Clients>,
     faults: Rc<FaultInjector>,
-    /// When to look at all stores again, ns.
+    /// Virtual time of the next periodic check.
     next_check_ns: Cell<u64>,
-    /// When to say again how the stores are, ns.
+    /// Virtual time of the next status log.
     next_status_ns: Cell<u64>,
-    /// When to end though nothing is judged yet, ns.
+    /// Virtual time at which the run stops without its final checks.
     stop_ns: u64,
 }
 
@@ -149,7 +154,8 @@ impl Simulation {
         Simulation { cluster, history, harness_group, clients, faults, next_check_ns, next_status_ns, stop_ns }
     }
 
-    /// Runs until `done`, something wrong, or a time. Whether it is done.
+    /// Advances the simulation until `done` returns true, a violation is found, or `until_ns` is reached. Returns true
+    /// only in the first case.
     fn run_until(&self, until_ns: u64, done: impl Fn() -> bool) -> bool {
         let exec = &self.cluster.exec;
         loop {
@@ -184,7 +190,7 @@ impl Simulation {
         (0..plan.workload.clients).for_each(|n| self.clients.start(n));
         exec.spawn(self.harness_group, self.faults.clone().run(plan.load_ns));
         self.run_until(plan.load_ns, || false);
-        // Beyond the promise nothing has to come back: what was answered must be right all the same.
+        // Outside the fault model the cluster need not recover, but the history must still be correct.
         if !cluster.checker.has_violations() && !self.is_stopped() && !plan.beyond_fault_model {
             self.faults.stop();
             self.check_recovery();
@@ -203,14 +209,15 @@ impl Simulation {
         self.cluster.exec.now_ns() >= self.stop_ns
     }
 
-    /// The faults are over: every shard takes writes, all that was acknowledged is there, the replicas agree.
+    /// Checks that, after the faults have ended, every shard accepts writes, every key is readable, and the replicas
+    /// converge. The reads enter the history, where they expose any lost write.
     fn check_recovery(&self) {
         let (cluster, exec) = (&self.cluster, &self.cluster.exec);
         let auditor = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
         let (finished, violations) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
         let (done, task_violations, caller) = (finished.clone(), violations.clone(), auditor.clone());
         let (probes, keys) = (key_per_shard(&cluster.map, "probe"), cluster.plan.workload.keys);
-        // A table that rotted may fail the reads that need it.
+        // Reads that need a corrupt table are allowed to fail.
         let corrupt = cluster.nodes.iter().any(|node| node.corruption().tables);
         let timeout_ms = if corrupt { 200 } else { LIVENESS_TIMEOUT_MS };
         exec.spawn(self.harness_group, async move {
@@ -220,7 +227,7 @@ impl Simulation {
                 if !caller.put(&key, 1, left_ms.max(1)).await {
                     task_violations
                         .borrow_mut()
-                        .push(format!("{shard} takes no writes {LIVENESS_TIMEOUT_MS} ms after the last fault"));
+                        .push(format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault"));
                     break;
                 }
             }
@@ -228,7 +235,7 @@ impl Simulation {
             for keys in keys.chunks(AUDIT_BATCH_KEYS) {
                 let got = caller.get_many(keys, timeout_ms, ReadLevel::Linearizable).await;
                 if let Some(at) = got.iter().position(|got| !got && !corrupt) {
-                    task_violations.borrow_mut().push(format!("{} cannot be read though all is quiet", keys[at]));
+                    task_violations.borrow_mut().push(format!("{} is unreadable after all faults ended", keys[at]));
                     break;
                 }
             }
@@ -236,7 +243,7 @@ impl Simulation {
         });
         let deadline_ns = exec.now_ns() + 3 * LIVENESS_TIMEOUT_MS * MS;
         if !self.run_until(deadline_ns, || finished.get()) && !cluster.checker.has_violations() && !self.is_stopped() {
-            cluster.checker.report_violation("the auditor never had its answers".to_owned());
+            cluster.checker.report_violation("the final writes and reads timed out".to_owned());
         }
         violations.borrow_mut().drain(..).for_each(|message| cluster.checker.report_violation(message));
         if !cluster.checker.has_violations() && !self.is_stopped() {
@@ -244,7 +251,8 @@ impl Simulation {
         }
     }
 
-    /// All replicas come to the same applied index, and there to the same state.
+    /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the
+    /// replicas' digests are equal.
     fn check_convergence(&self) {
         let (exec, checker, next_ns) = (&self.cluster.exec, &self.cluster.checker, Cell::new(0));
         let deadline_ns = exec.now_ns() + CONVERGE_TIMEOUT_NS;
@@ -258,7 +266,7 @@ impl Simulation {
         if !self.run_until(deadline_ns, converged) {
             if !checker.has_violations() && !self.is_stopped() {
                 let message = self.divergence().unwrap_or_default();
-                checker.report_violation(format!("replicas do not come to the same state: {message}"));
+                checker.report_violation(format!("replicas did not converge: {message}"));
             }
             return;
         }
@@ -276,12 +284,15 @@ impl Simulation {
         }
         let remaining = self.start_digests(Some(deadline_ns - REPAIR_POLL_NS));
         if !self.run_until(deadline_ns, || remaining.get() == 0) && !checker.has_violations() && !self.is_stopped() {
-            checker.report_violation("the replicas' states cannot be read to their ends".to_owned());
+            checker.report_violation("the final digests timed out".to_owned());
         }
     }
 
-    /// Begins to digest all replicas; gives how many are left. `quiet`: nothing fails now, so none may; but a tree that was
-    /// found damaged before is being repaired, and has until then.
+    /// Starts a digest of every replica, and returns a counter of the digests still running.
+    ///
+    /// During the fault phase `repair_deadline_ns` is `None`, and errors are ignored. Otherwise a failed digest is
+    /// retried until the deadline, because its tree may be under repair. An error after the deadline is a violation
+    /// unless the node's disk was corrupted.
     fn start_digests(&self, repair_deadline_ns: Option<u64>) -> Rc<Cell<usize>> {
         let digests = self.cluster.digests();
         let remaining = Rc::new(Cell::new(digests.len()));
@@ -298,7 +309,7 @@ impl Simulation {
                 match digest {
                     Ok(digest) => checker.on_digest(store, shard, digest),
                     Err(error) if repair_deadline_ns.is_some() && !cluster.corruption_of(store).any => {
-                        checker.report_violation(format!("{store} {shard}: its state cannot be read: {error}"));
+                        checker.report_violation(format!("{store} {shard}: digest failed: {error}"));
                     }
                     Err(_) => {}
                 }
@@ -308,12 +319,13 @@ impl Simulation {
         remaining
     }
 
+    /// Describes the first shard whose intact replicas are not all open and at the same applied index.
     fn divergence(&self) -> Option<String> {
         let views = self.cluster.views();
         for shard in &self.cluster.map.shards {
             let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
             let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
-            // Who is damaged may be out; who leads with damage may be unable to tell the others what they miss.
+            // A corrupt replica may be down, and a corrupt leader may be unable to bring its followers up to date.
             let is_corrupt = |store: StoreId| self.cluster.corruption_of(store).any;
             if replicas.iter().any(|(id, s)| is_corrupt(*id) && s.role == Role::Leader) {
                 continue;
@@ -363,7 +375,7 @@ impl Simulation {
     }
 }
 
-/// Says how the stores are. No task does it: it must not disturb the run.
+/// Logs the status of every store. This is not a task, because a task would change the schedule and the trace hash.
 fn log_status(cluster: &Cluster) {
     tracing::info!(target: "kvsim", "{} connections", cluster.net.connections());
     for (n, _) in cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_up()) {
@@ -373,11 +385,14 @@ fn log_status(cluster: &Cluster) {
         let shards = view.shards.iter().map(|s| {
             let leader = s.leader.map_or("-".to_owned(), |leader| leader.to_string());
             let (commit, last) = (s.commit, s.last_index);
-            format!("{} {:?} t{} of {leader} {}/{commit}/{last}", s.shard, s.role, s.term, s.applied)
+            format!("{} {:?} t{} leader {leader} {}/{commit}/{last}", s.shard, s.role, s.term, s.applied)
         });
         let shards: Vec<String> = shards.collect();
         let (admitted, failed, memtables) = (view.admitted, view.failed, view.memtable_bytes);
-        tracing::info!(target: "kvsim", "{}: admitted {admitted} failed {failed} memtables {memtables}: {}", view.id, shards.join("; "));
+        tracing::info!(
+            target: "kvsim",
+            "{}: admitted {admitted} failed {failed} memtables {memtables}: {}", view.id, shards.join("; ")
+        );
     }
 }
 

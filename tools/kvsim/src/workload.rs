@@ -1,4 +1,7 @@
-//! What clients ask: calls at a rate, whatever becomes of those before.
+//! The client workload: an open-loop generator of random puts, deletes and gets.
+//!
+//! Calls start at a target rate, whether or not earlier calls have completed. Every operation is recorded in the
+//! [`History`] for the final checks.
 
 pub mod client;
 pub mod history;
@@ -18,29 +21,29 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Operations of all clients that may be under way: beyond it calls wait, so that a cluster that answers nothing gathers no
-/// heap of them.
+/// Maximum calls in flight across all clients. Further calls are skipped, so that they do not pile up while the cluster
+/// is unavailable.
 const IN_FLIGHT_MAX: u64 = 256;
 
-/// The load of a whole run.
+/// The workload parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Operations per second of all clients together, when nothing holds them up.
+    /// Target rate of operations per virtual second across all clients.
     pub ops_per_s: u64,
-    /// Clients, each with its own session.
+    /// Number of clients, each with its own session.
     pub clients: usize,
-    /// Keys.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Half of all calls go to one key.
+    /// Whether half of the single-key calls go to one hot key.
     pub hot_key: bool,
-    /// No read may rest on a lease: clocks run beyond their bound.
+    /// Whether all reads use ReadIndex. Leases are unsafe when clocks may exceed their drift bound.
     pub no_lease: bool,
-    /// What a call may take, ms; by client, and again from the start when there are more.
+    /// Sets of call timeouts in milliseconds. Client `n` picks each call's timeout from set `n % len`.
     pub timeouts_ms: Vec<[u64; 4]>,
 }
 
 impl Workload {
-    /// A load by chance, as far as nothing fixes it.
+    /// Draws a random workload, applying the overrides in `options`.
     pub fn new(rng: &SimRng, options: &Options) -> Workload {
         let normal = [500, 2_000, 2_000, 10_000];
         let kinds = [normal, normal, [3_000, 5_000, 10_000, 30_000], [50, 100, 200, 400]];
@@ -65,51 +68,51 @@ impl Workload {
     }
 }
 
-/// Calls through one client, recorded.
+/// Issues calls through one client and records them in the history.
 #[derive(Clone)]
 pub struct Caller {
-    /// The client.
+    /// The client that executes the calls.
     pub client: Client,
-    /// Its number in the history.
+    /// The client's number in the history.
     pub number: u64,
-    /// Where it is recorded.
+    /// The history that records the calls.
     pub history: Rc<History>,
 }
 
 impl Caller {
-    /// Puts a fresh value of so many bytes beside its name. Whether it was acknowledged.
+    /// Puts a unique value with `bytes` bytes of padding. Returns whether the write was acknowledged.
     pub async fn put(&self, key: &str, bytes: usize, timeout_ms: u64) -> bool {
         let name = self.history.unique_name(self.number);
         let value = value(&name, bytes);
         let op_index = self.history.begin(self.number, key, Kind::Put, Some(name));
         let command = Command::Put { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()), value };
         let Completion::Write(result) = self.client.call(command, timeout_ms, None).await else {
-            unreachable!("a put is answered as a put")
+            unreachable!("a put must complete with a write result")
         };
         self.history.end_write(op_index, result)
     }
 
-    /// Removes a key. Whether it was acknowledged.
+    /// Deletes a key. Returns whether the write was acknowledged.
     pub async fn delete(&self, key: &str, timeout_ms: u64) -> bool {
         let op_index = self.history.begin(self.number, key, Kind::Delete, None);
         let command = Command::Delete { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()) };
         let Completion::Write(result) = self.client.call(command, timeout_ms, None).await else {
-            unreachable!("a delete is answered as a write")
+            unreachable!("a delete must complete with a write result")
         };
         self.history.end_write(op_index, result)
     }
 
-    /// Reads a key. Whether it was answered.
+    /// Reads a key. Returns whether the read succeeded.
     pub async fn get(&self, key: &str, timeout_ms: u64, level: ReadLevel) -> bool {
         let op_index = self.history.begin(self.number, key, Kind::Get, None);
         let command = Command::Get { keyspace: KEYSPACE, key: Bytes::copy_from_slice(key.as_bytes()) };
         let Completion::Get(result) = self.client.call(command, timeout_ms, Some(level)).await else {
-            unreachable!("a get is answered as a get")
+            unreachable!("a get must complete with a read result")
         };
         self.history.end_read(op_index, result)
     }
 
-    /// Puts fresh values under distinct keys.
+    /// Puts a unique value under each of `keys`, which must be distinct.
     pub async fn put_many(&self, keys: &[String], timeout_ms: u64) {
         let (mut pairs, mut op_index) = (Vec::new(), Vec::new());
         for key in keys {
@@ -119,30 +122,31 @@ impl Caller {
         }
         let command = Command::PutMany { keyspace: KEYSPACE, pairs };
         let Completion::WriteMany(results) = self.client.call(command, timeout_ms, None).await else {
-            unreachable!("a put of many is answered as such")
+            unreachable!("a batch put must complete with write results")
         };
         for (op_index, result) in op_index.into_iter().zip(results) {
             self.history.end_write(op_index, result);
         }
     }
 
-    /// Reads distinct keys. Whether each was answered.
+    /// Reads `keys`, which must be distinct. Returns whether each read succeeded.
     pub async fn get_many(&self, keys: &[String], timeout_ms: u64, level: ReadLevel) -> Vec<bool> {
         let op_index: Vec<usize> =
             keys.iter().map(|key| self.history.begin(self.number, key, Kind::Get, None)).collect();
         let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
         let command = Command::GetMany { keyspace: KEYSPACE, keys };
         let Completion::GetMany(results) = self.client.call(command, timeout_ms, Some(level)).await else {
-            unreachable!("a get of many is answered as such")
+            unreachable!("a batch get must complete with read results")
         };
         op_index.into_iter().zip(results).map(|(op_index, result)| self.history.end_read(op_index, result)).collect()
     }
 
-    /// Calls at random until `until_ns`, at this client's share of the rate; the calls run beside each other.
+    /// Starts random calls at this client's share of the target rate until the virtual time `until_ns`. The calls run
+    /// concurrently.
     pub async fn run_workload(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
         let host = self.client.host().clone();
         let (exec, clients) = (host.exec().clone(), workload.clients as u64);
-        // A call asks for 1.2 operations on average: two in twenty ask for up to five keys.
+        // A call averages 1.2 operations, because 10% of the calls are batches of one to five keys.
         let gap_ns = SECOND_NS * clients * 6 / (workload.ops_per_s * 5).max(1);
         let timeouts_ms = workload.timeouts_ms[(self.number % workload.timeouts_ms.len() as u64) as usize];
         let in_flight = Rc::new(Cell::new(0));
@@ -152,7 +156,7 @@ impl Caller {
             if exec.now_ns() >= until_ns {
                 return;
             }
-            // Now and then several at once; then a longer pause, so that the rate stays.
+            // Occasionally start a burst of calls. A longer pause follows it, which preserves the average rate.
             let calls = if rng.ratio(1, 16) { rng.between(2, 8) } else { 1 };
             due_ns += (0..calls).map(|_| rng.between(0, 2 * gap_ns)).sum::<u64>();
             for _ in 0..calls {

@@ -1,4 +1,6 @@
-//! HEADER NEEDED.
+//! The simulated environment: executor, clocks, network, hosts, nodes and random number generators.
+//!
+//! These modules replace every source of nondeterminism that a store or client would see in production.
 
 pub mod clock;
 pub mod cluster;

@@ -1,7 +1,8 @@
-//! What the simulator found, each with its seed.
+//! Regression seeds for bugs that the simulator has found.
 //!
-//! A seed means another run whenever plan, load or faults change: the number says where it was found, the small direct test
-//! beside the code is what keeps it from coming back. Here the seed is run as it is now, for a short while.
+//! Any change to the plan, workload or faults alters the run that a seed produces. The seed therefore only records
+//! where the bug was found, and a direct test next to the fixed code guards against its return. These tests run the
+//! seeds with the current simulator.
 
 use kvsim::plan::Options;
 use kvsim::sim::run;
@@ -15,36 +16,36 @@ fn assert_passes_for(seed: u64, seconds: u64) {
     assert_eq!(run(seed, &options).violations, Vec::<String>::new(), "seed {seed}");
 }
 
-/// A follower that held a snapshot's last entry, not yet applied, said that it had installed what it had applied: below the
-/// leader's floor. It was offered the same snapshot for ever.
+/// Bug: a follower had a snapshot's last entry but had not applied it. It acknowledged the snapshot with its applied
+/// index, which was below the leader's compacted index, so the leader offered the same snapshot forever.
 #[test]
 fn follower_with_the_snapshots_last_entry_resumes_replication() {
     assert_passes(1054);
 }
 
-/// The log was poisoned while a snapshot was being installed: the store then raised its applied index past a Raft that had
-/// retired, and said that it had installed.
+/// Bug: the WAL was poisoned during a snapshot install. The store then advanced its applied index past that of its
+/// stopped Raft instance and acknowledged the install.
 #[test]
 fn failure_during_snapshot_install_sends_no_ack() {
     assert_passes(2119);
 }
 
-/// The log was poisoned while a snapshot was being installed: the tree was new and the index old, and the digest of both was taken
-/// for a state. Nobody was served from it.
+/// Bug: the WAL was poisoned during a snapshot install, and a digest combined the new tree with the old index. No
+/// client read that state.
 #[test]
 fn failure_during_snapshot_install_yields_no_digest() {
     assert_passes_for(2_002_682, 31);
 }
 
-/// A follower was killed while it fetched a snapshot. Started again it knew of no offer, and its leader took it for a slow
-/// one: for 11 s it got neither entries nor tables.
+/// Bug: a follower was killed while fetching a snapshot and forgot the offer. The leader assumed a slow transfer, so
+/// the follower received neither entries nor tables for 11 s.
 #[test]
 fn restarted_follower_is_offered_the_snapshot_again() {
     assert_passes_for(200_018, 60);
 }
 
-/// A short write poisoned the log while it was cared for. The store, which had nothing to commit, did not say that it had failed, and
-/// so nobody started it again.
+/// Bug: a short write poisoned the WAL during maintenance. The idle store did not report the failure, so it was never
+/// restarted.
 #[test]
 fn idle_store_reports_a_poisoned_wal_immediately() {
     assert_eq!(run(9, &Options { tiny_limits: true, ..Options::default() }).violations, Vec::<String>::new());

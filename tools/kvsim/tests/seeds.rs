@@ -1,22 +1,22 @@
-//! A few whole clusters in every `cargo test`: many more run by `kvsim fuzz`.
+//! Short simulations that run in every `cargo test`. Use `kvsim fuzz` for many more seeds.
 
 use clap::ValueEnum;
 use kvsim::plan::{FaultKind, Options, Plan};
 use kvsim::sim::run;
 
-/// Each seed twice, with equal traces.
+/// Runs each seed twice, and asserts that it passes with equal trace hashes and counters.
 fn assert_seeds_pass(seeds: std::ops::Range<u64>, options: &Options) {
     for seed in seeds {
         let outcome = run(seed, options);
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
-        // Below that a seed says nothing.
+        // A run with too few successful operations would pass without testing anything.
         let (attempted, acknowledged) = outcome.operations;
         assert!(
             attempted as u64 >= 50 * options.seconds.unwrap_or(0) && acknowledged * 10 >= attempted * 3,
             "seed {seed}: {:?}",
             outcome.operations
         );
-        // What was counted in lives that were killed is not forgotten.
+        // The counters must include the process lifetimes that were killed.
         let counter = |name: &str| outcome.counters.get(name).copied().unwrap_or_default();
         assert!(counter("elections_won") >= outcome.elections as u64, "seed {seed}");
         assert!(counter("writes") + counter("reads") >= acknowledged as u64, "seed {seed}");
@@ -41,12 +41,12 @@ fn single_node_survives_faults() {
     assert_seeds_pass(200..202, &Options { nodes: Some(1), seconds: Some(4), ..Options::default() });
 }
 
-/// Whether faults come often in a seed.
+/// Returns whether the seed injects a fault at least every 2 s.
 fn has_frequent_faults(seed: &u64) -> bool {
     Plan::new(*seed, &Options::default()).fault_gap_ns.1 <= 2_000_000_000
 }
 
-/// A fault that is left out changes neither when the others happen nor which they are.
+/// Skipping a fault must not change the times or kinds of the other faults.
 #[test]
 fn skipping_a_fault_leaves_the_others_unchanged() {
     let seed = (7..).find(has_frequent_faults).unwrap_or_default();
@@ -59,7 +59,7 @@ fn skipping_a_fault_leaves_the_others_unchanged() {
     assert_ne!(fewer.trace, all.trace);
 }
 
-/// What seldom happens to a store happens all the time.
+/// Tiny limits must make flushes and compactions frequent.
 #[test]
 fn tiny_limits_cause_many_flushes_and_compactions() {
     let outcome =
@@ -69,10 +69,10 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
     assert!(counter("flushes") > 2000 && counter("compactions") > 500, "{:?}", outcome.counters);
 }
 
-/// Nobody restarts a node whose disk was full, and no store may fail of it.
+/// A store must not fail because of a full disk. The fault never restarts the node.
 #[test]
 fn full_disk_recovers_without_a_restart() {
-    // A segment must be half full before the log asks for the next one.
+    // The runs must be long enough to fill half a segment, because only then does the WAL allocate the next one.
     let options = Options { seconds: Some(30), faults: Some(vec![FaultKind::DiskFull]), ..Options::default() };
     let mut refused = 0;
     for seed in (0..).filter(has_frequent_faults).take(5) {
@@ -80,10 +80,10 @@ fn full_disk_recovers_without_a_restart() {
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
         refused += outcome.counters.get("disk_full").copied().unwrap_or(0);
     }
-    assert!(refused > 0, "no log met a full disk");
+    assert!(refused > 0, "no WAL encountered a full disk");
 }
 
-/// Each kind of fault by itself, those beyond the promise too.
+/// Runs each fault kind alone, including those outside the fault model.
 #[test]
 fn each_fault_kind_passes_in_isolation() {
     let seed = (300..).find(has_frequent_faults).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A failure that was planted is made smaller, down to the one fault that brings it out.
+//! End-to-end test of shrinking: a planted failure must shrink to the single fault that triggers it.
 
 use kvsim::plan::{FaultKind, Options, Plan};
 use kvsim::report;
@@ -8,15 +8,15 @@ use kvsim::world::cluster::{StoreRunner, production_runner};
 use ringkv_shard::config::StoreError;
 use std::rc::Rc;
 
-/// The shipped store, which refuses to open a second time.
+/// Returns a runner for the production store that fails whenever an initialized store restarts.
 fn fails_on_restart() -> StoreRunner {
     let production = production_runner();
-    Rc::new(move |host, config, control| {
+    Rc::new(move |host, config, handle| {
         if config.initialized {
-            let error = StoreError::Config { store: config.id, what: "it was planted".to_owned() };
+            let error = StoreError::Config { store: config.id, what: "planted failure".to_owned() };
             return Box::pin(async { Err(error) });
         }
-        production(host, config, control)
+        production(host, config, handle)
     })
 }
 
@@ -33,12 +33,12 @@ fn planted_failure_shrinks_to_one_fault() {
     };
     let try_seed =
         |seed| shrink(&options, 40, |options| run_with(seed, options, fails_on_restart()), |_| {}).map(|s| (seed, s));
-    let (seed, shrunk) = (0..10).find_map(try_seed).expect("a node is killed in one of these seeds");
+    let (seed, shrunk) = (0..10).find_map(try_seed).expect("one of these seeds must kill a node");
     let kinds: Vec<FaultKind> = shrunk.outcome.faults.iter().map(|fault| fault.kind).collect();
     assert_eq!(kinds, [FaultKind::KillProcess], "{:?}", shrunk.options);
     assert!(shrunk.options.seconds < options.seconds || shrunk.outcome.faults[0].at_ns > 7_000_000_000);
     assert_eq!(Plan::new(seed, &shrunk.options).workload.clients, 1);
-    // What is told does the same again, and says what went before.
+    // The shrunk options must reproduce the run, and the report must show the preceding events.
     let again = run_with(seed, &shrunk.options, fails_on_restart());
     assert_eq!(again.trace, shrunk.outcome.trace);
     assert!(violated_property(&again.violations[0]).contains("planted"), "{:?}", again.violations);

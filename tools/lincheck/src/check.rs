@@ -1,4 +1,4 @@
-//! The verdict over a whole history: every key by itself, versions across keys of a shard.
+//! Checks a whole history: linearizability and versions per key, then versions across the keys of each shard.
 
 use crate::explain;
 use crate::history::{Kind, Op, Outcome};
@@ -7,71 +7,74 @@ use crate::versions;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-/// Sets that the search of one key looks at before it gives up.
+/// Default limit on the search steps per key.
 const DEFAULT_MAX_STEPS: u64 = 5_000_000;
 
-/// Something wrong with a history.
+/// A violation in a history, or a key that could not be decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// No order of the key's operations explains these answers.
+    /// No sequential order of the key's operations is consistent with their results and times.
     NotLinearizable {
-        /// The register.
+        /// The affected key.
         key: String,
-        /// The smallest window found that is wrong by itself, by time of call.
+        /// The smallest counterexample found, sorted by call time.
         window: Vec<Op>,
     },
-    /// Two puts or deletes were applied at one index, and not by one request.
+    /// Two writes have the same version, although they cannot have been in the same request.
     SharedVersion {
-        /// The two.
+        /// The two writes.
         ops: Box<[Op; 2]>,
     },
-    /// The one put of a value was seen at two indexes: applied twice.
+    /// A value that was put only once was observed with two versions, so the put was applied twice.
     AppliedTwice {
-        /// The put or get that saw the one index, the get that saw the other.
+        /// The put or get that observed the first version, and the get that observed the second.
         ops: Box<[Op; 2]>,
     },
-    /// One index is said to have written two different things.
+    /// Two operations report different values for the same version of a key.
     ConflictingVersion {
-        /// The two that disagree.
+        /// The two conflicting operations.
         ops: Box<[Op; 2]>,
     },
-    /// The search gave up on this key.
+    /// The search reached its step limit for this key.
     Undecided {
-        /// The register.
+        /// The affected key.
         key: String,
-        /// Its operations.
+        /// Number of operations on the key.
         operations: usize,
     },
 }
 
-/// What became of a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Operations in it.
+    /// Number of operations in the history.
     pub operations: usize,
-    /// Keys in it.
+    /// Number of distinct keys in the history.
     pub keys: usize,
-    /// What is wrong: empty when the history is linearizable.
+    /// All findings. Empty if the history passed.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Whether the history is linearizable and tells of exactly-once.
+    /// Returns whether the history is linearizable and its versions are consistent with exactly-once writes.
     pub fn is_ok(&self) -> bool {
         self.findings.is_empty()
     }
-    /// Whether something is surely wrong (else, when it is not ok, the search gave up).
+    /// Returns whether there is a definite violation, that is, any finding other than [`Finding::Undecided`].
     pub fn has_violation(&self) -> bool {
         self.findings.iter().any(|f| !matches!(f, Finding::Undecided { .. }))
     }
 }
 
-/// Judges a history. Order of the operations in the slice does not matter.
+/// Checks a history, with a limit of 5,000,000 search steps per key. The operations may be in any order.
+///
+/// # Panics
+/// If a successful operation returns before its call. [`read`](crate::read) rejects such input.
 pub fn check(history: &[Op]) -> Report {
     check_with(history, DEFAULT_MAX_STEPS)
 }
 
-/// As [`check`], looking at no more than `steps` sets per key.
+/// Like [`check`], with a limit of `max_steps` search steps per key.
 pub fn check_with(history: &[Op], max_steps: u64) -> Report {
     let mut keys: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
     for op in history {
@@ -94,14 +97,14 @@ pub fn check_with(history: &[Op], max_steps: u64) -> Report {
     report
 }
 
-/// How an operation takes part in a search.
+/// How an operation takes part in the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It is in the order.
+    /// The operation must appear in the linearization.
     Required,
-    /// A write that may be in the order, anywhere after its call.
+    /// A write that may appear at any point after its call, or not at all.
     Optional,
-    /// It is not.
+    /// The operation is ignored.
     Dropped,
 }
 
@@ -115,7 +118,7 @@ impl Role {
     }
 }
 
-/// The search's problem for operations of one key in these roles.
+/// Builds the search input for one key. `roles[i]` is the role of `ops[i]`, and values are mapped to small integers.
 pub(crate) fn build_problem(ops: &[&Op], roles: &[Role], any_initial_value: bool) -> Problem {
     let mut ids: HashMap<&str, ValueId> = HashMap::new();
     let mut out = Problem { required: Vec::new(), optional: Vec::new(), value_count: 0, any_initial_value };
@@ -138,9 +141,9 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Finding::NotLinearizable { key, window } => {
-                writeln!(f, "key {key}: not linearizable: no order explains these {} operations", window.len())?;
+                writeln!(f, "key {key}: not linearizable: no valid order of these {} operations", window.len())?;
                 if let Some(phantom) = phantom_value(window) {
-                    writeln!(f, "  nobody wrote {phantom} in this window")?;
+                    writeln!(f, "  no operation in this window wrote {phantom}")?;
                 }
                 write_ops(f, window.iter())
             }
@@ -151,21 +154,22 @@ impl fmt::Display for Finding {
             }
             Finding::AppliedTwice { ops } => {
                 let (key, value) = (&ops[0].key, format_value(&ops[0]));
-                writeln!(f, "key {key}: {value} was put once and applied twice: two indexes hold it")?;
+                writeln!(f, "key {key}: {value} was put once and applied twice, at different indexes")?;
                 write_ops(f, ops.iter())
             }
             Finding::ConflictingVersion { ops } => {
                 let (key, version) = (&ops[0].key, ops[0].version.unwrap_or(0));
-                writeln!(f, "key {key}: index {version} is said to hold two different things")?;
+                writeln!(f, "key {key}: index {version} is reported with two different values")?;
                 write_ops(f, ops.iter())
             }
             Finding::Undecided { key, operations } => {
-                writeln!(f, "key {key}: undecided: the search gave up on its {operations} operations")
+                writeln!(f, "key {key}: undecided: the search of its {operations} operations reached the step limit")
             }
         }
     }
 }
 
+/// Returns a value that is read in `window` but not put in it, if any.
 fn phantom_value(window: &[Op]) -> Option<String> {
     let reads = window.iter().filter(|op| op.kind == Kind::Get && op.value.is_some());
     let mut unwritten = reads.filter(|get| !window.iter().any(|op| op.kind == Kind::Put && op.value == get.value));
@@ -178,7 +182,7 @@ fn format_value(op: &Op) -> String {
 
 fn write_ops<'o>(f: &mut fmt::Formatter<'_>, ops: impl Iterator<Item = &'o Op> + Clone) -> fmt::Result {
     let start = ops.clone().map(|op| op.call).min().unwrap_or(0);
-    writeln!(f, "  {:>12} {:>12}  client  what (times from {start})", "call", "return")?;
+    writeln!(f, "  {:>12} {:>12}  client  operation (times relative to {start})", "call", "return")?;
     for op in ops {
         let ret = op.ret.map_or("-".to_owned(), |ret| format!("{}", ret - start.min(ret)));
         let description = match op.kind {

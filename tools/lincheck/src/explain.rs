@@ -1,10 +1,13 @@
-//! From "not linearizable" to the smallest window that shows it.
+//! Counterexample minimization: reduces a non-linearizable history to a small window of operations.
+//!
+//! The history is cut at its end, then at its start, and then thinned one operation at a time. Each step only relaxes
+//! constraints, so a violation in the window is also a violation in the original history.
 
 use crate::check::{Role, build_problem};
 use crate::history::{Kind, Op};
 use crate::search::{Verdict, decide};
 
-/// Windows larger than this are not thinned out operation by operation.
+/// A window with more required operations than this is not thinned, because each operation costs one search.
 const MINIMIZE_OPS_MAX: usize = 2_000;
 
 struct WindowSearch<'o> {
@@ -12,12 +15,13 @@ struct WindowSearch<'o> {
     max_steps: u64,
 }
 
-/// The operations of a smallest window found, by time of call. `ops` are one key's and must be a violation.
+/// Returns a small counterexample, sorted by call time. `ops` must belong to one key and must not be linearizable.
 pub(crate) fn minimal_window(ops: &[&Op], max_steps: u64) -> Vec<Op> {
     let w = WindowSearch { ops, max_steps };
     let mut roles = w.shortest_prefix();
     let any_start = w.trim_start(&mut roles);
     w.minimize(&mut roles, any_start);
+    // Show an optional write only if a remaining read returned its value.
     let read = |value: &Option<String>| {
         let mut gets = ops.iter().zip(&roles).filter(|(op, r)| op.kind == Kind::Get && **r == Role::Required);
         gets.any(|(get, _)| get.value == *value)
@@ -38,7 +42,8 @@ impl WindowSearch<'_> {
         decide(&build_problem(self.ops, roles, any_start), self.max_steps) == Verdict::Violation
     }
 
-    /// Roles when nobody looks beyond time `end`: what is under way then may or may not have happened.
+    /// Returns the roles for the history as observed up to time `end`. An operation in flight at `end` may or may not
+    /// have taken effect.
     fn roles_until(&self, end: u64) -> Vec<Role> {
         let role = |op: &&Op| match Role::of(op) {
             _ if op.call > end => Role::Dropped,
@@ -48,7 +53,8 @@ impl WindowSearch<'_> {
         self.ops.iter().map(role).collect()
     }
 
-    /// The shortest bad prefix. A prefix of a good history is good, so bisection finds it.
+    /// Returns the roles for the shortest non-linearizable prefix. Every prefix of a linearizable history is
+    /// linearizable, so binary search applies.
     fn shortest_prefix(&self) -> Vec<Role> {
         let mut ends: Vec<u64> = self.ops.iter().filter_map(|op| op.ret).collect();
         ends.sort_unstable();
@@ -56,7 +62,8 @@ impl WindowSearch<'_> {
         ends.get(at).map_or_else(|| self.ops.iter().map(|op| Role::of(op)).collect(), |&end| self.roles_until(end))
     }
 
-    /// Leaves out the longest beginning without which it is still bad, whatever the register held. True when some was.
+    /// Removes the longest prefix without which the rest is still a violation for any initial value. Returns whether
+    /// `roles` was trimmed, in which case later searches must allow any initial value.
     fn trim_start(&self, roles: &mut Vec<Role>) -> bool {
         let mut starts: Vec<u64> = self.ops.iter().filter_map(|op| op.ret).collect();
         starts.sort_unstable();
@@ -81,7 +88,7 @@ impl WindowSearch<'_> {
         holds
     }
 
-    /// Weakens one operation after another as long as the rest is bad by itself.
+    /// Relaxes the required operations one at a time, reads first, and keeps each change that preserves the violation.
     fn minimize(&self, roles: &mut [Role], any_start: bool) {
         let mut required: Vec<usize> = (0..roles.len()).filter(|&i| roles[i] == Role::Required).collect();
         required.sort_by_key(|&i| self.ops[i].kind != Kind::Get);
@@ -97,6 +104,7 @@ impl WindowSearch<'_> {
     }
 }
 
+/// Returns the role of an operation that is no longer required: a read is dropped, and a write becomes optional.
 fn relaxed_role(op: &Op) -> Role {
     if op.kind == Kind::Get { Role::Dropped } else { Role::Optional }
 }

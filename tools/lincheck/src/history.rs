@@ -3,99 +3,102 @@
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, Write};
 
-/// What was asked.
+/// The type of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Sets the value.
+    /// Sets the key's value.
     Put,
-    /// Removes it.
+    /// Deletes the key.
     Delete,
-    /// Reads it.
+    /// Reads the key's value.
     Get,
 }
 
-/// What the caller was told.
+/// The outcome that the client observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// Done; the answer counts.
+    /// The operation succeeded, and its result is checked.
     Ok,
-    /// Surely not done.
+    /// The operation definitely had no effect.
     Failed,
-    /// A write may take effect at any time after its call, or never.
+    /// The outcome is unknown. A write may take effect at any time after its call, or never.
     Unknown,
 }
 
-/// One operation of a history. See the crate's page for the meaning of the fields.
+/// One operation of a history. The [crate documentation](crate) describes the fields in detail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Op {
-    /// Who asked.
+    /// ID of the client that issued the operation.
     pub client: u64,
-    /// The register.
+    /// The key.
     pub key: String,
-    /// What was asked.
+    /// The type of the operation.
     #[serde(rename = "op")]
     pub kind: Kind,
-    /// Written, or found; `None`: absent.
+    /// The value written or read. `None` for a delete, or for a get of an absent key.
     #[serde(default)]
     pub value: Option<String>,
-    /// When it was asked.
+    /// Invocation time.
     pub call: u64,
-    /// When the answer was there.
+    /// Response time, if there was a response.
     #[serde(rename = "return", default, skip_serializing_if = "Option::is_none")]
     pub ret: Option<u64>,
-    /// What the caller was told.
+    /// The outcome that the client observed.
     pub outcome: Outcome,
-    /// Log index of the write, or of what was found.
+    /// Raft log index of this write, or of the write whose value was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The shard.
+    /// ID of the key's shard, if recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u64>,
 }
 
-/// A history that cannot be read.
+/// An error from reading a history.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// The file.
-    #[error("reading: {0}")]
+    /// The input could not be read.
+    #[error("cannot read the history: {0}")]
     Io(#[from] io::Error),
-    /// A line is not an operation.
+    /// A line is not a valid operation.
     #[error("line {line}: {cause}")]
     Line {
-        /// Number of the line, from 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong with it.
+        /// The reason why the line is invalid.
         cause: String,
     },
 }
 
 impl Op {
-    /// What is wrong with it by itself.
+    /// Returns the reason why the fields are inconsistent, if they are.
     fn validation_error(&self) -> Option<&'static str> {
         match (self.kind, self.outcome) {
-            (Kind::Put, _) if self.value.is_none() => Some("a put without a value"),
-            (Kind::Delete, _) if self.value.is_some() => Some("a delete with a value"),
-            (_, Outcome::Ok) if self.ret.is_none() => Some("outcome ok without a return"),
-            _ if self.ret.is_some_and(|ret| ret < self.call) => Some("it returns before its call"),
+            (Kind::Put, _) if self.value.is_none() => Some("a put must have a value"),
+            (Kind::Delete, _) if self.value.is_some() => Some("a delete must not have a value"),
+            (_, Outcome::Ok) if self.ret.is_none() => Some("outcome `ok` requires a return time"),
+            _ if self.ret.is_some_and(|ret| ret < self.call) => Some("the return time is before the call time"),
             _ => None,
         }
     }
 
-    /// The version, when it was recorded.
+    /// Returns the version, if it was recorded. Version 0 counts as not recorded.
     pub fn version(&self) -> Option<u64> {
         self.version.filter(|&v| v != 0)
     }
 
-    /// Whether the two were under way at the same time.
+    /// Returns whether the two operations were concurrent.
     pub(crate) fn overlaps(&self, other: &Op) -> bool {
         self.call <= other.ret.unwrap_or(u64::MAX) && other.call <= self.ret.unwrap_or(u64::MAX)
     }
 }
 
-/// Reads a whole history.
+/// Reads a history in JSON Lines format. Blank lines are skipped.
+///
+/// # Errors
+/// [`HistoryError::Io`] if reading fails, and [`HistoryError::Line`] for the first invalid line.
 pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
     let mut ops = Vec::new();
     for (number, line) in reader.lines().enumerate() {
@@ -113,7 +116,10 @@ pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
     Ok(ops)
 }
 
-/// Writes a history.
+/// Writes a history in JSON Lines format and flushes `writer`.
+///
+/// # Errors
+/// Any error from `writer`.
 pub fn write(ops: &[Op], mut writer: impl Write) -> io::Result<()> {
     for op in ops {
         serde_json::to_writer(&mut writer, op)?;

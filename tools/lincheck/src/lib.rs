@@ -1,11 +1,13 @@
-//! Judges recorded histories of a key-value register: is there one order of all operations that respects real time and
-//! explains every answer (Herlihy and Wing 1990)?
+//! A linearizability checker for key-value histories.
 //!
-//! Keys are independent registers, so each is judged alone. Per key the search of Wing and Gong (1993) with the
-//! memoisation of Lowe (2017) and Porcupine is used, cut down by what is special about registers: see `search`.
+//! A history is linearizable if some sequential order of its operations respects real time and produces every observed
+//! result (Herlihy and Wing 1990). Keys are independent registers, so each key is checked separately. The search is
+//! that of Wing and Gong (1993), with the memoization of Lowe (2017) and Porcupine. The `search` module adds pruning
+//! rules for registers.
 //!
 //! # History format
-//! One JSON object per line; `kvbench --history` and `kvsim --history` write it. Empty lines are skipped.
+//! A history has one JSON object per line, as written by `kvbench --history` and `kvsim run --history`. Blank lines are
+//! skipped.
 //!
 //! ```text
 //! {"client":3,"key":"k17","op":"put","value":"3.42","call":1200,"return":1900,"outcome":"ok","version":12}
@@ -16,21 +18,24 @@
 //! {"client":5,"key":"k17","op":"put","value":"5.2","call":2400,"return":2500,"outcome":"failed"}
 //! ```
 //!
-//! | field | meaning |
+//! | Field | Meaning |
 //! |---|---|
-//! | `client` | number of the caller; its calls may overlap |
-//! | `key` | any text; bytes that are no text as hex |
-//! | `op` | `put`, `delete`, `get` |
-//! | `value` | put: what was written; get: what was found, null or missing when absent. Text that stands for the value: unique per put makes the check sharp |
-//! | `call`, `return` | when the caller asked and when it had its answer, in any one unit on one clock. An operation precedes another when its return is smaller than the other's call; equal times are concurrent. `return` may be missing when the outcome is `unknown` |
-//! | `outcome` | `ok`; `failed`: surely not applied; `unknown`: a write may take effect at any time after its call, or never |
-//! | `version` | of an ok write: the log index that applied it; of an ok get: the index that wrote what was found. Missing or 0: not recorded |
-//! | `shard` | number of the shard, so that versions are compared across its keys too. May be missing |
+//! | `client` | Client ID. One client's operations may overlap. |
+//! | `key` | Any string. Binary keys are written as hex. |
+//! | `op` | `put`, `delete` or `get`. |
+//! | `value` | A string that identifies the value written or read. Null or missing if a get found no value. |
+//! | `call` | Invocation time. All times use one clock and one arbitrary unit. |
+//! | `return` | Response time. Required if the outcome is `ok`. |
+//! | `outcome` | `ok`, `failed` (definitely not applied) or `unknown`. |
+//! | `version` | Raft log index of a successful write, or of the write that a get observed. Missing or 0 if not recorded. |
+//! | `shard` | Optional shard ID. It allows versions to be compared across the keys of a shard. |
 //!
-//! Every key starts absent.
+//! Every key is initially absent. An operation precedes another if its `return` is less than the other's `call`; equal
+//! times are concurrent. A write with an unknown outcome may take effect at any time after its call, or never. The
+//! check is strictest when every put has a unique value.
 //!
 //! # Versions
-//! Where versions are recorded they must tell of exactly-once: see [`Finding`].
+//! Recorded versions must be consistent with every write being applied exactly once. [`Finding`] lists the violations.
 
 mod check;
 mod explain;

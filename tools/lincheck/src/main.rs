@@ -1,4 +1,4 @@
-//! Judges histories written by `kvbench --history` and `kvsim --history`.
+//! The `lincheck` command: checks histories written by `kvbench --history` and `kvsim run --history`.
 
 use anyhow::Context;
 use clap::Parser;
@@ -9,24 +9,24 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Judges histories of key-value operations: linearizable, and applied exactly once?
+/// Check that key-value histories are linearizable and that each write was applied exactly once.
 ///
-/// Exit code: 0 all good, 1 a history is wrong, 2 it cannot be read or the search gave up.
+/// Exit code: 1 if any history has a violation; otherwise 2 if one is unreadable or undecided; otherwise 0.
 #[derive(Parser)]
 #[command(version)]
 struct Args {
-    /// Files of JSON lines; `-` is standard input.
+    /// History files in JSON Lines format; `-` is standard input.
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// Findings shown per file.
+    /// Maximum number of findings to print per file.
     #[arg(long, default_value_t = 5)]
     show: usize,
-    /// Judges copies of good histories with one answer edited in each: exit code 0 when every copy is rejected, 1 when one is
-    /// accepted, 2 when a history has no place for an edit or cannot be read.
+    /// Test the checker: make copies of each valid history with one falsified result, and check the copies. Exit code:
+    /// 0 if all are rejected, 1 if one is accepted, 2 if a history is unreadable or has no operation to falsify.
     #[arg(long)]
     canary: bool,
-    /// One JSON object per file instead of text: `file`, `operations`, `keys`, `verdict` (`ok`, `wrong` or `undecided`) and
-    /// `findings`, of which each is the text that would be shown.
+    /// Print one JSON object per file, with `file`, `operations`, `keys`, `verdict` (`ok`, `wrong` or `undecided`) and
+    /// `findings` (a list of messages).
     #[arg(long, conflicts_with = "canary")]
     json: bool,
 }
@@ -43,6 +43,7 @@ fn main() -> ExitCode {
                 2
             }
         };
+        // A definite violation (1) takes precedence over an inconclusive result (2).
         worst = if worst == 1 || code == 1 { 1 } else { worst.max(code) };
     }
     ExitCode::from(worst)
@@ -58,7 +59,7 @@ fn read(file: &Path) -> anyhow::Result<Vec<Op>> {
     read.with_context(|| format!("{name}"))
 }
 
-/// Whether each way of spoiling the history is noticed.
+/// Applies each [`Mutation`] to a history and checks that the result is rejected. Returns the exit code.
 fn check_canaries(file: &Path) -> anyhow::Result<u8> {
     let (name, history) = (file.display(), read(file)?);
     let mut worst = 0;
@@ -66,7 +67,7 @@ fn check_canaries(file: &Path) -> anyhow::Result<u8> {
         let (code, verdict) = match mutation.apply(&history).map(|mutated| lincheck::check(&mutated).has_violation()) {
             Some(true) => (0, "rejected"),
             Some(false) => (1, "ACCEPTED"),
-            None => (2, "no place for it"),
+            None => (2, "no suitable operation"),
         };
         println!("{name}: canary {mutation:?}: {verdict}");
         worst = if worst == 1 || code == 1 { 1 } else { worst.max(code) };

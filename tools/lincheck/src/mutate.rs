@@ -1,26 +1,28 @@
-//! Canaries: a good history with one answer edited so that nothing can explain it. A judge that accepts one is blind.
+//! Canaries for the checker: mutations that make a valid history invalid by falsifying one result.
+//!
+//! A checker that accepts a mutated history has a bug.
 
 use crate::history::{Kind, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// One wrong answer.
+/// A way to falsify one result in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// A read finds the value before the one it must find.
+    /// A get returns a value that had been overwritten before its call.
     Stale,
-    /// A read finds nothing although a put was acknowledged before and nobody deletes.
+    /// A get finds no value after an acknowledged put, and no delete can explain that.
     Lost,
-    /// A read finds what nobody wrote.
+    /// A get returns a value that was never written.
     Phantom,
-    /// Two puts, one after the other, were applied at one index.
+    /// Two non-overlapping puts report the same version.
     SharedVersion,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Mutation; 4] = [Mutation::Stale, Mutation::Lost, Mutation::Phantom, Mutation::SharedVersion];
 
-    /// A copy of `history` with this one wrong answer; `None` when the history offers no place for it.
+    /// Returns a copy of `history` with this mutation applied, or `None` if no operation is suitable.
     pub fn apply(self, history: &[Op]) -> Option<Vec<Op>> {
         let mut keys: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (at, op) in history.iter().enumerate() {
@@ -32,7 +34,8 @@ impl Mutation {
         Some(mutated)
     }
 
-    /// An operation to edit among those of one key, and what becomes of it.
+    /// Finds a suitable operation among `key_ops`, the indexes of one key's operations. Returns its index and its
+    /// replacement.
     fn edit(self, history: &[Op], key_ops: &[usize]) -> Option<(usize, Op)> {
         let ops = || key_ops.iter().filter_map(|&at| history.get(at));
         let puts: Vec<&Op> = ops().filter(|op| op.kind == Kind::Put && op.outcome == Outcome::Ok).collect();
@@ -48,6 +51,7 @@ impl Mutation {
                 Mutation::Stale if is_found(op) => {
                     let newer = last_before(op.call)?;
                     let older = last_before(newer.call)?;
+                    // If the older value was put more than once, reading it could be valid.
                     let once = ops().filter(|put| put.kind == Kind::Put && put.value == older.value).count() == 1;
                     (edited.value, edited.version) = once.then(|| (older.value.clone(), older.version))?;
                 }
@@ -55,11 +59,12 @@ impl Mutation {
                     let put = last_before(op.call)?;
                     let disjoint =
                         |delete: &Op| delete.ret.is_some_and(|ret| ret < put.call) || op.ret < Some(delete.call);
+                    // Every delete that may have taken effect must end before the put or start after the get.
                     let deletes = ops().filter(|other| other.kind == Kind::Delete && other.outcome != Outcome::Failed);
                     (edited.value, edited.version) = deletes.into_iter().all(disjoint).then_some((None, None))?;
                 }
                 Mutation::Phantom if is_found(op) => {
-                    (edited.value, edited.version) = (Some("nobody wrote this".to_owned()), None);
+                    (edited.value, edited.version) = (Some("never written".to_owned()), None);
                 }
                 Mutation::SharedVersion
                     if op.kind == Kind::Put && op.outcome == Outcome::Ok && op.version().is_some() =>

@@ -1,18 +1,22 @@
-//! The search for an order, for one register (Wing and Gong 1993; Lowe 2017; Porcupine).
+//! Depth-first search for a linearization of one register (Wing and Gong 1993; Lowe 2017; Porcupine).
 //!
-//! Operations that must be in the order are **required**; writes of unknown outcome are **optional**. A depth-first search
-//! takes one operation after another among those whose call lies before the earliest return still waiting, and remembers
-//! every set it has been in with the value it ended on. Four facts about registers keep it small:
+//! Successful operations are *required*, and writes with an unknown outcome are *optional*. An operation is *available*
+//! if it was called no later than the earliest return among the remaining required operations. The search linearizes
+//! available operations one at a time and backtracks at dead ends. It memoizes each visited state: the set of
+//! linearized operations and the register's value.
 //!
-//! 1. A read that fits the present value is taken at once: moving it forward disturbs nobody.
-//! 2. An optional write matters only when a read of its value follows it directly, so it is taken together with one; equal
-//!    optional writes are interchangeable, so the one called first is taken.
-//! 3. A required write whose value nobody has yet to read is taken just before some other write, or alone.
-//! 4. A value that is still to be read and that nobody can write again must not be overwritten.
+//! Four rules for registers prune the search:
+//!
+//! 1. An available read of the current value is linearized at once, because doing so cannot invalidate another
+//!    operation.
+//! 2. An optional write matters only if a read of its value directly follows it, so the two are linearized together.
+//!    Optional writes of the same value are interchangeable, so the earliest is used.
+//! 3. A required write whose value has no remaining reads is linearized just before another write, or on its own.
+//! 4. A value that has remaining reads and no remaining writes must not be overwritten.
 
 use std::collections::HashSet;
 
-/// A value's number in one problem; 0 is "absent".
+/// Index of a distinct value within one problem. 0 means absent.
 pub(crate) type ValueId = u32;
 pub(crate) const ABSENT: ValueId = 0;
 
@@ -22,24 +26,25 @@ pub(crate) enum Action {
     Read(ValueId),
 }
 
-/// A required operation.
+/// An operation that must appear in the linearization.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequiredOp {
     pub call: u64,
     pub ret: u64,
     pub action: Action,
-    /// Writes are tried in this order first: the version when there is one.
+    /// Search heuristic: lower priorities are tried first. It is the version if recorded, and otherwise the return
+    /// time.
     pub priority: u64,
 }
 
-/// One register's history.
+/// The history of one register.
 pub(crate) struct Problem {
     pub required: Vec<RequiredOp>,
-    /// Optional writes: (value, call).
+    /// Optional writes, as (value, call time).
     pub optional: Vec<(ValueId, u64)>,
-    /// Values are numbered below this.
+    /// Exclusive upper bound of the value IDs.
     pub value_count: usize,
-    /// Whether the register may hold anything at first (else it is absent).
+    /// Whether the register may start with any value, instead of absent.
     pub any_initial_value: bool,
 }
 
@@ -47,24 +52,24 @@ pub(crate) struct Problem {
 pub(crate) enum Verdict {
     Linearizable,
     Violation,
-    /// The search was given up.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// Decides `problem`, looking at no more than `steps` sets.
+/// Decides whether `problem` is linearizable, in at most `max_steps` steps.
 pub(crate) fn decide(problem: &Problem, max_steps: u64) -> Verdict {
     Search::new(problem).run(max_steps)
 }
 
 #[derive(Clone, Copy)]
 enum Move {
-    /// Take this required write.
+    /// Linearize this required write.
     Write(usize),
-    /// Take an optional write, then this read of its value.
+    /// Linearize an optional write, followed by this read of its value.
     Optional(usize),
-    /// Take only writes that nobody has yet to read.
+    /// Linearize only the writes whose values have no remaining reads.
     Unread,
-    /// The register held this at first.
+    /// Assume that the register started with this value.
     Assume(ValueId),
 }
 
@@ -73,6 +78,7 @@ enum UndoEntry {
     Optional(ValueId),
 }
 
+/// A choice point: the state to backtrack to, and the moves to try from it.
 struct Frame {
     trail_len: usize,
     state: ValueId,
@@ -82,16 +88,21 @@ struct Frame {
 
 struct Search<'p> {
     problem: &'p Problem,
-    /// A list of calls and returns in time order: node 0 the head, 2i + 1 the call of operation i, 2i + 2 its return.
+    /// With `prev`, a doubly linked list of the remaining calls and returns in time order. Node 0 is the head, node `2i
+    /// + 1` is the call of operation `i`, and node `2i + 2` is its return.
     next: Vec<u32>,
     prev: Vec<u32>,
     end: u32,
+    /// Bit set of the linearized required operations.
     linearized: Vec<u64>,
     remaining: usize,
+    /// Number of remaining reads of each value.
     readers: Vec<u32>,
+    /// Number of remaining writes of each value, including optional writes.
     writers: Vec<u32>,
-    /// Per value: calls of its optional writes, ascending, and how many are used.
+    /// For each value: the call times of its optional writes in ascending order, and the number already used.
     optional: Vec<(Vec<u64>, usize)>,
+    /// Undo log for backtracking.
     trail: Vec<UndoEntry>,
     visited: HashSet<Box<[u64]>>,
 }
@@ -105,6 +116,7 @@ impl<'p> Search<'p> {
             events.push((item.call, false, 2 * i as u32 + 1));
             events.push((item.ret, true, 2 * i as u32 + 2));
         }
+        // At equal times, calls sort before returns, which makes the operations concurrent.
         events.sort_unstable();
         let end = 2 * n as u32 + 1;
         let (mut next, mut prev) = (vec![end; 2 * n + 2], vec![0; 2 * n + 2]);
@@ -116,7 +128,7 @@ impl<'p> Search<'p> {
         }
         next[last as usize] = end;
         prev[end as usize] = last;
-        // Two values beyond the history's own: "unread" and "anything".
+        // The 2 extra slots are for `unread_value` and `any_value`.
         let (mut readers, mut writers) = (vec![0; problem.value_count + 2], vec![0; problem.value_count + 2]);
         for item in &problem.required {
             match item.action {
@@ -135,11 +147,11 @@ impl<'p> Search<'p> {
         Search { problem, next, prev, end, linearized, remaining: n, readers, writers, optional, trail, visited }
     }
 
-    /// The value that nobody has yet to read.
+    /// Returns the pseudo-value that stands for all values without remaining reads.
     fn unread_value(&self) -> ValueId {
         self.problem.value_count as ValueId
     }
-    /// Any value: only at the start.
+    /// Returns the pseudo-value that stands for an unknown initial value.
     fn any_value(&self) -> ValueId {
         self.problem.value_count as ValueId + 1
     }
@@ -156,6 +168,7 @@ impl<'p> Search<'p> {
                 let moves = self.moves(state);
                 stack.push(Frame { trail_len: self.trail.len(), state, moves, next: 0 });
             }
+            // Take the next untried move of the deepest choice point, backtracking past exhausted ones.
             state = loop {
                 let Some(frame) = stack.last_mut() else { return Verdict::Violation };
                 self.undo(frame.trail_len);
@@ -172,7 +185,7 @@ impl<'p> Search<'p> {
         Verdict::Undecided
     }
 
-    /// Operations that may come next: those called before the earliest return still waiting.
+    /// Returns the operations that may be linearized next: those whose calls precede the first return in the list.
     fn available(&self) -> impl Iterator<Item = usize> + '_ {
         let mut at = 0u32;
         std::iter::from_fn(move || {
@@ -181,7 +194,7 @@ impl<'p> Search<'p> {
         })
     }
 
-    /// Time of the earliest return still waiting.
+    /// Returns the earliest return time among the remaining operations.
     fn frontier(&self) -> u64 {
         let mut at = self.next[0];
         while at != self.end {
@@ -193,7 +206,7 @@ impl<'p> Search<'p> {
         u64::MAX
     }
 
-    /// Takes every read that fits (fact 1).
+    /// Linearizes every available read of the value `state` (rule 1).
     fn take_matching_reads(&mut self, state: ValueId) {
         self.take_all(|_, action| matches!(action, Action::Read(v) if v == state));
     }
@@ -206,6 +219,7 @@ impl<'p> Search<'p> {
         }
     }
 
+    /// Returns the possible moves from `state`, in priority order.
     fn moves(&self, state: ValueId) -> Vec<Move> {
         let frontier = self.frontier();
         let mut moves: Vec<(u64, Move)> = Vec::new();
@@ -234,7 +248,7 @@ impl<'p> Search<'p> {
         moves.into_iter().map(|m| m.1).collect()
     }
 
-    /// Makes a move; `None` when it cannot lead anywhere.
+    /// Applies a move and returns the register's new value, or `None` if the move is a dead end.
     fn apply_move(&mut self, chosen: Move, from: ValueId) -> Option<ValueId> {
         let to = match chosen {
             Move::Assume(v) => return Some(v),
@@ -245,7 +259,7 @@ impl<'p> Search<'p> {
         };
         let overwritten = self.readers[from as usize] > 0 && self.writers[from as usize] == 0;
         if to != from && overwritten {
-            return None; // fact 4
+            return None; // rule 4
         }
         self.take_unread_writes();
         match chosen {
@@ -261,7 +275,7 @@ impl<'p> Search<'p> {
         Some(to)
     }
 
-    /// Takes every available write that nobody has yet to read (fact 3).
+    /// Linearizes every available write whose value has no remaining reads (rule 3).
     fn take_unread_writes(&mut self) {
         self.take_all(|s, action| matches!(action, Action::Write(v) if s.readers[v as usize] == 0));
     }
@@ -307,7 +321,10 @@ impl<'p> Search<'p> {
         }
     }
 
-    /// Whether this set with this value is new. The set is kept from its first gap on: what lies before is all taken.
+    /// Memoizes the current state, and returns whether it is new.
+    ///
+    /// The key consists of the register's value, the bit set, and the counts of used optional writes. To keep it short,
+    /// the bit set is stored without its leading all-one words and trailing all-zero words.
     fn mark_visited(&mut self, state: ValueId) -> bool {
         let first = self.linearized.iter().position(|&w| w != u64::MAX).unwrap_or(self.linearized.len());
         let last = self.linearized.iter().rposition(|&w| w != 0).map_or(first, |at| (at + 1).max(first));

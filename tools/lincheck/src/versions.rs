@@ -1,7 +1,7 @@
-//! What versions tell of exactly-once.
+//! Exactly-once checks based on the recorded versions.
 //!
-//! A version is the log index that applied a write. One request may carry several operations of one client, and all of
-//! them are applied at one index: so two writes share an index only when one client had both under way at once.
+//! A version is the Raft log index at which a write was applied. All operations in one request are applied at the same
+//! index. Two writes may therefore share a version only if they are concurrent writes of the same client.
 
 use crate::check::Finding;
 use crate::history::{Kind, Op, Outcome};
@@ -11,7 +11,7 @@ fn has_acked_version(op: &Op) -> bool {
     op.outcome == Outcome::Ok && op.version().is_some()
 }
 
-/// Findings among the operations of one key.
+/// Checks the versions among the operations of one key.
 pub(crate) fn check_key(ops: &[&Op]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let writes = ops.iter().copied().filter(|op| has_acked_version(op) && op.kind != Kind::Get);
@@ -22,6 +22,7 @@ pub(crate) fn check_key(ops: &[&Op]) -> Vec<Finding> {
     for write in writes {
         at.entry(write.version().unwrap_or(0)).or_default().push(write);
     }
+    // A get must agree with an acknowledged write of its version or, if there is none, with the first such get.
     let mut seen: BTreeMap<u64, &Op> = BTreeMap::new();
     for get in gets.clone() {
         let version = get.version().unwrap_or(0);
@@ -37,13 +38,14 @@ pub(crate) fn check_key(ops: &[&Op]) -> Vec<Finding> {
     findings
 }
 
-/// Whether what `get` saw may have travelled in the request of `write`: put by the same client at the same time, its answer
-/// lost.
+/// Returns whether the value that `get` read may have been in the same request as `write`. That requires a concurrent
+/// put by the same client with an unknown outcome.
 fn may_share_request(ops: &[&Op], write: &Op, get: &Op) -> bool {
     let lost = |op: &&&Op| op.kind == Kind::Put && op.outcome == Outcome::Unknown && op.value == get.value;
     ops.iter().filter(lost).any(|put| put.client == write.client && put.overlaps(write))
 }
 
+/// Reports values that were put exactly once but observed with different versions.
 fn find_applied_twice<'o>(ops: &[&'o Op], gets: impl Iterator<Item = &'o Op>, findings: &mut Vec<Finding>) {
     let mut puts: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
     for put in ops.iter().filter(|op| op.kind == Kind::Put && op.outcome != Outcome::Failed) {
@@ -69,7 +71,7 @@ fn find_applied_twice<'o>(ops: &[&'o Op], gets: impl Iterator<Item = &'o Op>, fi
     }
 }
 
-/// Findings across the keys of each shard, where shards are recorded.
+/// Checks for shared versions across the keys of each shard. Operations without a shard ID are ignored.
 pub(crate) fn check_shards(history: &[Op]) -> Vec<Finding> {
     let mut shards: BTreeMap<u64, Vec<&Op>> = BTreeMap::new();
     for op in history.iter().filter(|op| has_acked_version(op) && op.kind != Kind::Get) {
@@ -81,7 +83,7 @@ pub(crate) fn check_shards(history: &[Op]) -> Vec<Finding> {
     for ops in shards.into_values() {
         let mut shard_findings = Vec::new();
         find_shared_versions(ops.into_iter(), &mut shard_findings);
-        // Those of one key were already found.
+        // `check_key` already reports pairs on the same key.
         shard_findings.retain(|f| !matches!(f, Finding::SharedVersion { ops } if ops[0].key == ops[1].key));
         findings.append(&mut shard_findings);
     }

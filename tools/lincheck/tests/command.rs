@@ -1,11 +1,11 @@
-//! The command: what a script reads of it.
+//! Tests of the `lincheck` command's exit code and JSON output.
 
-#![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
+#![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::path::Path;
 use std::process::Command;
 
-/// Exit code and the JSON line of a judgement.
+/// Runs `lincheck --json` on a file under `histories`, and returns the exit code and output.
 fn run_lincheck(history: &str) -> (i32, serde_json::Value) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories").join(history);
     let output = Command::new(env!("CARGO_BIN_EXE_lincheck")).arg("--json").arg(&file).output().unwrap();

@@ -1,6 +1,6 @@
-//! Canaries: every history under `histories/bad` must be rejected, every one under `histories/good` accepted.
+//! Tests with fixed histories: all in `histories/bad` must be rejected, and all in `histories/good` accepted.
 
-#![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
+#![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::fs::File;
 use std::io::BufReader;
@@ -55,10 +55,10 @@ fn mutated_histories_are_rejected() {
         let mutated = mutation.apply(&good).unwrap();
         assert!(lincheck::check(&mutated).has_violation(), "{mutation:?} was accepted: {mutated:?}");
     }
-    assert_eq!(lincheck::Mutation::Stale.apply(&good[..2]), None, "there is nothing older to find");
+    assert_eq!(lincheck::Mutation::Stale.apply(&good[..2]), None, "there is no older value to return");
 }
 
-/// Of 600 operations only those that contradict each other are shown.
+/// Of the history's 600 operations, only those that contradict each other are reported.
 #[test]
 fn counterexample_is_minimized() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("histories/bad/needle_in_many.jsonl");

@@ -1,10 +1,10 @@
-//! Histories made by a real register are accepted; the search agrees with trying every order.
+//! Randomized tests: histories of a correct register are accepted, and the search agrees with brute force.
 
-#![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
+#![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use lincheck::{Kind, Op, Outcome};
 
-/// A small generator of its own, so that the crate needs none.
+/// A linear congruential generator, which avoids a dependency on `rand`.
 struct TestRng(u64);
 
 impl TestRng {
@@ -14,7 +14,8 @@ impl TestRng {
     }
 }
 
-/// Clients call, take effect at a moment in between, return; some writes stay unknown and take effect late or never.
+/// Generates a linearizable history. Each successful operation takes effect at a random time between its call and its
+/// return. Operations with an unknown outcome take effect late or never.
 fn valid_history(rng: &mut TestRng, operations: usize, keys: u64, clients: u64) -> Vec<Op> {
     let mut history: Vec<Op> = Vec::new();
     let mut effects: Vec<(u64, usize)> = Vec::new();
@@ -74,7 +75,7 @@ fn histories_of_a_real_register_are_accepted() {
     }
 }
 
-/// A small bar in debug; the full one (100,000 operations) takes well below a second in release.
+/// The size is limited to keep debug builds fast.
 #[test]
 fn large_valid_history_is_accepted() {
     let history = valid_history(&mut TestRng(7), 20_000, 200, 32);
@@ -82,7 +83,7 @@ fn large_valid_history_is_accepted() {
     assert!(lincheck::check(&without_versions(history)).is_ok());
 }
 
-/// Every order of a small history, tried one by one.
+/// Decides linearizability by trying every order. Only feasible for small histories.
 fn brute_force(remaining: &[Op], state: Option<&str>) -> bool {
     let waiting = remaining.iter().filter(|op| op.outcome == Outcome::Ok);
     let frontier = waiting.map(|op| op.ret.unwrap()).min();

@@ -1,4 +1,4 @@
-//! The sound stores that edits begin with.
+//! Valid stores that the `tables` and `manifest` targets edit.
 
 use super::{DIR, KEYSPACE, SHARD, flush_point, key, options};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// What an older ringkv wrote (FORMAT.md §2.7).
+/// A store in format version 1 (`storage/FORMAT.md` §2.7).
 const V1_FILES: [(&str, &[u8]); 4] = [
     ("CURRENT", include_bytes!("../../../../storage/tests/fixtures/version-1/CURRENT")),
     (
@@ -34,19 +34,19 @@ thread_local! {
     static V1_FIXTURE: OnceCell<Fixture> = const { OnceCell::new() };
 }
 
-/// A sound store, and where the checksums of its tables stand.
+/// A valid store and the layout of each of its tables, by path.
 pub struct Fixture {
     pub disk: FaultDisk,
     pub tables: BTreeMap<String, Layout>,
 }
 
-/// Where a table's blocks end, and its sections.
+/// The byte ranges of a table's blocks and sections, which locate its checksums.
 pub struct Layout {
     pub footer: Footer,
     pub blocks: Vec<Range<usize>>,
 }
 
-/// Flushed tables, stored as they are, above merged ones.
+/// Writes a store in the current format, with an uncompressed flushed table above compacted tables.
 async fn write_current(disk: &FaultDisk) -> Result<(), StorageError> {
     let engine = Engine::open(disk.clone(), DIR, options()).await?;
     let tree = engine.tree(SHARD);
@@ -80,14 +80,14 @@ async fn write_v1(disk: &FaultDisk) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// One of the two, made once.
+/// Calls `with` on the version 1 fixture or the current one. Each fixture is built once per thread.
 pub fn with_fixture(v1: bool, with: impl FnOnce(&Fixture)) {
     let make = || {
         let disk = FaultDisk::new(1);
         let written = block_on(async { if v1 { write_v1(&disk).await } else { write_current(&disk).await } });
-        written.expect("a good disk");
+        written.expect("no disk faults are injected");
         let paths = disk.paths().into_iter().filter(|path| path.ends_with(".sst"));
-        let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("it is there")))).collect();
+        let tables = paths.map(|path| (path.clone(), layout(&disk.peek(&path).expect("table exists")))).collect();
         Fixture { disk: disk.crash_process(), tables }
     };
     let cached = if v1 { &V1_FIXTURE } else { &CURRENT_FIXTURE };
@@ -95,7 +95,7 @@ pub fn with_fixture(v1: bool, with: impl FnOnce(&Fixture)) {
 }
 
 fn layout(bytes: &[u8]) -> Layout {
-    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("a good table");
+    let footer = Footer::decode(&bytes[bytes.len() - FOOTER_BYTES..], bytes.len() as u64, "").expect("footer is valid");
     let section = &bytes[footer.index.range.start as usize..footer.index.range.end as usize];
     let (blocks, number) = (footer.blocks as usize, |at: usize, count: usize| {
         section[at..at + count].iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte))
@@ -103,8 +103,8 @@ fn layout(bytes: &[u8]) -> Layout {
     let ranges: Vec<Range<usize>> = if footer.version == 1 {
         (0..blocks).map(|n| number(32 * n, 8)..number(32 * n, 8) + number(32 * n + 8, 4)).collect()
     } else {
-        let index = Index::new(section, blocks, footer.shared_prefix_bytes).expect("a good index");
-        let handle = |n| index.handle(n).expect("a block");
+        let index = Index::new(section, blocks, footer.shared_prefix_bytes).expect("index is valid");
+        let handle = |n| index.handle(n).expect("block exists");
         (0..blocks).map(|n| handle(n).offset as usize..handle(n).end() as usize).collect()
     };
     Layout { footer, blocks: ranges }

@@ -1,4 +1,4 @@
-//! What is counted while a phase runs: by each thread for itself, a second at a time.
+//! Latency, throughput and error counters. Each worker keeps its own and reports them once per second.
 
 use std::time::Duration;
 
@@ -8,27 +8,27 @@ use serde::{Deserialize, Serialize};
 use crate::measure::latency::Latencies;
 use crate::target::Failure;
 
-/// What was counted in a stretch of time.
+/// The measurements of one time interval.
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
-    /// Latencies of calls.
+    /// Call latencies.
     pub latencies: Latencies,
-    /// Of calls during which the machine stood still.
+    /// Latencies of the calls that overlapped a host stall.
     stalled_calls: Option<Box<StalledCalls>>,
-    /// Calls answered.
+    /// Number of completed calls.
     pub calls: u64,
-    /// Keys asked for in them.
+    /// Number of keys in the completed calls.
     pub keys: u64,
-    /// What did not go well.
+    /// Error counts.
     pub errors: Errors,
-    /// Where the time went, as far as clients can tell.
+    /// Latency by stage, if the client reports it.
     pub stages: LatencyBreakdown,
-    /// Keys that clients sent once more.
+    /// Number of keys that clients resent.
     pub retries: u64,
 }
 
 impl Counters {
-    /// Adds the latency of a call, of which the machine stood still for so long.
+    /// Records a call that took `elapsed`, of which `stalled` overlapped a host stall.
     pub fn record_latency(&mut self, elapsed: Duration, stalled: Duration) {
         self.latencies.record(elapsed);
         if !stalled.is_zero() {
@@ -38,7 +38,7 @@ impl Counters {
         }
     }
 
-    /// Latencies less what the machine stood still meanwhile.
+    /// Returns the latencies with each call's host stall time subtracted.
     pub fn unstalled(&self) -> Latencies {
         let mut all = self.latencies.clone();
         if let Some(stalled_calls) = &self.stalled_calls {
@@ -47,7 +47,7 @@ impl Counters {
         all
     }
 
-    /// Adds what a client tells of a stretch.
+    /// Adds a client's stage times and retry count for one interval.
     pub fn add_stages(&mut self, stages: LatencyBreakdown, retries: u64) {
         let LatencyBreakdown { keys, queued_ns, round_trip_ns, store_ns } = stages;
         self.stages.keys += keys;
@@ -57,7 +57,7 @@ impl Counters {
         self.retries += retries;
     }
 
-    /// Adds all of `other`.
+    /// Adds the measurements of `other`.
     pub fn merge(&mut self, other: &Counters) {
         self.latencies.merge(&other.latencies);
         if let Some(other) = &other.stalled_calls {
@@ -72,29 +72,29 @@ impl Counters {
     }
 }
 
-/// Latencies as they were, and less what the machine stood still.
+/// Latencies of stalled calls, as measured and with the stall time subtracted.
 #[derive(Debug, Clone, Default)]
 struct StalledCalls {
     raw: Latencies,
     corrected: Latencies,
 }
 
-/// What did not go well, counted by key.
+/// Error counts by kind. A batch counts once per key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Errors {
-    /// Surely not done.
+    /// Operations that were definitely not applied.
     pub not_applied: u64,
-    /// Done, the answer lost.
+    /// Writes that were applied, but whose result was lost.
     pub applied: u64,
-    /// Not known.
+    /// Writes with an unknown outcome.
     pub unknown: u64,
-    /// Read and not there.
+    /// Reads that did not find a key that should exist.
     pub absent: u64,
-    /// Read, and it is another key's value.
+    /// Reads that returned a value that does not belong to the key.
     pub wrong: u64,
-    /// Keys for which a call gave no answer at all.
+    /// Keys that were missing from a batch's reply.
     pub unanswered: u64,
-    /// Callers that ended by a panic.
+    /// Callers or workers that panicked.
     pub lost_callers: u64,
 }
 
@@ -108,7 +108,7 @@ impl Errors {
         }
     }
 
-    /// Adds all of `other`.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Errors) {
         self.not_applied += other.not_applied;
         self.applied += other.applied;
@@ -119,7 +119,7 @@ impl Errors {
         self.lost_callers += other.lost_callers;
     }
 
-    /// All of them.
+    /// Returns the sum of all counts.
     pub fn total(&self) -> u64 {
         let failed = self.not_applied + self.applied + self.unknown;
         failed + self.absent + self.wrong + self.unanswered + self.lost_callers

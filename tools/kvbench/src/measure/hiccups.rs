@@ -1,8 +1,11 @@
-//! What runs beside a phase, so that a slow machine is not mistaken for a slow store: per CPU a pinned thread that sleeps 1 ms
-//! and records how late it woke, and a probe that writes 4 KiB and calls fdatasync. A meter that was held up for several
-//! milliseconds records all the wake-ups it missed, as a load at a fixed rate would: its percentiles are of time, not of naps.
-//! Where it may, the meter comes before all other threads: then what holds it up is the machine, not the load, and is taken from
-//! the latencies of the calls that were under way ([`Stalls`]).
+//! Host noise monitor: a hiccup meter and an fdatasync probe that distinguish a slow machine from a slow target.
+//!
+//! The meter is one pinned thread per CPU that sleeps for 1 ms and records how late it wakes. After a delay of several
+//! milliseconds it also records the wake-ups that it missed, which corrects for coordinated omission. The probe
+//! repeatedly writes 4 KiB and calls fdatasync.
+//!
+//! The meter runs at real-time priority if the process is permitted to. Its delays then come from the host, not from
+//! the load. They are recorded in [`Stalls`] and subtracted from the latencies of the calls in flight.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,45 +22,47 @@ use serde::{Deserialize, Serialize};
 use crate::measure::latency::{Latencies, Percentiles};
 use crate::measure::stalls::Stalls;
 
-/// How long the meter sleeps.
+/// Sleep duration of the meter.
 const METER_INTERVAL: Duration = Duration::from_millis(1);
-/// How long the probe rests between two flushes: few enough to cost the stores little.
+/// Pause between two probe writes, long enough that the probe barely affects the target.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
-/// The same beside reads alone, where its flushes are the only ones. A host may count them against a virtual machine whose processors are
-/// all at work, and stop it for a millisecond: twenty a second caused a third of the reads that took longer than that.
+/// Pause between two probe writes during a read-only phase, where the probe is the only disk writer. A hypervisor may
+/// charge disk I/O to a fully busy VM and pause it for about 1 ms, so frequent probes would inflate read tail latency.
 const PROBE_INTERVAL_READ_ONLY: Duration = Duration::from_secs(1);
-/// Bytes of one probe.
+/// Size of one probe write.
 const PROBE_BYTES: usize = 4096;
-/// A lateness from which on the machine stood still.
+/// Minimum wake-up delay that counts as a host stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(1);
-/// A machine with more CPUs than these is watched only where this process may run: what happens on some other one says little.
+/// Maximum number of meters. A machine with more CPUs is metered only on CPUs that this process may use.
 const METERS_MAX: usize = 8;
 
-/// The threads beside a phase.
+/// The meter and probe threads that run during one phase.
 pub struct NoiseMonitor {
     stop: Arc<AtomicBool>,
     started: Instant,
     stalls: Arc<Stalls>,
-    /// Each with whether it came before all others.
+    /// Each meter returns its wake-up delays and whether it could detect host stalls.
     meters: Vec<JoinHandle<(Latencies, bool)>>,
     probe: Option<JoinHandle<io::Result<Latencies>>>,
 }
 
-/// What they measured, microseconds.
+/// Host noise measured during one phase.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NoiseReport {
-    /// Lateness of a thread that wants to wake every millisecond.
+    /// Wake-up delay of a thread that sleeps for 1 ms, in microseconds.
     pub hiccup_us: Percentiles,
-    /// Of 100 seconds, so many in which the machine stood still; absent when nobody could tell.
+    /// Percentage of the time in which the host stalled. `None` if a meter could not get real-time priority or read its
+    /// scheduler statistics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_percent: Option<f64>,
-    /// Time to write 4 KiB and flush it; absent when there was no probe.
+    /// Time to write and fdatasync 4 KiB, in microseconds. `None` if the probe was disabled or failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fdatasync_us: Option<Percentiles>,
 }
 
 impl NoiseMonitor {
-    /// Starts the meters, and the probe when `probe_dir` is given: twenty flushes a second beside a load that `writes`, else one.
+    /// Starts the meters, and the probe if `probe_dir` is given. The probe syncs 20 times per second if the phase
+    /// `writes`, otherwise once per second.
     pub fn start(probe_dir: Option<&Path>, writes: bool) -> NoiseMonitor {
         let (stop, stalls) = (Arc::new(AtomicBool::new(false)), Arc::<Stalls>::default());
         let meters = metered_cpus().into_iter().map(|cpu| {
@@ -73,12 +78,12 @@ impl NoiseMonitor {
         NoiseMonitor { stop, started: Instant::now(), stalls, meters, probe }
     }
 
-    /// When the machine stood still, as far as the meters may tell.
+    /// Returns the host stalls, which the meters keep updating.
     pub(crate) fn stalls(&self) -> Arc<Stalls> {
         self.stalls.clone()
     }
 
-    /// Ends them. A probe that failed tells nothing.
+    /// Stops the threads and returns their measurements. A failed probe is omitted from the report.
     pub fn stop(self) -> NoiseReport {
         self.stop.store(true, Ordering::Relaxed);
         self.probe.iter().for_each(|probe| probe.thread().unpark());
@@ -99,7 +104,8 @@ impl NoiseMonitor {
     }
 }
 
-/// The CPUs that get a meter: all of a small machine, since the stores run there too, whatever this process is bound to.
+/// Returns the CPUs to meter. On a small machine these are all CPUs, regardless of this process's affinity, because the
+/// target runs on the others.
 fn metered_cpus() -> Vec<usize> {
     let online = fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
     match online.trim().rsplit(['-', ',']).next().map(str::parse) {
@@ -108,7 +114,7 @@ fn metered_cpus() -> Vec<usize> {
     }
 }
 
-/// The CPUs this process may run on.
+/// Returns the CPUs in the calling thread's affinity mask.
 pub fn allowed_cpus() -> Vec<usize> {
     let Ok(set) = sched_getaffinity(None) else { return vec![0] };
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
@@ -129,6 +135,7 @@ fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencie
         if let (Some(run_queue), Some(before)) = (&run_queue, waited)
             && late >= STALL_THRESHOLD
         {
+            // Time on the run queue is caused by the load, so it does not count as a host stall.
             let from = due + run_queue.total().saturating_sub(before);
             if woke.saturating_duration_since(from) >= STALL_THRESHOLD {
                 stalls.record(from, woke);
@@ -139,8 +146,10 @@ fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencie
     (all, run_queue.is_some())
 }
 
-/// How long a thread was awake and had no processor. The kernel's own work for the load holds up threads of any rank: then the timer
-/// has rung, and the thread waits. While the machine stands still nothing rings.
+/// Reads the time that a thread has spent runnable but waiting for a CPU.
+///
+/// Kernel work for the load can delay even a real-time thread. In that case the timer has fired and the thread waits on
+/// the run queue. During a host stall the timer does not fire, so the run-queue delay separates the two cases.
 struct RunQueueDelay(File);
 
 impl RunQueueDelay {
@@ -148,7 +157,7 @@ impl RunQueueDelay {
         File::open("/proc/thread-self/schedstat").ok().map(RunQueueDelay)
     }
 
-    /// Since the thread began.
+    /// Returns the total delay since the thread started.
     fn total(&self) -> Duration {
         let mut text = [0; 96];
         let read = self.0.read_at(&mut text, 0).unwrap_or_default();
@@ -157,14 +166,14 @@ impl RunQueueDelay {
     }
 }
 
-/// Puts this thread before all ordinary ones. `false`: it is not allowed to.
+/// Gives the calling thread the lowest `SCHED_FIFO` priority. Returns `false` if that is not permitted.
 fn set_realtime_priority() -> bool {
     let lowest = libc::sched_param { sched_priority: 1 };
-    // SAFETY: `lowest` is a valid parameter that lives through the call; 0 names the calling thread.
+    // SAFETY: `lowest` is a valid `sched_param` that outlives the call, and pid 0 means the calling thread.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &lowest) == 0 }
 }
 
-/// How late a wake-up was, and those that were due meanwhile.
+/// Yields `late`, then the delay of each wake-up that was missed in that time.
 fn missed_wakeups(late: Duration) -> impl Iterator<Item = Duration> {
     std::iter::successors(Some(late), |late| late.checked_sub(METER_INTERVAL).filter(|left| !left.is_zero()))
 }
@@ -172,12 +181,12 @@ fn missed_wakeups(late: Duration) -> impl Iterator<Item = Duration> {
 fn probe(dir: &Path, interval: Duration, stop: &AtomicBool) -> io::Result<Latencies> {
     let path = dir.join(format!("kvbench-probe-{}", std::process::id()));
     let file = File::options().create(true).truncate(true).write(true).open(&path)?;
-    fs::remove_file(&path)?; // the open file lives on, and nothing is left behind
+    fs::remove_file(&path)?; // Unlink now, so that no file is left behind.
     let block = [0x5a; PROBE_BYTES];
     file.write_all_at(&block, 0)?;
     file.sync_all()?;
     let mut syncs = Latencies::default();
-    // Once at least, however short the run.
+    // Take at least one sample, even in a very short run.
     loop {
         let before = Instant::now();
         file.write_all_at(&block, 0)?;
@@ -214,7 +223,7 @@ mod tests {
         monitor.stop();
         probe.thread().unpark();
         let syncs = probe.join().unwrap().unwrap().count();
-        // One at the beginning and one at the end.
+        // One sample at the start, one at the end, and one per second.
         assert!((1..=2 + started.elapsed().as_secs()).contains(&syncs), "{syncs}");
     }
 

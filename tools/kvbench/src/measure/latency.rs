@@ -1,15 +1,17 @@
-//! Latencies, recorded in nanoseconds, told in microseconds.
+//! Latency histograms (HdrHistogram), recorded in nanoseconds and reported in microseconds.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Longest latency told apart, ns: ten minutes.
+/// Largest recorded latency: 10 minutes.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 
-/// A histogram of latencies with three significant digits. It is only as long as its slowest needs: histograms are added up and read each
-/// second, perhaps on a lane's processor.
+/// A latency histogram with 3 significant digits.
+///
+/// The histogram grows only as far as its largest value requires. This keeps the per-second merges cheap, which may run
+/// on a worker's CPU.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Latencies {
     histogram: Histogram<u64>,
@@ -17,45 +19,48 @@ pub struct Latencies {
 
 impl Default for Latencies {
     fn default() -> Self {
-        let histogram = Histogram::new(3).expect("three digits are possible");
+        let histogram = Histogram::new(3).expect("3 significant digits is a valid precision");
         Latencies { histogram }
     }
 }
 
 impl Latencies {
-    /// Adds one. What lies beyond ten minutes counts as ten minutes.
+    /// Records one latency, clamped to between 1 ns and 10 minutes.
     pub fn record(&mut self, elapsed: Duration) {
         let ns = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        self.histogram.record(ns.clamp(1, LATENCY_NS_MAX)).expect("it grows");
+        self.histogram.record(ns.clamp(1, LATENCY_NS_MAX)).expect("the histogram resizes automatically");
     }
 
-    /// Adds all of `other`.
+    /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &Latencies) {
-        self.histogram.add(&other.histogram).expect("it grows");
+        self.histogram.add(&other.histogram).expect("the histogram resizes automatically");
     }
 
-    /// Takes out `gone`, all of which were recorded here, and adds `come`.
+    /// Removes the samples in `removed` and adds those in `added`.
+    ///
+    /// # Panics
+    /// Panics if `removed` has samples that this histogram does not have.
     pub fn replace(&mut self, removed: &Latencies, added: &Latencies) {
-        self.histogram.subtract(&removed.histogram).expect("they were recorded here");
+        self.histogram.subtract(&removed.histogram).expect("the removed samples were recorded in this histogram");
         self.merge(added);
     }
 
-    /// How many were recorded.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.histogram.len()
     }
 
-    /// The histogram, of nanoseconds.
+    /// Returns the underlying histogram, in nanoseconds.
     pub fn histogram(&self) -> &Histogram<u64> {
         &self.histogram
     }
 
-    /// What such a part of them, 0 to 1, took at most; zero when nothing was recorded.
+    /// Returns the latency at `quantile` (0 to 1) in microseconds, or 0 if there are no samples.
     pub fn quantile_us(&self, quantile: f64) -> f64 {
         self.histogram.value_at_quantile(quantile) as f64 / 1_000.0
     }
 
-    /// The usual percentiles; zeros when nothing was recorded.
+    /// Returns the standard percentiles, which are all 0 if there are no samples.
     pub fn percentiles(&self) -> Percentiles {
         let at = |quantile: f64| self.quantile_us(quantile);
         if self.histogram.is_empty() {
@@ -77,24 +82,24 @@ impl Latencies {
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Percentiles {
-    /// Half were faster.
+    /// Median.
     pub p50: f64,
-    /// Nine of ten were faster.
+    /// 90th percentile.
     pub p90: f64,
-    /// 99 of 100 were faster.
+    /// 99th percentile.
     pub p99: f64,
-    /// 999 of 1,000 were faster.
+    /// 99.9th percentile.
     pub p999: f64,
-    /// 9,999 of 10,000 were faster.
+    /// 99.99th percentile.
     #[serde(default)]
     pub p9999: f64,
-    /// 99,999 of 100,000 were faster.
+    /// 99.999th percentile.
     #[serde(default)]
     pub p99999: f64,
-    /// The mean.
+    /// Arithmetic mean.
     #[serde(default)]
     pub mean: f64,
-    /// The slowest.
+    /// Maximum.
     pub max: f64,
 }
 

@@ -1,26 +1,28 @@
-//! When the machine itself stood still: a thread that comes before all others wanted to run and did not. That is what a host does to a
-//! virtual machine which has used up its share, and no store can answer meanwhile.
+//! Tracks host stalls: periods in which even a real-time thread could not run.
+//!
+//! A hypervisor pauses a VM that has used up its CPU quota. No target can reply during such a pause, so the report also
+//! shows latencies with the stall time subtracted.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// As many of the newest are remembered. Calls that last longer, in an overload, are excused less.
+/// Number of recent stalls to keep. A call that spans more stalls, as under overload, is only partly corrected.
 const RECENT_MAX: usize = 64;
 
-/// The standstills of a phase. Shared by those who notice them and those whose calls they hold up.
+/// The host stalls of one phase. The meters record them and the workers query them.
 #[derive(Debug)]
 pub struct Stalls {
     started: Instant,
-    /// End of the newest, ns since it began: whoever came later was not held up.
+    /// End of the latest stall, in ns since `started`. Calls that started later skip the lock.
     newest_ns: AtomicU64,
     history: Mutex<StallHistory>,
 }
 
 #[derive(Debug, Default)]
 struct StallHistory {
-    /// Beginning and end, ns; apart from each other, oldest first.
+    /// Disjoint `(start, end)` intervals in ns, oldest first.
     recent: VecDeque<(u64, u64)>,
     total_ns: u64,
 }
@@ -36,7 +38,7 @@ impl Stalls {
         u64::try_from(at.saturating_duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Notes one. What several processors notice of the same one counts once.
+    /// Records a stall. Overlapping intervals are merged, so a stall seen on several CPUs counts once.
     pub fn record(&self, from: Instant, to: Instant) {
         let (mut from, mut to) = (self.ns(from), self.ns(to));
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
@@ -58,7 +60,7 @@ impl Stalls {
         self.newest_ns.fetch_max(to, Ordering::Release);
     }
 
-    /// How much of the time between the two the machine stood still.
+    /// Returns the stalled time between `from` and `to`.
     #[inline]
     pub fn overlap(&self, from: Instant, to: Instant) -> Duration {
         let from = self.ns(from);
@@ -71,7 +73,7 @@ impl Stalls {
         Duration::from_nanos(history.recent.iter().rev().take_while(|(_, end)| *end > from).map(shared).sum())
     }
 
-    /// All of them.
+    /// Returns the total stalled time.
     pub fn total(&self) -> Duration {
         Duration::from_nanos(self.history.lock().unwrap_or_else(PoisonError::into_inner).total_ns)
     }
@@ -93,7 +95,7 @@ mod tests {
             (overlap_ms(0, 50), overlap_ms(12, 14), overlap_ms(15, 42), overlap_ms(20, 40), overlap_ms(45, 60)),
             (15, 2, 7, 0, 0)
         );
-        // Another processor noticed it too.
+        // The meter on another CPU reports the same stall.
         stalls.record(at(8), at(19));
         assert_eq!((overlap_ms(0, 50), stalls.total().as_millis()), (17, 17));
         (0..200).for_each(|n| stalls.record(at(100 + 2 * n), at(101 + 2 * n)));

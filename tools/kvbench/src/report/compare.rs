@@ -1,4 +1,4 @@
-//! Two sets of reports, side by side: medians and their ratios.
+//! Compares two sets of reports by the median of each metric.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,15 @@ use comfy_table::{CellAlignment, Table, TableStyle};
 
 use crate::report::{PhaseReport, Report, TAIL_CALLS_MIN, full_seconds, micros, thousands};
 
-/// Reads one report after the other: JSON text, lines or not.
+/// Parses a sequence of JSON reports, either pretty-printed or one per line.
 ///
 /// # Errors
-/// When it is not that.
+/// Returns an error if `text` contains anything else.
 pub fn read(text: &str) -> serde_json::Result<Vec<Report>> {
     serde_json::Deserializer::from_str(text).into_iter().collect()
 }
 
-/// One figure of a phase, and how it is written.
+/// A metric's name, the function that extracts it, and the function that formats it.
 type Metric = (&'static str, fn(&PhaseReport) -> f64, fn(f64) -> String);
 
 const METRICS: [Metric; 8] = [
@@ -28,28 +28,29 @@ const METRICS: [Metric; 8] = [
     ("knee", |phase| phase.knee_keys_per_s.unwrap_or_default(), thousands),
 ];
 
-/// Seconds from which on their median says more than the mean over the phase.
+/// Minimum number of full seconds for the per-second median to be used instead of the phase's mean.
 const MEDIAN_SECONDS_MIN: usize = 3;
 
-/// Median of the whole seconds, since one bad second shall not decide; of a short phase the mean.
+/// Returns the median throughput of the full seconds, which ignores an outlier second. A short phase uses its mean.
 fn keys_per_s(phase: &PhaseReport) -> f64 {
     let rates: Vec<f64> = full_seconds(&phase.per_second).map(|second| second.keys_per_s).collect();
     if rates.len() < MEDIAN_SECONDS_MIN { phase.keys_per_s } else { median(rates) }
 }
 
-/// The median; 0 of nothing.
+/// Returns the median, or 0 if `values` is empty.
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let (upper, lower) = (values.get(values.len() / 2), values.get(values.len().saturating_sub(1) / 2));
     upper.zip(lower).map_or(0.0, |(upper, lower)| (upper + lower) / 2.0)
 }
 
-/// The phases of several runs, by name and by which of that name they are.
+/// Groups the phases of several runs by name and by occurrence of that name within a run.
 fn phases(reports: &[Report]) -> BTreeMap<(String, usize), Vec<&PhaseReport>> {
     let mut all: BTreeMap<(String, usize), Vec<&PhaseReport>> = BTreeMap::new();
     for report in reports {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for phase in &report.phases {
+            // Older reports use other phase names.
             let name = match phase.phase.as_str() {
                 "read" => "get",
                 "write" => "put",
@@ -67,7 +68,7 @@ fn phases(reports: &[Report]) -> BTreeMap<(String, usize), Vec<&PhaseReport>> {
 /// One side of a comparison: its name and its runs.
 pub type Side<'a> = (&'a str, &'a [Report]);
 
-/// A table of medians and ratios for each phase that both have, and the conditions in which they differ.
+/// Returns a table of medians and ratios for the phases that both sides have, followed by the conditions that differ.
 pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
     let (before, after) = (phases(old), phases(new));
     let mut table = Table::new();
@@ -90,17 +91,17 @@ pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
     }
     let mut text = format!("medians of {} and {} runs\n", old.len(), new.len());
     if before.keys().all(|phase| !after.contains_key(phase)) {
-        text.push_str("  they have no phase in common\n");
+        text.push_str("  the runs have no phase in common\n");
     } else {
         text.push_str(&format!("{table}\n"));
     }
     for (name, then, now) in differences(old, new) {
-        text.push_str(&format!("  not alike: {name}: {then}, then {now}\n"));
+        text.push_str(&format!("  differs: {name}: {then} -> {now}\n"));
     }
     text
 }
 
-/// Conditions of the last of both that are not the same.
+/// Returns `(name, old, new)` for each condition that differs between the last reports of the two sides.
 fn differences(old: &[Report], new: &[Report]) -> Vec<(String, String, String)> {
     let conditions_of = |reports: &[Report]| {
         let conditions = reports.last().and_then(|report| serde_json::to_value(&report.conditions).ok());
@@ -143,8 +144,8 @@ mod tests {
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert!(rows.contains(&vec!["get", "keys/s", "250", "400", "1.60"]), "{text}");
         assert!(rows.contains(&vec!["p50", "20", "us", "10", "us", "0.50"]), "{text}");
-        assert!(text.contains("not alike: tasks: 64, then 7"), "{text}");
-        assert!(!text.contains("p99"), "what neither measured is not compared: {text}");
+        assert!(text.contains("differs: tasks: 64 -> 7"), "{text}");
+        assert!(!text.contains("p99"), "a metric that neither side measured must be omitted: {text}");
     }
 
     #[test]

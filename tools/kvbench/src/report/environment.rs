@@ -1,4 +1,4 @@
-//! What a run was measured on. A number without its conditions is no number.
+//! The machine and workload settings that are recorded with every report.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,45 +18,46 @@ pub struct Environment {
     pub kvbench: String,
     /// Kernel release.
     pub kernel: String,
-    /// Model of the processor.
+    /// CPU model.
     pub cpu: String,
-    /// CPUs that kvbench may run on: where it is pinned, if it is.
+    /// CPUs in kvbench's affinity mask.
     pub cpus: Vec<usize>,
-    /// File system under the probe's folder.
+    /// File system type of the probe directory.
     pub file_system: Option<String>,
-    /// Clients, each with its own connections.
+    /// Number of clients, each with its own connections.
     pub clients: usize,
-    /// Callers at the same time.
+    /// Number of concurrent callers.
     pub tasks: usize,
-    /// Keys in one call.
+    /// Keys per call.
     pub batch: usize,
-    /// Keys in flight at most: callers x batch.
+    /// Maximum number of keys in flight: `tasks * batch`.
     pub keys_in_flight: usize,
-    /// Distinct keys.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Bytes of a key.
+    /// Key size.
     pub key_bytes: usize,
-    /// Bytes of a value.
+    /// Value size.
     pub value_bytes: usize,
-    /// Threads that made the calls.
+    /// Number of worker threads.
     #[serde(default)]
     pub client_threads: usize,
-    /// `uniform`, `zipfian 0.99` and so on; `as each phase has it` when not said.
+    /// Key distribution, such as `uniform` or `zipfian 0.99`, or a fixed placeholder if each phase uses its default.
     pub distribution: String,
-    /// Seconds that each phase ran before it counted.
+    /// Warm-up time before each phase, in seconds.
     #[serde(default)]
     pub warmup_s: f64,
-    /// Seed of the choices.
+    /// Seed for the random choice of keys and operations.
     pub seed: u64,
-    /// `closed`: a caller waits for its answer; `open, N keys/s`; `open, rising`.
-    pub r#loop: String,
-    /// What the caller wants on record: nodes, hosts, pinning of the servers, shards.
+    /// `closed`, `open, N keys/s`, or `open, rising` for a knee search.
+    #[serde(rename = "loop")]
+    pub load_mode: String,
+    /// Additional conditions from the caller, such as node and shard counts or server pinning.
     #[serde(default, flatten)]
-    pub more: BTreeMap<String, serde_json::Value>,
+    pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 impl Environment {
-    /// Looks at this machine.
+    /// Collects the properties of this machine and the settings of the run.
     pub fn detect(clients: usize, client_threads: usize, workload: &Workload, options: &RunOptions) -> Environment {
         Environment {
             kvbench: env!("CARGO_PKG_VERSION").to_owned(),
@@ -78,12 +79,12 @@ impl Environment {
             },
             warmup_s: workload.warmup.as_secs_f64(),
             seed: workload.seed,
-            r#loop: match workload.load_mode {
+            load_mode: match workload.load_mode {
                 LoadMode::Closed => "closed".to_owned(),
                 LoadMode::Rate(rate) => format!("open, {rate} keys/s"),
                 LoadMode::RateRamp(_) => "open, rising".to_owned(),
             },
-            more: BTreeMap::new(),
+            extra: BTreeMap::new(),
         }
     }
 }
@@ -94,7 +95,7 @@ fn cpu_model() -> Option<String> {
     line.split_once(':').map(|(_, model)| model.trim().to_owned())
 }
 
-/// The type of the file system that holds `dir`: the longest mount point that is its prefix.
+/// Returns the type of the file system that holds `dir`, found by the longest matching mount point.
 fn file_system(dir: &Path) -> Option<String> {
     let dir = dir.canonicalize().ok()?;
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;

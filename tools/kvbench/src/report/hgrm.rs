@@ -1,13 +1,13 @@
-//! Percentile distributions as text, in the form of HdrHistogram's own tools, which plot it (`.hgrm`). Values in milliseconds.
+//! Writes percentile distributions in HdrHistogram's `.hgrm` text format, with values in milliseconds.
 
 use std::io;
 
 use crate::measure::latency::Latencies;
 
-/// Lines for each halving of the distance to 100%.
+/// Output lines per halving of the distance to 100%.
 const TICKS: u32 = 5;
 
-/// Writes all of `latencies`.
+/// Writes the percentile distribution of `latencies`.
 pub fn write(latencies: &Latencies, mut to: impl io::Write) -> io::Result<()> {
     let histogram = latencies.histogram();
     let ms = |ns: f64| ns / 1e6;

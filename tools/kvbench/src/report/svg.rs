@@ -1,4 +1,4 @@
-//! A run as a picture: latency by percentile, throughput over time, latency by rate.
+//! Renders a report as SVG charts: latency by percentile, throughput over time, and latency by rate.
 
 use std::io;
 
@@ -13,9 +13,9 @@ mod scale;
 use chart::{Axis, Chart, HEIGHT, Series, WIDTH};
 use scale::Scale;
 
-/// Height of the title above all charts.
+/// Height of the heading above the charts, in pixels.
 const HEADER_HEIGHT: f64 = 64.0;
-/// Steps of the percentile plot for each halving of the distance to 100%.
+/// Points in the percentile plot per halving of the distance to 100%.
 const TICKS: u32 = 8;
 const STYLE: &str = "
 text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans', sans-serif; fill: #333 }
@@ -27,30 +27,30 @@ text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans',
 .mark { stroke: #111; stroke-width: 1.2; stroke-dasharray: 5 4 } .mark-name { font-weight: 600 }
 ";
 
-/// Draws `report`.
+/// Writes `report` as an SVG document.
 ///
 /// # Errors
-/// Those of writing.
+/// Returns any I/O error from `to`.
 pub fn write(report: &Report, to: impl io::Write) -> io::Result<()> {
     let charts: Vec<Chart> =
         [by_percentile(report), over_time(report)].into_iter().flatten().chain(by_rate(report)).collect();
     let height = HEADER_HEIGHT + charts.len() as f64 * HEIGHT;
     let conditions = &report.conditions;
-    let more = |name: &str| conditions.more.get(name).map(|value| value.to_string().trim_matches('"').to_owned());
-    let heading = match (more("target"), more("nodes")) {
+    let extra = |name: &str| conditions.extra.get(name).map(|value| value.to_string().trim_matches('"').to_owned());
+    let heading = match (extra("target"), extra("nodes")) {
         (Some(target), _) => target,
         (None, Some(nodes)) => format!("ringkv, {nodes} nodes"),
         (None, None) => "ringkv".to_owned(),
     };
     let plural = if conditions.batch == 1 { "" } else { "s" };
     let subtitle = format!(
-        "{}; {} keys, {} B values, {} key{plural} a call, {} callers; loop: {}; choice of keys: {}",
+        "{}; {} keys, {} B values, {} key{plural} per call, {} callers; loop: {}; distribution: {}",
         conditions.cpu,
         thousands(conditions.keys as f64),
         conditions.value_bytes,
         conditions.batch,
         conditions.tasks,
-        conditions.r#loop,
+        conditions.load_mode,
         conditions.distribution,
     );
     let mut document = Document::new()
@@ -68,7 +68,7 @@ pub fn write(report: &Report, to: impl io::Write) -> io::Result<()> {
     svg::write(to, &document)
 }
 
-/// The phases with their numbers and names, told apart where there are several of one kind.
+/// Yields each phase with its index and label. Repeated phases of one kind are numbered.
 fn labeled_phases(report: &Report) -> impl Iterator<Item = (usize, (&PhaseReport, String))> {
     let name = |(position, phase): (usize, &'_ PhaseReport)| {
         let same_kind = |other: &&PhaseReport| other.phase == phase.phase;
@@ -82,16 +82,16 @@ fn labeled_phases(report: &Report) -> impl Iterator<Item = (usize, (&PhaseReport
 }
 
 fn by_percentile(report: &Report) -> Option<Chart> {
-    let curve = |(colour, (phase, name)): (usize, (&PhaseReport, String))| {
+    let curve = |(color, (phase, name)): (usize, (&PhaseReport, String))| {
         let histogram = phase.latencies.histogram();
         let steps = histogram.iter_quantiles(TICKS);
         let mut points: Vec<(f64, f64)> =
             steps.map(|step| (step.quantile_iterated_to(), step.value_iterated_to() as f64 / 1e3)).collect();
-        // The slowest call stands for itself, not for every quantile there could be.
+        // End the curve at quantile 1 - 1/n, because n samples cannot resolve a higher one.
         let last = 1.0 - 1.0 / histogram.len().max(1) as f64;
         points.retain(|(quantile, _)| *quantile <= last);
         points.push((last, histogram.max() as f64 / 1e3));
-        Series { name, points, colour }
+        Series { name, points, color }
     };
     let measured = labeled_phases(report).filter(|(_, (phase, _))| phase.latencies.count() > 0);
     let series: Vec<Series> = measured.map(curve).collect();
@@ -110,9 +110,9 @@ fn by_percentile(report: &Report) -> Option<Chart> {
 }
 
 fn over_time(report: &Report) -> Option<Chart> {
-    let line = |(colour, (phase, name)): (usize, (&PhaseReport, String))| {
+    let line = |(color, (phase, name)): (usize, (&PhaseReport, String))| {
         let points = full_seconds(&phase.per_second).map(|second| (second.second, second.keys_per_s)).collect();
-        Series { name, points, colour }
+        Series { name, points, color }
     };
     let series: Vec<Series> = labeled_phases(report).map(line).filter(|series| series.points.len() > 1).collect();
     let last = series.iter().flat_map(|series| &series.points).map(|point| point.0).reduce(f64::max)?;
@@ -128,9 +128,9 @@ fn over_time(report: &Report) -> Option<Chart> {
 fn by_rate(report: &Report) -> Vec<Chart> {
     let phases = labeled_phases(report).filter(|(_, (phase, _))| !phase.rates.is_empty());
     let chart = |(_, (phase, name)): (usize, (&PhaseReport, String))| {
-        let line = |colour: usize, name: &str, of: fn(&crate::RateStep) -> f64| {
+        let line = |color: usize, name: &str, of: fn(&crate::RateStep) -> f64| {
             let points = phase.rates.iter().map(|step| (step.offered_keys_per_s, of(step))).collect();
-            Series { name: name.to_owned(), points, colour }
+            Series { name: name.to_owned(), points, color }
         };
         let series = vec![
             line(0, "p50", |step| step.latency_us.p50),
@@ -145,7 +145,7 @@ fn by_rate(report: &Report) -> Vec<Chart> {
             title: format!("Latency by rate: {name}"),
             x: Axis { title: "offered keys/s", scale, label: format_count },
             y: Axis {
-                title: "latency from the intended start",
+                title: "latency from scheduled start",
                 scale: Scale::logarithmic(y_values(&series)),
                 label: format_time,
             },
@@ -160,12 +160,12 @@ fn y_values(series: &[Series]) -> impl Iterator<Item = f64> {
     series.iter().flat_map(|series| &series.points).map(|point| point.1)
 }
 
-/// A number without needless digits.
+/// Formats a number with at most 6 decimals and no trailing zeros.
 fn format_number(number: f64) -> String {
     format!("{}", (number * 1e6).round() / 1e6)
 }
 
-/// `250000` as `250k`.
+/// Formats a count with a suffix: `250000` becomes `250k`.
 fn format_count(number: f64) -> String {
     match number {
         number if number >= 1e6 => format!("{}M", format_number(number / 1e6)),
@@ -174,7 +174,7 @@ fn format_count(number: f64) -> String {
     }
 }
 
-/// Microseconds in the unit that reads best.
+/// Formats a duration given in microseconds as ns, µs, ms or s, depending on its size.
 fn format_time(us: f64) -> String {
     match us {
         us if us < 0.9 => format!("{} ns", format_number(us * 1e3)),
@@ -184,7 +184,7 @@ fn format_time(us: f64) -> String {
     }
 }
 
-/// A quantile as a percentage.
+/// Formats a quantile as a percentage.
 fn format_percent(quantile: f64) -> String {
     format!("{}%", format_number(quantile * 100.0))
 }

@@ -1,16 +1,18 @@
-//! Looks for the knee: the highest rate that is still served well. Rates double until one is too much, or halve until one is not;
-//! then the gap is halved, in ratio, until it is small.
+//! Searches for the knee of the latency curve: the highest rate that the target sustains.
+//!
+//! The search doubles or halves the rate until it has one sustained and one overloaded rate. It then bisects the range
+//! between them geometrically.
 
 use crate::workload::RateRamp;
 
-/// A gap of this ratio is small enough.
+/// The search ends when the overloaded rate is within this factor of the sustained rate.
 const PRECISION_RATIO: f64 = 1.06;
-/// Rates tried, at most.
+/// Maximum number of rates to try.
 const TRIES_MAX: usize = 24;
-/// Less than this share of the offered keys answered: the rate is too much.
+/// Minimum ratio of achieved to offered rate for a rate to count as sustained.
 const GOODPUT_MIN: f64 = 0.95;
 
-/// The search.
+/// State of a knee search.
 #[derive(Debug, Clone)]
 pub struct KneeSearch {
     ramp: RateRamp,
@@ -19,26 +21,26 @@ pub struct KneeSearch {
     tries: usize,
 }
 
-/// What came of one rate.
+/// The result of running at one rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Trial {
-    /// Keys a second that were offered.
+    /// Offered rate, in keys/s.
     pub offered: f64,
-    /// Keys a second that were answered.
+    /// Achieved rate, in keys/s.
     pub achieved: f64,
-    /// 99th percentile of the latency, microseconds.
+    /// 99th percentile latency, in microseconds.
     pub p99_us: f64,
-    /// Keys that did not go well.
+    /// Number of failed keys.
     pub errors: u64,
 }
 
 impl KneeSearch {
-    /// A search that begins at the climb's first rate.
+    /// Creates a search that starts at `ramp.start_rate`.
     pub fn new(ramp: RateRamp) -> KneeSearch {
         KneeSearch { ramp, max_sustained: None, min_overloaded: None, tries: 0 }
     }
 
-    /// The next rate to try; `None` when the knee is known well enough.
+    /// Returns the next rate to try, or `None` when the search is over.
     pub fn next_rate(&self) -> Option<f64> {
         if self.tries == TRIES_MAX {
             return None;
@@ -55,7 +57,7 @@ impl KneeSearch {
         (next >= 1.0).then_some(next)
     }
 
-    /// Takes what came of a rate; true when it was served well.
+    /// Records a trial and returns whether its rate was sustained.
     pub fn record(&mut self, trial: Trial) -> bool {
         self.tries += 1;
         let kept_up = trial.achieved >= trial.offered * GOODPUT_MIN;
@@ -69,7 +71,7 @@ impl KneeSearch {
         sustained
     }
 
-    /// The highest rate that was served well, keys a second.
+    /// Returns the highest sustained rate so far, in keys/s.
     pub fn knee(&self) -> Option<f64> {
         self.max_sustained
     }
@@ -79,7 +81,7 @@ impl KneeSearch {
 mod tests {
     use super::*;
 
-    /// A store that serves so many keys a second, and answers later the fuller it is.
+    /// Searches a model target that serves `capacity` keys/s and whose latency grows with its utilization.
     fn search(start_rate: f64, capacity: f64) -> (Option<f64>, usize) {
         let mut search = KneeSearch::new(RateRamp { start_rate, p99_us: 10_000.0 });
         while let Some(offered) = search.next_rate() {

@@ -1,4 +1,4 @@
-//! The threads that make the calls, and a run of them.
+//! Starts the worker threads, each with its own tokio runtime and clients, and runs workloads on them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use crate::runner::worker::{Worker, WorkerHandle};
 use crate::target::Connector;
 use crate::{Environment, Recorder, Report, RunOptions, Workload, WorkloadError};
 
-/// Tasks that a thread runs before it looks at its sockets again: looking costs a system call, and a caller that is woken meanwhile
-/// travels with the others.
+/// Number of tasks that a thread polls between two checks for I/O events. A high value saves system calls and lets the
+/// client batch the calls of more callers.
 const EVENT_INTERVAL: u32 = 256;
 
-/// How many threads and clients there shall be.
+/// Thread and client counts of a benchmark.
 #[derive(Debug, Clone)]
 pub struct ThreadConfig {
-    /// Threads, at least 1, each with a runtime and clients of its own.
+    /// Number of worker threads, at least 1. Each has its own runtime and clients.
     pub threads: usize,
-    /// Clients over all threads; each thread has at least one.
+    /// Number of clients across all threads. Each thread gets at least one.
     pub clients: usize,
-    /// CPUs to which the threads are pinned in turn; none when empty.
+    /// CPUs to pin the threads to, assigned round-robin. If empty, threads are not pinned.
     pub pin: Vec<usize>,
 }
 
-/// Lanes that wait for work, with their clients connected.
+/// A set of workers with connected clients, ready to run workloads.
 pub struct Bench {
     workers: Vec<WorkerHandle>,
     clients: usize,
@@ -44,30 +44,33 @@ impl Bench {
     /// Starts the threads and connects their clients.
     ///
     /// # Errors
-    /// When a thread cannot be started or pinned, or a client does not connect.
-    pub async fn start<S: Connector>(source: &S, thread_config: &ThreadConfig) -> anyhow::Result<Bench> {
+    /// Returns an error if a thread cannot be started or pinned, or if a client cannot connect.
+    pub async fn start<S: Connector>(connector: &S, thread_config: &ThreadConfig) -> anyhow::Result<Bench> {
         let mut starting = Vec::new();
         for number in 0..thread_config.threads.max(1) {
             let (ready_tx, ready_rx) = oneshot::channel();
-            let (source, thread_config) = (source.clone(), thread_config.clone());
+            let (connector, thread_config) = (connector.clone(), thread_config.clone());
             let named = thread::Builder::new().name(format!("kvbench-{number}"));
             let thread = named
-                .spawn(move || worker_main(number, &source, &thread_config, ready_tx))
+                .spawn(move || worker_main(number, &connector, &thread_config, ready_tx))
                 .context("starting a thread")?;
             starting.push((thread, ready_rx));
         }
         let clients = thread_config.clients.max(thread_config.threads);
         let mut bench = Bench { workers: Vec::new(), clients, threads: Vec::new() };
         for (thread, ready_rx) in starting {
-            bench.workers.push(ready_rx.await.context("a thread ended early")??);
+            bench.workers.push(ready_rx.await.context("a worker thread exited during startup")??);
             bench.threads.push(thread);
         }
         Ok(bench)
     }
 
-    /// Runs the phases of `workload` and gives what was measured.
+    /// Runs the phases of `workload` and returns the report.
     ///
-    /// Failing calls are counted, not errors of the run. `recorder` receives every call when it is given.
+    /// Failed calls are counted in the report and do not fail the run. If `recorder` is given, it records every call.
+    ///
+    /// # Errors
+    /// Returns an error if the workload is invalid or has fewer tasks than there are threads.
     pub async fn run(
         &self,
         workload: &Workload,
@@ -95,31 +98,31 @@ impl Bench {
         Ok(Report { phases, history: None, conditions })
     }
 
-    /// Ends the threads, and waits for them.
+    /// Stops and joins the threads.
     pub fn shutdown(self) {
         drop(self.workers);
         for thread in self.threads {
-            // One that panicked has been missed, and counted, while it had work.
+            // A worker that panicked during a phase is already counted in that phase's errors.
             drop(thread.join());
         }
     }
 }
 
-/// One thread: pins itself, connects, and serves.
+/// Body of a worker thread: pins the thread, connects its clients, and executes commands.
 fn worker_main<S: Connector>(
     number: usize,
-    source: &S,
+    connector: &S,
     thread_config: &ThreadConfig,
     ready_tx: oneshot::Sender<anyhow::Result<WorkerHandle>>,
 ) {
-    // Not a `LocalSet`, which runs 61 tasks between two looks at anything else, the client's own included: calls of more callers than
-    // that would never travel together.
+    // Use a local runtime, not a `LocalSet`. A `LocalSet` yields to the client's driver task after every 61 tasks,
+    // which would limit a batch to the calls of 61 callers.
     let mut settings = Builder::new_current_thread();
     let settings = settings.enable_all().event_interval(EVENT_INTERVAL);
     let runtime = pin(number, thread_config).and_then(|()| Ok(settings.build_local(LocalOptions::default())?));
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        // Nobody waits for an answer when another thread has failed before.
+        // The send fails if startup was already abandoned because another thread failed.
         Err(error) => return drop(ready_tx.send(Err(error))),
     };
     let threads = thread_config.threads.max(1);
@@ -127,7 +130,7 @@ fn worker_main<S: Connector>(
     let serve = async move {
         let mut targets = Vec::new();
         for _ in 0..client_count {
-            match source.connect().await {
+            match connector.connect().await {
                 Ok(target) => targets.push(target),
                 Err(error) => return drop(ready_tx.send(Err(error))),
             }
@@ -143,7 +146,7 @@ fn worker_main<S: Connector>(
 fn pin(number: usize, thread_config: &ThreadConfig) -> anyhow::Result<()> {
     let Some(cpu) = thread_config.pin.iter().cycle().nth(number).copied() else { return Ok(()) };
     let mut cpu_set = CpuSet::new();
-    anyhow::ensure!(cpu < CpuSet::MAX_CPU, "there is no CPU {cpu}");
+    anyhow::ensure!(cpu < CpuSet::MAX_CPU, "CPU {cpu} does not exist; check --pin");
     cpu_set.set(cpu);
     sched_setaffinity(None, &cpu_set).with_context(|| format!("pinning a thread to CPU {cpu}"))
 }

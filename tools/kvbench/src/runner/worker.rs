@@ -1,4 +1,4 @@
-//! One thread's part in a run: its clients, its callers, its own figures. Lanes share nothing while a phase runs.
+//! A worker: one thread's clients, callers and counters. Workers share nothing during a phase.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,57 +26,56 @@ use caller::CallerId;
 use phase_state::PhaseState;
 use schedule::Schedule;
 
-/// What a lane shall do: its share of a stretch of one phase.
+/// One worker's share of an interval.
 pub(crate) struct WorkerCommand {
     pub workload: Arc<Workload>,
     pub phase: Phase,
-    /// Of this lane: place of its first key, and how many keys.
+    /// Index of this worker's first key in the phase. The worker handles `keys` keys from there.
     pub first_key: u64,
     pub keys: u64,
     pub started: Instant,
     pub deadline: Option<Instant>,
-    /// In an open loop: keys a second, of all lanes.
+    /// Open loop only: the total rate of all workers, in keys/s.
     pub rate: Option<f64>,
     pub history: Option<WorkerHistory>,
     pub stalls: Arc<Stalls>,
-    /// Differs from stretch to stretch, so that values under a history do.
+    /// Unique per interval, which keeps the values in a history unique.
     pub interval_id: u64,
-    /// Where it tells what it did.
+    /// Channel for the worker's reports.
     pub report_tx: mpsc::UnboundedSender<WorkerReport>,
 }
 
-/// What a lane tells.
+/// A message from a worker to the runner.
 pub(crate) enum WorkerReport {
-    /// What it counted since it told last; the `second`th second is over, counted from 0.
+    /// The counters since the previous report. `second` is the 0-based index of the second that just ended.
     Second { worker: usize, second: u64, counters: Counters },
-    /// It is done.
+    /// The worker has finished the interval. `remainder` holds the counters since the previous report.
     Done { remainder: Counters, open_loop: OpenLoopStats, history: Option<WorkerHistory> },
 }
 
-/// What only an open loop has to tell.
+/// Statistics that only an open loop has.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OpenLoopStats {
-    /// How late calls were made.
+    /// Delay from each call's scheduled start to its actual start.
     pub start_delay: Latencies,
-    /// Calls that were due and never made, since all callers were waiting until the end. Their latencies count as the time
-    /// from when they were due to the end.
+    /// Calls that were due but never started, because all callers were busy until the deadline. Each is recorded with
+    /// the latency from its scheduled start to the deadline.
     pub unsent: u64,
 }
 
-/// What the conductor holds of a lane.
+/// The runner's handle to a worker.
 #[derive(Clone)]
 pub(crate) struct WorkerHandle {
     pub commands: mpsc::UnboundedSender<WorkerCommand>,
-    /// Keys answered in the present stretch.
+    /// Keys completed in the current interval, for the progress bar.
     pub keys_completed: Arc<AtomicU64>,
 }
 
-/// A lane.
+/// Runs one thread's share of the callers.
 pub(crate) struct Worker<T> {
     index: usize,
-    /// Lanes in all.
     worker_count: usize,
-    /// Its thread is pinned, and no other lane's to the same CPU.
+    /// Whether this thread is pinned to a CPU that no other worker uses.
     pub has_own_cpu: bool,
     targets: Vec<T>,
     commands: mpsc::UnboundedReceiver<WorkerCommand>,
@@ -84,24 +83,24 @@ pub(crate) struct Worker<T> {
 }
 
 impl<T: Target> Worker<T> {
-    /// Lane `number` of `lanes`, with its clients, at least one.
+    /// Creates worker `index` of `worker_count`. `targets` holds its clients and must not be empty.
     pub fn new(index: usize, worker_count: usize, targets: Vec<T>) -> (WorkerHandle, Worker<T>) {
-        assert!(!targets.is_empty(), "a lane needs a client");
-        assert!(index < worker_count, "lanes are counted from 0");
+        assert!(!targets.is_empty(), "a worker needs at least one client");
+        assert!(index < worker_count, "the worker index must be below the worker count");
         let (sender, commands) = mpsc::unbounded_channel();
         let keys_completed = Arc::new(AtomicU64::new(0));
         let handle = WorkerHandle { commands: sender, keys_completed: keys_completed.clone() };
         (handle, Worker { index, worker_count, has_own_cpu: false, targets, commands, keys_completed })
     }
 
-    /// Carries out orders until nobody is left who could give one. Needs a runtime that takes tasks of one thread.
+    /// Executes commands until all handles are dropped. Must run on a runtime that supports `spawn_local`.
     pub async fn serve(mut self) {
         while let Some(command) = self.commands.recv().await {
             self.execute(command).await;
         }
     }
 
-    /// Of each client that knows.
+    /// Returns the statistics of each client that provides them.
     async fn stats(&self) -> Vec<SessionStats> {
         let mut all = Vec::new();
         for target in &self.targets {
@@ -126,6 +125,7 @@ impl<T: Target> Worker<T> {
             Schedule::Open(_) => Some(spawn_local(pacer::run_pacer(state.clone(), self.has_own_cpu))),
             Schedule::Closed(_) => None,
         };
+        // Report the counters once per second until all callers have finished.
         let mut second = 0;
         loop {
             tokio::select! {
@@ -137,8 +137,12 @@ impl<T: Target> Worker<T> {
                 },
                 () = sleep_until((started + Duration::from_secs(second + 1)).into()) => {
                     let passed = started.elapsed().as_secs().max(second + 1);
-                    // A conductor that is gone needs no telling.
-                    drop(report_tx.send(WorkerReport::Second { worker: self.index, second: passed - 1, counters: state.counters.take() }));
+                    // The send fails only if the runner is gone.
+                    drop(report_tx.send(WorkerReport::Second {
+                        worker: self.index,
+                        second: passed - 1,
+                        counters: state.counters.take(),
+                    }));
                     second = passed;
                 }
             }

@@ -1,4 +1,4 @@
-//! Which key comes next.
+//! Key distributions (uniform, Zipfian, latest and hotspot, as in YCSB) and a seeded key chooser.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -7,27 +7,27 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rand_distr::{Distribution as _, Zipf};
 
-/// How keys are chosen.
+/// The probability distribution of keys.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Distribution {
-    /// Each alike.
+    /// Every key is equally likely.
     Uniform,
-    /// Key of rank r with a weight of 1 / r^theta (Gray et al. 1994; YCSB uses 0.99). Ranks are scattered over the keys, so
-    /// that hot keys lie in different shards.
+    /// The key of rank r has weight 1 / r^theta (Gray et al. 1994; YCSB uses 0.99). Ranks are hashed to key numbers, so
+    /// hot keys fall in different shards.
     Zipfian {
         /// Skew, above 0.
         theta: f64,
     },
-    /// The newest keys most: rank 1 is the key inserted last, and before any insert the one of the highest number.
+    /// Zipfian by recency. Rank 1 is the key inserted last or, before any insert, the key with the highest number.
     Latest {
         /// Skew, above 0.
         theta: f64,
     },
-    /// Some keys take a share of the calls that is not theirs; within both parts each alike.
+    /// A hot set of keys receives a fixed fraction of the calls. Keys are uniform within the hot and cold sets.
     HotSpot {
-        /// Share of the keys that is hot, above 0 and below 1. They are the first ones by number.
+        /// Fraction of the keys that are hot, above 0 and below 1. The hot keys are those with the lowest numbers.
         keys: f64,
-        /// Share of the calls that go to them, above 0 and below 1.
+        /// Fraction of the calls that go to hot keys, above 0 and below 1.
         calls: f64,
     },
 }
@@ -43,7 +43,7 @@ impl fmt::Display for Distribution {
     }
 }
 
-/// Chooses keys; the same seed chooses the same.
+/// Draws key numbers from a distribution. The same seed gives the same sequence.
 pub struct KeyChooser {
     rng: ChaCha8Rng,
     count: u64,
@@ -53,8 +53,8 @@ pub struct KeyChooser {
 }
 
 impl KeyChooser {
-    /// A chooser among `count` keys, at least 1, which is one of several that take turns at inserting new ones. Choosers of
-    /// different `stream` are independent.
+    /// Creates a chooser over `initial_keys` keys, at least 1. Choosers with different `stream` values are independent.
+    /// `stride` keeps the inserts of several choosers disjoint.
     pub fn new(
         distribution: Distribution,
         initial_keys: u64,
@@ -79,7 +79,7 @@ impl KeyChooser {
         }
     }
 
-    /// The next key's number.
+    /// Returns the number of the next key.
     pub fn choose(&mut self) -> u64 {
         let rank = self.zipf.map_or(0, |zipf| zipf.sample(&mut self.rng) as u64 - 1);
         match self.distribution {
@@ -97,28 +97,29 @@ impl KeyChooser {
         }
     }
 
-    /// A number below 100.
+    /// Returns a uniform random number below 100.
     pub fn percent(&mut self) -> u8 {
         self.rng.random_range(0..100u8)
     }
 
-    /// The number of a key that was never written; say when it is, see [`Keys::inserted`].
+    /// Reserves the number of a new key. Call [`KeyChooser::mark_inserted`] when its write has completed.
     pub fn next_insert(&mut self) -> u64 {
         self.inserts.next_insert()
     }
 
-    /// The write of a key given by [`Keys::insert`] is over: from now on it is among those that are there.
+    /// Marks the write of a key from [`KeyChooser::next_insert`] as complete. The latest distribution can choose the
+    /// key once all earlier inserts are also complete.
     pub fn mark_inserted(&mut self, number: u64) {
         self.inserts.mark_inserted(number);
     }
 }
 
-/// Whose turn it is at inserting: chooser `own` of `all`, counted from 0.
+/// Interleaves the new keys of several choosers: each inserts every `step`th key number, starting at its `offset`.
 #[derive(Debug, Clone, Copy)]
 pub struct InsertStride {
-    /// This one.
+    /// Index of this chooser, below `step`.
     pub offset: u64,
-    /// How many take turns, at least 1.
+    /// Number of choosers, at least 1.
     pub step: u64,
 }
 
@@ -128,15 +129,15 @@ impl Default for InsertStride {
     }
 }
 
-/// Keys inserted by one chooser.
+/// Tracks the inserts of one chooser, which can complete out of order.
 #[derive(Default)]
 struct InsertTracker {
-    /// Keys there were before.
+    /// Number of keys before any insert.
     initial_keys: u64,
     stride: InsertStride,
-    /// All of its first so many are there.
+    /// Length of the prefix of inserts that have all completed.
     completed: u64,
-    /// Whether those after them are.
+    /// Completion flags of the inserts after that prefix.
     pending: VecDeque<bool>,
 }
 
@@ -162,6 +163,7 @@ impl InsertTracker {
         }
     }
 
+    /// Returns the key with 0-based recency `rank`: completed inserts first, then the initial keys in descending order.
     fn newest(&self, rank: u64) -> u64 {
         match self.completed.checked_sub(rank + 1) {
             Some(ordinal) => self.number(ordinal),
@@ -170,7 +172,7 @@ impl InsertTracker {
     }
 }
 
-/// A fixed scattering of numbers (the finalizer of splitmix64).
+/// Hashes a number with the SplitMix64 output function.
 pub fn splitmix64(rank: u64) -> u64 {
     let mut x = rank.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -211,7 +213,7 @@ mod tests {
         let counts = counts(Distribution::HotSpot { keys: 0.1, calls: 0.8 });
         let hot = f64::from(counts[..100].iter().sum::<u32>()) / 20_000.0;
         assert!((0.78..0.82).contains(&hot), "{hot}");
-        assert!(counts.iter().filter(|count| **count > 0).count() > 900, "the others are chosen too");
+        assert!(counts.iter().filter(|count| **count > 0).count() > 900, "cold keys must be chosen too");
     }
 
     #[test]
@@ -222,7 +224,7 @@ mod tests {
         let inserts = [keys.next_insert(), keys.next_insert(), keys.next_insert()];
         assert_eq!(inserts, [1_001, 1_003, 1_005]);
         keys.mark_inserted(1_003);
-        assert!((0..1_000).all(|_| keys.choose() < 1_000), "the first is not there yet");
+        assert!((0..1_000).all(|_| keys.choose() < 1_000), "the first insert has not completed yet");
         keys.mark_inserted(1_001);
         let mut counts = std::collections::BTreeMap::new();
         for _ in 0..1_000 {

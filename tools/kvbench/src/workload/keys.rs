@@ -1,23 +1,26 @@
-//! The names of keys: 16 bytes each.
+//! Formats key numbers as 16-byte keys without allocating.
 
-/// Bytes of every key.
+/// Size of every key.
 pub const KEY_BYTES: usize = 16;
-/// First bytes of every key that can be chosen, at most.
+/// Maximum size of the key prefix.
 pub const PREFIX_BYTES_MAX: usize = 8;
 
-/// A key.
+/// A key: the prefix followed by a zero-padded decimal number.
 pub type Key = [u8; KEY_BYTES];
 
-/// Makes names: the prefix, zeros, the number.
+/// Converts between key numbers and keys.
 pub struct KeyFormatter {
-    /// The prefix where it stands, as a little-endian number.
+    /// The prefix bytes as a little-endian integer.
     prefix: u128,
-    /// Where digits stand.
+    /// Mask of the bytes after the prefix.
     digit_mask: u128,
     prefix_bytes: usize,
 }
 
-/// The decimal digits of a number below 10^8, the first of them in the lowest byte: halves of halves, side by side in one word.
+/// Returns the 8 ASCII digits of a number below 10^8, with the most significant digit in the lowest byte.
+///
+/// The conversion is SWAR (SIMD within a register): it splits the number into lanes of 4, then 2, then 1 digits. The
+/// multiplications and shifts divide all lanes by 100 and by 10.
 #[inline]
 fn eight_digits(number: u32) -> u64 {
     let number = u64::from(number);
@@ -29,7 +32,7 @@ fn eight_digits(number: u32) -> u64 {
 }
 
 impl KeyFormatter {
-    /// Names that begin with the first 8 bytes of `prefix`.
+    /// Creates a formatter that uses at most the first 8 bytes of `prefix`.
     pub fn new(prefix: &str) -> KeyFormatter {
         let prefix_bytes = prefix.len().min(PREFIX_BYTES_MAX);
         let mut key = [0; KEY_BYTES];
@@ -37,16 +40,16 @@ impl KeyFormatter {
         KeyFormatter { prefix: u128::from_le_bytes(key), digit_mask: u128::MAX << (8 * prefix_bytes), prefix_bytes }
     }
 
-    /// The name of key number `number`, of which as many of the lower digits stand in the name as it has room for.
+    /// Returns the key for `number`. High digits that do not fit after the prefix are dropped.
     #[inline]
     pub fn key(&self, number: u64) -> Key {
-        // Put together in registers: bytes that are stored one by one and read together are waited for.
+        // Build the key in registers. Storing single bytes and reloading them as a word stalls store forwarding.
         let upper = eight_digits((number / 100_000_000 % 100_000_000) as u32);
         let digits = u128::from(upper) | (u128::from(eight_digits((number % 100_000_000) as u32)) << 64);
         ((digits & self.digit_mask) | self.prefix).to_le_bytes()
     }
 
-    /// The number in a name.
+    /// Parses the number from a key.
     pub fn number(&self, key: &[u8]) -> u64 {
         let digits = key.get(self.prefix_bytes..).unwrap_or_default();
         digits.iter().fold(0, |number: u64, digit| number.wrapping_mul(10).wrapping_add(u64::from(digit & 0x0f)))

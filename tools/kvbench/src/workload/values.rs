@@ -1,24 +1,28 @@
-//! The values: what belongs to a key is a piece of one buffer, so that a value costs no allocation, and one that is found can be
-//! told from another key's. Under a history each write has a value of its own instead.
+//! Generates and verifies values.
+//!
+//! A key's value is a slice of one shared buffer, at an offset derived from the key number. A value therefore needs no
+//! allocation, and a read can detect the value of another key. When a history is recorded, each write instead gets a
+//! unique tagged value.
 
 use bytes::Bytes;
 
 use crate::workload::distribution::splitmix64;
 use crate::workload::keys::Key;
 
-/// Places in the buffer at which a value may begin, a power of two.
+/// Number of possible start offsets in the buffer. Must be a power of 2.
 const OFFSETS: usize = 64 << 10;
-/// Bytes of a found value that are compared.
+/// Number of leading bytes that are compared to verify a value.
 const COMPARED_BYTES: usize = 16;
 
-/// The values of a run.
+/// The value generator of a run.
 pub struct Values {
     buffer: Bytes,
     value_bytes: usize,
 }
 
 impl Values {
-    /// Values of `value_bytes` each. The buffer is the same in every run: letters only, so never a space.
+    /// Creates a generator of `value_bytes`-byte values. The buffer is the same in every run. It holds only letters,
+    /// because a space marks the end of a tag.
     pub fn new(value_bytes: usize) -> Values {
         let length = OFFSETS + value_bytes.max(COMPARED_BYTES);
         let letters = (0..length.div_ceil(8) as u64).flat_map(|n| splitmix64(n).to_le_bytes());
@@ -30,16 +34,17 @@ impl Values {
         splitmix64(number) as usize & (OFFSETS - 1)
     }
 
-    /// What belongs to key number `number`.
+    /// Returns the value for key `number`.
     pub fn for_key(&self, number: u64) -> Bytes {
         let offset = Values::offset(number);
         self.buffer.slice(offset..offset + self.value_bytes)
     }
 
-    /// Whether `found` belongs to the key: as [`Values::of`] makes it, at whatever length, or as [`Values::tagged`] does.
+    /// Returns whether `value` was generated for this key, either by [`Values::for_key`] with any value size or by
+    /// [`Values::tagged`].
     pub fn matches_key(&self, value: &[u8], number: u64, key: impl FnOnce() -> Key) -> bool {
         let offset = Values::offset(number);
-        // Nearly always: compared without a call.
+        // Fast path: a fixed-size comparison needs no call to `memcmp`.
         let expected = self.buffer.get(offset..).and_then(|rest| rest.first_chunk::<COMPARED_BYTES>());
         if expected.is_some() && expected == value.first_chunk() {
             return true;
@@ -53,13 +58,14 @@ impl Values {
         head.ends_with(&key) && self.filler(head).starts_with(rest)
     }
 
-    /// What follows on a tag and a name: other letters for each, so that no part of a value can pass for another's.
+    /// Returns the filler that follows `head` (a tag and a key). The filler depends on `head`, so a value mixed from
+    /// two writes fails verification.
     fn filler(&self, head: &[u8]) -> &[u8] {
         let number = head.iter().fold(0, |all, byte| splitmix64(all ^ u64::from(*byte)));
         self.buffer.get(Values::offset(number)..).unwrap_or_default()
     }
 
-    /// A value that nobody else writes: a tag, the key, filler.
+    /// Returns a value made of `tag`, a space, `key` and filler. The value is unique if the tag is.
     pub fn tagged(&self, tag: &str, key: &[u8]) -> Bytes {
         let mut value = Vec::with_capacity(self.value_bytes.max(tag.len() + 1 + key.len()));
         value.extend_from_slice(tag.as_bytes());
@@ -88,7 +94,10 @@ mod tests {
             assert!(values.matches_key(&tagged, number, || key(number)));
             assert!(!values.matches_key(&tagged, number + 10_000, || key(number + 10_000)));
             let mixed = [&tagged[..60], &values.tagged("3r2", &key(number))[60..]].concat();
-            assert!(!values.matches_key(&mixed, number, || key(number)), "the end of another write");
+            assert!(
+                !values.matches_key(&mixed, number, || key(number)),
+                "a value that ends with bytes of another write must not match"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Nodes as child processes of the demo.
+//! Starts, kills and stops the demo's `kvnode` child processes.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,30 +12,32 @@ use anyhow::{Context, bail};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Ports below the range from which systems choose for outgoing connections.
+/// Candidate ports. They are below Linux's default ephemeral range, so outgoing connections do not take them.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// How often a block of ports is looked for.
+/// Maximum number of attempts to find a block of free ports.
 const PORT_TRIES: usize = 200;
-/// How long a node may take to end when asked.
+/// Time that the nodes have to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is started.
+/// Settings of the demo cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// Number of nodes.
     pub nodes: u16,
-    /// Replicas of each shard.
+    /// Replicas per shard.
     pub replicas: u8,
-    /// `auto`, `glommio` or `plain`.
+    /// `auto`, `glommio` or `epoll`.
     pub io_backend: String,
-    /// Holds all data and logs of this cluster.
+    /// Directory for the data and logs of all nodes.
     pub dir: PathBuf,
-    /// Leave the nodes running when the demo ends.
+    /// Whether the nodes keep running after the demo exits.
     pub keep: bool,
 }
 
-/// Nodes on loopback. They end when this is dropped, when the demo dies (their standard input closes), or never, when they are
-/// to be kept.
+/// A cluster of `kvnode` processes on loopback.
+///
+/// The nodes stop when this value is dropped, unless [`Cluster::detach`] was called. Without `keep`, they also stop if
+/// the demo is killed, because their standard input closes.
 pub struct Cluster {
     config: ClusterConfig,
     kvnode_path: PathBuf,
@@ -50,7 +52,7 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts all nodes of `plan`, each with one store.
+    /// Starts all nodes, each with one store. A node uses 2 consecutive ports: its own and its store's.
     pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
         let program = kvnode_path()?;
         let first = free_ports(config.nodes * 2)?;
@@ -67,18 +69,18 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts node `number`, which is not running.
+    /// Starts node `number`, which must not be running.
     pub fn launch(&mut self, number: u32) -> anyhow::Result<()> {
         let members: Vec<String> = self.nodes.iter().map(|node| format!("{}@{}", node.number, node.listen)).collect();
         let (data, log) = (self.config.dir.join(format!("node-{number}")), self.log_path(number));
         let log = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         let mut command = Command::new(&self.kvnode_path);
-        let (keep, host, replicas) =
+        let (keep, io_backend, replicas) =
             (self.config.keep, self.config.io_backend.clone(), self.config.replicas.to_string());
         let node = self.node(number)?;
         command.arg("--data-dir").arg(&data).args(["--listen", &node.listen.to_string()]);
         command.args(["--node-id", &number.to_string(), "--stores", "1", "--cores", "1"]);
-        command.args(["--pin", "none", "--spin-us", "0", "--host", &host, "--replicas", &replicas]);
+        command.args(["--pin", "none", "--spin-us", "0", "--io-backend", &io_backend, "--replicas", &replicas]);
         for member in &members {
             command.args(["--member", member]);
         }
@@ -86,70 +88,74 @@ impl Cluster {
         if keep {
             command.stdin(Stdio::null()).process_group(0);
         } else {
-            command.arg("--exit-with-stdin").stdin(Stdio::piped());
+            command.arg("--exit-on-stdin-close").stdin(Stdio::piped());
         }
         let cluster = self.id.clone();
         command.args(["--cluster", &cluster]);
-        let child = command.spawn().with_context(|| format!("starting {}", self.kvnode_path.display()))?;
+        let child = command.spawn().with_context(|| format!("cannot start {}", self.kvnode_path.display()))?;
         self.node(number)?.child = Some(child);
         Ok(())
     }
 
     fn node(&mut self, number: u32) -> anyhow::Result<&mut Node> {
-        self.nodes.iter_mut().find(|node| node.number == number).with_context(|| format!("there is no node {number}"))
+        self.nodes
+            .iter_mut()
+            .find(|node| node.number == number)
+            .with_context(|| format!("node {number} does not exist"))
     }
 
-    /// Where the nodes listen.
+    /// Returns the nodes' listen addresses.
     pub fn seeds(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.listen).collect()
     }
 
-    /// Process ids of the nodes that run.
+    /// Returns the PIDs of the running nodes.
     pub fn pids(&self) -> Vec<String> {
         self.nodes.iter().filter_map(|node| node.child.as_ref()).map(|child| child.id().to_string()).collect()
     }
 
-    /// Where node `number` writes what it has to say.
+    /// Returns the path of the log file of node `number`.
     pub fn log_path(&self, number: u32) -> PathBuf {
         self.config.dir.join(format!("node-{number}.log"))
     }
 
-    /// The folder of data and logs.
+    /// Returns the directory that holds the data and logs.
     pub fn dir(&self) -> &Path {
         &self.config.dir
     }
 
-    /// SIGKILL, and the moment after which the node is certainly dead.
+    /// Kills a node with SIGKILL and reaps it. Returns the time just after the signal was sent.
     pub fn kill(&mut self, number: u32) -> anyhow::Result<Instant> {
-        let mut child = self.node(number)?.child.take().with_context(|| format!("node {number} does not run"))?;
-        child.kill().with_context(|| format!("killing node {number}"))?;
+        let mut child = self.node(number)?.child.take().with_context(|| format!("node {number} is not running"))?;
+        child.kill().with_context(|| format!("cannot kill node {number}"))?;
         let killed = Instant::now();
         child.wait()?;
         Ok(killed)
     }
 
-    /// Says so when a node has ended by itself, with the end of its log.
+    /// Returns an error, with the last lines of the node's log, if a node has exited unexpectedly.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             let Some(child) = node.child.as_mut() else { continue };
             if let Some(status) = child.try_wait()? {
                 node.child = None;
                 let log = self.config.dir.join(format!("node-{}.log", node.number));
-                bail!("node {} ended by itself ({status}); its log ends with:\n{}", node.number, tail(&log));
+                bail!("node {} exited unexpectedly ({status}); last log lines:\n{}", node.number, tail(&log));
             }
         }
         Ok(())
     }
 
-    /// Which host the nodes chose, from the line they log at their start.
+    /// Returns the I/O backend that the first node selected, parsed from its startup log line.
     pub fn io_backend(&self) -> String {
         let log = self.nodes.first().map(|node| fs::read_to_string(self.log_path(node.number)).unwrap_or_default());
         let log = log.unwrap_or_default();
-        let word = log.split("; host ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
+        let word = log.split("; I/O backend ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
         word.unwrap_or("unknown").to_owned()
     }
 
-    /// Asks every node to end; those that do not are killed. Gives the nodes that did not end well.
+    /// Sends SIGTERM to every node, and kills those that do not exit in time. Returns the nodes that did not exit
+    /// cleanly.
     pub fn stop(&mut self) -> Vec<u32> {
         let mut unclean = Vec::new();
         for node in &mut self.nodes {
@@ -167,7 +173,7 @@ impl Cluster {
         unclean
     }
 
-    /// Lets the nodes live on.
+    /// Releases the nodes without stopping them.
     pub fn detach(mut self) {
         for node in &mut self.nodes {
             node.child = None;
@@ -200,17 +206,17 @@ fn exits_cleanly(child: &mut Child, deadline: Instant) -> bool {
     false
 }
 
-/// `kvnode` beside this executable.
+/// Returns the path of `kvnode`, which must be in the same directory as this executable.
 fn kvnode_path() -> anyhow::Result<PathBuf> {
-    let exe = std::env::current_exe().context("finding this executable")?;
+    let exe = std::env::current_exe().context("cannot find the path of the kvctl executable")?;
     let program = exe.with_file_name("kvnode");
     if !program.is_file() {
-        bail!("{} is not there: build it with `cargo build --release -p kvnode`", program.display());
+        bail!("{} not found; build it with `cargo build --release -p kvnode`", program.display());
     }
     Ok(program)
 }
 
-/// The first port of `count` that are free now, one after the other.
+/// Returns the first of `count` consecutive ports that are currently free.
 fn free_ports(count: u16) -> anyhow::Result<u16> {
     for _ in 0..PORT_TRIES {
         let first = rand::rng().random_range(PORTS.start..PORTS.end - count);
@@ -219,7 +225,7 @@ fn free_ports(count: u16) -> anyhow::Result<u16> {
             return Ok(first);
         }
     }
-    bail!("no block of {count} free ports between {} and {}", PORTS.start, PORTS.end)
+    bail!("cannot find {count} consecutive free ports between {} and {}", PORTS.start, PORTS.end)
 }
 
 fn tail(log: &Path) -> String {

@@ -1,4 +1,4 @@
-//! What the demo loads: lines of `key<TAB>value`, or a text that this repository ships.
+//! The demo's input data: a file of `key<TAB>value` lines, or the built-in license text.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,58 +8,58 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use ringkv_wire::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// The text that is loaded when nothing else is given: long enough to be interesting, free to be copied.
-const LICENCE: &str = include_str!("../../../../LICENSE-APACHE");
+/// The default input. It yields more than 1,500 keys and may be copied freely.
+const LICENSE: &str = include_str!("../../../../LICENSE-APACHE");
 
 /// Keys and values to load.
 #[derive(Debug, Clone)]
 pub struct Input {
-    /// What it is, in words.
+    /// Description for the progress output.
     pub title: String,
-    /// Sorted by key, each key once.
+    /// Key-value pairs, sorted by key and without duplicate keys.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// The shipped text was loaded: it can be put together again.
-    pub is_licence: bool,
+    /// Whether this is the built-in text, which can be reassembled from its lines.
+    pub is_license: bool,
 }
 
 impl Input {
-    /// The licence: its lines as `line/0001` .., its words as `word/00001` ...
-    pub fn licence() -> Input {
-        let lines = LICENCE.lines().zip(1..).map(|(line, at)| pair(format!("line/{at:04}"), line));
-        let words = LICENCE.split_whitespace().zip(1..).map(|(word, at)| pair(format!("word/{at:05}"), word));
+    /// Returns the license text, with one key per line (`line/0001`) and one per word (`word/00001`).
+    pub fn license() -> Input {
+        let lines = LICENSE.lines().zip(1..).map(|(line, at)| pair(format!("line/{at:04}"), line));
+        let words = LICENSE.split_whitespace().zip(1..).map(|(word, at)| pair(format!("word/{at:05}"), word));
         Input {
-            title: "the Apache licence, line by line and word by word".to_owned(),
+            title: "the lines and words of the Apache license".to_owned(),
             pairs: lines.chain(words).collect(),
-            is_licence: true,
+            is_license: true,
         }
     }
 
-    /// A file of lines `key<TAB>value`. Of a key given twice the last value counts.
+    /// Reads a file of `key<TAB>value` lines. If a key is repeated, its last value is used.
     pub fn read(path: &Path) -> anyhow::Result<Input> {
-        let text = fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut pairs = BTreeMap::new();
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.is_empty()) {
             let at = || format!("{}:{number}", path.display());
-            let (key, value) = line.split_once('\t').with_context(|| format!("{}: no tab on this line", at()))?;
+            let (key, value) = line.split_once('\t').with_context(|| format!("{}: expected key<TAB>value", at()))?;
             if key.is_empty() || key.len() > KEY_BYTES_MAX {
-                bail!("{}: a key of {} bytes; it has 1 to {KEY_BYTES_MAX}", at(), key.len());
+                bail!("{}: key has {} bytes; it must have 1 to {KEY_BYTES_MAX}", at(), key.len());
             }
             if value.len() > VALUE_BYTES_MAX {
-                bail!("{}: a value of {} bytes; it has at most {VALUE_BYTES_MAX}", at(), value.len());
+                bail!("{}: value has {} bytes; the maximum is {VALUE_BYTES_MAX}", at(), value.len());
             }
             pairs.insert(Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
         }
         if pairs.is_empty() {
-            bail!("{} holds no lines of key<TAB>value", path.display());
+            bail!("{} contains no key<TAB>value lines", path.display());
         }
         let title =
             path.file_name().map_or_else(|| path.display().to_string(), |name| name.to_string_lossy().into_owned());
-        Ok(Input { title, pairs: pairs.into_iter().collect(), is_licence: false })
+        Ok(Input { title, pairs: pairs.into_iter().collect(), is_license: false })
     }
 
-    /// Whether the values of the lines, as they were read back in the order of their keys, are the licence again.
-    pub fn matches_licence<'v>(values: impl Iterator<Item = &'v [u8]>) -> bool {
-        values.eq(LICENCE.lines().map(str::as_bytes))
+    /// Returns whether `values`, the values of the `line/` keys in key order, are exactly the lines of the license.
+    pub fn matches_license<'v>(values: impl Iterator<Item = &'v [u8]>) -> bool {
+        values.eq(LICENSE.lines().map(str::as_bytes))
     }
 }
 
@@ -72,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn licence_splits_into_pairs_and_reassembles() {
-        let input = Input::licence();
+    fn license_splits_into_pairs_and_reassembles() {
+        let input = Input::license();
         assert!(input.pairs.len() > 1_500, "{}", input.pairs.len());
         assert!(input.pairs.is_sorted_by(|a, b| a.0 < b.0));
         let lines = || input.pairs.iter().filter(|(key, _)| key.starts_with(b"line/")).map(|(_, value)| value.as_ref());
-        assert!(Input::matches_licence(lines()));
-        assert!(!Input::matches_licence(lines().skip(1)));
+        assert!(Input::matches_license(lines()));
+        assert!(!Input::matches_license(lines().skip(1)));
     }
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
         };
         let pairs = read("b\t2\na\t1 \u{fc}\n\nb\t3\tx\n").unwrap();
         assert_eq!(pairs, [("a".into(), "1 \u{fc}".into()), ("b".into(), "3\tx".into())]);
-        assert!(read("a\t1\nno tab\n").unwrap_err().to_string().ends_with("input.tsv:2: no tab on this line"));
+        assert!(read("a\t1\nno tab\n").unwrap_err().to_string().ends_with("input.tsv:2: expected key<TAB>value"));
         assert!(read("\tvalue\n").is_err());
         assert!(read("").is_err());
         assert!(Input::read(&dir.path().join("absent")).is_err());

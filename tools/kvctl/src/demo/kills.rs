@@ -1,4 +1,4 @@
-//! `kvctl demo --kills N`: how long a cluster is not served in full after its busiest leader dies, many times over.
+//! `kvctl demo --kills N`: measures failover time by repeatedly killing and restarting the busiest leader.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,44 +13,43 @@ use super::progress::Progress;
 use super::steps::{Demo, connect_cluster};
 use super::{DemoArgs, write_json};
 
-/// How long the shards may take to be served again.
+/// Maximum time to wait until all shards accept writes again.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Rest before each kill, so that leaders are where they belong.
+/// Delay before each kill, so that leadership can return to the preferred leaders.
 const KILL_DELAY: Duration = Duration::from_millis(500);
-/// How often a condition is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What came out.
+/// Results of the measurement, as written by `--json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct FailoverReport {
     nodes: u16,
     replicas: u8,
     shards: usize,
-    host: String,
-    /// For each kill, in order: ms until every shard had answered a write that was asked for after the kill. `null`: one had
-    /// not within 20 s.
-    all_served_ms: Vec<Option<f64>>,
+    io_backend: String,
+    /// For each kill, the time in ms until every shard had acknowledged a write sent after the kill. `null` means that
+    /// some shard never did.
+    failover_ms: Vec<Option<f64>>,
     median_ms: f64,
     p90_ms: f64,
     max_ms: f64,
-    /// Reads that were older than the write acknowledged before them.
+    /// Number of reads that missed the write acknowledged before them.
     stale_reads: u64,
-    /// Nodes that did not end in good order when asked.
-    ended_badly: Vec<u32>,
-    /// The machine at the same time.
+    /// Nodes that did not exit cleanly on SIGTERM.
+    unclean_exits: Vec<u32>,
+    /// Scheduling and fsync latency of the machine during the measurement.
     #[serde(flatten)]
-    beside: NoiseReport,
+    noise: NoiseReport,
     seconds: f64,
 }
 
 impl FailoverReport {
     fn passed(&self) -> bool {
-        self.all_served_ms.iter().all(Option::is_some) && self.stale_reads == 0 && self.ended_badly.is_empty()
+        self.failover_ms.iter().all(Option::is_some) && self.stale_reads == 0 && self.unclean_exits.is_empty()
     }
 
-    /// Fills in median, 90th percentile (nearest rank) and maximum.
+    /// Computes the median, the 90th percentile (nearest rank) and the maximum.
     fn compute_percentiles(&mut self) {
-        let mut sorted: Vec<f64> = self.all_served_ms.iter().copied().flatten().collect();
+        let mut sorted: Vec<f64> = self.failover_ms.iter().copied().flatten().collect();
         sorted.sort_by(f64::total_cmp);
         let rank = |share: f64| {
             let rank = (sorted.len() as f64 * share).ceil() as usize;
@@ -60,7 +59,8 @@ impl FailoverReport {
     }
 }
 
-/// Kills and tells. Exit code 0 only when every shard was served again after every kill and no read was stale.
+/// Runs the measurement and prints the results. Returns exit code 0 if every failover completed, no read was stale, and
+/// all nodes exited cleanly.
 pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Progress) -> anyhow::Result<ExitCode> {
     let dir = cluster.dir().to_owned();
     let noise = NoiseMonitor::start(Some(&dir), true);
@@ -71,19 +71,19 @@ pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Pr
         Ok(report) => report,
         Err(error) => {
             let liveness = cluster.check_alive();
-            progress.line(&format!("\n  The data and logs of the nodes are in {}", dir.display()));
+            progress.line(&format!("\n  Node data and logs are in {}", dir.display()));
             liveness?;
             return Err(error);
         }
     };
-    report.ended_badly = cluster.stop();
-    report.beside = noise;
+    report.unclean_exits = cluster.stop();
+    report.noise = noise;
     report.seconds = progress.elapsed_secs();
     progress.line(&format_summary(&report));
     if report.passed() {
         let _best_effort = std::fs::remove_dir_all(&dir);
     } else {
-        progress.line(&format!("  Something went wrong; the data and logs of the nodes are in {}\n", dir.display()));
+        progress.line(&format!("  FAILED. Node data and logs are in {}\n", dir.display()));
     }
     write_json(args, &report)?;
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(1) })
@@ -91,12 +91,14 @@ pub async fn run(mut cluster: Cluster, kills: u32, args: &DemoArgs, progress: Pr
 
 fn format_summary(report: &FailoverReport) -> String {
     let ms = |us: f64| us / 1_000.0;
-    let hiccup = &report.beside.hiccup_us;
-    let fsync = report.beside.fdatasync_us.unwrap_or_default();
+    let hiccup = &report.noise.hiccup_us;
+    let fsync = report.noise.fdatasync_us.unwrap_or_default();
     format!(
-        "\n  {} kills: every shard served again after median {:.0} ms, 90% within {:.0} ms, longest {:.0} ms\n  \
-         beside it: hiccups p99 {:.1} ms, max {:.1} ms; fdatasync p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms. {:.0} s in all.\n",
-        report.all_served_ms.len(),
+        "\n  {} kills: time until all shards accepted writes: median {:.0} ms, p90 {:.0} ms, max {:.0} ms\n  \
+         host noise: scheduling delay p99 {:.1} ms, max {:.1} ms; \
+         fdatasync p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms\n  \
+         Total time: {:.0} s.\n",
+        report.failover_ms.len(),
         report.median_ms,
         report.p90_ms,
         report.max_ms,
@@ -124,7 +126,7 @@ async fn measure(
         killed.push(demo.kill_and_restart(&probers).await?);
     }
     let probed = probers.stop().await?;
-    let all_served = |killed: &Instant| {
+    let failover_ms = |killed: &Instant| {
         let times = probed.values().map(|probed| probed.failover_time(*killed));
         let longest = times.collect::<Option<Vec<_>>>()?.into_iter().max()?;
         Some((longest.as_secs_f64() * 10_000.0).round() / 10.0)
@@ -133,8 +135,8 @@ async fn measure(
         nodes: demo.summary.nodes,
         replicas: demo.summary.replicas,
         shards: demo.summary.shards,
-        host: demo.summary.host,
-        all_served_ms: killed.iter().map(all_served).collect(),
+        io_backend: demo.summary.io_backend,
+        failover_ms: killed.iter().map(failover_ms).collect(),
         stale_reads: probed.values().map(|probed| probed.stale_reads).sum(),
         ..FailoverReport::default()
     };
@@ -143,7 +145,8 @@ async fn measure(
 }
 
 impl Demo<'_> {
-    /// Kills the node that leads most, waits until every shard is served, starts it again and waits until it has caught up.
+    /// Kills the node that leads the most shards, waits until every shard accepts writes, and restarts the node.
+    /// Returns the time of the kill once the node has caught up.
     async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Instant> {
         let (victim, _) = self.pick_victim(false).await?;
         let killed = self.cluster.kill(victim.0)?;
@@ -163,15 +166,15 @@ mod tests {
     #[test]
     fn percentiles_use_nearest_rank_and_unfinished_failover_fails() {
         let mut report = FailoverReport {
-            all_served_ms: (1..=50).rev().map(|n| Some(f64::from(n))).collect(),
+            failover_ms: (1..=50).rev().map(|n| Some(f64::from(n))).collect(),
             ..FailoverReport::default()
         };
         report.compute_percentiles();
         assert_eq!((report.median_ms, report.p90_ms, report.max_ms), (25.0, 45.0, 50.0));
         assert!(report.passed());
         assert!(!FailoverReport { stale_reads: 1, ..report.clone() }.passed());
-        assert!(!FailoverReport { ended_badly: vec![2], ..report.clone() }.passed());
-        report.all_served_ms.push(None);
+        assert!(!FailoverReport { unclean_exits: vec![2], ..report.clone() }.passed());
+        report.failover_ms.push(None);
         assert!(!report.passed());
     }
 }

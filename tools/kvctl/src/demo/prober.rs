@@ -1,5 +1,6 @@
-//! One caller per shard that writes and reads the same key without end: it knows how long its shard was without a leader, and it
-//! notices a read that is older than its last write.
+//! Availability probes: one task per shard that repeatedly writes a key and reads it back.
+//!
+//! The times of the acknowledged writes give each shard's failover time. The reads detect stale values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use ringkv_wire::ring::topology::ClusterMap;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Rest between two probes of a shard.
+/// Delay between two probes of a shard.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-/// Keys tried until every shard has one.
+/// Maximum number of candidate keys to try in [`key_of_each_shard`].
 const KEY_ATTEMPTS_MAX: usize = 1_000_000;
 
-/// A key of each shard.
+/// Finds one key for each shard of `keyspace`, by routing candidate keys until all shards are covered.
 pub fn key_of_each_shard(map: &ClusterMap, keyspace: KeyspaceId) -> anyhow::Result<BTreeMap<ShardId, Bytes>> {
     let pool = map.keyspaces.iter().find(|known| known.id == keyspace).map(|known| known.pool);
     let wanted = map.shards.iter().filter(|shard| Some(shard.id.pool()) == pool).count();
@@ -33,27 +34,27 @@ pub fn key_of_each_shard(map: &ClusterMap, keyspace: KeyspaceId) -> anyhow::Resu
             keys.entry(shard.id).or_insert(key);
         }
     }
-    (keys.len() == wanted && wanted > 0).then_some(keys).context("there is a shard that no key reaches")
+    (keys.len() == wanted && wanted > 0).then_some(keys).context("cannot find a probe key for every shard")
 }
 
-/// The callers at work.
+/// Handle to the running probe tasks.
 pub struct Probers {
     stop: Arc<AtomicBool>,
     latest: BTreeMap<ShardId, watch::Receiver<Option<Instant>>>,
     tasks: BTreeMap<ShardId, JoinHandle<ProbeResult>>,
 }
 
-/// What one caller saw.
+/// Observations of one probe task.
 #[derive(Debug, Default)]
 pub struct ProbeResult {
-    /// Writes that were answered: when they were asked, when answered.
+    /// Send time and acknowledgement time of each successful write.
     pub acked: Vec<(Instant, Instant)>,
-    /// Reads that were older than the write before them.
+    /// Number of reads that did not return the preceding write.
     pub stale_reads: u64,
 }
 
 impl ProbeResult {
-    /// How long after `killed` the first write that was asked for since then was answered.
+    /// Returns the time from `killed` until the first write sent after it was acknowledged.
     pub fn failover_time(&self, killed: Instant) -> Option<Duration> {
         let first = self.acked.iter().find(|(sent, _)| *sent >= killed);
         first.map(|(_, acked)| acked.duration_since(killed))
@@ -61,7 +62,7 @@ impl ProbeResult {
 }
 
 impl Probers {
-    /// Starts a caller for each of `keys`.
+    /// Starts one probe task per shard in `keys`.
     pub fn start(client: &Client, keys: &BTreeMap<ShardId, Bytes>) -> Probers {
         let stop = Arc::new(AtomicBool::new(false));
         let (mut latest, mut tasks) = (BTreeMap::new(), BTreeMap::new());
@@ -73,7 +74,7 @@ impl Probers {
         Probers { stop, latest, tasks }
     }
 
-    /// Whether each of `shards` has answered a write that was asked for after `since`.
+    /// Returns whether each of `shards` has acknowledged a write sent after `since`.
     pub fn all_acked_since(&self, shards: &[ShardId], since: Instant) -> bool {
         let acked = |shard: &ShardId| {
             self.latest.get(shard).is_some_and(|latest_rx| latest_rx.borrow().is_some_and(|at| at > since))
@@ -81,12 +82,12 @@ impl Probers {
         shards.iter().all(acked)
     }
 
-    /// Ends them.
+    /// Stops the tasks and returns their observations.
     pub async fn stop(self) -> anyhow::Result<BTreeMap<ShardId, ProbeResult>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = BTreeMap::new();
         for (shard, caller) in self.tasks {
-            all.insert(shard, caller.await.context("a prober ended by a panic")?);
+            all.insert(shard, caller.await.context("a probe task panicked")?);
         }
         Ok(all)
     }
@@ -107,7 +108,7 @@ async fn probe(
         if client.put(key.clone(), value.clone()).await.is_ok() {
             result.acked.push((sent, Instant::now()));
             latest_tx.send_replace(Some(sent));
-            // Nobody else writes this key: a read after the write finds exactly that write.
+            // This task is the key's only writer, so the read must return exactly this value.
             if let Ok(found) = client.get(key.clone()).await {
                 result.stale_reads += u64::from(found.is_none_or(|found| found.value != value));
             }

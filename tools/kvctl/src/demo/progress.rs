@@ -1,10 +1,10 @@
-//! What the demo says while it runs: one line a step, a spinner meanwhile when a person watches.
+//! The demo's progress output: one line per step, and a spinner on terminals.
 
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Tells the steps on standard output, or on standard error when that is taken by JSON.
+/// Prints progress to standard output, or to standard error if standard output carries JSON.
 pub struct Progress {
     to_stderr: bool,
     started: Instant,
@@ -12,7 +12,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A story that begins now.
+    /// Starts the spinner and the clock.
     pub fn start(to_stderr: bool) -> Progress {
         let spinner = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         if let Ok(style) = ProgressStyle::with_template("  {spinner} {msg}") {
@@ -22,39 +22,39 @@ impl Progress {
         Progress { to_stderr, started: Instant::now(), spinner }
     }
 
-    /// What is going on now.
+    /// Sets the spinner's message.
     pub fn set_status(&self, message: &str) {
         self.spinner.set_message(format!("{message} ..."));
     }
 
-    /// A step that is done.
+    /// Prints a successful step.
     pub fn step_ok(&self, verb: &str, message: &str) {
         self.line(&format!("  \u{2713} {verb:<10} {message}"));
     }
 
-    /// A step that went wrong.
+    /// Prints a failed step.
     pub fn step_failed(&self, verb: &str, message: &str) {
         self.line(&format!("  \u{2717} {verb:<10} {message}"));
     }
 
-    /// More about the step before.
+    /// Prints indented details of the previous step.
     pub fn details(&self, text: &str) {
         for line in text.lines() {
             self.line(format!("      {line}").trim_end());
         }
     }
 
-    /// A line as it is.
+    /// Prints `text` unchanged.
     pub fn line(&self, text: &str) {
         self.spinner.suspend(|| if self.to_stderr { eprintln!("{text}") } else { crate::print_best_effort(text) });
     }
 
-    /// Seconds since the beginning.
+    /// Returns the seconds since [`Progress::start`].
     pub fn elapsed_secs(&self) -> f64 {
         self.started.elapsed().as_secs_f64()
     }
 
-    /// No more spinner.
+    /// Removes the spinner.
     pub fn finish(&self) {
         self.spinner.finish_and_clear();
     }

@@ -1,4 +1,4 @@
-//! The steps of the demo, one after the other.
+//! The demo scenario: connect, load, benchmark, kill a leader during writes, verify, and restart the killed node.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,22 +18,21 @@ use super::summary::{FailoverTimes, Summary};
 use super::writers::{CALLERS, Writers, check};
 use crate::status::{self, StoreStatus};
 
-/// How long the nodes may take to find their leaders, or again after the kill.
+/// Maximum time to wait for leaders, at startup and after the kill.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the restarted node may take to catch up.
+/// Maximum time for the restarted node to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Writes before the kill, and after all shards are served again.
+/// Duration of the writes before the kill, and again after the failover.
 const WRITE_DURATION: Duration = Duration::from_millis(1_500);
-/// How long the bench runs, each phase.
+/// Duration of each benchmark phase.
 const BENCH_SECONDS: f64 = 2.0;
-/// Keys of the bench.
+/// Number of keys that the benchmark loads.
 const BENCH_KEYS: u64 = 20_000;
-/// Keys in one call where many are asked for.
+/// Keys per batched call.
 const BATCH: usize = 64;
-/// How often a condition is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Everything that a step needs.
+/// State shared by the steps.
 pub(super) struct Demo<'a> {
     pub cluster: &'a mut Cluster,
     pub client: Client,
@@ -42,7 +41,7 @@ pub(super) struct Demo<'a> {
     pub summary: Summary,
 }
 
-/// Plays the demo on nodes that were just started.
+/// Runs all steps on a newly started cluster.
 pub async fn run_steps(
     cluster: &mut Cluster,
     input: &Input,
@@ -58,25 +57,24 @@ pub async fn run_steps(
     Ok(demo.summary)
 }
 
-/// Waits for the map and for a leader of every shard.
+/// Connects to the cluster and waits until every shard has accepted a write.
 pub(super) async fn connect_cluster<'a>(
     cluster: &'a mut Cluster,
     args: &DemoArgs,
     progress: &'a Progress,
 ) -> anyhow::Result<Demo<'a>> {
-    progress
-        .line(&format!("\n  ringkv: {} nodes on this machine, each shard on {} of them\n", args.nodes, args.replicas));
+    progress.line(&format!("\n  ringkv: {} nodes on this machine, {} replicas per shard\n", args.nodes, args.replicas));
     progress.set_status("waiting for leaders");
     let started = Instant::now();
     let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;
-    let client = client.context("the nodes do not answer")?;
+    let client = client.context("cannot connect to the demo's nodes")?;
     let map = client.map().await?;
-    let keyspace = map.keyspace("default").context("there is no keyspace `default`")?.id;
+    let keyspace = map.keyspace("default").context("keyspace `default` does not exist")?.id;
     let probe_keys = key_of_each_shard(&map, keyspace)?;
     let first_write: Vec<_> = probe_keys.values().map(|key| (key.clone(), Bytes::from_static(b"0"))).collect();
     for reply in client.put_many(first_write).await {
         cluster.check_alive()?;
-        reply.context("a shard has no leader")?;
+        reply.context("the first write to a shard failed")?;
     }
     let seeds = cluster.seeds();
     let ports = seeds.first().map(|first| first.port()).zip(seeds.last().map(|last| last.port() + 1));
@@ -85,67 +83,64 @@ pub(super) async fn connect_cluster<'a>(
         nodes: args.nodes,
         replicas: args.replicas,
         shards: probe_keys.len(),
-        host: cluster.io_backend(),
+        io_backend: cluster.io_backend(),
         ..Summary::default()
     };
     let elapsed = started.elapsed().as_secs_f64();
     let message = format!(
-        "ports {first}-{last}, host {}; all {} shards have a leader after {elapsed:.1} s",
-        summary.host, summary.shards
+        "ports {first}-{last}, I/O backend {}; all {} shards have a leader after {elapsed:.1} s",
+        summary.io_backend, summary.shards
     );
     progress.step_ok("started", &message);
     Ok(Demo { cluster, client, probe_keys, progress, summary })
 }
 
 impl Demo<'_> {
-    /// Writes the input, reads it back, compares.
+    /// Writes the input and the marker `key=10`, then reads the input back and compares it.
     async fn load(&mut self, input: &Input) -> anyhow::Result<()> {
         self.progress.set_status("loading");
         let started = Instant::now();
         for chunk in input.pairs.chunks(BATCH) {
             for reply in self.client.put_many(chunk.to_vec()).await {
-                reply.context("loading the input")?;
+                reply.context("cannot load the input")?;
             }
         }
-        self.client.put("key", "10").await.context("writing key=10")?;
+        self.client.put("key", "10").await.context("cannot write key=10")?;
         let (count, elapsed) = (input.pairs.len(), started.elapsed().as_secs_f64());
         let keys = kvbench::thousands(count as f64);
-        self.progress.step_ok("loaded", &format!("{keys} keys in {elapsed:.1} s: {}; and key=10", input.title));
+        self.progress.step_ok("loaded", &format!("{keys} keys in {elapsed:.1} s: {}, plus key=10", input.title));
         self.summary.input_keys = count as u64;
 
         self.progress.set_status("reading back");
         let started = Instant::now();
         let checked = check(&self.client, &input.pairs).await?;
-        self.summary.input_wrong = checked.mismatches();
+        self.summary.input_mismatches = checked.mismatches();
         let elapsed = started.elapsed().as_secs_f64();
         if checked.mismatches() > 0 {
             self.progress.step_failed(
                 "read back",
-                &format!("{} of {keys} keys are not what was written: {checked:?}", checked.mismatches()),
+                &format!("{} of {keys} keys do not match the input: {checked:?}", checked.mismatches()),
             );
-        } else if input.is_licence && self.licence_matches(input).await {
-            let message = format!(
-                "all {keys} in {elapsed:.1} s; its lines, put together again, are the licence letter for letter"
-            );
+        } else if input.is_license && self.license_matches(input).await {
+            let message = format!("{keys} keys in {elapsed:.1} s; the reassembled lines match the license text");
             self.progress.step_ok("read back", &message);
         } else {
-            self.progress
-                .step_ok("read back", &format!("all {keys} in {elapsed:.1} s, each equal to what was written"));
+            self.progress.step_ok("read back", &format!("{keys} keys in {elapsed:.1} s; all match the input"));
         }
         Ok(())
     }
 
-    async fn licence_matches(&self, input: &Input) -> bool {
+    async fn license_matches(&self, input: &Input) -> bool {
         let names = input.pairs.iter().map(|(key, _)| key).filter(|key| key.starts_with(b"line/"));
         let lines = self.client.get_many(names).await;
         let lines: Vec<Bytes> =
             lines.into_iter().filter_map(|line| line.ok().flatten()).map(|value| value.value).collect();
-        Input::matches_licence(lines.iter().map(|line| line.as_ref()))
+        Input::matches_license(lines.iter().map(|line| line.as_ref()))
     }
 
-    /// Runs the bench for a moment.
+    /// Runs a short benchmark with load, put and get phases.
     async fn measure(&mut self) -> anyhow::Result<()> {
-        self.progress.set_status("measuring");
+        self.progress.set_status("benchmarking");
         let phase = |kind, keys| Phase { kind, keys, seconds: Some(BENCH_SECONDS) };
         let load = Workload {
             keys: BENCH_KEYS,
@@ -160,34 +155,36 @@ impl Demo<'_> {
         let options = RunOptions { probe_dir: Some(self.cluster.dir().to_owned()), ..RunOptions::default() };
         let clients = std::slice::from_ref(&self.client);
         let loaded = kvbench::run(clients, &load, &options, None).await?;
-        // A slow machine has not loaded all of them in time; what was not loaded is not asked for.
+        // A slow machine may not load all keys in time. The later phases use only the keys that were loaded.
         let keys = loaded.phases.iter().map(|phase| phase.keys).sum::<u64>().max(1);
         let phases = vec![phase(PhaseKind::Put, u64::MAX / 2), phase(PhaseKind::Get, u64::MAX / 2)];
         let mut report = kvbench::run(clients, &Workload { keys, phases, ..load }, &options, None).await?;
         report.phases.splice(0..0, loaded.phases);
-        let unloaded = report.phases.first().is_some_and(|load| load.errors.total() > 0);
+        // If the load had errors, some keys may be absent legitimately.
+        let load_failed = report.phases.first().is_some_and(|load| load.errors.total() > 0);
         let wrong_values: u64 = report.phases.iter().map(|phase| phase.errors.wrong).sum();
         let absent: u64 = report.phases.iter().map(|phase| phase.errors.absent).sum();
-        self.summary.bench_wrong = if unloaded { wrong_values } else { wrong_values + absent };
+        self.summary.bench_mismatches = if load_failed { wrong_values } else { wrong_values + absent };
         let record = |text: String| serde_json::Value::from(text);
-        report.conditions.more.extend([
+        report.conditions.extra.extend([
             (
                 "servers".to_owned(),
                 record(format!("{} nodes on the same CPUs, not pinned, spin 0", self.summary.nodes)),
             ),
-            ("host".to_owned(), record(self.summary.host.clone())),
+            ("io_backend".to_owned(), record(self.summary.io_backend.clone())),
             ("shards".to_owned(), record(self.summary.shards.to_string())),
         ]);
         self.progress.step_ok(
             "measured",
-            &format!("calls of {BATCH} keys, 100-byte values, all nodes and the client on one machine:"),
+            &format!("{BATCH} keys per call, 100-byte values, all nodes and the client on one machine:"),
         );
         self.progress.details(&report.to_string());
         self.summary.bench = Some(report);
         Ok(())
     }
 
-    /// Kills a leader in the middle of writes; waits until its shards are served again.
+    /// Kills a leader while writes are in flight and measures the failover of its shards. Returns the outcomes of the
+    /// writes.
     async fn kill(&mut self, kill_key_leader: bool) -> anyhow::Result<super::writers::WriteOutcomes> {
         self.progress.set_status("writing");
         let probers = Probers::start(&self.client, &self.probe_keys);
@@ -198,7 +195,7 @@ impl Demo<'_> {
         let rate = writers.acknowledged() as f64 / started.elapsed().as_secs_f64();
         let killed = self.cluster.kill(victim.0)?;
         let message = format!(
-            "node {} with SIGKILL, leader of {} of {} shards, while {CALLERS} callers wrote {} keys/s",
+            "node {} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
             victim.0,
             led.len(),
             self.summary.shards,
@@ -209,8 +206,8 @@ impl Demo<'_> {
         while !probers.all_acked_since(&led, killed) && killed.elapsed() < ELECTION_TIMEOUT {
             sleep(POLL_INTERVAL).await;
         }
-        let ten = self.client.get("key").await.context("reading `key` after the kill")?;
-        self.summary.key = ten.map(|value| String::from_utf8_lossy(&value.value).into_owned());
+        let marker = self.client.get("key").await.context("cannot read `key` after the kill")?;
+        self.summary.key = marker.map(|value| String::from_utf8_lossy(&value.value).into_owned());
         sleep(WRITE_DURATION).await;
         let written = writers.stop().await?;
         let probed = probers.stop().await?;
@@ -220,44 +217,45 @@ impl Demo<'_> {
             let time = probed.get(shard).and_then(|probed| probed.failover_time(killed));
             (shard.to_string(), time)
         });
-        self.summary.leaderless_ms = FailoverTimes::new(times);
+        self.summary.failover_ms = FailoverTimes::new(times);
         self.report_failover();
         Ok(written)
     }
 
     fn report_failover(&self) {
-        let leaderless = &self.summary.leaderless_ms;
-        let times = format!("median {:.0} ms, longest {:.0} ms", leaderless.median, leaderless.max);
-        let ten = self.summary.key.as_deref().unwrap_or("nothing");
-        if leaderless.never.is_empty() {
-            self.progress.step_ok(
-                "taken over",
-                &format!("its shards were without a leader for a {times}; `key` still holds {ten}"),
-            );
+        let failover = &self.summary.failover_ms;
+        let times = format!("median {:.0} ms, max {:.0} ms", failover.median, failover.max);
+        let marker = self.summary.key.as_deref().unwrap_or("no value");
+        if failover.unrecovered.is_empty() {
+            self.progress
+                .step_ok("failover", &format!("its shards accept writes again: {times}; `key` holds {marker}"));
         } else {
-            self.progress.step_failed("taken over", &format!("{} shards found no new leader", leaderless.never.len()));
+            self.progress
+                .step_failed("failover", &format!("{} shards elected no new leader", failover.unrecovered.len()));
         }
-        let mut shards: Vec<(&String, &f64)> = leaderless.shards.iter().collect();
+        let mut shards: Vec<(&String, &f64)> = failover.shards.iter().collect();
         shards.sort_by_key(|(shard, _)| status::natural_sort_key(shard));
         for (shard, ms) in shards {
-            let width = (ms / leaderless.max.max(1.0) * 30.0).round() as usize;
+            let width = (ms / failover.max.max(1.0) * 30.0).round() as usize;
             self.progress.details(&format!("{shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
         }
     }
 
-    /// The node to kill and the shards it leads: the one that leads most (of these the one that took most writes), or the one
-    /// that leads the shard of `key`.
+    /// Chooses the node to kill, and returns it with the shards that it leads.
+    ///
+    /// This is the node that leads the most shards, with ties broken by write count. With `kill_key_leader`, it is the
+    /// leader of the shard that holds `key`.
     pub(super) async fn pick_victim(&self, kill_key_leader: bool) -> anyhow::Result<(NodeId, Vec<ShardId>)> {
         let statuses = self.statuses().await?;
         let map = self.client.map().await?;
-        let keyspace = map.keyspace("default").context("there is no keyspace `default`")?.id;
+        let keyspace = map.keyspace("default").context("keyspace `default` does not exist")?.id;
         let key_shard = map.shard_of(keyspace, b"key").map(|shard| shard.id.to_string());
         let leads_key = |status: &StoreStatus| {
             status.shards.iter().any(|shard| shard.role == "leader" && Some(&shard.shard) == key_shard.as_ref())
         };
         let candidates = statuses.values().filter(|status| !kill_key_leader || leads_key(status));
         let victim =
-            candidates.max_by_key(|status| (status.leader_count(), status.writes())).context("nobody leads")?;
+            candidates.max_by_key(|status| (status.leader_count(), status.writes())).context("no leader to kill")?;
         let leads = |id: &ShardId| {
             let name = id.to_string();
             victim.shards.iter().any(|shard| shard.role == "leader" && shard.shard == name)
@@ -268,12 +266,13 @@ impl Demo<'_> {
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
         let mut statuses = BTreeMap::new();
         for (store, reply) in status::fetch_all(&self.client).await? {
-            statuses.insert(store, reply.with_context(|| format!("asking store {store} how it is"))?);
+            statuses.insert(store, reply.with_context(|| format!("cannot get the status of store {store}"))?);
         }
         Ok(statuses)
     }
 
-    /// Reads every key whose write was acknowledged; looks what became of the others.
+    /// Checks that every acknowledged write is readable and that no rejected write took effect. Writes with an unknown
+    /// outcome are only counted.
     async fn verify(&mut self, input: &Input, written: super::writers::WriteOutcomes) -> anyhow::Result<()> {
         self.progress.set_status("verifying");
         let started = Instant::now();
@@ -281,18 +280,19 @@ impl Demo<'_> {
         let acked_check = check(&self.client, &written.acknowledged).await?;
         let unknown_check = check(&self.client, &written.unknown).await?;
         let rejected_check = check(&self.client, &written.rejected).await?;
-        self.summary.acknowledged = (input.pairs.len() + written.acknowledged.len()) as u64 + 1; // key=10 is one of them
+        // the extra key is key=10
+        self.summary.acknowledged = (input.pairs.len() + written.acknowledged.len()) as u64 + 1;
         self.summary.lost =
             input_check.mismatches() + acked_check.mismatches() + u64::from(self.summary.key.as_deref() != Some("10"));
         self.summary.unknown = written.unknown.len() as u64;
-        self.summary.risen = rejected_check.matching + rejected_check.different;
+        self.summary.rejected_applied = rejected_check.matching + rejected_check.different;
         let acknowledged = kvbench::thousands(self.summary.acknowledged as f64);
         let elapsed = started.elapsed().as_secs_f64();
         let others = match (written.unknown.len(), written.rejected.len()) {
-            (0, 0) => "every write got its answer".to_owned(),
-            (unknown, refused) => {
+            (0, 0) => "every write was acknowledged".to_owned(),
+            (unknown, rejected) => {
                 format!(
-                    "{unknown} ended unknown ({} of them are there), {refused} were refused",
+                    "{unknown} writes had an unknown outcome ({} of them were applied), {rejected} were rejected",
                     unknown_check.matching
                 )
             }
@@ -310,10 +310,8 @@ impl Demo<'_> {
             self.progress.step_failed("verified", &message);
         }
         if self.summary.stale_reads > 0 {
-            self.progress.step_failed(
-                "verified",
-                &format!("{} reads were older than the write before them", self.summary.stale_reads),
-            );
+            self.progress
+                .step_failed("verified", &format!("{} reads returned a stale value", self.summary.stale_reads));
         }
         Ok(())
     }
@@ -322,13 +320,12 @@ impl Demo<'_> {
         self.progress.set_status("restarting the node");
         let victim = self.summary.killed_node;
         let elapsed = self.restart(victim).await?;
-        self.summary.caught_up_ms = (elapsed.as_secs_f64() * 10_000.0).round() / 10.0;
-        self.progress
-            .step_ok("restarted", &format!("node {victim} has caught up after {:.1} s", elapsed.as_secs_f64()));
+        self.summary.catch_up_ms = (elapsed.as_secs_f64() * 10_000.0).round() / 10.0;
+        self.progress.step_ok("restarted", &format!("node {victim} caught up in {:.1} s", elapsed.as_secs_f64()));
         Ok(())
     }
 
-    /// Starts a killed node again and waits until it has applied what the others have committed; gives how long that took.
+    /// Restarts a killed node and waits until it has applied all committed entries. Returns the time that this took.
     pub(super) async fn restart(&mut self, victim: u32) -> anyhow::Result<Duration> {
         let restarted = Instant::now();
         self.cluster.launch(victim)?;
@@ -337,14 +334,15 @@ impl Demo<'_> {
             match self.apply_lag(victim).await {
                 Ok(0) => return Ok(restarted.elapsed()),
                 lag if restarted.elapsed() > CATCH_UP_TIMEOUT => {
-                    bail!("node {victim} has not caught up after {CATCH_UP_TIMEOUT:?}: {lag:?} entries are missing");
+                    bail!("node {victim} did not catch up within {CATCH_UP_TIMEOUT:?}; lag in entries: {lag:?}");
                 }
                 _ => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Entries committed anywhere that `node` has not applied.
+    /// Returns the number of entries, over all shards of `node`, that are committed on some replica but not yet applied
+    /// on `node`.
     async fn apply_lag(&self, node: u32) -> anyhow::Result<u64> {
         let statuses = self.statuses().await?;
         let mut lag = 0;

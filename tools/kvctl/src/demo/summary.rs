@@ -1,126 +1,126 @@
-//! What came out: JSON for machines, a last word for people.
+//! The demo's results: the `--json` object and the final pass or fail line.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The outcome of a demo.
+/// Results of one demo run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Nodes started.
+    /// Number of nodes.
     pub nodes: u16,
-    /// Replicas of each shard.
+    /// Replicas per shard.
     pub replicas: u8,
-    /// Shards.
+    /// Number of shards.
     pub shards: usize,
-    /// The host that the nodes chose.
-    pub host: String,
-    /// Keys of the input, and those that did not read back equal before anything was killed.
+    /// The I/O backend that the nodes selected.
+    pub io_backend: String,
+    /// Number of keys in the input.
     pub input_keys: u64,
-    /// See `input_keys`.
-    pub input_wrong: u64,
-    /// Keys whose write was acknowledged: the input's, and those written around the kill.
+    /// Input keys that did not read back correctly before the kill.
+    pub input_mismatches: u64,
+    /// Keys whose write was acknowledged: the input, and the keys written around the kill.
     pub acknowledged: u64,
-    /// Of these, keys that were absent, different or unreadable at the end.
+    /// Acknowledged keys that were absent, different or unreadable at the end.
     pub lost: u64,
-    /// Writes whose outcome the client could not tell.
+    /// Writes whose outcome is unknown to the client.
     pub unknown: u64,
-    /// Writes that were refused, and are there nevertheless.
-    pub risen: u64,
-    /// Reads that were older than the write acknowledged before them.
+    /// Writes that were reported as not applied but took effect.
+    pub rejected_applied: u64,
+    /// Reads that missed the write acknowledged before them.
     pub stale_reads: u64,
     /// The node that was killed.
     pub killed_node: u32,
-    /// How long the shards that it led were without a leader.
-    pub leaderless_ms: FailoverTimes,
-    /// What `key` held after its leader was killed; it must be 10.
+    /// Failover times of the shards that the killed node led.
+    pub failover_ms: FailoverTimes,
+    /// Value of the marker key `key` after the kill. It must be 10.
     pub key: Option<String>,
-    /// From the restart of the killed node until it had applied all that was committed.
-    pub caught_up_ms: f64,
-    /// Nodes that did not end in good order when asked.
-    pub ended_badly: Vec<u32>,
-    /// Keys that the bench had loaded and that it found absent, or with another key's value.
-    pub bench_wrong: u64,
-    /// Keys a second and latencies, measured briefly.
+    /// Time from the restart of the killed node until it had applied all committed entries.
+    pub catch_up_ms: f64,
+    /// Nodes that did not exit cleanly on SIGTERM.
+    pub unclean_exits: Vec<u32>,
+    /// Benchmark reads that found a loaded key absent, or found another key's value.
+    pub bench_mismatches: u64,
+    /// Throughput and latency from the short benchmark.
     pub bench: Option<kvbench::Report>,
-    /// The whole demo.
+    /// Duration of the whole demo.
     pub seconds: f64,
 }
 
-/// Milliseconds from the kill until a write was served again.
+/// Times in milliseconds from the kill until a shard acknowledged a write again.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct FailoverTimes {
-    /// Half of the shards were faster.
+    /// Median over the shards.
     pub median: f64,
-    /// The slowest.
+    /// Maximum over the shards.
     pub max: f64,
-    /// Each of them.
+    /// Time of each shard, by shard name.
     pub shards: BTreeMap<String, f64>,
-    /// Shards that were not served again while the demo waited.
-    pub never: Vec<String>,
+    /// Shards that acknowledged no write while the demo waited.
+    pub unrecovered: Vec<String>,
 }
 
 impl FailoverTimes {
-    /// From the times of each shard; `None` for one that was not served again.
+    /// Summarizes per-shard times. `None` marks a shard that did not recover.
     pub fn new(times: impl IntoIterator<Item = (String, Option<Duration>)>) -> FailoverTimes {
-        let mut leaderless = FailoverTimes::default();
+        let mut failover = FailoverTimes::default();
         for (shard, time) in times {
             match time {
                 Some(time) => {
-                    leaderless.shards.insert(shard, (time.as_secs_f64() * 10_000.0).round() / 10.0);
+                    failover.shards.insert(shard, (time.as_secs_f64() * 10_000.0).round() / 10.0);
                 }
-                None => leaderless.never.push(shard),
+                None => failover.unrecovered.push(shard),
             }
         }
-        let mut sorted: Vec<f64> = leaderless.shards.values().copied().collect();
+        let mut sorted: Vec<f64> = failover.shards.values().copied().collect();
         sorted.sort_by(f64::total_cmp);
-        leaderless.median = sorted.get(sorted.len() / 2).copied().unwrap_or_default();
-        leaderless.max = sorted.last().copied().unwrap_or_default();
-        leaderless
+        failover.median = sorted.get(sorted.len() / 2).copied().unwrap_or_default();
+        failover.max = sorted.last().copied().unwrap_or_default();
+        failover
     }
 }
 
 impl Summary {
-    /// Whether nothing was lost and everything healed.
+    /// Returns whether no data was lost and the cluster recovered.
     pub fn passed(&self) -> bool {
         let nothing_wrong = self.error_counts().iter().all(|(count, _)| *count == 0);
-        let healed = self.leaderless_ms.never.is_empty() && self.ended_badly.is_empty();
+        let healed = self.failover_ms.unrecovered.is_empty() && self.unclean_exits.is_empty();
         nothing_wrong && healed && self.key.as_deref() == Some("10")
     }
 
-    /// What must be zero, with the words for it.
+    /// Returns the counts that must be zero, each with its description.
     fn error_counts(&self) -> [(u64, &'static str); 5] {
         [
             (self.lost, "acknowledged keys were LOST"),
-            (self.input_wrong, "keys did not read back as they were written"),
-            (self.bench_wrong, "keys of the bench were absent or foreign"),
-            (self.risen, "refused writes took effect"),
+            (self.input_mismatches, "keys did not read back as they were written"),
+            (self.bench_mismatches, "benchmark reads found a missing or wrong value"),
+            (self.rejected_applied, "rejected writes took effect"),
             (self.stale_reads, "reads were stale"),
         ]
     }
 
-    /// The last word.
+    /// Returns the final pass or fail line.
     pub fn verdict(&self) -> String {
         let seconds = self.seconds;
         if self.passed() {
             let acknowledged = kvbench::thousands(self.acknowledged as f64);
-            return format!("  {acknowledged} keys acknowledged, none lost. {seconds:.1} s in all.");
+            return format!("  {acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
         }
         let mut problems = Vec::new();
         problems.extend(
             self.error_counts().iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")),
         );
-        if !self.leaderless_ms.never.is_empty() {
-            problems.push(format!("no new leader for {}", self.leaderless_ms.never.join(", ")));
+        if !self.failover_ms.unrecovered.is_empty() {
+            problems.push(format!("no new leader for {}", self.failover_ms.unrecovered.join(", ")));
         }
         if self.key.as_deref() != Some("10") {
             problems.push(format!("`key` holds {:?} instead of 10", self.key));
         }
-        if !self.ended_badly.is_empty() {
-            problems.push(format!("nodes {:?} did not end in good order", self.ended_badly));
+        if !self.unclean_exits.is_empty() {
+            problems.push(format!("nodes {:?} did not exit cleanly", self.unclean_exits));
         }
-        format!("  Something went wrong: {}. {seconds:.1} s in all.", problems.join("; "))
+        format!("  FAILED: {}. Total time: {seconds:.1} s.", problems.join("; "))
     }
 }
 
@@ -136,23 +136,23 @@ mod tests {
     fn any_error_fails_the_run() {
         assert!(passing().passed());
         assert!(passing().verdict().contains("1,234 keys acknowledged, none lost"));
-        let flaws = [
+        let failures = [
             Summary { lost: 1, ..passing() },
-            Summary { input_wrong: 1, ..passing() },
-            Summary { bench_wrong: 1, ..passing() },
-            Summary { risen: 1, ..passing() },
+            Summary { input_mismatches: 1, ..passing() },
+            Summary { bench_mismatches: 1, ..passing() },
+            Summary { rejected_applied: 1, ..passing() },
             Summary { stale_reads: 1, ..passing() },
             Summary { key: Some("9".into()), ..passing() },
             Summary { key: None, ..passing() },
-            Summary { ended_badly: vec![2], ..passing() },
+            Summary { unclean_exits: vec![2], ..passing() },
             Summary {
-                leaderless_ms: FailoverTimes { never: vec!["s1.0".into()], ..FailoverTimes::default() },
+                failover_ms: FailoverTimes { unrecovered: vec!["s1.0".into()], ..FailoverTimes::default() },
                 ..passing()
             },
         ];
-        for flaw in flaws {
-            assert!(!flaw.passed(), "{flaw:?}");
-            assert!(flaw.verdict().contains("went wrong"), "{flaw:?}");
+        for failure in failures {
+            assert!(!failure.passed(), "{failure:?}");
+            assert!(failure.verdict().contains("FAILED"), "{failure:?}");
         }
     }
 
@@ -160,12 +160,12 @@ mod tests {
     fn json_summary_has_the_documented_fields() {
         let times = [("s1.0", Some(200)), ("s1.1", Some(300)), ("s1.2", Some(250)), ("s1.3", None)];
         let times = times.map(|(shard, ms)| (shard.to_owned(), ms.map(Duration::from_millis)));
-        let summary = Summary { leaderless_ms: FailoverTimes::new(times), ..passing() };
+        let summary = Summary { failover_ms: FailoverTimes::new(times), ..passing() };
         let json = serde_json::to_value(&summary).unwrap();
         assert_eq!(json["acknowledged"], 1_234);
         assert_eq!(json["lost"], 0);
-        assert_eq!(json["leaderless_ms"]["median"], 250.0);
-        assert_eq!(json["leaderless_ms"]["max"], 300.0);
-        assert_eq!(json["leaderless_ms"]["never"][0], "s1.3");
+        assert_eq!(json["failover_ms"]["median"], 250.0);
+        assert_eq!(json["failover_ms"]["max"], 300.0);
+        assert_eq!(json["failover_ms"]["unrecovered"][0], "s1.3");
     }
 }

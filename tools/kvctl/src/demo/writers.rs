@@ -1,4 +1,4 @@
-//! Callers that write new keys without end and remember what was acknowledged; and the check of it.
+//! Background writers that record the outcome of every write, and a check that reads the keys back.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,37 +8,37 @@ use bytes::Bytes;
 use ringkv::{Client, Outcome};
 use tokio::task::JoinHandle;
 
-/// Callers at the same time.
+/// Number of concurrent writer tasks, and of concurrent calls in [`check`].
 pub const CALLERS: usize = 8;
-/// Keys in one call.
+/// Keys per write call.
 const BATCH: usize = 16;
-/// Keys in one call of the check.
+/// Keys per read call in [`check`].
 const CHECK_BATCH: usize = 64;
-/// Keys that one caller remembers, at most: then it rests.
+/// A writer stops after this many acknowledged keys, which bounds its memory.
 const RECORDED_KEYS_MAX: usize = 200_000;
 
 type Pair = (Bytes, Bytes);
 
-/// The callers at work.
+/// Handle to the running writer tasks.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
     tasks: Vec<JoinHandle<WriteOutcomes>>,
 }
 
-/// What was written.
+/// The written pairs, grouped by outcome. Every key is written only once.
 #[derive(Debug, Default)]
 pub struct WriteOutcomes {
-    /// Acknowledged: it must be there.
+    /// Acknowledged writes, which must be readable.
     pub acknowledged: Vec<Pair>,
-    /// Not known: it may be there.
+    /// Writes with an unknown outcome, which may or may not be readable.
     pub unknown: Vec<Pair>,
-    /// Refused: it must not be there.
+    /// Rejected writes, which must not be readable.
     pub rejected: Vec<Pair>,
 }
 
 impl Writers {
-    /// Starts the callers.
+    /// Starts the writer tasks.
     pub fn start(client: &Client) -> Writers {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let start = |caller| tokio::spawn(write(client.clone(), caller, stop.clone(), acknowledged.clone()));
@@ -46,17 +46,17 @@ impl Writers {
         Writers { stop, acknowledged, tasks }
     }
 
-    /// Keys acknowledged so far.
+    /// Returns the number of keys acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Ends them.
+    /// Stops the tasks and returns the outcomes of their writes.
     pub async fn stop(self) -> anyhow::Result<WriteOutcomes> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = WriteOutcomes::default();
         for caller in self.tasks {
-            let written = caller.await.context("a writer ended by a panic")?;
+            let written = caller.await.context("a writer task panicked")?;
             all.acknowledged.extend(written.acknowledged);
             all.unknown.extend(written.unknown);
             all.rejected.extend(written.rejected);
@@ -93,31 +93,31 @@ async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledge
     written
 }
 
-/// What a check found.
+/// Key counts from a [`check`].
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct CheckResult {
-    /// There, with the value that was written.
+    /// Keys with the expected value.
     pub matching: u64,
-    /// Not there.
+    /// Keys that were not found.
     pub absent: u64,
-    /// There with another value.
+    /// Keys with a different value.
     pub different: u64,
-    /// Could not be read.
+    /// Keys whose read failed.
     pub unreadable: u64,
 }
 
 impl CheckResult {
-    /// Keys that are not what they should be.
+    /// Returns the number of keys that did not read back with the expected value.
     pub fn mismatches(&self) -> u64 {
         self.absent + self.different + self.unreadable
     }
 }
 
-/// Reads every key and compares.
+/// Reads every key in `pairs` and compares its value.
 pub async fn check(client: &Client, pairs: &[Pair]) -> anyhow::Result<CheckResult> {
     let mut checked = CheckResult::default();
     let chunks = pairs.chunks(CHECK_BATCH).map(<[Pair]>::to_vec);
-    // A few calls at the same time, in order.
+    // Keep up to `CALLERS` reads in flight.
     let mut in_flight = std::collections::VecDeque::new();
     for chunk in chunks {
         let client = client.clone();
@@ -125,11 +125,11 @@ pub async fn check(client: &Client, pairs: &[Pair]) -> anyhow::Result<CheckResul
         if in_flight.len() == CALLERS
             && let Some(oldest) = in_flight.pop_front()
         {
-            checked.add(oldest.await.context("a reader ended by a panic")?);
+            checked.add(oldest.await.context("a reader task panicked")?);
         }
     }
     for chunk in in_flight {
-        checked.add(chunk.await.context("a reader ended by a panic")?);
+        checked.add(chunk.await.context("a reader task panicked")?);
     }
     Ok(checked)
 }
@@ -145,6 +145,7 @@ async fn check_chunk(client: &Client, pairs: Vec<Pair>) -> CheckResult {
             Err(_) => checked.unreadable += 1,
         }
     }
+    // A key without a reply counts as unreadable.
     checked.unreadable += pairs.len() as u64 - (checked.matching + checked.mismatches());
     checked
 }

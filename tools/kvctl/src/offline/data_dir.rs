@@ -1,4 +1,4 @@
-//! Where a store's files are, whose they are, and that nobody else has them open.
+//! Locates a store's directory, determines the store's identity, and locks the node's data directory.
 
 use std::fs::File;
 use std::io::Read;
@@ -12,115 +12,120 @@ use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
 use serde::Deserialize;
 
-/// The newest `identity` file that this build reads (FORMAT.md §4).
+/// Newest supported version of the `identity` file (`storage/FORMAT.md` §4).
 const IDENTITY_VERSION: i64 = 1;
 
-/// Which store.
+/// Arguments that select a store.
 #[derive(Debug, Clone, Args)]
 pub struct StoreArgs {
-    /// The store's directory, for instance `data/store-0000`. Its node must not be running.
-    #[arg(value_name = "STORE DIR")]
+    /// The store's directory, e.g. `data/store-0000`. Its node must be stopped.
+    #[arg(value_name = "STORE_DIR")]
     path: PathBuf,
-    /// Number of the node, where the data directory has no `identity` to tell it.
+    /// Node ID [default: from the data directory's `identity` file].
     #[arg(long, value_name = "N")]
     node: Option<u32>,
-    /// Number of the store in its node, where the directory's name does not tell it.
+    /// Store number within the node [default: from the directory name].
     #[arg(long, value_name = "N")]
     store: Option<u16>,
-    /// Incarnation of the data directory, 16 hex digits, where it has no `identity` to tell it.
+    /// Incarnation of the data directory, as 16 hex digits [default: from the `identity` file].
     #[arg(long, value_name = "HEX", value_parser = parse_incarnation)]
-    parse_incarnation: Option<u64>,
+    incarnation: Option<u64>,
 }
 
-/// The directory of one store. As long as this lives, no node opens its data directory.
+/// A store's directory. While this value exists, no node can open the enclosing data directory.
 pub struct StoreDir {
-    /// As it was named.
+    /// The path as given on the command line.
     pub path: PathBuf,
-    /// The store.
+    /// The store's ID.
     pub id: StoreId,
-    /// What its log is sealed with.
+    /// The identity that seeds the WAL's checksums.
     pub wal_identity: [u8; 16],
-    /// Every store of the data directory has had a log.
+    /// Whether every store in the data directory has had a WAL. If so, a missing WAL is corruption.
     pub initialized: bool,
     _lock: Option<File>,
 }
 
-/// What is wanted of the file `identity`.
+/// The fields of the `identity` file that these tools need.
 #[derive(Deserialize)]
 struct Identity {
     node: u32,
-    parse_incarnation: String,
-    made: bool,
+    incarnation: String,
+    #[serde(rename = "made")]
+    initialized: bool,
 }
 
-/// Read first: a newer file may have other fields.
+/// Parsed before [`Identity`], because a newer version may have different fields.
 #[derive(Deserialize)]
 struct VersionOnly {
     version: i64,
 }
 
-/// What a data directory is held for.
+/// How the data directory is locked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LockMode {
-    /// Others may look, too.
+    /// For reading. Other offline tools may read at the same time.
     Shared,
-    /// Nobody else has it.
+    /// For writing. No other process may hold the lock.
     Exclusive,
 }
 
 impl StoreArgs {
-    /// The store in this directory of a whole data directory.
+    /// Selects the store at `path`, with its identity taken from the data directory.
     pub fn from_path(path: PathBuf) -> StoreArgs {
-        StoreArgs { path, node: None, store: None, parse_incarnation: None }
+        StoreArgs { path, node: None, store: None, incarnation: None }
     }
 }
 
 impl StoreDir {
-    /// Finds the store that the arguments name.
+    /// Locks the data directory and determines the store's identity. Flags override the `identity` file.
     pub fn find(args: &StoreArgs, mode: LockMode) -> anyhow::Result<StoreDir> {
         let path = args.path.clone();
         let canonical = path.canonicalize().with_context(|| path.display().to_string())?;
         if canonical.join("identity").exists() {
-            bail!("{} is a data directory: name one of its stores, for instance store-0000", path.display());
+            bail!("{} is a data directory; pass one of its stores, e.g. store-0000", path.display());
         }
-        let data = canonical.parent().context("the root of the file system is no store")?;
+        let data = canonical.parent().context("the file system root is not a store directory")?;
         let lock = lock_data_dir(data, mode)?;
         let identity = read_identity(data)?;
         let missing = |field: &str| {
             format!(
-                "whose log is it? {} has no identity file: give --node, --store and --incarnation ({field})",
+                "cannot determine {field}: {} has no identity file; pass --node, --store and --incarnation",
                 data.display()
             )
         };
         let node =
-            args.node.or(identity.as_ref().map(|identity| identity.node)).with_context(|| missing("the node"))?;
+            args.node.or(identity.as_ref().map(|identity| identity.node)).with_context(|| missing("the node ID"))?;
         let from_name = canonical.file_name().and_then(|name| name.to_str()?.strip_prefix("store-")?.parse().ok());
-        let store =
-            args.store.or(from_name).with_context(|| format!("{}: which store? give --store", path.display()))?;
-        let recorded = identity.as_ref().map(|identity| parse_incarnation(&identity.parse_incarnation));
+        let store = args
+            .store
+            .or(from_name)
+            .with_context(|| format!("{}: name is not store-NNNN; pass --store", path.display()))?;
+        let recorded = identity.as_ref().map(|identity| parse_incarnation(&identity.incarnation));
         let recorded = recorded
             .transpose()
-            .map_err(|e| anyhow::anyhow!("{}: incarnation: {e}", data.join("identity").display()))?;
-        let incarnation = args.parse_incarnation.or(recorded).with_context(|| missing("the incarnation"))?;
+            .map_err(|e| anyhow::anyhow!("{}: invalid incarnation: {e}", data.join("identity").display()))?;
+        let incarnation = args.incarnation.or(recorded).with_context(|| missing("the incarnation"))?;
         let id = StoreId::new(node, store);
         let wal_identity = store_identity(id, Incarnation(incarnation));
         Ok(StoreDir {
             path,
             id,
             wal_identity,
-            initialized: identity.is_some_and(|identity| identity.made),
+            initialized: identity.is_some_and(|identity| identity.initialized),
             _lock: lock,
         })
     }
 
-    /// Its files, which cannot be changed through this.
+    /// Returns a read-only disk rooted at the store's directory.
     pub fn disk(&self) -> anyhow::Result<PosixDisk> {
         Ok(PosixDisk::with_root(Root::read_only(&self.path)?)?)
     }
 }
 
-/// Keeps a node from opening the data directory. Fails when one has it. A directory without a lock file gets none: a
-/// node makes it before anything else, so this is a copy, to look at only.
+/// Locks a data directory, so that no node can open it. Fails if another process holds a conflicting lock.
+///
+/// A node creates the lock file first, so a directory without one is a copy. A copy can be read without a lock
+/// (`None`), but cannot be locked exclusively.
 pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>> {
     let path = data.join("LOCK");
     let mut file = match File::open(&path) {
@@ -136,9 +141,9 @@ pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut holder = String::new();
             file.read_to_string(&mut holder).with_context(|| path.display().to_string())?;
-            bail!("{}: another process has this data directory open ({}): stop it first", data.display(), holder.trim())
+            bail!("{} is locked by another process ({}); stop it first", data.display(), holder.trim())
         }
-        Err(e) => Err(e).with_context(|| format!("lock {}", path.display())),
+        Err(e) => Err(e).with_context(|| format!("cannot lock {}", path.display())),
     }
 }
 
@@ -151,7 +156,7 @@ fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
     let first: VersionOnly = toml::from_str(&text).with_context(|| path.display().to_string())?;
     if first.version > IDENTITY_VERSION {
         let (path, got) = (path.display(), first.version);
-        bail!("{path}: format version {got}, this build reads up to {IDENTITY_VERSION}: use a newer kvctl");
+        bail!("{path}: format version {got} is newer than the supported {IDENTITY_VERSION}; use a newer kvctl");
     }
     toml::from_str(&text).map(Some).with_context(|| path.display().to_string())
 }
@@ -159,6 +164,6 @@ fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
 fn parse_incarnation(digits: &str) -> Result<u64, String> {
     match u64::from_str_radix(digits, 16) {
         Ok(number) if digits.len() == 16 && number != 0 => Ok(number),
-        _ => Err(format!("{digits:?} is not 16 hex digits, not all zero")),
+        _ => Err(format!("expected 16 hex digits, not all zero, got {digits:?}")),
     }
 }

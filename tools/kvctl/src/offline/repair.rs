@@ -1,20 +1,26 @@
-//! `kvctl repair`: a damaged tree of a shard that has no other replica.
+//! `kvctl repair`: salvages the corrupt LSM tree of a shard that has only one replica.
 //!
-//! Where a shard has peers nothing is given up: they repair a damaged tree while the node runs. A lone replica keeps what is
-//! readable and says with every read of the rest that it is damaged, which is the exact truth. Giving the rest up is a
-//! decision, so this tells what would be lost and does it only when told to:
+//! A replicated shard needs no offline repair: its peers replace a corrupt tree while the node runs. A single replica
+//! keeps serving its readable keys, and fails reads of the others with a corruption error. Discarding those keys is the
+//! operator's decision, so this command reports the loss and changes files only with `--accept-loss`:
 //!
-//! - Of each damaged table the readable blocks are written into a new one. Sound tables stay as they are. The tree goes on
-//!   reflecting the same log index: the log's redo fits it as before.
-//! - What the lost blocks held may be absent afterwards, or, where an older run has such keys, show an older value, or be back
-//!   after a delete.
-//! - The damaged files get a second name in `lost+found` before anything else is done, and are never removed from there.
-//! - The manifest edit that installs a received snapshot installs the tree: a crash leaves the old one or the new one.
+//! - The readable blocks of each corrupt table are copied to a new table. Intact tables are unchanged. The tree keeps
+//!   its flushed index, so WAL replay continues from the same point.
+//! - A key from a lost block may be absent afterwards. If an older run contains the key, an older value may reappear,
+//!   even after a delete.
+//! - Corrupt files are first hard-linked into `lost+found`, and are never removed from there.
+//! - The new tree is installed like a received snapshot, by one manifest edit. A crash leaves either the old tree or
+//!   the new one.
 //!
-//! Refused is what would break more than it repairs: a shard with peers (its replica would differ from theirs in silence), a
-//! lost session table without its copy (a retried write might take effect twice), a table that is there but does not open (its
-//! blocks may all be sound), sound blocks that do not fit together. A table whose index or filter alone is damaged has lost nothing: it is
-//! written again, here or by the running node.
+//! Repair is refused where it could do more harm than good:
+//!
+//! - The shard has other replicas. This replica would silently diverge from them.
+//! - The session table and its copy may be lost. A retried write could then be applied twice.
+//! - A table exists but cannot be opened. Its blocks may all be intact.
+//! - A table's blocks have valid checksums but are inconsistent.
+//!
+//! A table with only a corrupt index or filter has lost no records. This command rewrites it, and so does a running
+//! node.
 
 mod assess;
 mod rewrite;
@@ -31,21 +37,21 @@ use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::tables::list_store_tables;
 use assess::{TableHealth, TreeAssessment};
 
-/// Which store, and whether to do it.
+/// Arguments of `kvctl repair`.
 #[derive(Debug, Args)]
 pub struct RepairArgs {
-    /// The store's directory, for instance `data/store-0000`. Its node must not be running.
-    #[arg(long, value_name = "STORE DIR")]
+    /// The store's directory, e.g. `data/store-0000`. Its node must be stopped.
+    #[arg(long, value_name = "STORE_DIR")]
     store: PathBuf,
-    /// Rewrites damaged trees from what is readable. Without it nothing is changed.
+    /// Rebuild corrupt trees from their readable blocks. Without this flag, no file is changed.
     #[arg(long)]
     accept_loss: bool,
-    /// Prints one JSON object a line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
 
-/// `kvctl repair`. Exit code 4: something is damaged, and still is.
+/// Runs `kvctl repair`. Returns exit code 4 if a tree is still corrupt at the end.
 pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     let mode = if args.accept_loss { LockMode::Exclusive } else { LockMode::Shared };
     let dir = StoreDir::find(&StoreArgs::from_path(args.store.clone()), mode)?;
@@ -58,7 +64,7 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
         tree.print(args.json);
     }
     if corrupt.is_empty() {
-        print(json!({ "kind": "sound" }), "no tree is damaged".to_owned());
+        print(json!({ "kind": "intact" }), "no corrupt trees".to_owned());
         return Ok(ExitCode::SUCCESS);
     }
     let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
@@ -66,7 +72,7 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
         if !args.json && !repairable.is_empty() {
             let command = format!("kvctl repair --store {} --accept-loss", dir.path.display());
             crate::print_best_effort(format_args!(
-                "nothing was changed; to give up what is lost and keep the rest: {command}"
+                "nothing was changed; to discard the lost records and keep the rest, run: {command}"
             ));
         }
         return Ok(Corruption::exit_code());
@@ -74,27 +80,28 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     if !repairable.is_empty() {
         rewrite::rewrite(&dir, &repairable).await?;
     }
+    // Read everything again, so that success is reported only for trees that now verify.
     let after = assess(&dir).await?;
     for tree in repairable {
         let now = after.iter().find(|now| now.shard == tree.shard);
         if !now.is_some_and(TreeAssessment::is_intact) {
-            bail!("{}: still damaged after it was rewritten; the old files are in lost+found", tree.shard);
+            bail!("tree {} is still corrupt after the rewrite; the original files are in lost+found", tree.shard);
         }
         let (shard, lost) = (tree.shard.to_string(), tree.records_lost());
         let line = json!({ "kind": "repaired", "tree": shard, "records_lost": lost });
         print(
             line,
-            format!("REPAIRED tree {shard}: {}; the damaged files are in lost+found", assess::describe_loss(lost)),
+            format!("REPAIRED tree {shard}: {}; the corrupt files are in lost+found", assess::describe_loss(lost)),
         );
     }
     Ok(if after.iter().all(TreeAssessment::is_intact) { ExitCode::SUCCESS } else { Corruption::exit_code() })
 }
 
-/// Every tree with what is wrong with it.
+/// Reads all tables that the manifest lists, and returns an assessment of each tree.
 async fn assess(dir: &StoreDir) -> anyhow::Result<Vec<TreeAssessment>> {
     let listing = list_store_tables(&dir.path).await?;
     if let Some(error) = listing.error {
-        bail!("{error}; without its manifest nobody knows what the tables mean: not repaired");
+        bail!("cannot repair a store without a readable manifest: {error}");
     }
     let mut trees: Vec<TreeAssessment> = Vec::new();
     for file in listing.files {

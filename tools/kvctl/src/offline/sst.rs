@@ -1,4 +1,4 @@
-//! `kvctl sst`: what tables hold, and whether they are sound.
+//! `kvctl sst`: prints statistics and records of SSTables, and verifies them.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,52 +14,52 @@ use super::Corruption;
 use super::data_dir::{self, LockMode};
 use super::tables::{OpenTable, Record, StoreTables, TableFile, display_key, list_store_tables, standalone_table};
 
-/// What to do with tables. None of it changes a file. Exit code 4: one of them, or a manifest, is damaged.
+/// Read-only SSTable commands. They exit with 4 if a table or a manifest is corrupt.
 #[derive(Debug, Subcommand)]
 pub enum SstCommand {
-    /// Tells of each table where in its tree it is, what it holds, and what its parts take. Reads every block, to tell how
-    /// many are stored in which way.
+    /// Show each table's position in its tree, its entry counts and its sizes. Reads every block, to count the blocks
+    /// per compression codec.
     Stats(SstArgs),
-    /// Prints the records of each table in order; a block that cannot be read is told and passed over.
+    /// Print each table's records in key order. Corrupt blocks are reported and skipped.
     Dump {
         #[command(flatten)]
-        which: SstArgs,
-        /// Prints values too.
+        args: SstArgs,
+        /// Also print the values.
         #[arg(long)]
         values: bool,
-        /// Prints at most so many records.
+        /// Print at most N records.
         #[arg(long, default_value_t = u64::MAX, hide_default_value = true, value_name = "N")]
         limit: u64,
     },
-    /// Reads each table whole and tells every block that is not what was written, with the keys that it may have held.
+    /// Verify whole tables, and report each corrupt block with its key range.
     Verify(SstArgs),
 }
 
-/// Which tables.
+/// Arguments that select tables.
 #[derive(Debug, Clone, Args)]
 pub struct SstArgs {
-    /// Table files, directories of stores, or data directories. The node of a directory must not be running.
+    /// Table files, store directories or data directories. For a directory, the node must be stopped.
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Prints one JSON object a line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
 
-/// The tables asked for. While this lives, no node opens their data directories.
+/// The selected tables. While this value exists, no node can open the selected directories.
 struct Tables {
     files: Vec<TableFile>,
-    /// What is wrong with the manifests.
+    /// Corruption found so far, in manifests and tables.
     corruptions: Vec<Corruption>,
     _locks: Vec<File>,
 }
 
-/// `kvctl sst`.
+/// Runs `kvctl sst`.
 pub async fn run(command: SstCommand) -> anyhow::Result<ExitCode> {
     match command {
-        SstCommand::Stats(which) => stats(&which).await,
-        SstCommand::Dump { which, values, limit } => dump(&which, values, limit).await,
-        SstCommand::Verify(which) => verify(&which).await,
+        SstCommand::Stats(args) => stats(&args).await,
+        SstCommand::Dump { args, values, limit } => dump(&args, values, limit).await,
+        SstCommand::Verify(args) => verify(&args).await,
     }
 }
 
@@ -74,12 +74,14 @@ impl Tables {
             }
             let (data, stores) = match canonical.join("identity").exists() {
                 true => (canonical.as_path(), stores_in(path)?),
-                false => (canonical.parent().context("the root of the file system is no store")?, vec![path.clone()]),
+                false => {
+                    (canonical.parent().context("the file system root is not a store directory")?, vec![path.clone()])
+                }
             };
             tables._locks.extend(data_dir::lock_data_dir(data, LockMode::Shared)?);
             for store in stores {
                 if !store.join("tables").is_dir() {
-                    bail!("{}: no table, no store with tables, no data directory", store.display());
+                    bail!("{} is not a table file, a store with tables, or a data directory", store.display());
                 }
                 let StoreTables { files, error, .. } = list_store_tables(&store).await?;
                 tables.files.extend(files);
@@ -89,7 +91,7 @@ impl Tables {
         Ok(tables)
     }
 
-    /// Opens one; what is wrong with it is kept.
+    /// Opens table `at` and records any corruption. Returns `None` if the table is too corrupt to open.
     async fn open(&mut self, at: usize) -> anyhow::Result<Option<OpenTable>> {
         let table = self.files[at].open().await;
         Ok(match table {
@@ -106,7 +108,7 @@ impl Tables {
         })
     }
 
-    /// Tells what was found wrong, and the exit code.
+    /// Prints the recorded corruption and returns the exit code.
     fn finish(&self, json: bool) -> ExitCode {
         for corruption in &self.corruptions {
             if json { crate::print_or_exit(corruption.to_json()) } else { crate::print_or_exit(corruption) }
@@ -131,19 +133,19 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         ("tree", "tree"),
         ("level", "level"),
         ("run", "run"),
-        ("newer", "newer"),
+        ("newer_runs", "newer runs"),
         ("format", "format"),
         ("entries", "entries"),
         ("tombstones", "tombst."),
-        ("expire", "expire"),
+        ("expiring", "expiring"),
         ("bytes", "bytes"),
         ("blocks", "blocks"),
-        ("stored", "stored"),
+        ("compression", "compression"),
         ("index_bytes_per_key", "index B/key"),
-        ("filter_bits_per_key", "filter bit/key"),
-        ("bytes_per_data_byte", "B/data B"),
-        ("least", "least key"),
-        ("greatest", "greatest key"),
+        ("filter_bits_per_key", "filter bits/key"),
+        ("bytes_per_data_byte", "size ratio"),
+        ("smallest_key", "smallest key"),
+        ("largest_key", "largest key"),
     ];
     let mut tables = Tables::find(args).await?;
     let mut output = Table::new();
@@ -155,12 +157,12 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         let mut stats = table.stats();
         stats["kind"] = json!("table");
         stats["file"] = json!(file.display_path());
-        stats["tree"] = json!(file.listed().map(|named| named.shard.to_string()));
-        stats["level"] = json!(file.listed().map(|named| named.entry.level));
-        stats["run"] = json!(file.listed().map(|named| named.entry.run));
-        stats["newer"] = json!(file.listed().map(|named| named.newer_runs));
-        let (stored, unreadable) = table.compression_counts().await;
-        stats["stored"] = json!(stored);
+        stats["tree"] = json!(file.listed().map(|listed| listed.shard.to_string()));
+        stats["level"] = json!(file.listed().map(|listed| listed.entry.level));
+        stats["run"] = json!(file.listed().map(|listed| listed.entry.run));
+        stats["newer_runs"] = json!(file.listed().map(|listed| listed.newer_runs));
+        let (compression, unreadable) = table.compression_counts().await;
+        stats["compression"] = json!(compression);
         for (number, error) in unreadable {
             tables.corruptions.push(block_corruption(file, &table, number, error)?);
         }
@@ -170,7 +172,7 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
         }
         let short = Path::new(&file.display_path()).file_name().map(|name| name.to_string_lossy().into_owned());
         let cells = columns.map(|(name, _)| match name {
-            "stored" => stored.to_string(),
+            "compression" => compression.to_string(),
             name => super::unquoted(&stats[name]),
         });
         output.add_row(short.into_iter().chain(cells));
@@ -221,9 +223,9 @@ fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> St
         return object.to_string();
     }
     let content = content.map_or_else(String::new, |content| format!("  {content}"));
-    let until =
-        if record.as_sst_record().expires() { format!("  until {} ms", record.expiry_ms) } else { String::new() };
-    format!("{version:>12} {kind:<9} {bytes:>8}  {key}{until}{content}")
+    let expiry =
+        if record.as_sst_record().expires() { format!("  expires at {} ms", record.expiry_ms) } else { String::new() };
+    format!("{version:>12} {kind:<9} {bytes:>8}  {key}{expiry}{content}")
 }
 
 async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
@@ -234,7 +236,7 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
         entries += table.entries_and_versions().0;
         let Err(first) = table.verify().await else { continue };
         let corrupt = corrupt_blocks(&tables.files[at], &table).await?;
-        // Sound blocks that do not fit together.
+        // If no block, index or filter is corrupt by itself, the table is inconsistent. Report the verifier's error.
         let table_level = (corrupt.is_empty() && table.metadata_error().is_none())
             .then(|| Corruption::from_error(&tables.files[at].root, first))
             .transpose()?;
@@ -242,20 +244,22 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
     }
     let (count, corrupt) = (tables.files.len(), tables.corruptions.len());
     if args.json {
-        crate::print_or_exit(json!({ "kind": "verified", "tables": count, "entries": entries, "damages": corrupt }));
+        crate::print_or_exit(
+            json!({ "kind": "verified", "tables": count, "entries": entries, "corruptions": corrupt }),
+        );
     } else {
-        crate::print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} damages"));
+        crate::print_or_exit(format_args!("{count} tables, {entries} entries, {corrupt} corruptions"));
     }
     Ok(tables.finish(args.json))
 }
 
-/// Damage to a table that does not open, with the keys that the manifest says it has.
+/// Builds the report for a table that cannot be opened, with the key range from the manifest.
 pub(super) fn table_corruption(file: &TableFile, error: StorageError) -> anyhow::Result<Corruption> {
     let corruption = Corruption::from_error(&file.root, error)?;
     Ok(Corruption { key_range: file.key_range(), ..corruption })
 }
 
-/// The blocks of a table that cannot be read, by number.
+/// Returns the number and report of each unreadable block of a table.
 pub(super) async fn corrupt_blocks(file: &TableFile, table: &OpenTable) -> anyhow::Result<Vec<(usize, Corruption)>> {
     let (mut corrupt, mut blocks) = (Vec::new(), table.blocks());
     while let Some((number, records)) = blocks.next().await {
@@ -266,7 +270,7 @@ pub(super) async fn corrupt_blocks(file: &TableFile, table: &OpenTable) -> anyho
     Ok(corrupt)
 }
 
-/// Damage to one block, with the keys that stood in it.
+/// Builds the report for one corrupt block, with the block's key range.
 fn block_corruption(
     file: &TableFile,
     table: &OpenTable,

@@ -1,4 +1,4 @@
-//! A store's tables, through the few faces of the storage that the tools need.
+//! Read-only access to a store's SSTables, shared by `kvctl sst` and `kvctl repair`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,23 +22,23 @@ use ringkv_storage::sst::verify::verify_table;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use serde::Serialize;
 
-/// A table file, and what a manifest says of it.
+/// A table file and its manifest entry, if it has one.
 pub struct TableFile {
-    /// The directory below which its path lies.
+    /// The directory that the file's path is relative to.
     pub root: PathBuf,
     disk: PosixDisk,
     path: String,
     listed: Option<ListedTable>,
 }
 
-/// A table as the manifest names it.
+/// A table's entry in the manifest, and its position in the tree.
 #[derive(Clone)]
 pub struct ListedTable {
-    /// The tree.
+    /// The shard whose tree contains the table.
     pub shard: ShardId,
-    /// How many of the tree's runs are newer.
+    /// Number of newer sorted runs in the tree.
     pub newer_runs: usize,
-    /// What is said of the table itself.
+    /// The manifest entry.
     pub entry: TableEntry,
 }
 
@@ -48,19 +48,19 @@ pub struct OpenTable {
     footer: Footer,
 }
 
-/// How many blocks are stored in which way.
+/// Number of blocks per compression codec.
 #[derive(Clone, Copy, Default, Serialize)]
 pub struct CompressionCounts {
-    /// As they are.
-    pub plain: u64,
+    /// Uncompressed blocks.
+    pub uncompressed: u64,
     pub lz4: u64,
     pub zstd: u64,
 }
 
 impl fmt::Display for CompressionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CompressionCounts { plain, lz4, zstd } = self;
-        let kinds = [(plain, "plain"), (lz4, "lz4"), (zstd, "zstd")];
+        let CompressionCounts { uncompressed, lz4, zstd } = self;
+        let kinds = [(uncompressed, "uncompressed"), (lz4, "lz4"), (zstd, "zstd")];
         let present = kinds.into_iter().filter(|(count, _)| **count > 0).map(|(count, name)| format!("{count} {name}"));
         f.write_str(&present.collect::<Vec<_>>().join(", "))
     }
@@ -72,17 +72,17 @@ pub struct Record {
     pub key: Bytes,
     pub version: u64,
     pub value: Option<Bytes>,
-    /// When it expires, log time, ms; `u64::MAX`: never.
+    /// Expiry in log time, in milliseconds. `u64::MAX` means that the record never expires.
     pub expiry_ms: u64,
 }
 
 impl Record {
-    /// Its place in the tree.
+    /// Returns the keyspace and key.
     pub fn tree_key(&self) -> TreeKey<'_> {
         (self.keyspace, &self.key)
     }
 
-    /// As the engine knows it.
+    /// Borrows the record as the storage engine's record type.
     pub fn as_sst_record(&self) -> ringkv_storage::key::Record<'_> {
         ringkv_storage::key::Record { version: self.version, value: self.value.as_deref(), expiry_ms: self.expiry_ms }
     }
@@ -90,21 +90,21 @@ impl Record {
 
 /// The table files of a store.
 pub struct StoreTables {
-    /// Those that its manifest names, tree by tree, newest run first and those of one run by key; then those that it
-    /// does not.
+    /// First the tables that the manifest lists: by tree, newest run first, and by key within a run. Then the unlisted
+    /// files.
     pub files: Vec<TableFile>,
-    /// What the tables of each tree reflect.
+    /// The flush point of each tree.
     pub trees: BTreeMap<ShardId, FlushPoint>,
-    /// Why the manifest cannot be read: then no file is named.
+    /// The error from reading the manifest, if any. All files are then unlisted.
     pub error: Option<StorageError>,
 }
 
-/// A key with its keyspace, as it is printed.
+/// Formats a key as `keyspace:key`, with non-printable bytes escaped.
 pub fn display_key((keyspace, key): TreeKey<'_>) -> String {
     format!("{}:{}", keyspace.0, key.escape_ascii())
 }
 
-/// One table file by itself.
+/// Returns a table file that is read without a manifest.
 pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
     let root = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -112,7 +112,8 @@ pub fn standalone_table(path: &Path) -> anyhow::Result<TableFile> {
     Ok(TableFile { root: root.to_owned(), disk, path: name.to_owned(), listed: None })
 }
 
-/// The tables of a store.
+/// Lists the tables of the store in directory `store`. Tables that the manifest lists are included even if their files
+/// are missing.
 pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     let disk = PosixDisk::with_root(Root::read_only(store)?)?;
     let files = disk.list("tables").await?;
@@ -141,24 +142,24 @@ pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     Ok(StoreTables { files: all.into_iter().map(file).collect(), trees, error })
 }
 
-/// The runs of a tree, in the manifest's order.
+/// Groups a tree's tables into sorted runs, in manifest order.
 fn runs_of(tables: &[TableEntry]) -> Vec<Vec<&TableEntry>> {
     let same = |a: &TableEntry, b: &TableEntry| (a.level, a.run) == (b.level, b.run);
     tables.chunk_by(same).map(|run| run.iter().collect()).collect()
 }
 
 impl TableFile {
-    /// Its name, as it can be given to a command.
+    /// Returns the file's path in a form that can be passed to another command.
     pub fn display_path(&self) -> String {
         self.root.join(&self.path).display().to_string()
     }
 
-    /// What the manifest says of it, if it names it.
+    /// Returns the manifest entry, if the table is listed.
     pub fn listed(&self) -> Option<&ListedTable> {
         self.listed.as_ref()
     }
 
-    /// Between which keys all of its own lie, as far as the manifest knows; the second may be cut.
+    /// Returns the table's key range according to the manifest, if known. A truncated upper bound ends with `…`.
     pub fn key_range(&self) -> Option<(String, String)> {
         let bounds =
             self.listed.as_ref().map(|listed| &listed.entry.bounds).filter(|bounds| **bounds != Bounds::all())?;
@@ -166,7 +167,9 @@ impl TableFile {
         Some((display_key(bounds.smallest()), display_key(bounds.largest()) + suffix))
     }
 
-    /// Opens it, as what the manifest names or else as what its own footer says. Filter or index may be damaged: see [`Opened::wear`].
+    /// Opens the table. It must match its manifest entry; an unlisted table is checked only against its own footer.
+    ///
+    /// A corrupt filter or index does not fail this call: see [`OpenTable::metadata_error`].
     pub async fn open(&self) -> Result<OpenTable, StorageError> {
         let footer = self.footer().await?;
         let number = self.path.rsplit('/').next().and_then(table_number).unwrap_or_default();
@@ -186,14 +189,14 @@ impl TableFile {
         };
         let file = match self.disk.open(&self.path, OpenMode::Read).await {
             Err(ringkv_storage::error::DiskError::NotFound { .. }) if self.listed.is_some() => {
-                return Err(corrupt(0, "the table that the manifest names", "no file".to_owned()));
+                return Err(corrupt(0, "a table listed in the manifest", "no file".to_owned()));
             }
             file => file?,
         };
         let bytes = self.disk.size(&file).await?;
         let last = bytes.checked_sub(ALIGN as u64).filter(|last| last.is_multiple_of(ALIGN as u64));
         let Some(last) = last else {
-            return Err(corrupt(bytes, "whole pages, at least one", format!("{bytes} bytes")));
+            return Err(corrupt(bytes, "a nonzero multiple of the page size", format!("{bytes} bytes")));
         };
         let (read, page) = self.disk.read_at(&file, last, DiskBuf::zeroed(ALIGN)).await;
         read?;
@@ -202,7 +205,7 @@ impl TableFile {
 }
 
 impl OpenTable {
-    /// What it holds, in numbers and by its ends.
+    /// Returns the table's counts, sizes and key range as a JSON object.
     pub fn stats(&self) -> serde_json::Value {
         let (properties, footer) = (self.table.properties(), &self.footer);
         let bytes_of = |range: &std::ops::Range<u64>| range.end - range.start;
@@ -212,75 +215,76 @@ impl OpenTable {
         serde_json::json!({
             "id": footer.id.to_string(), "format": footer.version, "bytes": footer.file_bytes, "blocks": footer.blocks,
             "entries": properties.entries, "tombstones": properties.tombstones, "version_min": properties.version_min,
-            "version_max": properties.version_max, "key_bytes": properties.key_bytes, "value_bytes": properties.value_bytes,
+            "version_max": properties.version_max, "key_bytes": properties.key_bytes,
+            "value_bytes": properties.value_bytes,
             "block_bytes": footer.blocks_bytes, "index_bytes": index, "filter_bytes": filter,
             "index_bytes_per_key": per_key(index as f64), "filter_bits_per_key": per_key(filter as f64 * 8.0),
             "bytes_per_data_byte": (footer.blocks_bytes as f64 / data.max(1) as f64 * 100.0).round() / 100.0,
-            "expire": properties.expiring.map_or(0, |all| all.entries),
+            "expiring": properties.expiring.map_or(0, |all| all.entries),
             "first_expiry_ms": properties.expiring.map(|all| all.first_ms),
             "last_expiry_ms": properties.expiring.map(|all| all.last_ms),
-            "least": display_key(properties.smallest()), "greatest": display_key(properties.largest()),
+            "smallest_key": display_key(properties.smallest()), "largest_key": display_key(properties.largest()),
         })
     }
 
-    /// What is wrong with its filter or index, if anything is: all its records are there without them.
+    /// Returns the error for a corrupt filter or index, if any. The records are readable without them.
     pub fn metadata_error(&self) -> Option<StorageError> {
         self.table.degradation()
     }
 
-    /// Checks everything.
+    /// Verifies the whole table.
     pub async fn verify(&self) -> Result<(), StorageError> {
         verify_table(&self.table).await
     }
 
-    /// How many of its blocks are stored in each way, and those that cannot be read, by number.
+    /// Reads every block. Returns the counts per codec, and the number and error of each unreadable block.
     pub async fn compression_counts(&self) -> (CompressionCounts, Vec<(usize, StorageError)>) {
-        let (mut stored, mut unreadable) = (CompressionCounts::default(), Vec::new());
+        let (mut counts, mut unreadable) = (CompressionCounts::default(), Vec::new());
         let handles = self.table.index().map(|index| (0..).map_while(move |number| index.handle(number)));
         for handle in handles.into_iter().flatten() {
             match self.table.compression_of(handle).await {
-                Ok(Compression::None) => stored.plain += 1,
-                Ok(Compression::Lz4) => stored.lz4 += 1,
-                Ok(Compression::Zstd) => stored.zstd += 1,
+                Ok(Compression::None) => counts.uncompressed += 1,
+                Ok(Compression::Lz4) => counts.lz4 += 1,
+                Ok(Compression::Zstd) => counts.zstd += 1,
                 Err(error) => unreadable.push((handle.number, error)),
             }
         }
-        (stored, unreadable)
+        (counts, unreadable)
     }
 
-    /// What the tree knows it by.
+    /// Returns the table's ID.
     pub fn id(&self) -> TableId {
         self.footer.id
     }
 
-    /// Its least and greatest key.
+    /// Returns the smallest and the largest key.
     pub fn key_bounds(&self) -> (TreeKey<'_>, TreeKey<'_>) {
         (self.table.properties().smallest(), self.table.properties().largest())
     }
 
-    /// The keyspace of the first key that a block may hold.
+    /// Returns the lowest keyspace that `block` can contain.
     pub fn first_keyspace(&self, block: usize) -> KeyspaceId {
         let separator = self.table.index().and_then(|index| index.separator(block));
         separator.map_or(self.key_bounds().0.0, |key| key.0)
     }
 
-    /// Entries, and their lowest and highest version.
+    /// Returns the number of entries, the lowest version and the highest version.
     pub fn entries_and_versions(&self) -> (u64, u64, u64) {
         let properties = self.table.properties();
         (properties.entries, properties.version_min, properties.version_max)
     }
 
-    /// A walk over its blocks.
+    /// Returns an iterator over the data blocks.
     pub fn blocks(&self) -> BlockIter {
         BlockIter { table: self.table.clone(), scan: TableIter::new(self.table.clone()), next: 0 }
     }
 
-    /// Between which keys those of a block lie, the second not among them but in the last block.
+    /// Returns the key range of `block`. The upper bound is exclusive, except for the table's last block.
     pub fn block_key_range(&self, block: usize) -> (String, String) {
         let properties = self.table.properties();
         let separator = |block| {
             let (keyspace, suffix) = self.table.index()?.separator(block)?;
-            // The index leaves out what all keys of the table share.
+            // The index omits the prefix that all keys of the table share.
             let shared = properties.smallest().1.get(..usize::from(self.footer.shared_prefix_bytes))?;
             Some(display_key((keyspace, &[shared, suffix].concat())))
         };
@@ -292,7 +296,7 @@ impl OpenTable {
     }
 }
 
-/// The blocks of a table in order; one that cannot be read is told and passed over.
+/// An iterator over a table's data blocks that continues after an unreadable block.
 pub struct BlockIter {
     table: Arc<Table<PosixDisk>>,
     scan: TableIter<PosixDisk>,
@@ -300,7 +304,7 @@ pub struct BlockIter {
 }
 
 impl BlockIter {
-    /// The next block's number, and its records or why they cannot be read; none at the end.
+    /// Returns the next block's number with its records or its read error, or `None` after the last block.
     pub async fn next(&mut self) -> Option<(usize, Result<Vec<Record>, StorageError>)> {
         let number = self.next;
         self.next += 1;

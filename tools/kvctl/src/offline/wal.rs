@@ -1,4 +1,4 @@
-//! `kvctl wal`: what a store's log holds, and whether it is sound.
+//! `kvctl wal`: dumps and verifies a store's write-ahead log, using the read phase of WAL recovery.
 
 mod row;
 
@@ -17,45 +17,43 @@ use super::data_dir::{LockMode, StoreArgs, StoreDir};
 use super::{Corruption, unquoted};
 use row::Row;
 
-/// The log's directory in a store's.
+/// The WAL's directory, relative to the store's directory.
 const WAL_DIR: &str = "log";
 
-/// What to do with a log. None of it changes the directory. Exit code 4: the log is damaged.
+/// Read-only WAL commands. They exit with 4 if the WAL is corrupt.
 #[derive(Debug, Subcommand)]
 pub enum WalCommand {
-    /// Prints the records of the log in order, up to its end or to damage.
+    /// Print the WAL's records in order, up to its end or the first corruption.
     Dump {
         #[command(flatten)]
         store: StoreArgs,
-        /// Only records of this shard: `s1.7`, or its number.
+        /// Print only the records of this shard, given as `s1.7` or as its numeric ID.
         #[arg(long, value_parser = parse_shard)]
-        parse_shard: Option<ShardId>,
-        /// Leaves out entries below this index.
+        shard: Option<ShardId>,
+        /// Skip Raft log entries below this index.
         #[arg(long, default_value_t = 0, value_name = "INDEX")]
         from: u64,
-        /// Prints at most so many records.
+        /// Print at most N records.
         #[arg(long, default_value_t = u64::MAX, hide_default_value = true, value_name = "N")]
         limit: u64,
-        /// Prints one JSON object a line.
+        /// Print one JSON object per line.
         #[arg(long)]
         json: bool,
     },
-    /// Reads the log as a recovery does and says what it holds, where an unfinished tail begins, or what is damaged.
+    /// Read the WAL as recovery would, and report its contents and any torn tail or corruption.
     Verify {
         #[command(flatten)]
         store: StoreArgs,
-        /// Prints one JSON object a line.
+        /// Print one JSON object per line.
         #[arg(long)]
         json: bool,
     },
 }
 
-/// `kvctl wal`.
+/// Runs `kvctl wal`.
 pub async fn run(command: WalCommand) -> anyhow::Result<ExitCode> {
     match command {
-        WalCommand::Dump { store, parse_shard, from, limit, json } => {
-            dump(&store, parse_shard, from, limit, json).await
-        }
+        WalCommand::Dump { store, shard, from, limit, json } => dump(&store, shard, from, limit, json).await,
         WalCommand::Verify { store, json } => verify(&store, json).await,
     }
 }
@@ -107,7 +105,7 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
                 (true, _) => crate::print_or_exit(corruption.to_json()),
                 (false, None) => crate::print_or_exit(&corruption),
                 (false, Some((number, segment, offset))) => crate::print_or_exit(format_args!(
-                    "{corruption}\nsound before it: {records} records, the last in batch {number}, which begins at offset \
+                    "{corruption}\n{records} valid records precede it; the last is in batch {number}, at offset \
                      {offset} of {segment}"
                 )),
             }
@@ -121,22 +119,22 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
     } else {
         crate::print_or_exit(describe_wal(&dir, &inspected));
         crate::print_or_exit(shards_table(&inspected.recovered.shards));
-        crate::print_or_exit("sound");
+        crate::print_or_exit("no corruption found");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Walks the log: what it holds, or the damage that a recovery would stop at.
+/// Reads the WAL and calls `on_record` for each record. The inner error is the corruption at which recovery would stop.
 async fn read(
     dir: &StoreDir,
     on_record: impl FnMut(LocatedRecord<'_>),
 ) -> anyhow::Result<Result<Inspection, Corruption>> {
     let disk = dir.disk()?;
-    // A store whose node has made all logs and that has none lost it.
+    // In an initialized data directory, a missing WAL is corruption and not a new store.
     let lost = |got: &str| StorageError::Corruption {
         path: WAL_DIR.to_owned(),
         offset: 0,
-        expected: "the log that this store had".to_owned(),
+        expected: "the store's WAL".to_owned(),
         got: got.to_owned(),
     };
     if dir.initialized && !disk.list("").await?.iter().any(|name| name == WAL_DIR) {
@@ -144,14 +142,14 @@ async fn read(
     }
     match inspect(&disk, WAL_DIR, dir.wal_identity, on_record).await {
         Ok(inspected) if dir.initialized && inspected.segments.is_empty() => {
-            Ok(Err(Corruption::from_error(&dir.path, lost("no segment with a complete head"))?))
+            Ok(Err(Corruption::from_error(&dir.path, lost("no segment with a complete header"))?))
         }
         Ok(inspected) => Ok(Ok(inspected)),
         Err(error) => Ok(Err(Corruption::from_error(&dir.path, error)?)),
     }
 }
 
-/// Where an unfinished tail begins.
+/// Returns the position of the torn tail as JSON, if there is one.
 fn tail_json(inspected: &Inspection) -> Option<Value> {
     let (segment, sector) = inspected.recovered.report.truncated_at?;
     let file = format!("{WAL_DIR}/{}", segment_name(segment));
@@ -160,10 +158,10 @@ fn tail_json(inspected: &Inspection) -> Option<Value> {
 
 fn describe_tail(inspected: &Inspection) -> String {
     match inspected.recovered.report.truncated_at {
-        None => "no unfinished tail".to_owned(),
+        None => "no torn tail".to_owned(),
         Some((segment, sector)) => {
             let (file, offset) = (segment_name(segment), sector * 512);
-            format!("unfinished tail at offset {offset} of {file}, never acknowledged: a recovery cuts it")
+            format!("torn tail at offset {offset} of {file}; it was never acknowledged, and recovery truncates it")
         }
     }
 }
@@ -171,8 +169,9 @@ fn describe_tail(inspected: &Inspection) -> String {
 fn summary_json(dir: &StoreDir, inspected: &Inspection) -> Value {
     let report = &inspected.recovered.report;
     json!({
-        "kind": "log", "store": dir.id.to_string(), "segments": report.segments, "other_files": inspected.unused_segments.len(),
-        "batches": report.batches, "entries": report.entries, "last_batch": inspected.last_batch, "synced": inspected.synced_batch,
+        "kind": "wal", "store": dir.id.to_string(), "segments": report.segments,
+        "unused_files": inspected.unused_segments.len(), "batches": report.batches, "entries": report.entries,
+        "last_batch": inspected.last_batch, "synced": inspected.synced_batch,
         "admitted": inspected.recovered.admitted, "peers": inspected.recovered.peers.len(),
     })
 }
@@ -185,10 +184,10 @@ fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
     };
     let (others, batches, entries) = (inspected.unused_segments.len(), report.batches, report.entries);
     [
-        format!("log of {}", dir.id),
-        format!("segments  {} ({range}), {others} files that are no part of it", report.segments),
+        format!("WAL of {}", dir.id),
+        format!("segments  {} ({range}), {others} unused files", report.segments),
         format!(
-            "batches   {batches}, the last is {}, durable by the log's own word up to {}",
+            "batches   {batches}, last {}, recorded as synced up to {}",
             inspected.last_batch, inspected.synced_batch
         ),
         format!("entries   {entries}"),
@@ -202,14 +201,14 @@ fn shard_json(shard: &RecoveredShard) -> Value {
     json!({
         "kind": "shard", "shard": state.shard.to_string(), "generation": state.generation.0,
         "state": row::state_name(state.state), "term": state.hard.term,
-        "vote": state.hard.vote.map(|vote| vote.to_string()), "floor": state.compacted_index,
-        "floor_term": state.compacted_term, "flushed": state.flushed_index, "entries": entries.len(),
+        "vote": state.hard.vote.map(|vote| vote.to_string()), "compacted_index": state.compacted_index,
+        "compacted_term": state.compacted_term, "flushed": state.flushed_index, "entries": entries.len(),
         "first": entries.first().map(|entry| entry.index), "last": entries.last().map(|entry| entry.index),
     })
 }
 
 fn shards_table(shards: &[RecoveredShard]) -> Table {
-    let names = ["shard", "state", "term", "vote", "floor", "first", "last", "entries", "flushed"];
+    let names = ["shard", "state", "term", "vote", "compacted_index", "first", "last", "entries", "flushed"];
     let mut table = Table::new();
     table.load_style(TableStyle::new()).set_header(names);
     for shard in shards.iter().map(shard_json) {
@@ -224,7 +223,9 @@ fn parse_shard(text: &str) -> Result<ShardId, String> {
         Some((pool, range_index)) => {
             pool.parse().ok().zip(range_index.parse().ok().filter(|range_index| *range_index < 1 << 24))
         }
-        None => return text.parse().map(ShardId).map_err(|_| format!("{text:?} is no shard")),
+        None => return text.parse().map(ShardId).map_err(|_| format!("{text:?} is not a shard ID such as s1.7")),
     };
-    found.map(|(pool, range_index)| ShardId::new(pool, range_index)).ok_or_else(|| format!("{text:?} is no shard"))
+    found
+        .map(|(pool, range_index)| ShardId::new(pool, range_index))
+        .ok_or_else(|| format!("{text:?} is not a shard ID such as s1.7"))
 }

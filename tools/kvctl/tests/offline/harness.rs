@@ -1,4 +1,4 @@
-//! Stores to look into, and what `kvctl` says of them.
+//! Test fixtures: stores written by the real WAL and engine, and helpers that run `kvctl` on them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{FlushPoint, Tree};
-use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState, Wal, WalOptions, store_identity};
+use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions, store_identity};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, Generation, Incarnation, KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -20,18 +20,18 @@ use serde_json::Value;
 pub const INCARNATION: u64 = 0x1234_5678_9abc_def0;
 pub const SHARDS: [ShardId; 2] = [ShardId::new(1, 0), ShardId::new(1, 7)];
 
-/// A data directory of one store.
+/// A data directory with one store.
 pub struct Fixture {
     dir: tempfile::TempDir,
 }
 
-/// Runs something that waits for a disk.
+/// Runs a future to completion.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
 impl Fixture {
-    /// With an identity and no store yet.
+    /// Creates a data directory with an identity file and an empty store directory.
     pub fn empty() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = format!(
@@ -45,7 +45,8 @@ impl Fixture {
         Fixture { dir }
     }
 
-    /// With a log of `entries` entries in each of two shards, each commit in a batch of its own, closed.
+    /// Creates a WAL with `entries` entries in each of two shards, one batch per index. A final batch adds a vote and
+    /// one more entry to the second shard.
     pub fn with_wal(entries: u64) -> Fixture {
         let fixture = Fixture::empty();
         block_on(async {
@@ -65,12 +66,13 @@ impl Fixture {
         fixture
     }
 
-    /// With two tables of one tree: keys 000 to 999, then every tenth again, and key 005 deleted.
+    /// Creates a tree with two tables. The older has keys 000 to 999. The newer overwrites every 10th key and deletes
+    /// key 005.
     pub fn with_tables() -> Fixture {
         Fixture::with_tables_of(&[], Vec::new())
     }
 
-    /// The same of a shard with these voters, and a session table in both tables.
+    /// Like [`Fixture::with_tables`], with these voters and with a session table in both tables.
     pub fn with_voters(voters: &[StoreId]) -> Fixture {
         Fixture::with_tables_of(voters, sessions())
     }
@@ -97,8 +99,10 @@ impl Fixture {
         fixture
     }
 
-    /// With one tree in the last level, in several tables that follow each other: the session table, if it has voters,
-    /// and keys 000 to 999, those from 500 on with values that get smaller. The last flush was at 1100.
+    /// Creates a tree whose only run is in the last level and has several tables, flushed at index 1100.
+    ///
+    /// It holds the session table (if `voters` is not empty) and keys 000 to 999. Values from key 500 on are
+    /// compressible.
     pub fn fully_compacted(voters: &[StoreId]) -> Fixture {
         let fixture = Fixture::empty();
         let session_records = if voters.is_empty() { Vec::new() } else { sessions() };
@@ -118,7 +122,7 @@ impl Fixture {
         fixture
     }
 
-    /// With one tree in several levels: 6,000 keys in the last one, written over here and there while merges kept up.
+    /// Creates a tree with several levels: 6,000 keys in the last level, and scattered overwrites above it.
     pub fn leveled(voters: &[StoreId]) -> Fixture {
         let fixture = Fixture::empty();
         block_on(async {
@@ -149,7 +153,7 @@ impl Fixture {
         fixture
     }
 
-    /// The tree, opened by the engine.
+    /// Opens the tree with the storage engine.
     pub async fn tree(&self) -> Tree<PosixDisk> {
         self.tree_with(EngineOptions::default()).await
     }
@@ -160,7 +164,7 @@ impl Fixture {
         Engine::open(disk, "store-0000", options).await.unwrap().tree(SHARDS[1])
     }
 
-    /// Its table files, oldest first.
+    /// Returns the paths of the table files, oldest first.
     pub fn tables(&self) -> Vec<PathBuf> {
         let files = fs::read_dir(self.store_dir().join("tables")).unwrap();
         let mut files: Vec<PathBuf> = files.map(|entry| entry.unwrap().path()).collect();
@@ -176,7 +180,7 @@ impl Fixture {
         self.dir.path().join("store-0000")
     }
 
-    /// Every file below the data directory: its bytes, and when it was last written.
+    /// Returns the contents and modification time of every file in the data directory.
     pub fn files(&self) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
         let (mut files, mut folders) = (BTreeMap::new(), vec![self.dir.path().to_owned()]);
         while let Some(folder) = folders.pop() {
@@ -199,12 +203,12 @@ impl Fixture {
         kvctl(&["repair", "--store"], &self.store_dir(), flags)
     }
 
-    /// Runs `kvctl` on the store; the directory must be the same afterwards, to the byte and the moment.
+    /// Runs `kvctl` on the store, and asserts that no file's contents or modification time changed.
     pub fn inspect(&self, subcommand: &[&str], flags: &[&str]) -> CliOutput {
         self.inspect_path(subcommand, &self.store_dir(), flags)
     }
 
-    /// The same with another path below the data directory.
+    /// Like [`Fixture::inspect`], for another path in the data directory.
     pub fn inspect_path(&self, subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
         let before = self.files();
         let output = kvctl(subcommand, path, flags);
@@ -213,7 +217,7 @@ impl Fixture {
     }
 }
 
-/// What `kvctl` said.
+/// Exit code and output of a `kvctl` run.
 #[derive(Debug)]
 pub struct CliOutput {
     pub code: i32,
@@ -222,35 +226,35 @@ pub struct CliOutput {
 }
 
 impl CliOutput {
-    /// The objects of `--json`, one a line.
+    /// Parses the `--json` output, one object per line.
     pub fn objects(&self) -> Vec<Value> {
         self.stdout.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"))).collect()
     }
 
-    /// The objects of one kind.
+    /// Returns the objects with the given `kind`.
     pub fn of_kind(&self, kind: &str) -> Vec<Value> {
         self.objects().into_iter().filter(|object| object["kind"] == kind).collect()
     }
 }
 
-/// Runs `kvctl words path flags`.
+/// Runs `kvctl SUBCOMMAND.. PATH FLAGS..`.
 pub fn kvctl(subcommand: &[&str], path: &Path, flags: &[&str]) -> CliOutput {
     let output: Output = Command::new(env!("CARGO_BIN_EXE_kvctl"))
         .args(subcommand)
         .arg(path)
         .args(flags)
         .output()
-        .expect("kvctl starts");
+        .expect("cannot start kvctl");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     CliOutput { code: output.status.code().unwrap_or(-1), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
-/// Whether a key may have stood in a damaged block.
+/// Returns whether `key` is in the key range of a corruption report.
 pub fn covers(corruption: &Value, key: &str) -> bool {
     corruption["keys_from"].as_str() <= Some(key) && Some(key) < corruption["keys_to"].as_str()
 }
 
-/// Turns one bit of a file.
+/// Flips one bit of the byte at `offset`.
 pub fn flip_bit(path: &Path, offset: u64) {
     let mut byte = [0];
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
@@ -258,30 +262,31 @@ pub fn flip_bit(path: &Path, offset: u64) {
     overwrite(path, offset, &[byte[0] ^ 4]);
 }
 
-/// Writes over a part of a file.
+/// Overwrites part of a file.
 pub fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
     fs::File::options().write(true).open(path).unwrap().write_all_at(bytes, offset).unwrap();
 }
 
-/// What a tree reflects that was flushed at `index`, of a shard with these voters.
+/// Returns a flush point at `index` for a shard with these voters.
 pub fn flush_point(index: u64, voters: &[StoreId]) -> FlushPoint {
     let mut config = Vec::new();
     Configuration::from_voters(voters).encode(&mut config);
     FlushPoint { index, term: 1, config: config.into(), ..FlushPoint::default() }
 }
 
-/// A session table, as a flush seals it.
+/// Returns the records of an empty session table, as passed to a flush.
 pub fn sessions() -> Vec<(KeyspaceId, Bytes, Bytes)> {
     vec![(KeyspaceId(0), "sessions".into(), vec![0; 4].into())]
 }
 
-/// The same of a shard without peers.
+/// Like [`sessions`], plus the copy that a single-replica shard writes. An 8 KiB record between the two puts them in
+/// different blocks.
 pub fn sessions_with_copy() -> Vec<(KeyspaceId, Bytes, Bytes)> {
     let own = |key: &'static str, bytes| (KeyspaceId(0), Bytes::from(key), Bytes::from(vec![0; bytes]));
     vec![own("again", 4), own("between", 8 << 10), own("sessions", 4)]
 }
 
-/// A value of 100 bytes that nothing makes smaller.
+/// Returns 100 pseudo-random bytes.
 fn incompressible_value(key: u64) -> Vec<u8> {
     let mixed = |at: u64| {
         let product = (key * 100 + at + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -291,21 +296,11 @@ fn incompressible_value(key: u64) -> Vec<u8> {
 }
 
 fn state(shard: ShardId) -> Record {
-    Record::ShardState(ShardState {
-        shard,
-        generation: Generation(1),
-        state: ReplicaState::Voter,
-        hard: HardState { term: 1, vote: None },
-        compacted_index: 0,
-        compacted_term: 0,
-        flushed_index: 0,
-        acknowledged_index: 0,
-        config_index: 0,
-        config: Bytes::new(),
-    })
+    let hard = HardState { term: 1, vote: None };
+    Record::ShardState(ShardState { hard, ..ShardState::new_voter(shard, Generation(1)) })
 }
 
-/// An entry of one put and one delete, with values of 3,000 bytes.
+/// Returns an entry with a put of a 3,000-byte value and a delete.
 fn entry(shard: ShardId, index: u64) -> Record {
     let op = |seq, kind, key: String, value: Vec<u8>| Operation {
         seq,

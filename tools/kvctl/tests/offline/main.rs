@@ -1,6 +1,6 @@
-//! The offline tools from outside: stores made by the engine itself, damaged by hand, looked into by `kvctl`.
+//! End-to-end tests of the offline tools. Each test writes a store, corrupts its files as needed, and runs `kvctl`.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod harness;
 mod repair;

@@ -19,22 +19,25 @@ fn stats_match_the_manifest_and_the_tables() {
     assert_eq!(output.code, 0, "{output:?}");
     let tables = output.of_kind("table");
     let of = |at: usize| {
-        ["tree", "newer", "entries", "tombstones", "version_min", "version_max"].map(|n| tables[at][n].to_string())
+        ["tree", "newer_runs", "entries", "tombstones", "version_min", "version_max"].map(|n| tables[at][n].to_string())
     };
     assert_eq!(of(0), ["\"s1.7\"", "0", "101", "1", "1001", "2000"]);
     assert_eq!(of(1), ["\"s1.7\"", "1", "1000", "0", "1", "1000"]);
     let (older, file) = (&tables[1], &fixture.tables()[0]);
     assert_eq!(older["file"].as_str(), file.to_str());
-    assert_eq!((older["least"].as_str(), older["greatest"].as_str()), (Some("1:key 000\\n"), Some("1:key 999\\n")));
+    assert_eq!(
+        (older["smallest_key"].as_str(), older["largest_key"].as_str()),
+        (Some("1:key 000\\n"), Some("1:key 999\\n"))
+    );
     assert_eq!(older["bytes"], fs::metadata(file).unwrap().len());
     assert_eq!((older["key_bytes"].as_u64(), older["value_bytes"].as_u64()), (Some(8_000), Some(100_000)));
     let number = |name: &str| older[name].as_f64().unwrap();
     assert!((number("index_bytes_per_key") - number("index_bytes") / 1000.0).abs() < 0.01);
     assert!((7.0..20.0).contains(&number("filter_bits_per_key")), "{older}");
 
-    // The same file by itself, and all by the data directory.
+    // Passing the file alone, or the whole data directory, gives the same statistics.
     let mut lone = fixture.inspect_path(STATS, file, &["--json"]).of_kind("table").remove(0);
-    for name in ["level", "run", "tree", "newer"] {
+    for name in ["level", "run", "tree", "newer_runs"] {
         assert_eq!(lone[name], Value::Null);
         lone[name] = older[name].clone();
     }
@@ -71,33 +74,37 @@ fn dump_lists_all_records_in_order() {
     assert_eq!((some[0]["value"].as_str(), &some[1]["kind"]), (Some("w".repeat(50).as_str()), &"tombstone".into()));
     let text = fixture.inspect_path(DUMP, &newer, &["--limit", "2"]).stdout;
     assert!(text.lines().count() == 3 && text.contains("2000 tombstone"), "{text}");
-    assert_eq!(fixture.inspect(DUMP, &["--json", "--limit", "102"]).objects().len(), 102, "over both tables");
+    assert_eq!(
+        fixture.inspect(DUMP, &["--json", "--limit", "102"]).objects().len(),
+        102,
+        "the limit spans both tables"
+    );
 }
 
 #[test]
 fn corrupt_blocks_are_reported_with_key_ranges_and_skipped() {
     let fixture = Fixture::with_tables();
-    assert_eq!(fixture.inspect(VERIFY, &["--json"]).objects()[0]["damages"], 0);
+    assert_eq!(fixture.inspect(VERIFY, &["--json"]).objects()[0]["corruptions"], 0);
     let older = fixture.tables()[0].clone();
     let flipped = [3 * 4096 + 100, 9 * 4096 + 1];
     flipped.iter().for_each(|offset| flip_bit(&older, *offset));
     let output = fixture.inspect(VERIFY, &["--json"]);
     assert_eq!(output.code, 4, "{output:?}");
-    let corruptions = output.of_kind("damage");
+    let corruptions = output.of_kind("corruption");
     assert_eq!(corruptions.len(), 2);
     for (corruption, flipped) in corruptions.iter().zip(flipped) {
-        // Where the block begins.
+        // The reported offset is the start of the block.
         let offset = corruption["offset"].as_u64().unwrap();
         assert!((offset..offset + 4096).contains(&flipped), "{corruption}");
     }
     assert!(corruptions.iter().all(|corruption| corruption["file"].as_str() == older.to_str()));
     assert!(corruptions[0]["expected"].as_str().unwrap().starts_with("crc"), "{output:?}");
-    assert_eq!(output.of_kind("verified")[0]["damages"], 2);
+    assert_eq!(output.of_kind("verified")[0]["corruptions"], 2);
     let text = format!("at offset {}: expected crc", corruptions[1]["offset"]);
     assert!(fixture.inspect(VERIFY, &[]).stdout.contains(&text));
 
     let dumped = fixture.inspect_path(DUMP, &older, &["--json"]);
-    assert_eq!((dumped.code, dumped.of_kind("damage").len()), (4, 2));
+    assert_eq!((dumped.code, dumped.of_kind("corruption").len()), (4, 2));
     let values = dumped.of_kind("value");
     let remaining = keys(&values);
     let missing: Vec<String> =
@@ -116,23 +123,27 @@ fn stats_list_a_run_in_key_order_with_level_and_compression() {
     let tables = output.of_kind("table");
     assert!(output.code == 0 && tables.len() > 3, "{output:?}");
     for table in &tables {
-        assert_eq!(["level", "run", "newer"].map(|name| table[name].as_u64().unwrap()), [6, 0, 0]);
-        let of = |name: &str| table["stored"][name].as_u64().unwrap();
-        assert_eq!(of("plain") + of("lz4") + of("zstd"), table["blocks"]);
+        assert_eq!(["level", "run", "newer_runs"].map(|name| table[name].as_u64().unwrap()), [6, 0, 0]);
+        let of = |name: &str| table["compression"][name].as_u64().unwrap();
+        assert_eq!(of("uncompressed") + of("lz4") + of("zstd"), table["blocks"]);
     }
     let (first, last) = (&tables[0], &tables[tables.len() - 1]);
-    assert_eq!((&first["stored"]["lz4"], &last["stored"]["plain"]), (&0.into(), &0.into()), "only some get smaller");
-    let ends = |table: &Value| ["least", "greatest"].map(|name| table[name].as_str().unwrap().to_owned());
+    assert_eq!(
+        (&first["compression"]["lz4"], &last["compression"]["uncompressed"]),
+        (&0.into(), &0.into()),
+        "only some values compress"
+    );
+    let ends = |table: &Value| ["smallest_key", "largest_key"].map(|name| table[name].as_str().unwrap().to_owned());
     let ends: Vec<_> = tables.iter().flat_map(ends).collect();
     assert!(ends.is_sorted() && ends[0] == "1:key 000\\n", "{ends:?}");
     assert!(fixture.inspect(STATS, &[]).stdout.contains(" lz4"));
 
-    // Blocks of a table whose keys all begin alike.
+    // Key ranges of blocks are also correct in a table whose keys share a prefix.
     let table = fixture.tables().remove(1);
     let original = fixture.inspect_path(DUMP, &table, &["--json"]).objects();
     flip_bit(&table, 4096 + 100);
     let output = fixture.inspect_path(DUMP, &table, &["--json"]);
-    let (corruption, remaining) = (output.of_kind("damage").remove(0), output.of_kind("value"));
+    let (corruption, remaining) = (output.of_kind("corruption").remove(0), output.of_kind("value"));
     let lost: Vec<&str> = keys(&original).into_iter().filter(|key| !keys(&remaining).contains(key)).collect();
     assert!(lost.len() > 1 && lost.len() + remaining.len() == original.len());
     assert_eq!(
@@ -141,12 +152,12 @@ fn stats_list_a_run_in_key_order_with_level_and_compression() {
         "{corruption}"
     );
     let output = fixture.inspect(STATS, &["--json"]);
-    assert_eq!((output.code, output.of_kind("damage")), (4, vec![corruption]), "stats read the blocks");
+    assert_eq!((output.code, output.of_kind("corruption")), (4, vec![corruption]), "stats must read every block");
 
-    // A table that is gone: what the manifest knows of it.
+    // A missing table is reported with the key range from the manifest.
     fs::remove_file(&table).unwrap();
-    let missing = fixture.inspect(VERIFY, &["--json"]).of_kind("damage").remove(0);
-    assert_eq!([&missing["keys_from"], &missing["keys_to"]], [&tables[1]["least"], &tables[1]["greatest"]]);
+    let missing = fixture.inspect(VERIFY, &["--json"]).of_kind("corruption").remove(0);
+    assert_eq!([&missing["keys_from"], &missing["keys_to"]], [&tables[1]["smallest_key"], &tables[1]["largest_key"]]);
 }
 
 #[test]
@@ -156,13 +167,13 @@ fn unopenable_table_is_reported_and_the_others_are_read() {
     let end = fs::metadata(&older).unwrap().len();
     flip_bit(&older, end - 100);
     let output = fixture.inspect(STATS, &["--json"]);
-    assert_eq!((output.code, output.of_kind("table").len(), output.of_kind("damage").len()), (4, 1, 1));
-    assert_eq!(output.of_kind("damage")[0]["offset"], end - 128);
+    assert_eq!((output.code, output.of_kind("table").len(), output.of_kind("corruption").len()), (4, 1, 1));
+    assert_eq!(output.of_kind("corruption")[0]["offset"], end - 128);
     fs::File::options().write(true).open(&older).unwrap().set_len(5000).unwrap();
-    assert_eq!(fixture.inspect(VERIFY, &["--json"]).of_kind("damage")[0]["offset"], 5000);
+    assert_eq!(fixture.inspect(VERIFY, &["--json"]).of_kind("corruption")[0]["offset"], 5000);
     fs::remove_file(&older).unwrap();
     let output = fixture.inspect(VERIFY, &["--json"]);
-    assert_eq!((output.code, output.of_kind("damage")[0]["got"].as_str()), (4, Some("no file")));
+    assert_eq!((output.code, output.of_kind("corruption")[0]["got"].as_str()), (4, Some("no file")));
 }
 
 #[test]
@@ -171,7 +182,7 @@ fn corrupt_manifest_is_reported_and_tables_are_still_read() {
     overwrite(&fixture.store_dir().join("CURRENT"), 9, b"x");
     let output = fixture.inspect(VERIFY, &["--json"]);
     assert_eq!((output.code, &output.of_kind("verified")[0]["tables"]), (4, &2.into()));
-    assert!(output.of_kind("damage")[0]["file"].as_str().unwrap().ends_with("CURRENT"));
+    assert!(output.of_kind("corruption")[0]["file"].as_str().unwrap().ends_with("CURRENT"));
     assert_eq!(fixture.inspect(STATS, &["--json"]).of_kind("table")[0]["tree"], Value::Null);
 }
 
@@ -183,7 +194,7 @@ fn locked_directories_and_non_table_paths_are_rejected() {
     for path in [fixture.data_dir(), &fixture.store_dir()] {
         assert_eq!(fixture.inspect_path(VERIFY, path, &[]).code, 2);
     }
-    // A table never changes.
+    // Tables are immutable, so a single file can be read without the lock.
     assert_eq!(fixture.inspect_path(VERIFY, &fixture.tables()[0], &[]).code, 0);
     assert_eq!(fixture.inspect_path(VERIFY, &fixture.data_dir().join("none"), &[]).code, 2);
     assert_eq!(fixture.inspect_path(VERIFY, &fixture.store_dir().join("tables"), &[]).code, 2);

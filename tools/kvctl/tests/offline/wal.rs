@@ -8,7 +8,7 @@ use crate::harness::{Fixture, INCARNATION, flip_bit, kvctl, overwrite};
 const DUMP: &[&str] = &["wal", "dump"];
 const VERIFY: &[&str] = &["wal", "verify"];
 
-/// Where a record stands: its segment's file, and the offset of its batch.
+/// Returns the segment file of a dumped record, and the offset of its batch.
 fn record_position(fixture: &Fixture, record: &Value) -> (PathBuf, u64) {
     let name = format!("segment-{:016x}.log", record["segment"].as_u64().unwrap());
     (fixture.store_dir().join("log").join(name), record["offset"].as_u64().unwrap())
@@ -28,7 +28,7 @@ fn dump_lists_every_record_in_order() {
     assert!(output.objects().iter().all(|record| record["shard"] == "s1.7"));
     let third = &entries[2];
     assert_eq!((&third["puts"], &third["deletes"], &third["entry"]), (&1.into(), &1.into(), &"operations".into()));
-    assert_eq!((&third["least_key"], &third["greatest_key"]), (&"1:a".into(), &"1:key 003\\n".into()));
+    assert_eq!((&third["smallest_key"], &third["largest_key"]), (&"1:a".into(), &"1:key 003\\n".into()));
     assert_eq!(output.of_kind("hard state")[0]["vote"], "n2/1");
     let segments: Vec<u64> = entries.iter().map(|entry| entry["segment"].as_u64().unwrap()).collect();
     assert!(segments.is_sorted() && segments.first() < segments.last(), "{segments:?}");
@@ -46,8 +46,8 @@ fn text_dump_has_a_header_and_one_line_per_record() {
     assert_eq!(output.stdout.lines().count(), objects.len() + 1);
     assert!(output.stdout.lines().next().unwrap().contains("batch"));
     let line = output.stdout.lines().find(|line| line.contains("1:key 004\\n")).unwrap();
-    let words: Vec<&str> = line.split_whitespace().collect();
-    assert_eq!(words[2..6], ["entry", "s1.0", "1", "4"], "{line}");
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    assert_eq!(columns[2..6], ["entry", "s1.0", "1", "4"], "{line}");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn intact_wal_verifies_and_lists_its_shards() {
     let fixture = Fixture::with_wal(60);
     let output = fixture.inspect(VERIFY, &["--json"]);
     assert_eq!(output.code, 0, "{output:?}");
-    let log = &output.of_kind("log")[0];
+    let log = &output.of_kind("wal")[0];
     assert_eq!((&log["store"], &log["entries"]), (&"n3/0".into(), &121.into()));
     assert!(log["segments"].as_u64() > Some(2) && log["synced"].as_u64() <= log["last_batch"].as_u64(), "{log}");
     let shards = output.of_kind("shard");
@@ -63,8 +63,8 @@ fn intact_wal_verifies_and_lists_its_shards() {
     assert_eq!(fields_of(0), ["\"s1.0\"", "1", "60", "1", "null"]);
     assert_eq!(fields_of(1), ["\"s1.7\"", "1", "61", "9", "\"n2/1\""]);
     assert!(output.of_kind("tail").is_empty());
-    let words = fixture.inspect(VERIFY, &[]);
-    assert!(words.stdout.contains("no unfinished tail") && words.stdout.ends_with("sound\n"), "{}", words.stdout);
+    let text = fixture.inspect(VERIFY, &[]);
+    assert!(text.stdout.contains("no torn tail") && text.stdout.ends_with("no corruption found\n"), "{}", text.stdout);
 }
 
 #[test]
@@ -75,19 +75,20 @@ fn bit_flip_is_located_and_earlier_records_are_dumped() {
     flip_bit(&file, offset + 1000);
     let output = fixture.inspect(VERIFY, &["--json"]);
     assert_eq!(output.code, 4, "{output:?}");
-    let corruption = &output.of_kind("damage")[0];
+    let corruption = &output.of_kind("corruption")[0];
     assert_eq!(corruption["file"].as_str(), file.to_str());
     assert_eq!(corruption["offset"], (offset + 1000) / 512 * 512);
     assert!(
-        corruption["expected"].as_str().unwrap().contains("crc") && corruption["got"].as_str().unwrap().contains("rot")
+        corruption["expected"].as_str().unwrap().contains("crc")
+            && corruption["got"].as_str().unwrap().contains("corrupt")
     );
 
-    let words = fixture.inspect(VERIFY, &[]);
-    assert_eq!(words.code, 4);
+    let text = fixture.inspect(VERIFY, &[]);
+    assert_eq!(text.code, 4);
     let (shown, sector) = (file.display().to_string(), (offset + 1000) / 512 * 512);
-    assert!(words.stdout.contains(&format!("DAMAGED {shown} at offset {sector}: expected")), "{}", words.stdout);
+    assert!(text.stdout.contains(&format!("CORRUPT {shown} at offset {sector}: expected")), "{}", text.stdout);
     let dumped = fixture.inspect(DUMP, &["--json", "--shard", "s1.0"]);
-    assert_eq!((dumped.code, dumped.of_kind("damage").len()), (4, 1));
+    assert_eq!((dumped.code, dumped.of_kind("corruption").len()), (4, 1));
     assert_eq!(indexes(&dumped.of_kind("entry")), (1..=39).collect::<Vec<_>>());
 }
 
@@ -98,20 +99,20 @@ fn torn_tail_is_distinguished_from_corruption() {
     assert_eq!(last["index"], 11);
     let (file, offset) = record_position(&fixture, &last);
     let before = fs::read(&file).unwrap();
-    // A sector of the last batch is as it was before the write.
+    // Simulate a torn write: one sector of the last batch still has its previous contents.
     overwrite(&file, offset + 512, &[0; 512]);
     let output = fixture.inspect(VERIFY, &["--json"]);
     assert_eq!(output.code, 0, "{output:?}");
     let tail = &output.of_kind("tail")[0];
     assert_eq!((&tail["offset"], tail["segment"].as_u64()), (&offset.into(), last["segment"].as_u64()));
     assert_eq!(output.of_kind("shard")[1]["last"], 10);
-    assert!(fixture.inspect(VERIFY, &[]).stdout.contains(&format!("unfinished tail at offset {offset} of segment-")));
-    assert!(fixture.inspect(DUMP, &[]).stderr.contains("unfinished tail"));
+    assert!(fixture.inspect(VERIFY, &[]).stdout.contains(&format!("torn tail at offset {offset} of segment-")));
+    assert!(fixture.inspect(DUMP, &[]).stderr.contains("torn tail"));
 
     fs::write(&file, before).unwrap();
     flip_bit(&file, offset + 600);
     let output = fixture.inspect(VERIFY, &["--json"]);
-    assert_eq!((output.code, &output.of_kind("damage")[0]["offset"]), (4, &(offset + 512).into()));
+    assert_eq!((output.code, &output.of_kind("corruption")[0]["offset"]), (4, &(offset + 512).into()));
 }
 
 #[test]
@@ -121,14 +122,11 @@ fn missing_segment_or_wal_is_corruption() {
     let (file, _) = record_position(&fixture, &first);
     fs::remove_file(&file).unwrap();
     let output = fixture.inspect(VERIFY, &["--json"]);
-    assert_eq!((output.code, output.of_kind("damage")[0]["file"].as_str()), (4, file.to_str()));
+    assert_eq!((output.code, output.of_kind("corruption")[0]["file"].as_str()), (4, file.to_str()));
 
     fs::remove_dir_all(fixture.store_dir().join("log")).unwrap();
     let output = fixture.inspect(VERIFY, &[]);
-    assert!(
-        output.code == 4 && output.stdout.contains("expected the log that this store had, got no directory"),
-        "{output:?}"
-    );
+    assert!(output.code == 4 && output.stdout.contains("expected the store's WAL, got no directory"), "{output:?}");
     fs::create_dir(fixture.store_dir().join("log")).unwrap();
     assert_eq!(fixture.inspect(VERIFY, &[]).code, 4);
 }
@@ -139,13 +137,13 @@ fn identity_flags_replace_the_identity_file_and_must_match() {
     let ours = format!("{INCARNATION:016x}");
     fs::remove_file(fixture.data_dir().join("identity")).unwrap();
     let output = fixture.inspect(VERIFY, &[]);
-    assert!(output.code == 2 && output.stderr.contains("give --node, --store and --incarnation"), "{output:?}");
+    assert!(output.code == 2 && output.stderr.contains("pass --node, --store and --incarnation"), "{output:?}");
     assert_eq!(fixture.inspect(VERIFY, &["--node", "3", "--incarnation", &ours]).code, 0);
     let output = fixture.inspect(VERIFY, &["--node", "4", "--incarnation", &ours]);
     assert!(output.code == 4 && output.stdout.contains("another store"), "{output:?}");
     let elsewhere = fixture.data_dir().join("copy");
     fs::rename(fixture.store_dir(), &elsewhere).unwrap();
-    assert!(kvctl(VERIFY, &elsewhere, &["--node", "3", "--incarnation", &ours]).stderr.contains("give --store"));
+    assert!(kvctl(VERIFY, &elsewhere, &["--node", "3", "--incarnation", &ours]).stderr.contains("pass --store"));
     assert_eq!(kvctl(VERIFY, &elsewhere, &["--node", "3", "--incarnation", &ours, "--store", "0"]).code, 0);
 }
 
@@ -155,10 +153,10 @@ fn locked_or_missing_store_is_rejected_and_unchanged() {
     let lock = fs::File::open(fixture.data_dir().join("LOCK")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap();
     let output = fixture.inspect(VERIFY, &[]);
-    assert!(output.code == 2 && output.stderr.contains("open (pid 1): stop it first"), "{output:?}");
+    assert!(output.code == 2 && output.stderr.contains("(pid 1); stop it first"), "{output:?}");
     drop(lock);
     assert_eq!(fixture.inspect(VERIFY, &[]).code, 0);
     assert_eq!(kvctl(VERIFY, &fixture.data_dir().join("store-0001"), &[]).code, 2);
     assert!(!fixture.data_dir().join("store-0001").exists());
-    assert!(kvctl(VERIFY, fixture.data_dir(), &[]).stderr.contains("name one of its stores"));
+    assert!(kvctl(VERIFY, fixture.data_dir(), &[]).stderr.contains("pass one of its stores"));
 }

@@ -1,8 +1,10 @@
-//! The commands of a batch that can travel together: those that name different keys, or only read the same one.
+//! Splits a pipeline into batches of commands that can run concurrently, and executes a batch.
 //!
-//! A command whose key an earlier one writes, or that writes a key an earlier one reads, waits for the next wave. So what
-//! a client asks about one key takes effect in the order it asked; between keys there is no order. Sets of one key in a
-//! row are one write, of the last value: nobody could see the others in between.
+//! A batch ends before the first command that conflicts with an earlier one: both use the same key, and at least one
+//! writes it. Commands on one key therefore take effect in the order sent. Commands on different keys are not ordered.
+//!
+//! Consecutive sets of one key do not conflict. They are coalesced into one write of the last value, because no command
+//! of this client could read the intermediate values.
 
 use super::op::Op;
 use crate::resp::{Version, write};
@@ -11,12 +13,12 @@ use futures_util::future::join_all;
 use ringkv::{Advice, Client, Error, Outcome, Value, WriteAck};
 use std::collections::HashMap;
 
-/// Keys in one call to the client.
+/// Maximum number of keys in one `get_many` or `put_many` call, and of concurrent deletes.
 const KEYS_PER_CALL_MAX: usize = 1024;
-/// Said of values that are too much for one answer.
-const REPLY_TOO_LARGE: &str = "ERR the answers are longer together than this proxy takes";
+/// Error reply for a command whose values exceed the reply size limit.
+const REPLY_TOO_LARGE: &str = "ERR values exceed the proxy's reply size limit; request fewer keys at a time";
 
-/// What a key is used for.
+/// How a batch uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Read,
@@ -24,17 +26,19 @@ enum Access {
     Remove,
 }
 
-/// Keys of commands that travel together, each once.
+/// The deduplicated reads, sets and removes of commands that run concurrently.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Of each key: its use, and its place in the list of that use.
+    /// Maps each key to its kind of access and its index in `reads`, `sets` or `removes`.
     accesses: HashMap<Bytes, (Access, usize)>,
     reads: Vec<Bytes>,
     sets: Vec<(Bytes, Bytes)>,
     removes: Vec<Bytes>,
 }
 
-/// The first wave of `ops`, and how many of them it takes: at least one.
+/// Returns the batch for the longest conflict-free prefix of `ops`, and the length of that prefix.
+///
+/// The length is at least 1 unless `ops` is empty.
 pub fn next(ops: &[Op]) -> (Batch, usize) {
     let mut batch = Batch::default();
     let mut count = 0;
@@ -52,7 +56,7 @@ impl Batch {
             Op::Get(key) | Op::Strlen(key) => unused_or(key, Access::Read),
             Op::Mget(keys) | Op::Exists(keys) => keys.iter().all(|key| unused_or(key, Access::Read)),
             Op::Set(pairs) => pairs.iter().all(|(key, _)| unused_or(key, Access::Set)),
-            // The second of two removes finds nothing.
+            // Removes of one key cannot be coalesced: the second must report that the key is absent.
             Op::Remove(keys) => keys.iter().all(|key| !self.accesses.contains_key(key)),
         }
     }
@@ -66,7 +70,7 @@ impl Batch {
         }
     }
 
-    /// Named twice in one command, a key keeps the place of the first.
+    /// Adds a remove of `key`. A key that one command names twice is removed once.
     fn remove(&mut self, key: &Bytes) {
         if !self.accesses.contains_key(key) {
             self.accesses.insert(key.clone(), (Access::Remove, self.removes.len()));
@@ -91,7 +95,9 @@ impl Batch {
         }
     }
 
-    /// Carries everything out. Values of more than `answer_bytes` together are not all fetched.
+    /// Executes the reads, sets and removes concurrently.
+    ///
+    /// Reading stops once the values fetched exceed `max_reply_bytes` in total.
     pub async fn run(self, client: &Client, max_reply_bytes: usize) -> BatchResults {
         let (reads, written, removed) = tokio::join!(
             fetch(client, self.reads, max_reply_bytes),
@@ -102,14 +108,17 @@ impl Batch {
     }
 }
 
-/// What a key's value was found to be.
+/// The result of reading one key.
 #[derive(Debug)]
 enum ReadResult {
     Fetched(Result<Option<Value>, Error>),
-    /// It was not asked for: what was found already is too much.
+    /// The key was not read, because the values fetched before it already exceed the limit.
     OverLimit,
 }
 
+/// Reads `keys` and returns one result per key, in order.
+///
+/// The size limit is checked only between calls, so the last call can exceed it by [`KEYS_PER_CALL_MAX`] values.
 async fn fetch(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Vec<ReadResult> {
     let (mut results, mut bytes, mut keys) = (Vec::with_capacity(keys.len()), 0, &keys[..]);
     while !keys.is_empty() {
@@ -136,8 +145,9 @@ async fn put(client: &Client, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Writ
     written
 }
 
-/// Looks which keys are there, and removes those. Two clients that remove the same key at the same time may both be told
-/// that it was there.
+/// Reads `keys`, deletes those that exist, and returns for each key whether it existed.
+///
+/// The read and the delete are not atomic. Two clients that remove a key concurrently may both be told that it existed.
 async fn remove(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Vec<Result<bool, Error>> {
     let found = fetch(client, keys.clone(), max_reply_bytes).await;
     let remove_one = |(key, found): (Bytes, ReadResult)| async move {
@@ -158,19 +168,20 @@ async fn remove(client: &Client, keys: Vec<Bytes>, max_reply_bytes: usize) -> Ve
     }
 }
 
-/// What came of a wave.
+/// The results of an executed [`Batch`], indexed like its lists of keys.
 #[derive(Debug)]
 pub struct BatchResults {
     accesses: HashMap<Bytes, (Access, usize)>,
     reads: Vec<ReadResult>,
     written: Vec<Result<WriteAck, Error>>,
     removed: Vec<Result<bool, Error>>,
-    /// Bytes that one answer may have: a key that is named often is found once, and told often.
+    /// Limit on the total size of the values in one reply. It is checked again during encoding, because a repeated key
+    /// is fetched once but appears in the reply many times.
     max_reply_bytes: usize,
 }
 
 impl BatchResults {
-    /// Appends the answer to one of the wave's commands.
+    /// Appends the reply to `op`, which must be a command of this batch. On failure, appends only an error reply.
     pub fn write_reply(&self, op: &Op, version: Version, out: &mut Vec<u8>) {
         let start = out.len();
         if let Err(text) = self.try_write_reply(op, version, out) {
@@ -205,7 +216,7 @@ impl BatchResults {
                 indexes.dedup();
                 let results: Vec<_> = indexes.iter().filter_map(|at| self.removed.get(*at)).collect();
                 check_write_errors(results.len(), results.iter().filter_map(|result| result.as_ref().err()))?;
-                // An error that is left is of a remove that was applied.
+                // Any remaining error belongs to a delete that was applied, so it counts as a removed key.
                 let count = results.iter().filter(|result| !matches!(result, Ok(false))).count();
                 write::integer(out, count as i64);
             }
@@ -242,7 +253,10 @@ impl BatchResults {
     }
 }
 
-/// The error of a write of `keys` keys of which some failed, when it is one.
+/// Combines the per-key errors of a write to `keys` keys into the command's result.
+///
+/// An error whose outcome is [`Outcome::Applied`] counts as success. A write that was applied to only some of its keys
+/// is reported as `UNKNOWN`.
 fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) -> Result<(), String> {
     let errors: Vec<&Error> = errors.filter(|error| error.outcome() != Outcome::Applied).collect();
     let Some(first) = errors.first() else { return Ok(()) };
@@ -258,7 +272,7 @@ fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) 
     Err(format!("UNKNOWN {done} of {keys} keys were written{caveat}: {}", unknown.unwrap_or(first)))
 }
 
-/// The error, with what became of the command in front.
+/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
 fn error_text(error: &Error) -> String {
     match (error.advice(), error.outcome()) {
         (Advice::FixRequest, _) => format!("ERR {error}"),

@@ -1,27 +1,28 @@
-//! Commands, as far as a cluster has the operations for them.
+//! Parser for the Redis commands that cluster mode supports.
 
 use crate::resp::requests::Command;
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
 
-/// What a command asks.
+/// A parsed command, with owned keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A key's value.
+    /// `GET`: returns the value of a key.
     Get(Bytes),
-    /// How long it is.
+    /// `STRLEN`: returns the length of a key's value, or 0 if the key is absent.
     Strlen(Bytes),
-    /// The values of keys.
+    /// `MGET`: returns the values of several keys.
     Mget(Vec<Bytes>),
-    /// How many of these are there; one that is named twice counts twice.
+    /// `EXISTS`: counts the keys that exist. A key that is named twice counts twice.
     Exists(Vec<Bytes>),
-    /// Sets keys.
+    /// `SET` or `MSET`: writes key-value pairs.
     Set(Vec<(Bytes, Bytes)>),
-    /// Removes keys, and says how many were there.
+    /// `DEL` or `UNLINK`: removes keys and counts those that existed.
     Remove(Vec<Bytes>),
 }
 
-/// What the command asks; `None` when the proxy does not know it, the error when it is wrong.
+/// Parses `command`. Returns `None` if it is not supported, and the text of an error reply if its arguments are
+/// invalid.
 pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
     let mut upper = [0; 8];
     let upper = upper.get_mut(..command.name().len())?;
@@ -34,7 +35,7 @@ pub fn parse(command: &Command<'_>) -> Option<Result<Op, String>> {
         (b"GET", 1) => Ok(Op::Get(command.arg_owned(1))),
         (b"SET", 2) => Ok(Op::Set(vec![(command.arg_owned(1), command.arg_owned(2))])),
         (b"SET", 3..) => {
-            Err(format!("ERR SET: the option '{}' does not exist here", printable(command.arg(3).unwrap_or_default())))
+            Err(format!("ERR SET: option '{}' is not supported", printable(command.arg(3).unwrap_or_default())))
         }
         (b"STRLEN", 1) => Ok(Op::Strlen(command.arg_owned(1))),
         (b"MGET", 1..) => Ok(Op::Mget(keys())),

@@ -1,48 +1,53 @@
-//! Where a message ends, found piece by piece: every byte is looked at once, nothing is allocated for what a peer
-//! announces, nothing recurses.
+//! Incremental RESP framer: finds message boundaries in a stream that arrives in chunks.
+//!
+//! The framer is safe on untrusted input. It validates each length at its header, allocates nothing for an announced
+//! length, and does not recurse. Only an incomplete line is ever scanned again.
 
 use super::ProtocolError;
 use crate::limits::{ARGUMENTS_MAX, DEPTH_MAX, LINE_BYTES_MAX};
 use memchr::memchr;
 
-/// What is framed.
+/// The grammar that the framer accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// Arrays of bulk strings, or a line.
+    /// Arrays of bulk strings, and inline commands.
     Requests,
-    /// Anything.
+    /// All RESP2 and RESP3 types.
     Replies,
 }
 
-/// How far a message was followed.
+/// The scan state of the current message.
 #[derive(Debug)]
 pub struct Framer {
     mode: Mode,
     bulk_bytes_max: u64,
-    /// Of each array that is open: elements still to come.
+    /// Number of elements remaining in each open array, outermost first.
     open_arrays: Vec<u64>,
-    /// Bytes of the present string, its end of line among them, still to come.
+    /// Bytes remaining in the current bulk string, including its CRLF.
     skip_bytes: u64,
-    /// Something of the message has been taken.
+    /// Part of the current message has been consumed.
     in_message: bool,
 }
 
-/// What a scan found.
+/// The result of [`Framer::scan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanResult {
-    /// Bytes that need not be looked at again.
+    /// Number of bytes consumed. The next scan must start after them.
     pub bytes: usize,
-    /// They end with the end of a message.
+    /// Whether the consumed bytes complete a message.
     pub complete: bool,
 }
 
 impl Framer {
-    /// For commands: an array of at most [`ARGUMENTS_MAX`] strings of at most `bulk_bytes_max` bytes, or a line.
+    /// Creates a framer for commands.
+    ///
+    /// A command is an inline line, or an array of at most [`ARGUMENTS_MAX`] bulk strings of at most `bulk_bytes_max`
+    /// bytes each.
     pub fn requests(bulk_bytes_max: u64) -> Framer {
         Framer { mode: Mode::Requests, bulk_bytes_max, open_arrays: Vec::new(), skip_bytes: 0, in_message: false }
     }
 
-    /// For replies of either version, but for RESP3's streams of unknown length, which no server sends.
+    /// Creates a framer for RESP2 and RESP3 replies. RESP3's streamed types are rejected; no server sends them.
     pub fn replies() -> Framer {
         Framer {
             mode: Mode::Replies,
@@ -53,8 +58,12 @@ impl Framer {
         }
     }
 
-    /// Looks at bytes which follow those that an earlier scan has taken, up to the end of a message. After a whole one it
-    /// is ready for the next.
+    /// Scans `bytes` up to the end of the current message. They must start at the first byte not yet consumed.
+    ///
+    /// An incomplete line is not consumed. After a complete message, the framer is ready for the next one.
+    ///
+    /// # Errors
+    /// If the input is not valid RESP or exceeds a limit.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<ScanResult, ProtocolError> {
         let mut at = 0;
         loop {
@@ -88,7 +97,7 @@ impl Framer {
         }
     }
 
-    /// Takes finished arrays off; whether the message is whole.
+    /// Pops the arrays that have no elements remaining. Returns whether the message is complete.
     fn close_arrays(&mut self) -> bool {
         while self.open_arrays.last() == Some(&0) {
             self.open_arrays.pop();
@@ -96,7 +105,7 @@ impl Framer {
         self.open_arrays.is_empty()
     }
 
-    /// A line, without its end: an element, or the head of one.
+    /// Processes one line, without its `\n`: an inline command, a scalar, or the header of a string or array.
     fn on_line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
         let first = !std::mem::replace(&mut self.in_message, true);
         let inline = self.mode == Mode::Requests && first && line.first() != Some(&b'*');
@@ -109,6 +118,7 @@ impl Framer {
         if self.mode == Mode::Requests && !first && kind != b'$' {
             return Err(ProtocolError::Argument(kind));
         }
+        // Every value except an attribute counts as one element of the enclosing array.
         if kind != b'|' {
             self.open_arrays.last_mut().into_iter().for_each(|left| *left -= 1);
         }
@@ -116,7 +126,7 @@ impl Framer {
             b'$' | b'=' | b'!' => self.begin_string(text),
             b'*' | b'~' | b'>' => self.begin_array(text, 1),
             b'%' => self.begin_array(text, 2),
-            // An attribute stands before the value that it belongs to.
+            // An attribute precedes the value that it describes.
             b'|' if self.open_arrays.is_empty() => self.begin_array(text, 2).map(|()| self.attach_attribute()),
             b'|' => self.begin_array(text, 2),
             b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => Ok(()),
@@ -124,7 +134,7 @@ impl Framer {
         }
     }
 
-    /// The outermost attribute takes its value in, so that both are one message.
+    /// Counts the value after a top-level attribute as one more element of it, so that both form one message.
     fn attach_attribute(&mut self) {
         self.open_arrays.last_mut().into_iter().for_each(|left| *left += 1);
     }
@@ -155,7 +165,9 @@ impl Framer {
     }
 }
 
-/// A number of decimal digits, nothing else: no zero before others, for which a server ends its connection.
+/// Parses an unsigned decimal number.
+///
+/// Leading zeros are rejected. Redis would close the connection on them, and all clients share that connection.
 fn parse_length(text: &[u8]) -> Option<u64> {
     if text.len() > 1 && text.starts_with(b"0") {
         return None;
@@ -171,7 +183,7 @@ fn parse_length(text: &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// The lengths of the messages in `stream`, which arrives in pieces of `piece` bytes, and the error behind them.
+    /// Scans `stream` in chunks of `chunk_bytes`. Returns the message lengths, and the error that ended the scan.
     fn lengths(mut framer: Framer, stream: &[u8], chunk_bytes: usize) -> (Vec<usize>, Option<ProtocolError>) {
         let (mut found, mut start, mut consumed, mut received) = (Vec::new(), 0, 0, 0);
         while received < stream.len() {
@@ -211,7 +223,7 @@ mod tests {
             {
                 let stream = messages.concat();
                 let expected: Vec<usize> = messages.iter().map(|message| message.len()).collect();
-                assert_eq!(lengths(framer(100), &stream, chunk_bytes), (expected, None), "pieces of {chunk_bytes}");
+                assert_eq!(lengths(framer(100), &stream, chunk_bytes), (expected, None), "chunk size {chunk_bytes}");
             }
         }
     }

@@ -1,11 +1,13 @@
-//! Commands typed as a line: words between spaces, `"quoted \n text"`, `'quoted text'`.
+//! Parser for inline commands: one line of words separated by whitespace.
+//!
+//! A word may be quoted. Double quotes allow escapes such as `\n` and `\x41`; single quotes allow only `\'`.
 
 use super::{ProtocolError, write};
 
-/// The line in the array form; `None` when it has no words.
+/// Encodes an inline command as a RESP array. Returns `None` if the line is blank.
 ///
 /// # Errors
-/// When a quote is not closed, or is followed by something other than a space.
+/// If a quote is not closed, a closing quote is not followed by whitespace, or a `\x` escape is invalid.
 pub fn as_array(line: &[u8]) -> Result<Option<Vec<u8>>, ProtocolError> {
     let words = words(line)?;
     if words.is_empty() {
@@ -40,7 +42,7 @@ fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
     }
 }
 
-/// Up to the closing `quote`.
+/// Appends the unescaped text up to the closing `quote` to `word`, and consumes that quote.
 fn parse_quoted(
     quote: u8,
     bytes: &mut std::iter::Peekable<impl Iterator<Item = u8>>,
@@ -70,7 +72,7 @@ fn parse_quoted(
     }
 }
 
-/// Two hexadecimal digits.
+/// Parses the 2 hexadecimal digits of a `\x` escape.
 fn parse_hex(bytes: &mut impl Iterator<Item = u8>) -> Result<u8, ProtocolError> {
     let mut digit =
         || bytes.next().and_then(|byte| char::from(byte).to_digit(16)).ok_or(ProtocolError::UnbalancedQuotes);

@@ -1,4 +1,4 @@
-//! The replies of one server, as they arrive.
+//! Splits the byte stream from a Redis server into replies, and parses the reply types that the proxy combines.
 
 use super::ProtocolError;
 use super::framer::Framer;
@@ -6,21 +6,21 @@ use crate::limits::REPLY_BYTES_MAX;
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 
-/// A reply.
+/// One reply from a server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply<'b> {
-    /// Its bytes.
+    /// The encoded reply.
     Complete(&'b [u8]),
-    /// It was longer than [`REPLY_BYTES_MAX`], and was thrown away as it came.
+    /// The reply exceeded [`REPLY_BYTES_MAX`] and was discarded as it arrived.
     TooLong,
 }
 
-/// Bytes of a server that are not yet a whole reply.
+/// Incremental decoder for the replies on one server connection.
 #[derive(Debug)]
 pub struct ReplyDecoder {
-    /// What is there of the present reply.
+    /// The bytes received of the current, incomplete reply.
     partial: Vec<u8>,
-    /// How much of it the framer has taken.
+    /// Number of bytes of `partial` that the framer has consumed.
     scanned: usize,
     framer: Framer,
     too_long: bool,
@@ -33,11 +33,12 @@ impl Default for ReplyDecoder {
 }
 
 impl ReplyDecoder {
-    /// Hands every reply that is whole now to `each`. Those that nobody asked for (RESP3's pushes) are passed over.
+    /// Consumes `input` and calls `on_reply` for each reply that it completes. RESP3 push messages are skipped.
     ///
     /// # Errors
-    /// When these are no replies.
+    /// If the input is not valid RESP.
     pub fn feed(&mut self, input: &[u8], mut on_reply: impl FnMut(Reply<'_>)) -> Result<(), ProtocolError> {
+        // Scan `input` in place, unless it continues an incomplete reply.
         let mut joined = std::mem::take(&mut self.partial);
         let bytes = if joined.is_empty() {
             input
@@ -61,11 +62,13 @@ impl ReplyDecoder {
             }
             start = at;
         }
+        // Drop the scanned bytes of an oversized reply. The framer still finds its end, so later replies are intact.
         self.too_long |= bytes.len() - start > REPLY_BYTES_MAX;
         if self.too_long {
             start = at;
         }
         self.scanned = at - start;
+        // Keep the incomplete tail. Reuse the buffer if it is all tail, so a long reply is not copied on every call.
         if joined.is_empty() || start > 0 {
             self.partial = bytes.get(start..).unwrap_or_default().to_vec();
         } else {
@@ -75,7 +78,7 @@ impl ReplyDecoder {
     }
 }
 
-/// The elements of an array of strings and nulls, each with its own bytes; `None` when the reply is something else.
+/// Splits an array reply into its encoded elements. Returns `None` if `reply` is not exactly one complete array.
 pub fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     let mut framer = Framer::replies();
     let header_len = memchr::memchr(b'\n', reply)? + 1;
@@ -90,7 +93,7 @@ pub fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     (at == reply.len()).then_some(found)
 }
 
-/// The number that a reply is.
+/// Returns the value of an integer reply, or `None` for any other reply.
 pub fn integer(reply: &[u8]) -> Option<i64> {
     match decode_range(reply) {
         Ok(Some((RangeFrame::Integer(number), bytes))) if bytes == reply.len() => Some(number),
@@ -98,7 +101,7 @@ pub fn integer(reply: &[u8]) -> Option<i64> {
     }
 }
 
-/// The text of an error reply.
+/// Returns the text of an error reply, or `None` for any other reply.
 pub fn error(reply: &[u8]) -> Option<&[u8]> {
     reply.strip_prefix(b"-")?.strip_suffix(b"\r\n")
 }
@@ -116,11 +119,11 @@ mod tests {
             for part in stream.chunks(chunk_bytes) {
                 let on_reply = |reply: Reply<'_>| match reply {
                     Reply::Complete(bytes) => found.push(String::from_utf8(bytes.to_vec()).unwrap()),
-                    Reply::TooLong => panic!("none is"),
+                    Reply::TooLong => panic!("no reply in this stream exceeds the limit"),
                 };
                 replies.feed(part, on_reply).unwrap();
             }
-            assert_eq!(found, expected, "pieces of {chunk_bytes}");
+            assert_eq!(found, expected, "chunk size {chunk_bytes}");
             assert!(replies.partial.is_empty());
         }
     }

@@ -1,4 +1,4 @@
-//! The commands of one client, as they arrive.
+//! Splits the byte stream from a client into commands.
 
 use super::framer::Framer;
 use super::{ProtocolError, inline};
@@ -8,10 +8,10 @@ use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 use smallvec::SmallVec;
 
-/// A whole command.
+/// A complete command, borrowed from the decoder.
 #[derive(Debug)]
 pub struct Command<'b> {
-    /// Its bytes in the array form.
+    /// The command encoded as a RESP array, even if it was sent inline.
     pub raw: &'b [u8],
     args: Args<'b>,
 }
@@ -19,34 +19,34 @@ pub struct Command<'b> {
 type Args<'b> = SmallVec<[&'b [u8]; 8]>;
 
 impl<'b> Command<'b> {
-    /// Its name in whatever case it came.
+    /// Returns the command name, in the case that the client used.
     pub fn name(&self) -> &'b [u8] {
         self.arg(0).unwrap_or_default()
     }
 
-    /// Argument `at`; 0 is the name.
+    /// Returns argument `at`. Argument 0 is the command name.
     pub fn arg(&self, at: usize) -> Option<&'b [u8]> {
         self.args.get(at).copied()
     }
 
-    /// All arguments, the name first.
+    /// Returns all arguments, starting with the command name.
     pub fn args(&self) -> &[&'b [u8]] {
         &self.args
     }
 
-    /// A copy of an argument of its own, the empty one when there is none.
+    /// Returns a copy of argument `at`, or an empty value if there is no such argument.
     pub fn arg_owned(&self, at: usize) -> Bytes {
         Bytes::copy_from_slice(self.arg(at).unwrap_or_default())
     }
 }
 
-/// Bytes of a client that are not yet taken as commands.
+/// Incremental decoder that buffers a client's input until commands are complete.
 #[derive(Debug)]
 pub struct RequestDecoder {
     bytes: Vec<u8>,
-    /// Start of the present command.
+    /// Offset in `bytes` of the current command.
     start: usize,
-    /// End of what the framer has taken of it.
+    /// Offset in `bytes` up to which the framer has consumed the input.
     scanned: usize,
     framer: Framer,
 }
@@ -59,7 +59,7 @@ impl Default for RequestDecoder {
 }
 
 impl RequestDecoder {
-    /// Bytes that came.
+    /// Appends bytes received from the client.
     pub fn push(&mut self, input: &[u8]) {
         if self.start == self.bytes.len() {
             self.clear();
@@ -71,12 +71,12 @@ impl RequestDecoder {
         self.bytes.extend_from_slice(input);
     }
 
-    /// The bytes it holds in memory.
+    /// Returns the allocated size of the buffer, in bytes.
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Gives memory back when nothing is left. To be called when no more commands are there.
+    /// Frees the buffer if all input has been consumed. Call it after taking the available commands.
     pub fn release_if_empty(&mut self) {
         if self.start == self.bytes.len() {
             self.clear();
@@ -88,11 +88,12 @@ impl RequestDecoder {
         (self.start, self.scanned) = (0, 0);
     }
 
-    /// Hands the next whole command to `take`; false when there is none. Empty lines and empty arrays are passed over,
-    /// as Redis does.
+    /// Calls `on_command` with the next complete command. Returns false if there is none.
+    ///
+    /// Empty lines and empty arrays are skipped, as in Redis.
     ///
     /// # Errors
-    /// When the bytes are no command: the connection cannot go on.
+    /// If the input is not a valid command or exceeds a limit. The connection must then be closed.
     pub fn next(&mut self, on_command: impl FnOnce(&Command<'_>)) -> Result<bool, ProtocolError> {
         loop {
             if self.scanned == self.bytes.len() {
@@ -124,7 +125,7 @@ impl RequestDecoder {
     }
 }
 
-/// The arguments of a command in the array form.
+/// Decodes the arguments of a command that is encoded as one complete RESP array.
 fn decode(raw: &[u8]) -> Result<Args<'_>, ProtocolError> {
     match decode_range(raw) {
         Ok(Some((RangeFrame::Array(elements), bytes))) if bytes == raw.len() => {
@@ -152,7 +153,7 @@ mod tests {
             })? {}
             requests.release_if_empty();
         }
-        assert_eq!(requests.capacity(), 0, "all was taken");
+        assert_eq!(requests.capacity(), 0, "the buffer is freed once all input is consumed");
         Ok(found)
     }
 
@@ -161,7 +162,7 @@ mod tests {
         let stream = b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n\r\nSET a 'b c'\r\n*0\r\n*-1\r\n*1\r\n$4\r\nPING\r\n";
         let expected = vec![vec!["GET", "a"], vec!["SET", "a", "b c"], vec!["PING"]];
         for chunk_bytes in [1, 2, 5, 1000] {
-            assert_eq!(commands(stream, chunk_bytes).unwrap(), expected, "pieces of {chunk_bytes}");
+            assert_eq!(commands(stream, chunk_bytes).unwrap(), expected, "chunk size {chunk_bytes}");
         }
     }
 
@@ -180,6 +181,6 @@ mod tests {
             }
         };
         assert_eq!(error, ProtocolError::CommandTooLarge(COMMAND_BYTES_MAX));
-        assert!(pushed <= COMMAND_BYTES_MAX, "{pushed} bytes were taken");
+        assert!(pushed <= COMMAND_BYTES_MAX, "{pushed} bytes were buffered");
     }
 }

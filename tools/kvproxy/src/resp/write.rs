@@ -1,13 +1,13 @@
-//! Replies and commands, written.
+//! RESP encoding of replies and commands.
 
 use super::Version;
 
-/// The head of a reply of so many elements.
+/// Appends the header of an array. The caller must append `elements` values after it.
 pub fn array(out: &mut Vec<u8>, elements: usize) {
     header(out, b'*', elements);
 }
 
-/// The head of a map of so many pairs; version 2 knows only arrays.
+/// Appends the header of a map with `pairs` entries. RESP2 has no maps, so it uses a flat array.
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
         Version::Two => header(out, b'*', pairs * 2),
@@ -15,14 +15,14 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
-/// A string of any bytes.
+/// Appends a bulk string, which may contain any bytes.
 pub fn bulk(out: &mut Vec<u8>, text: &[u8]) {
     header(out, b'$', text.len());
     out.extend_from_slice(text);
     out.extend_from_slice(b"\r\n");
 }
 
-/// Text for people: a string that version 3 marks as such.
+/// Appends human-readable text: a verbatim string in RESP3, and a bulk string in RESP2.
 pub fn text(out: &mut Vec<u8>, version: Version, text: &str) {
     match version {
         Version::Two => bulk(out, text.as_bytes()),
@@ -35,7 +35,7 @@ pub fn text(out: &mut Vec<u8>, version: Version, text: &str) {
     }
 }
 
-/// That there is nothing.
+/// Appends a null.
 pub fn null(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(match version {
         Version::Two => b"$-1\r\n",
@@ -43,23 +43,23 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
     });
 }
 
-/// A number.
+/// Appends an integer.
 pub fn integer(out: &mut Vec<u8>, number: i64) {
     line(out, b':', number.to_string().as_bytes());
 }
 
-/// A word without line ends, such as `OK`.
+/// Appends a simple string such as `OK`. `word` must not contain CR or LF.
 pub fn simple(out: &mut Vec<u8>, word: &str) {
     line(out, b'+', word.as_bytes());
 }
 
-/// An error; its first word is its kind. What would break the line becomes spaces.
+/// Appends an error. The first word of `message` is the error code. Control characters are replaced by spaces.
 pub fn error(out: &mut Vec<u8>, message: &str) {
     let safe: Vec<u8> = message.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }).collect();
     line(out, b'-', &safe);
 }
 
-/// An error as a reply of its own.
+/// Returns `message` encoded as an error reply, like [`error()`].
 pub fn error_reply(message: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 3);
     error(&mut out, message);
@@ -74,7 +74,7 @@ fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 
 fn header(out: &mut Vec<u8>, kind: u8, number: usize) {
     out.push(kind);
-    // Through a buffer on the stack: heads are written for every value.
+    // Format on the stack to avoid an allocation: every value has a header.
     let (mut digits, mut at, mut rest) = ([0; 20], 20, number);
     loop {
         at -= 1;

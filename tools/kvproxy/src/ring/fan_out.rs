@@ -1,36 +1,36 @@
-//! One answer made of the answers of several servers.
+//! The gather step of scatter-gather: combines the partial replies of a command that was split across servers.
 
 use crate::resp::{replies, write};
 
-/// How the parts become one.
+/// The rule for combining partial replies.
 #[derive(Debug)]
 pub enum Combine {
-    /// Elements back in the order of the keys: of each part, the places of its keys.
+    /// Merges arrays into the original key order. Holds, for each part, the positions of its keys in the command.
     Elements(Vec<Vec<u32>>),
-    /// The sum of counts.
+    /// Adds up integer replies.
     Sum,
-    /// `OK` when all say so.
+    /// Replies `OK` if no part failed.
     Ok,
 }
 
-/// An answer in the making.
+/// Collects the partial replies of one command.
 #[derive(Debug)]
 pub struct Gather {
     combine: Combine,
     is_write: bool,
-    /// What each part was answered.
+    /// The encoded reply of each part, once it has arrived.
     parts: Vec<Option<Vec<u8>>>,
     remaining: usize,
     buffered_bytes: usize,
 }
 
 impl Gather {
-    /// Of `parts` parts, of a command that writes or not.
+    /// Creates a collector for `parts` partial replies. If `is_write`, a partial failure is reported as `UNKNOWN`.
     pub fn new(combine: Combine, parts: usize, is_write: bool) -> Gather {
         Gather { combine, is_write, parts: vec![None; parts], remaining: parts, buffered_bytes: 0 }
     }
 
-    /// Takes the answer of a part; the whole with the last.
+    /// Records the reply of `part`, and returns the combined reply if it was the last one. A duplicate is ignored.
     pub fn add_part(&mut self, part: usize, reply: &[u8]) -> Option<Vec<u8>> {
         let slot = self.parts.get_mut(part).filter(|slot| slot.is_none())?;
         *slot = Some(reply.to_vec());
@@ -43,7 +43,7 @@ impl Gather {
         Some(self.finish())
     }
 
-    /// Bytes of answers that wait for those of other parts.
+    /// Returns the size of the partial replies that are waiting for the remaining parts.
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
@@ -52,9 +52,9 @@ impl Gather {
         let parts: Vec<&[u8]> = self.parts.iter().flatten().map(Vec::as_slice).collect();
         let errors: Vec<&[u8]> = parts.iter().filter_map(|part| replies::error(part)).collect();
         match errors.first() {
-            None => self
-                .combine_parts(&parts)
-                .unwrap_or_else(|| write::error_reply("ERR a server gave an unexpected answer")),
+            None => self.combine_parts(&parts).unwrap_or_else(|| {
+                write::error_reply("ERR a Redis server sent an unexpected reply to a split command")
+            }),
             Some(first) => write::error_reply(&self.error_text(first, &errors, parts.len())),
         }
     }
@@ -82,7 +82,10 @@ impl Gather {
         Some(out)
     }
 
-    /// The error of a whole of which not every part was done.
+    /// Returns the error text for a command of which at least one part failed.
+    ///
+    /// A read returns the first error, as does a write that definitely failed on all servers. Any other write is
+    /// `UNKNOWN`.
     fn error_text(&self, first: &[u8], errors: &[&[u8]], parts: usize) -> String {
         let text = String::from_utf8_lossy(first).into_owned();
         let unknown = errors.iter().any(|error| error.starts_with(b"UNKNOWN "));
@@ -90,8 +93,8 @@ impl Gather {
             return text;
         }
         let done = parts - errors.len();
-        let caveat = if unknown { ", others may have been" } else { "" };
-        format!("UNKNOWN {done} of the {parts} servers have done their part{caveat}: {text}")
+        let caveat = if unknown { ", possibly on others" } else { "" };
+        format!("UNKNOWN applied on {done} of {parts} servers{caveat}: {text}")
     }
 }
 
@@ -99,10 +102,10 @@ impl Gather {
 mod tests {
     use super::*;
 
-    fn whole(mut gather: Gather, parts: &[&str]) -> String {
+    fn gather_all(mut gather: Gather, parts: &[&str]) -> String {
         let mut done = None;
         for (at, part) in parts.iter().enumerate().rev() {
-            assert_eq!(done, None, "before the last part");
+            assert_eq!(done, None, "no reply before the last part arrives");
             done = gather.add_part(at, part.as_bytes());
         }
         String::from_utf8(done.unwrap()).unwrap()
@@ -111,30 +114,29 @@ mod tests {
     #[test]
     fn partial_replies_are_combined() {
         let elements = Gather::new(Combine::Elements(vec![vec![2, 0], vec![1]]), 2, false);
-        assert_eq!(whole(elements, &["*2\r\n$1\r\nc\r\n$-1\r\n", "*1\r\n+b\r\n"]), "*3\r\n$-1\r\n+b\r\n$1\r\nc\r\n");
-        assert_eq!(whole(Gather::new(Combine::Sum, 2, true), &[":2\r\n", ":3\r\n"]), ":5\r\n");
-        assert_eq!(whole(Gather::new(Combine::Ok, 2, true), &["+OK\r\n", "+OK\r\n"]), "+OK\r\n");
+        assert_eq!(
+            gather_all(elements, &["*2\r\n$1\r\nc\r\n$-1\r\n", "*1\r\n+b\r\n"]),
+            "*3\r\n$-1\r\n+b\r\n$1\r\nc\r\n"
+        );
+        assert_eq!(gather_all(Gather::new(Combine::Sum, 2, true), &[":2\r\n", ":3\r\n"]), ":5\r\n");
+        assert_eq!(gather_all(Gather::new(Combine::Ok, 2, true), &["+OK\r\n", "+OK\r\n"]), "+OK\r\n");
     }
 
     #[test]
     fn unexpected_reply_type_is_an_error() {
-        assert!(whole(Gather::new(Combine::Sum, 2, true), &["+OK\r\n", ":3\r\n"]).starts_with("-ERR"));
+        assert!(gather_all(Gather::new(Combine::Sum, 2, true), &["+OK\r\n", ":3\r\n"]).starts_with("-ERR"));
         let elements = Gather::new(Combine::Elements(vec![vec![0], vec![1]]), 2, false);
-        assert!(whole(elements, &["*2\r\n:1\r\n:2\r\n", "*1\r\n:3\r\n"]).starts_with("-ERR"));
+        assert!(gather_all(elements, &["*2\r\n:1\r\n:2\r\n", "*1\r\n:3\r\n"]).starts_with("-ERR"));
     }
 
     #[test]
     fn partially_applied_write_is_reported_as_unknown() {
         let [done, not_applied, lost] = ["+OK\r\n", "-NOTAPPLIED a\r\n", "-UNKNOWN b\r\n"];
-        let reply = |parts: &[&str], writes| whole(Gather::new(Combine::Ok, parts.len(), writes), parts);
+        let reply = |parts: &[&str], writes| gather_all(Gather::new(Combine::Ok, parts.len(), writes), parts);
         assert_eq!(reply(&[not_applied, not_applied], true), not_applied);
+        assert!(reply(&[done, not_applied], true).starts_with("-UNKNOWN applied on 1 of 2 servers: NOTAPPLIED a"));
         assert!(
-            reply(&[done, not_applied], true)
-                .starts_with("-UNKNOWN 1 of the 2 servers have done their part: NOTAPPLIED a")
-        );
-        assert!(
-            reply(&[lost, not_applied], true)
-                .starts_with("-UNKNOWN 0 of the 2 servers have done their part, others may")
+            reply(&[lost, not_applied], true).starts_with("-UNKNOWN applied on 0 of 2 servers, possibly on others")
         );
         assert_eq!(reply(&[done, not_applied], false), not_applied);
     }

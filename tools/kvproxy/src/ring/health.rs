@@ -1,4 +1,6 @@
-//! Whether a Redis server is well: a `PING` on a connection of its own, so that no long command makes it look ill.
+//! Health checks for Redis servers.
+//!
+//! A probe sends `PING` on a dedicated connection, so that it does not queue behind large client commands or replies.
 
 use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, PROBE_INTERVAL, PROBE_TIMEOUT, PROBES_MISSED_MAX};
 use std::io;
@@ -7,27 +9,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// What is thought of a server: a pure function of what its probes found.
+/// The health of a server: a pure function of its probe results. A server starts as down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// It serves its keys.
+    /// Whether commands are routed to the server.
     pub up: bool,
+    /// Number of consecutive failed probes.
     missed: u32,
 }
 
-/// What a probe found.
+/// The result of one probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// It answers.
+    /// The server replied `PONG`.
     Healthy,
-    /// It does not answer in time, or answers that it cannot serve yet.
+    /// The probe timed out or failed, or the server sent another reply, such as `LOADING`.
     Unresponsive,
-    /// Nobody listens there.
+    /// The connection was refused.
     Refused,
 }
 
 impl Health {
-    /// After one more probe.
+    /// Returns the health after one more probe.
     pub fn after_probe(self, result: ProbeResult) -> Health {
         let missed = self.missed.saturating_add(1);
         match result {
@@ -37,7 +40,9 @@ impl Health {
         }
     }
 
-    /// How long until the next probe. `chance` spreads the proxies of one server: 0.0 to 1.0.
+    /// Returns the delay before the next probe: fixed while the server is up, exponential backoff while it is down.
+    ///
+    /// `jitter` (0.0 to 1.0) scales the backoff from 75% to 125%, so that several proxies do not probe in lockstep.
     pub fn probe_delay(self, jitter: f64) -> Duration {
         if self.up {
             return PROBE_INTERVAL;
@@ -47,14 +52,14 @@ impl Health {
     }
 }
 
-/// A connection for probes.
+/// Probes one server, reusing its connection between probes.
 #[derive(Debug, Default)]
 pub struct Probe {
     stream: Option<TcpStream>,
 }
 
 impl Probe {
-    /// Asks once.
+    /// Probes `server` (`host:port`) once, with a timeout of [`PROBE_TIMEOUT`].
     pub async fn check(&mut self, server: &str) -> ProbeResult {
         let outcome = timeout(PROBE_TIMEOUT, self.ping(server)).await.map_err(io::Error::from).flatten();
         match outcome {
@@ -62,7 +67,7 @@ impl Probe {
             Ok(false) => ProbeResult::Unresponsive,
             Err(error) => {
                 self.stream = None;
-                // A connection that was lost is tried again at once: only a second failure tells something.
+                // `ping` has already replaced a broken connection, so this error describes the server.
                 if error.kind() == io::ErrorKind::ConnectionRefused {
                     ProbeResult::Refused
                 } else {
@@ -72,7 +77,9 @@ impl Probe {
         }
     }
 
-    /// Whether it answers `PONG`: one that is loading its data does not.
+    /// Returns whether the server replies `PONG`. A server that is loading its data does not.
+    ///
+    /// If the existing connection fails, the probe is repeated once on a new one.
     async fn ping(&mut self, server: &str) -> io::Result<bool> {
         if let Some(stream) = &mut self.stream
             && let Ok(healthy) = exchange(stream).await
@@ -94,7 +101,7 @@ async fn exchange(stream: &mut TcpStream) -> io::Result<bool> {
         line.push(byte[0]);
     }
     if !line.ends_with(b"\n") {
-        // The rest would be taken for the next answer.
+        // Drop the connection: the rest of the line would be read as the next reply.
         return Err(io::ErrorKind::InvalidData.into());
     }
     Ok(line == b"+PONG\r\n")

@@ -1,4 +1,7 @@
-//! Where the keys of Redis's commands stand.
+//! The command table of ring mode: which arguments of each Redis command are keys, and how the command is routed.
+//!
+//! Only listed commands are forwarded. Commands that would block a shared server connection or change its state are
+//! rejected. Argument indexes count the command name as 0.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -6,43 +9,42 @@ use std::sync::LazyLock;
 /// How a command is routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
-    /// Every key is in the same server: the first at this argument, then each `step` arguments on, up to `last` (which
-    /// counts from the end when it is negative).
+    /// The keys are a range of arguments, and must all belong to one server.
     Keys {
-        /// Argument of the first.
+        /// Index of the first key.
         first: usize,
-        /// Argument of the last.
+        /// Index of the last key. A negative index counts from the end: -1 is the last argument.
         last: isize,
-        /// From one to the next.
+        /// Distance between consecutive keys.
         step: usize,
     },
-    /// The keys follow their number, which is at argument `at`; another key may stand at argument 1.
+    /// The keys follow a `numkeys` argument, and must all belong to one server.
     NumKeys {
-        /// Argument of the number.
+        /// Index of the `numkeys` argument.
         at: usize,
-        /// Argument 1 is a key too.
+        /// Whether argument 1 is also a key, the destination.
         target: bool,
     },
-    /// Split among servers, the answers joined.
+    /// The command is split across servers, and the replies are combined.
     Split(Split),
-    /// Refused, with the reason.
+    /// The command is rejected. Holds the reason for the error reply.
     Unsupported(&'static str),
 }
 
-/// A command that is split.
+/// The kind of a command that can be split across servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split {
     /// `MGET key ..`
     Mget,
     /// `MSET key value ..`
     Mset,
-    /// `DEL key ..` and other commands that count keys, and change them.
+    /// `DEL`, `UNLINK` and `TOUCH`: writes that return a count of keys.
     Remove,
-    /// `EXISTS key ..` and other commands that count keys.
+    /// `EXISTS`: a read that returns a count of keys.
     Count,
 }
 
-/// Commands with one key, as the first argument.
+/// Commands whose only key is the first argument.
 const SINGLE_KEY: &str =
     "APPEND BITCOUNT BITFIELD BITFIELD_RO BITPOS DECR DECRBY DUMP EXPIRE EXPIREAT EXPIRETIME GEOADD GEODIST
     GEOHASH GEOPOS GEORADIUS_RO GEORADIUSBYMEMBER_RO GEOSEARCH GET GETBIT GETDEL GETEX GETRANGE GETSET HDEL HEXISTS
@@ -54,40 +56,40 @@ const SINGLE_KEY: &str =
     XREVRANGE XSETID XTRIM ZADD ZCARD ZCOUNT ZINCRBY ZLEXCOUNT ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX
     ZRANGEBYSCORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
     ZREVRANK ZSCAN ZSCORE";
-/// Commands with one key, behind the name of a subcommand.
+/// Commands whose only key follows a subcommand name.
 const KEY_AFTER_SUBCOMMAND: &str = "OBJECT XGROUP XINFO";
-/// Commands with a key as first and second argument.
+/// Commands whose first two arguments are keys.
 const TWO_KEYS: &str = "COPY GEOSEARCHSTORE LCS LMOVE RENAME RENAMENX RPOPLPUSH SMOVE ZRANGESTORE";
-/// Commands all of whose arguments are keys.
+/// Commands whose arguments are all keys.
 const ALL_KEYS: &str = "PFCOUNT PFMERGE SDIFF SDIFFSTORE SINTER SINTERSTORE SUNION SUNIONSTORE";
-/// Commands whose keys are counted by their first argument.
+/// Commands whose first argument is `numkeys`.
 const NUMKEYS: &str = "LMPOP SINTERCARD ZDIFF ZINTER ZINTERCARD ZMPOP ZUNION";
-/// The same behind a key that is written.
+/// Commands with a destination key followed by `numkeys`.
 const NUMKEYS_WITH_DEST: &str = "ZDIFFSTORE ZINTERSTORE ZUNIONSTORE";
-/// Commands that count the keys they change.
+/// Commands that are split as [`Split::Remove`].
 const REMOVE: &str = "DEL UNLINK TOUCH";
 
-/// What is refused, by reason.
+/// Rejected commands, as pairs of a reason and a list of names.
 const UNSUPPORTED: [(&str, &str); 6] = [
     (
-        "connections to servers are shared: no command may wait",
+        "a blocking command would stall a shared server connection",
         "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN WAIT WAITAOF XREAD XREADGROUP",
     ),
-    ("connections to servers are shared: no transactions", "MULTI EXEC DISCARD WATCH UNWATCH"),
+    ("transactions need a dedicated server connection", "MULTI EXEC DISCARD WATCH UNWATCH"),
     (
-        "connections to servers are shared: no subscriptions",
+        "subscriptions need a dedicated server connection",
         "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE PUBLISH SPUBLISH PUBSUB MONITOR",
     ),
     (
-        "it names no key by which a server could be chosen",
+        "the command has no key by which to choose a server",
         "DBSIZE FLUSHALL FLUSHDB KEYS RANDOMKEY SCAN SWAPDB MOVE TIME LASTSAVE SCRIPT FUNCTION",
     ),
     (
-        "it may touch keys that it does not name",
+        "the command may access keys that it does not declare",
         "EVAL EVALSHA EVAL_RO EVALSHA_RO FCALL FCALL_RO SORT SORT_RO GEORADIUS GEORADIUSBYMEMBER MIGRATE",
     ),
     (
-        "it is about one server: ask that server",
+        "the command applies to one server; send it to that server directly",
         "ACL AUTH BGREWRITEAOF BGSAVE CLUSTER DEBUG FAILOVER LATENCY MEMORY MODULE PSYNC READONLY READWRITE REPLICAOF ROLE SAVE SHUTDOWN SLAVEOF SLOWLOG SYNC",
     ),
 ];
@@ -116,7 +118,7 @@ static TABLE: LazyLock<HashMap<&'static str, Routing>> = LazyLock::new(|| {
     table
 });
 
-/// How the command of this name, in whatever case, is routed; `None` when the proxy does not know it.
+/// Returns the routing of command `name` (case-insensitive), or `None` if the command is unknown.
 pub fn routing(name: &[u8]) -> Option<Routing> {
     let mut upper = [0; 24];
     let upper = upper.get_mut(..name.len())?;
@@ -126,8 +128,10 @@ pub fn routing(name: &[u8]) -> Option<Routing> {
 }
 
 impl Routing {
-    /// The places of the keys in a command of `count` arguments; `None` when it has none where they should be. `number`
-    /// gives the number that an argument is.
+    /// Returns the indexes of the keys in a command that has `count` arguments, including its name.
+    ///
+    /// `number` parses the argument at an index as an integer. Returns `None` if keys are missing or `numkeys` is
+    /// invalid, and for [`Routing::Split`] and [`Routing::Unsupported`].
     pub fn key_positions(
         self,
         count: usize,

@@ -1,4 +1,8 @@
-//! The connection to one Redis server that all clients share: commands out, answers back to who waits, in order.
+//! A multiplexed connection to one Redis server, shared by all clients that use one protocol version.
+//!
+//! Commands are appended to one buffer, so the pipelines of many clients become one write. Redis replies in order, so a
+//! FIFO queue matches replies to clients. Replies are forwarded without being re-encoded. Commands are never resent
+//! after a connection failure.
 
 use crate::limits::{PROBE_TIMEOUT, PROBES_STALLED_MAX, QUEUE_BYTES_MAX, READ_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
@@ -12,41 +16,41 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Who waits for an answer.
+/// The destination of one reply.
 struct Waiter {
-    /// `None`: the answer to the link's own greeting.
+    /// `None` for the link's own `HELLO`, whose reply is discarded.
     outbox: Option<Rc<Outbox>>,
     slot: ReplySlot,
 }
 
-/// A link: dialled when there is something to send, and again after it broke.
+/// A server connection that is opened on demand, and reopened on demand after a failure.
 pub struct Link {
     server: String,
     version: Version,
     queue: RefCell<Queue>,
     wake: Notify,
-    /// The server does not answer: what is there must end.
+    /// Tells the link task to close the connection and fail the pending commands.
     abort_requested: Cell<bool>,
-    /// Bytes have moved since the last look.
+    /// Bytes were sent or received since the last stall check.
     progressed: Cell<bool>,
-    /// Looks in a row that found commands waiting and no byte moved.
+    /// Number of consecutive stall checks that found pending commands and no progress.
     stalled_probes: Cell<u32>,
-    /// Told when the connection fails.
+    /// Notified when the connection fails, to trigger a health probe.
     failed: Rc<Notify>,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// Commands that no byte was sent of.
+    /// Encoded commands that the link task has not yet taken for writing.
     out: Vec<u8>,
-    /// Who waits, in the order of commands.
+    /// One entry per pending command, in command order.
     waiting: VecDeque<Waiter>,
-    /// Those at its end whose commands are in `out`.
+    /// Number of entries at the back of `waiting` whose commands are still in `out`.
     unsent: usize,
 }
 
 impl Link {
-    /// A link to `server` that speaks `version`. Each failure is told to `failed`.
+    /// Creates an unconnected link to `server` (`host:port`) for `version`. Each connection failure notifies `failed`.
     pub fn new(server: &str, version: Version, failed: Rc<Notify>) -> Rc<Link> {
         let (queue, wake) = (RefCell::default(), Notify::new());
         let (abort_requested, progressed, stalled_probes) = (Cell::default(), Cell::default(), Cell::default());
@@ -62,12 +66,14 @@ impl Link {
         })
     }
 
-    /// Sends a command; its answer goes to `place`.
+    /// Queues the encoded `command`. Its reply goes to `slot` in `outbox`.
+    ///
+    /// If the queue would exceed [`QUEUE_BYTES_MAX`], the command fails at once with `NOTAPPLIED`.
     pub fn send(&self, command: &[u8], outbox: &Rc<Outbox>, slot: ReplySlot) {
         let mut queue = self.queue.borrow_mut();
         if queue.out.len() + command.len() > QUEUE_BYTES_MAX {
             drop(queue);
-            let text = format!("NOTAPPLIED too many commands wait for {}", self.server);
+            let text = format!("NOTAPPLIED command queue for {} is full; retry later", self.server);
             return outbox.complete(slot, Reply::Complete(&write::error_reply(&text)));
         }
         queue.out.extend_from_slice(command);
@@ -77,15 +83,18 @@ impl Link {
         self.wake.notify_one();
     }
 
-    /// The server is given up: commands without an answer fail now. A connection without any ends too, since the server
-    /// that returns may not know it any more.
+    /// Closes the connection and fails its pending commands.
+    ///
+    /// An idle connection is closed too, because the server may have lost it by the time that it recovers.
     pub fn abort(&self) {
         self.abort_requested.set(true);
         self.wake.notify_one();
     }
 
-    /// The server has answered a probe. A connection on which nothing moves for many of them, though commands wait, was lost
-    /// on the way without a word.
+    /// Detects a connection that was lost silently. Call it after each successful probe.
+    ///
+    /// The link is aborted after [`PROBES_STALLED_MAX`] consecutive calls with pending commands and no bytes
+    /// transferred.
     pub fn check_stalled(&self) {
         let healthy = self.progressed.take() || self.queue.borrow().waiting.is_empty();
         self.stalled_probes.set(if healthy { 0 } else { self.stalled_probes.get() + 1 });
@@ -95,7 +104,7 @@ impl Link {
         }
     }
 
-    /// Serves the link for as long as the proxy lives.
+    /// Runs the link task, which connects whenever commands are waiting. Never returns.
     pub async fn run(self: Rc<Link>) {
         let mut scratch = vec![0; READ_BYTES];
         loop {
@@ -112,17 +121,18 @@ impl Link {
         }
     }
 
-    /// Moves bytes until the connection ends; says why it did.
+    /// Writes commands and reads replies until the connection fails, and returns the error.
     async fn drive(&self, stream: TcpStream, scratch: &mut [u8]) -> io::Error {
-        // Without it a command waits for the acknowledgement of the one before.
+        // Disable Nagle's algorithm, which would delay a command until the previous one is acknowledged.
         if let Err(error) = stream.set_nodelay(true) {
             return error;
         }
         tracing::debug!(server = self.server, version = ?self.version, "connected");
-        // What was cut before was another connection.
+        // An earlier abort request applied to the previous connection.
         self.abort_requested.set(false);
         let (mut replies, mut write_buf, mut sent) = (ReplyDecoder::default(), self.handshake(), 0);
         loop {
+            // Take all queued commands as the next write. From now on, they count as possibly applied.
             if sent == write_buf.len() {
                 write_buf.clear();
                 sent = 0;
@@ -149,7 +159,9 @@ impl Link {
         }
     }
 
-    /// What is said first.
+    /// Returns the bytes to send first: nothing for RESP2, and `HELLO 3` for RESP3.
+    ///
+    /// For `HELLO`, it also queues a waiter that discards the reply. That waiter's slot is only a placeholder.
     fn handshake(&self) -> Vec<u8> {
         if self.version == Version::Two {
             return Vec::new();
@@ -175,15 +187,15 @@ impl Link {
             }
         };
         replies.feed(scratch.get(..bytes).unwrap_or_default(), on_reply).map_err(io::Error::other)?;
-        if unsolicited { Err(io::Error::other("an answer that nobody asked for")) } else { Ok(()) }
+        if unsolicited { Err(io::Error::other("server sent a reply while no command was pending")) } else { Ok(()) }
     }
 
-    /// Answers who waits: of a command that was sent it is not known whether it was done.
+    /// Fails all pending commands: with `UNKNOWN` if they may have been sent, otherwise with `NOTAPPLIED`.
     fn fail_pending(&self, error: &io::Error) {
         let queue = self.queue.take();
         let sent = queue.waiting.len() - queue.unsent;
-        tracing::warn!(server = self.server, %error, sent, unsent = queue.unsent, "the connection failed");
-        let unknown = format!("UNKNOWN the connection to {} was lost before its answer: {error}", self.server);
+        tracing::warn!(server = self.server, %error, sent, unsent = queue.unsent, "server connection failed");
+        let unknown = format!("UNKNOWN connection to {} was lost before the reply arrived: {error}", self.server);
         let not_sent = format!("NOTAPPLIED {} cannot be reached: {error}", self.server);
         let [unknown, not_sent] = [unknown, not_sent].map(|text| write::error_reply(&text));
         for (at, waiter) in queue.waiting.into_iter().enumerate() {
@@ -193,7 +205,7 @@ impl Link {
     }
 }
 
-/// A call that would have had to wait has moved nothing.
+/// Maps `WouldBlock` and `Interrupted` to a transfer of 0 bytes.
 pub(crate) fn zero_if_would_block(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Ok(0),
@@ -239,7 +251,7 @@ mod tests {
         (0..2).for_each(|_| link.send(&half, &queued, queued.reserve()));
         link.send(b"x", &rejected, rejected.reserve());
         assert_eq!((take_text(&queued).as_str(), queued.pending()), ("", 2));
-        assert!(take_text(&rejected).starts_with("-NOTAPPLIED too many commands wait for a:1"));
+        assert!(take_text(&rejected).starts_with("-NOTAPPLIED command queue for a:1 is full"));
         assert_eq!(link.queue.borrow().out.len(), QUEUE_BYTES_MAX);
     }
 }

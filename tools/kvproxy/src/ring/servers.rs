@@ -1,4 +1,4 @@
-//! The Redis servers of a ring, as an operator lists them.
+//! Parses the list of Redis servers, and places servers and keys on the hash ring.
 
 use ringkv_wire::ids::{KeyspaceId, NodeId, Position};
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
@@ -7,36 +7,36 @@ use ringkv_wire::ring::topology::NodeInfo;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
-/// Weight of an ordinary server: 150 virtual nodes.
+/// The default weight, which gives a server 150 virtual nodes.
 const DEFAULT_WEIGHT: u16 = 100;
-/// The keyspace number of a ring over Redis servers, which have none: a ringkv cluster counts its own from 1.
+/// The keyspace ID used for hashing. Redis servers have no keyspaces, and those of a ringkv cluster start at 1.
 const KEYSPACE: KeyspaceId = KeyspaceId(0);
 
-/// A server: `host:port`, or `host:port*weight`.
+/// A Redis server, parsed from `host:port` or `host:port*weight`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// `host:port`: where it is, and by what its virtual nodes are placed.
+    /// The address as `host:port`. This exact text also determines the positions of the server's virtual nodes.
     pub name: String,
-    /// 100 is an ordinary server, 200 takes twice as many keys.
+    /// Relative share of the keys, 1 to 10,000. The default is 100.
     pub weight: u16,
 }
 
-/// What is wrong with a list of servers.
+/// An invalid server or server list.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServersError {
-    /// Not of the form.
-    #[error("'{0}' is no server: say host:port or host:port*weight")]
+    /// The text is not `host:port` or `host:port*weight`.
+    #[error("invalid server '{0}': expected host:port or host:port*weight")]
     Syntax(String),
-    /// A weight that is none.
-    #[error("the weight of '{0}' must be 1 to 10000 (100 is an ordinary server)")]
+    /// The weight is not a number from 1 to 10,000.
+    #[error("invalid weight for server '{0}': expected 1 to 10000 (the default is 100)")]
     Weight(String),
-    /// The same server twice.
-    #[error("'{0}' is listed twice")]
+    /// A server is listed twice.
+    #[error("server '{0}' is listed twice")]
     Duplicate(String),
-    /// Two names with the same 32-bit hash.
-    #[error("'{0}' and '{1}' cannot be on one ring: their names have the same hash; use another name for one")]
+    /// Two server names have the same 32-bit hash.
+    #[error("server names '{0}' and '{1}' have the same hash; use a different name or address for one of them")]
     Collision(String, String),
-    /// Nobody is there.
+    /// The list is empty.
     #[error("a ring needs at least one server")]
     Empty,
 }
@@ -59,14 +59,15 @@ impl FromStr for Server {
 }
 
 impl Server {
-    /// Its number on the ring. It hangs on the name alone: the order of a list does not matter, and who joins or leaves
-    /// moves nobody else's virtual nodes.
+    /// Returns the node ID, a hash of the name alone.
+    ///
+    /// Placement is therefore independent of list order, and a join or leave moves no other server's virtual nodes.
     fn id(&self) -> NodeId {
         NodeId(position(key_hash(KEYSPACE, self.name.as_bytes())).0)
     }
 
     fn node(&self) -> NodeInfo {
-        // A ring looks at numbers and weights, and takes only nodes that have a store.
+        // The ring uses only IDs and weights, but skips nodes without a store, so supply a placeholder address.
         let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         NodeInfo {
             id: self.id(),
@@ -78,10 +79,10 @@ impl Server {
     }
 }
 
-/// The ring of these servers: a plain clockwise walk over 150 virtual nodes of each, more or fewer by weight.
+/// Builds the hash ring of `servers`, with 150 virtual nodes per 100 units of weight.
 ///
 /// # Errors
-/// When the list is empty, or two servers cannot be told apart.
+/// If the list is empty, or two servers have the same name or name hash.
 pub fn ring(servers: &[Server]) -> Result<Ring, ServersError> {
     for (at, server) in servers.iter().enumerate() {
         if let Some(other) = servers.iter().take(at).find(|other| other.id() == server.id()) {
@@ -96,7 +97,9 @@ pub fn ring(servers: &[Server]) -> Result<Ring, ServersError> {
     if nodes.is_empty() { Err(ServersError::Empty) } else { Ok(Ring::new(&nodes)) }
 }
 
-/// A key's hash and its place on the ring: of what stands between `{` and `}`, if something does, else of the whole key.
+/// Returns a key's 64-bit hash and its position on the ring.
+///
+/// If the key has a non-empty hash tag between `{` and `}`, only the tag is hashed.
 pub fn key_position(key: &[u8]) -> (u64, Position) {
     let hash = key_hash(KEYSPACE, Routing::HashTag.routing_key(key));
     (hash, position(hash))
@@ -137,7 +140,7 @@ mod tests {
         assert_eq!(owners("a:1,b:1,c:1"), owners("c:1,a:1,b:1"));
     }
 
-    /// Proxies of different ages must agree.
+    /// Proxies of different versions must route each key to the same server.
     #[test]
     fn placement_is_stable_across_versions() {
         assert_eq!(key_position(b"key:1"), (9_873_374_556_821_680_160, Position(2_298_824_153)));

@@ -1,4 +1,6 @@
-//! `kvproxy ring`: who holds how much of the ring, and what a join or a leave would move, beside `hash % N`.
+//! The `kvproxy ring` report: each server's share of the ring, and the keys that a join or leave would move.
+//!
+//! For comparison, the report also gives the keys that would move under modulo hashing (`hash % N`).
 
 use super::servers::{self, Server, ServersError};
 use comfy_table::{Table, TableStyle};
@@ -7,62 +9,64 @@ use ringkv_wire::ring::placement::Ring;
 use serde::Serialize;
 use std::fmt;
 
-/// Positions there are.
+/// Number of positions on the ring, 2^32.
 const RING_SIZE: f64 = 4_294_967_296.0;
-/// Keys of which is counted how many `hash % N` would move.
+/// Number of keys sampled to estimate the movement under `hash % N`.
 const SAMPLE_KEYS: u32 = 100_000;
 
-/// A ring, told.
+/// The report. `Display` prints it as tables.
 #[derive(Debug, Serialize)]
 pub struct RingReport {
-    /// Of each server.
+    /// Each server's share, in list order.
     pub servers: Vec<Share>,
-    /// What changes would move: each server's leave, then the join that was asked for, or of one more ordinary server.
+    /// The effect of each server leaving (unless it is the only one), followed by the effect of one join.
     pub changes: Vec<Change>,
-    /// Every virtual node, clockwise; only when asked for.
+    /// All virtual nodes in clockwise order, or empty if they were not requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tokens: Vec<Token>,
 }
 
-/// A server's part.
+/// One server's share of the ring.
 #[derive(Debug, Serialize)]
 pub struct Share {
-    /// `host:port`.
+    /// The server, as `host:port`.
     pub server: String,
-    /// 100 is ordinary.
+    /// The server's weight. The default is 100.
     pub weight: u16,
-    /// Virtual nodes.
+    /// Number of virtual nodes.
     pub tokens: usize,
-    /// Part of the ring, percent.
+    /// Percentage of the ring that the server owns.
     pub percent: f64,
 }
 
-/// What a change moves.
+/// The effect of one membership change.
 #[derive(Debug, Serialize)]
 pub struct Change {
-    /// `join` or `leave`.
+    /// The kind of change: `join` or `leave`.
     pub change: &'static str,
-    /// Who.
+    /// The server that joins or leaves.
     pub server: String,
-    /// Keys that change their server, percent.
+    /// Percentage of keys that move to another server.
     pub moves_percent: f64,
-    /// The same were keys placed by `hash % N`.
+    /// Percentage of keys that would move under `hash % N`.
     pub modulo_moves_percent: f64,
 }
 
 /// A virtual node.
 #[derive(Debug, Serialize)]
 pub struct Token {
-    /// Where it stands: it takes the keys behind the token before it, up to this position.
+    /// Position on the ring. The virtual node owns the range after the previous one, up to and including this position.
     pub position: u32,
-    /// Whose it is.
+    /// The server that owns the virtual node.
     pub server: String,
 }
 
-/// Tells of the ring of `servers`, with the join of `joining`, and every token when `tokens` says so.
+/// Builds the report for `servers`. It lists all virtual nodes if `tokens` is true.
+///
+/// `joining` is the server whose join is simulated. The default is a new server of weight 100.
 ///
 /// # Errors
-/// When the list of servers is wrong, with the one that joins or without.
+/// If `servers` is empty, or if it has a duplicate or a hash collision, with or without the joining server.
 pub fn report(servers: &[Server], joining: Option<Server>, tokens: bool) -> Result<RingReport, ServersError> {
     let ring = servers::ring(servers)?;
     let candidates = || (1..).map(|n| Server { name: format!("new-server:{n}"), weight: 100 });
@@ -96,7 +100,7 @@ fn shares(servers: &[Server], ring: &Ring) -> Vec<Share> {
     servers.iter().zip(widths).map(share).collect()
 }
 
-/// The width of each token's arc, with its owner.
+/// Returns the width of each token's hash range, with the index of its server.
 fn range_widths(ring: &Ring) -> Vec<(u64, usize)> {
     let tokens: Vec<(u32, usize)> = ring.tokens().map(|(position, at)| (position.0, at)).collect();
     let mut before = tokens.last().map_or(0, |last| i64::from(last.0) - (1 << 32));
@@ -107,7 +111,7 @@ fn range_widths(ring: &Ring) -> Vec<(u64, usize)> {
     tokens.into_iter().map(range_width).collect()
 }
 
-/// What moves when the servers become `after`.
+/// Computes the keys that move when the server list changes from `before` to `after`.
 fn change(
     change: &'static str,
     server: &Server,
@@ -115,7 +119,7 @@ fn change(
     after: &[Server],
 ) -> Result<Change, ServersError> {
     let ring_after = servers::ring(after)?;
-    // Between two neighbouring tokens of both rings together nothing changes its owner but as a whole.
+    // The tokens of both rings divide the positions into ranges that each have a single owner in either ring.
     let mut edges: Vec<u32> = ring.tokens().chain(ring_after.tokens()).map(|(position, _)| position.0).collect();
     edges.sort_unstable();
     edges.dedup();
@@ -138,7 +142,7 @@ fn change(
     })
 }
 
-/// The same for `hash % N`, counted over keys.
+/// Estimates, from a sample, the percentage of keys that would move under `hash % N`.
 fn modulo_moves_percent(before: &[Server], after: &[Server]) -> f64 {
     let owner_of =
         |servers: &[Server], hash: u64| servers.get((hash % servers.len() as u64) as usize).map(|s| s.name.clone());
@@ -186,12 +190,15 @@ mod tests {
         assert!(summary.tokens.is_sorted_by_key(|token| token.position));
         assert_eq!(summary.changes.len(), 4);
         for (share, leave) in summary.servers.iter().zip(&summary.changes) {
-            assert!((share.percent - leave.moves_percent).abs() < 1e-6, "a leave moves what the server had: {leave:?}");
+            assert!(
+                (share.percent - leave.moves_percent).abs() < 1e-6,
+                "a leave moves exactly the server's share: {leave:?}"
+            );
             assert!(leave.modulo_moves_percent > leave.moves_percent, "{leave:?}");
         }
         let join = &summary.changes[3];
-        assert!((15.0..25.0).contains(&join.moves_percent), "a fifth of the weight: {join:?}");
-        assert!((70.0..80.0).contains(&join.modulo_moves_percent), "three of four: {join:?}");
+        assert!((15.0..25.0).contains(&join.moves_percent), "the new server has 20% of the weight: {join:?}");
+        assert!((70.0..80.0).contains(&join.modulo_moves_percent), "modulo hashing moves 75% of the keys: {join:?}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! In front of a real cluster of three nodes: its commands, and real clients doing their basics unchanged.
+//! Tests of cluster mode against a real 3-node cluster.
 
 mod clients;
 mod commands;

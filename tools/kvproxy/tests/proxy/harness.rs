@@ -1,4 +1,4 @@
-//! Processes on loopback, ended by their ids whatever a test does, and a plain client.
+//! Test harness: child processes on loopback that are killed on drop, and a minimal blocking client.
 
 pub mod cluster;
 pub mod fake;
@@ -11,26 +11,26 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long anything that must come may take.
+/// Maximum time to wait for an expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits for something that must come.
+/// Polls `done` until it returns true. Panics with `description` after [`TIMEOUT`].
 pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !done() {
-        assert!(Instant::now() < deadline, "it never came: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// So many free ports in a row, below those that the system gives out by itself.
+/// Returns the first of `count` consecutive free ports, below the kernel's ephemeral port range.
 pub fn free_ports(count: u16) -> u16 {
     let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let mut from = std::iter::repeat_with(|| rand::random_range(10_000..32_000 - count));
     from.find(|first| (0..count).all(|at| free(first + at))).unwrap()
 }
 
-/// A process that ends with this.
+/// A child process that is killed on drop.
 pub struct Process(Child);
 
 impl Process {
@@ -42,19 +42,19 @@ impl Process {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// SIGKILL, and its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
     }
 
-    /// Its exit code, once it has ended by itself.
+    /// Waits for the process to exit by itself, and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
-        wait_until("its end", || self.0.try_wait().unwrap().is_some());
+        wait_until("the process exits", || self.0.try_wait().unwrap().is_some());
         self.0.wait().unwrap().code()
     }
 
-    /// Resident memory now, KiB.
+    /// Returns the current resident set size in KiB.
     pub fn memory_kib(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -64,17 +64,17 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Already ended, in some tests. One that is stopped ends too.
+        // Ignore errors: the process may have exited already. SIGKILL also ends a stopped process.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A proxy.
+/// A running `kvproxy` process.
 pub struct Proxy {
     pub process: Process,
     pub address: SocketAddr,
-    /// Where its counters are, when it was told to show them.
+    /// Address of the metrics endpoint, if `--metrics` was given.
     pub metrics: Option<SocketAddr>,
 }
 
@@ -86,12 +86,12 @@ impl Proxy {
         let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
         let mut metrics = None;
         loop {
-            let line = lines.next().expect("it says where it listens").unwrap();
+            let line = lines.next().expect("the proxy should print its listen address").unwrap();
             if let Some(address) = line.strip_prefix("listening on ") {
                 return Proxy { process, address: address.parse().unwrap(), metrics };
             }
-            let counters = line.strip_prefix("counters at http://").and_then(|rest| rest.strip_suffix("/metrics"));
-            metrics = counters.map(|address| address.parse().unwrap());
+            let endpoint = line.strip_prefix("metrics at http://").and_then(|rest| rest.strip_suffix("/metrics"));
+            metrics = endpoint.map(|address| address.parse().unwrap());
         }
     }
 
@@ -99,19 +99,19 @@ impl Proxy {
         Client::connect(self.address)
     }
 
-    /// One counter, by the beginning of its line.
+    /// Scrapes the proxy and returns the value of the metric whose line starts with `prefix`.
     pub fn metric(&self, prefix: &str) -> f64 {
         let mut stream = TcpStream::connect(self.metrics.unwrap()).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
         let mut page = String::new();
         stream.read_to_string(&mut page).unwrap();
         assert!(page.contains("# EOF"), "{page}");
-        // What never happened has no line yet.
+        // A labeled counter has no line until its first increment.
         page.lines().find_map(|found| found.strip_prefix(prefix)).map_or(0.0, |found| found.trim().parse().unwrap())
     }
 }
 
-/// A plain blocking client: sends bytes, reads bytes.
+/// A blocking client that sends and receives raw bytes.
 pub struct Client(pub TcpStream);
 
 impl Client {
@@ -126,28 +126,28 @@ impl Client {
         self.0.write_all(bytes).unwrap();
     }
 
-    /// Exactly these bytes must come.
+    /// Asserts that the next bytes received are exactly `bytes`.
     pub fn expect(&mut self, bytes: &str) {
         let mut found = vec![0; bytes.len()];
         let read = self.0.read_exact(&mut found);
         assert_eq!(String::from_utf8_lossy(&found), bytes, "{read:?}");
     }
 
-    /// Nothing comes for a while.
+    /// Asserts that nothing arrives for 300 ms.
     pub fn expect_silence(&mut self) {
         self.0.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        let error = self.0.peek(&mut [0]).expect_err("something came");
+        let error = self.0.peek(&mut [0]).expect_err("expected no data");
         assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
         self.0.set_read_timeout(Some(TIMEOUT)).unwrap();
     }
 
-    /// Asks in a line, and compares the answer.
+    /// Sends `line` as an inline command and asserts that the reply is `reply`.
     pub fn assert_reply(&mut self, line: &str, reply: &str) {
         self.send(format!("{line}\r\n").as_bytes());
         self.expect(reply);
     }
 
-    /// A line of an answer, without its end.
+    /// Reads one line, without its CRLF.
     pub fn read_line(&mut self) -> String {
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") {
@@ -157,7 +157,7 @@ impl Client {
         String::from_utf8(line).unwrap().trim_end().to_owned()
     }
 
-    /// The same, or as much of it as came before the connection ended.
+    /// Reads one line, or the part of it that arrives before the connection closes.
     pub fn read_line_or_eof(&mut self) -> String {
         let (mut line, mut byte) = (Vec::new(), [0]);
         while !line.ends_with(b"\r\n") && self.0.read(&mut byte).is_ok_and(|bytes| bytes > 0) {
@@ -166,19 +166,19 @@ impl Client {
         String::from_utf8_lossy(&line).trim_end().to_owned()
     }
 
-    /// Asks in a line; gives the first line of the answer.
+    /// Sends `line` as an inline command and returns the first line of the reply.
     pub fn request(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\n").as_bytes());
         self.read_line()
     }
 
-    /// The whole answer to a line, on a connection that ends with it.
+    /// Sends `line` followed by `QUIT`, and returns both replies in full.
     pub fn request_and_quit(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\nQUIT\r\n").as_bytes());
         self.read_to_end()
     }
 
-    /// Everything that comes until the other side closes.
+    /// Reads until the peer closes or resets the connection.
     pub fn read_to_end(&mut self) -> String {
         let mut rest = Vec::new();
         let mut chunk = [0; 4096];
@@ -187,17 +187,17 @@ impl Client {
                 Ok(0) => break,
                 Ok(bytes) => rest.extend_from_slice(&chunk[..bytes]),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => break,
-                Err(error) => panic!("it does not close: {error}"),
+                Err(error) => panic!("the peer did not close the connection: {error}"),
             }
         }
         String::from_utf8_lossy(&rest).into_owned()
     }
 }
 
-/// A program beside this test's own build output.
+/// Returns the path of binary `name` in the build directory of this test.
 pub fn binary_path(name: &str) -> PathBuf {
     let exe = std::env::current_exe().unwrap();
     let program = exe.parent().unwrap().parent().unwrap().join(name);
-    assert!(program.is_file(), "{} is not there: `cargo build -p {name}` first", program.display());
+    assert!(program.is_file(), "{} does not exist; run `cargo build -p {name}` first", program.display());
     program
 }

@@ -1,4 +1,4 @@
-//! What hostile and clumsy clients may cost: their own connections.
+//! Tests of resource limits and shutdown: a hostile or faulty client may lose only its own connection.
 
 mod bytes;
 mod drain;

@@ -1,6 +1,6 @@
-//! The proxy as a process: in front of real Redis servers, in front of a real cluster, and in front of hostile clients.
+//! End-to-end tests of the `kvproxy` binary with real Redis servers, a real cluster, and hostile clients.
 
-#![expect(clippy::unwrap_used, reason = "only tests stand here: what fails is their failure")]
+#![expect(clippy::unwrap_used, reason = "test code: a panic is a test failure")]
 
 mod cluster;
 mod harness;

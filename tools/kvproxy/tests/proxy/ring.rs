@@ -1,4 +1,4 @@
-//! In front of Redis servers.
+//! Tests of ring mode against real and fake Redis servers.
 
 mod commands;
 mod links;

@@ -1,4 +1,5 @@
-// ioredis's basics: basics.js PORT PATH-OF-IOREDIS
+// Smoke test of kvproxy in cluster mode with ioredis. Prints "ok" on success.
+// Usage: node basics.js PORT IOREDIS_MODULE_PATH
 const assert = require("assert");
 const Redis = require(process.argv[3]);
 
@@ -9,13 +10,13 @@ async function basics() {
   assert.equal(await client.get("js:a"), "1");
   assert.equal(await client.mset({ "js:b": "2", "js:c": "3" }), "OK");
   assert.deepEqual(await client.mget("js:a", "js:none", "js:c"), ["1", null, "3"]);
-  const answers = await client.pipeline().set("js:d", "4").get("js:d").strlen("js:d").exists("js:d").exec();
-  assert.deepEqual(answers, [[null, "OK"], [null, "4"], [null, 1], [null, 1]]);
+  const replies = await client.pipeline().set("js:d", "4").get("js:d").strlen("js:d").exists("js:d").exec();
+  assert.deepEqual(replies, [[null, "OK"], [null, "4"], [null, 1], [null, 1]]);
   assert.equal(await client.del("js:a", "js:b", "js:none"), 2);
   assert.equal(await client.unlink("js:c", "js:d"), 2);
   await assert.rejects(client.incr("js:a"), /unknown command/);
   client.disconnect();
-  console.log("all is well");
+  console.log("ok");
 }
 
 basics().catch((error) => { console.error(error); process.exit(1); });

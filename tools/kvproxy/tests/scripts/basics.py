@@ -1,11 +1,14 @@
-"""redis-py's basics: basics.py PORT python|hiredis"""
+"""Smoke test of kvproxy in cluster mode with redis-py. Prints "ok" on success.
+
+Usage: basics.py PORT python|hiredis
+"""
 
 import sys
 import redis
 from redis import connection
 
 port, parser = int(sys.argv[1]), sys.argv[2]
-try:  # since redis-py 5
+try:  # redis-py 5 and later
     from redis._parsers import _HiredisParser as Hiredis, _RESP2Parser as Python
 except ImportError:
     Hiredis, Python = connection.HiredisParser, connection.PythonParser
@@ -27,14 +30,14 @@ for n in range(500):
     pipeline.set(f"py:{n}", n)
 for n in range(500):
     pipeline.get(f"py:{n}")
-answers = pipeline.execute()
-assert answers[:500] == [True] * 500
-assert answers[500:] == [str(n).encode() for n in range(500)]
+replies = pipeline.execute()
+assert replies[:500] == [True] * 500
+assert replies[500:] == [str(n).encode() for n in range(500)]
 assert client.delete("py:a", "py:b", "py:none") == 2
 assert client.unlink("py:c") == 1
 try:
     client.incr("py:a")
-    sys.exit("INCR does not exist")
+    sys.exit("INCR should have been rejected")
 except redis.ResponseError as error:
     assert "unknown command" in str(error), error
-print("all is well")
+print("ok")

@@ -1,4 +1,7 @@
-//! What is applied: the same on all replicas (State Machine Safety, Raft §5.4.3), and each operation once.
+//! Checks State Machine Safety (Raft §5.4.3) and exactly-once execution.
+//!
+//! All replicas must apply the same entry, with the same results, at each index. Each client operation must take effect
+//! at only one index.
 
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
 use ringkv_wire::ids::{ClientId, ShardId};
@@ -11,26 +14,26 @@ struct AppliedEntry {
     term: u64,
     log_time_ms: u64,
     body_crc: u32,
-    /// What its operations were answered.
+    /// Checksum of the results of the entry's operations.
     results_crc: u32,
 }
 
-/// What one group applied: the first replica that applies an entry decides what it is.
+/// The entries that one Raft group has applied. The first replica to apply an index sets the expected value.
 #[derive(Default)]
 pub struct AppliedLog {
-    /// At their index - 1.
+    /// Element `i` describes log index `i + 1`.
     entries: Vec<Option<AppliedEntry>>,
-    /// At which index each operation took effect.
+    /// The index at which each operation, identified by client and sequence number, took effect.
     applied_at: BTreeMap<(ClientId, u64), u64>,
 }
 
 impl AppliedLog {
-    /// Index of the last entry that anybody applied.
+    /// Returns the highest index that any replica has applied.
     pub fn last_index(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// A replica applied an entry.
+    /// Records that a replica applied `entry` with `results`, and returns any violations.
     pub fn on_apply(&mut self, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
         let Some(at) = entry.index.checked_sub(1).and_then(|at| usize::try_from(at).ok()) else {
             return vec![format!("{} index 0 was applied", entry.shard)];
@@ -55,10 +58,11 @@ impl AppliedLog {
     fn check_monotonic(&self, at: usize, shard: ShardId) -> Option<String> {
         let (now, before) = (self.entries[at]?, self.entries[at.checked_sub(1)?]?);
         let regressed = before.term > now.term || before.log_time_ms > now.log_time_ms;
-        regressed.then(|| format!("{shard}: term or log time go back from {before:?} to {now:?}"))
+        regressed.then(|| format!("{shard}: term or log time decreased from {before:?} to {now:?}"))
     }
 
-    /// Exactly once: whatever the client heard, and whether it still listens.
+    /// Checks that no operation takes effect twice. Unlike the linearizability check, this also covers operations whose
+    /// reply never reached the client.
     fn check_exactly_once(&mut self, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
         if entry.kind != EntryKind::Operations || results.is_empty() {
             return Vec::new();
@@ -66,6 +70,7 @@ impl AppliedLog {
         let Ok(body) = Operations::decode(entry.body.clone()) else { return Vec::new() };
         let mut violations = Vec::new();
         for (op, result) in body.ops.iter().zip(results) {
+            // A deduplicated retry returns the version of its first execution, so it has no effect at this index.
             if result.status != Status::Ok || result.version != entry.index {
                 continue;
             }

@@ -1,15 +1,17 @@
-//! Replicas are equal at equal index, whenever and wherever they were there.
+//! Checks that all replicas of a shard have the same state digest at the same applied index.
+//!
+//! The digests need not be taken at the same time: each is compared with the first one recorded for its index.
 
 use ringkv_shard::digest::Digest;
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 
-/// The first digest of each shard and index.
+/// The first digest seen for each shard and index, with the store that produced it.
 #[derive(Default)]
 pub struct Digests(BTreeMap<(ShardId, u64), (StoreId, Digest)>);
 
 impl Digests {
-    /// A replica's state came to this.
+    /// Records a replica's digest. Returns a violation if it differs from the first digest at that index.
     pub fn check(&mut self, store: StoreId, shard: ShardId, digest: Digest) -> Option<String> {
         let (first, state) = *self.0.entry((shard, digest.index)).or_insert((store, digest));
         (state != digest).then(|| {

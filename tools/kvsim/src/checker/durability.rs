@@ -1,4 +1,7 @@
-//! What each store's disk durably holds, whatever the store says; and whether a new life finds it again.
+//! Checks that durable state survives a restart.
+//!
+//! A model of each store's WAL is built only from the writes that the disk reports as synced, so it does not depend on
+//! the store's own bookkeeping. After a restart, each replica's recovered state is compared with that model.
 
 use super::replica_view::ReplicaView;
 use ringkv_storage::wal::HardState;
@@ -6,23 +9,23 @@ use ringkv_storage::wal::durable_model::{DurableLog, DurableModel};
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 
-/// One store's disk, over all its lives.
+/// The durable state of one store's disk, tracked across restarts.
 pub struct DiskState {
     model: DurableModel,
-    /// What was durable when the last life that had opened ended.
+    /// The durable state at the end of the last process lifetime in which the store opened.
     before_restart: BTreeMap<ShardId, DurableLog>,
-    /// What the tables were said to hold durably, by index.
+    /// For each shard, the highest log index that the store has reported as flushed to tables.
     flushed: BTreeMap<ShardId, u64>,
-    /// The present life has opened.
+    /// Whether the store has opened in the current process lifetime.
     opened: bool,
-    /// Log or manifest were damaged in silence, or wiped: what this store promised may be gone.
+    /// Whether the WAL or manifest was silently corrupted or wiped. If so, the store may have lost durable state.
     pub corrupt: bool,
 }
 
-/// The disks of all stores.
+/// The durable state of every store.
 pub type DiskStates = BTreeMap<StoreId, DiskState>;
 
-/// A replica's term, vote and log.
+/// Copies a replica's term, vote, compacted index and entry terms.
 pub fn log_state(view: &dyn ReplicaView) -> DurableLog {
     let state = view.summary();
     let terms = (state.compacted.0 + 1..=state.last.0).map_while(|index| view.term_at(index));
@@ -30,42 +33,46 @@ pub fn log_state(view: &dyn ReplicaView) -> DurableLog {
 }
 
 impl DiskState {
-    /// An empty disk of a store whose log has this identity.
+    /// Creates the state of an empty disk for a store whose WAL has the identity `log_identity`.
     pub fn new(log_identity: [u8; 16]) -> DiskState {
         let (model, before_restart, flushed) = (DurableModel::new(log_identity), BTreeMap::new(), BTreeMap::new());
         DiskState { model, before_restart, flushed, opened: false, corrupt: false }
     }
 
-    /// A write has become durable.
+    /// Records that a write to the WAL file `name` has become durable.
     pub fn on_synced(&mut self, name: &str, offset: u64, bytes: &[u8]) {
         self.model.on_durable_write(name, offset, bytes);
     }
 
-    /// What is durable now, for tests of other checks.
+    /// Overwrites a shard's durable state, for tests of the other checkers.
     #[cfg(test)]
     pub fn set_recovered(&mut self, shard: ShardId, durable_log: DurableLog) {
         self.model.set_recovered(shard, durable_log);
     }
 
-    /// A new life begins: it has read nothing yet. Lives that never opened promised nothing.
+    /// Saves the durable state that the starting store must recover. If the previous lifetime never opened, it made no
+    /// guarantees, and the earlier saved state remains.
     pub fn on_store_start(&mut self) {
         if std::mem::replace(&mut self.opened, false) {
             self.before_restart = self.model.shards().clone();
         }
     }
 
-    /// The tables say that they hold everything up to `index`.
+    /// Records that the shard's tables durably hold all entries up to `index`.
     pub fn on_flush(&mut self, shard: ShardId, index: u64) {
         let flushed = self.flushed.entry(shard).or_default();
         *flushed = index.max(*flushed);
     }
 
-    /// A shard as it is durable now.
+    /// Returns the shard's current durable term, vote and log, or `None` if nothing is recorded for it.
     pub fn durable_state(&self, shard: ShardId) -> Option<&DurableLog> {
         self.model.shard(shard)
     }
 
-    /// A replica was opened. Durable is durable: what was there before is there again, or a later leader replaced it.
+    /// Checks a newly opened replica against the state that was durable before the restart.
+    ///
+    /// Every durable entry must be recovered unless a later leader replaced it. `committed` returns the term of the
+    /// committed entry at an index.
     pub fn on_open(
         &mut self,
         shard: ShardId,
@@ -80,40 +87,40 @@ impl DiskState {
         }
         let (flushed, commit) = (self.flushed.get(&shard).copied().unwrap_or(0), view.summary().commit);
         if commit < flushed && !self.corrupt {
-            violations.push(format!("its tables held {flushed} durably, and now {commit}"));
+            violations.push(format!("tables were flushed up to index {flushed}, but the commit index is {commit}"));
         }
         self.model.set_recovered(shard, recovered);
         violations
     }
 }
 
-/// What of `before` is not in `found`.
+/// Describes the first part of `before` that is missing from `recovered`, if any.
 fn find_lost_state(
     before: &DurableLog,
     recovered: &DurableLog,
     committed: impl Fn(u64) -> Option<u64>,
 ) -> Option<String> {
     if !recovered.hard.can_follow(&before.hard) {
-        return Some(format!("{:?} were durable, and now {:?} are", before.hard, recovered.hard));
+        return Some(format!("{:?} was durable, but recovery found {:?}", before.hard, recovered.hard));
     }
     let from = before.compacted.0.max(recovered.compacted.0);
     if recovered.last_index() < before.compacted.0 {
         return Some(format!(
-            "its log was durable up to {}, and now ends at {}",
+            "the log was durable up to index {}, but now ends at {}",
             before.last_index(),
             recovered.last_index()
         ));
     }
     let index = (from + 1..=before.last_index()).find(|&index| recovered.term_at(index) != before.term_at(index))?;
     let term = before.term_at(index).unwrap_or_default();
-    // A tail that a later leader replaced, by writes that no sync had covered yet.
+    // A later leader may have replaced an uncommitted tail with writes that survived without being synced.
     let replaced = recovered.term_at(index).unwrap_or(recovered.last_term()) > term;
     if replaced && committed(index) != Some(term) {
         return None;
     }
     let now = recovered.term_at(index);
     Some(format!(
-        "entry {index} of term {term} was durable; now its term is {now:?}, the log ends at {}",
+        "entry {index} of term {term} was durable, but now has term {now:?}; the log ends at {}",
         recovered.last_index()
     ))
 }
@@ -155,13 +162,13 @@ mod tests {
         };
         let (voted, other) = (by(2), by(1));
         let violations = [
-            (&before, state_with(2, (2, 1), &[1, 1, 3]), "durable, and now"),
-            (&voted, before.clone(), "durable, and now"),
-            (&voted, other, "durable, and now"),
+            (&before, state_with(2, (2, 1), &[1, 1, 3]), "but recovery found"),
+            (&voted, before.clone(), "but recovery found"),
+            (&voted, other, "but recovery found"),
             (&before, state_with(3, (2, 1), &[1, 1]), "entry 5"),
             (&before, state_with(3, (2, 1), &[1, 1, 2]), "entry 5"),
             (&before, state_with(3, (0, 0), &[]), "ends at 0"),
-            // Replaced by a later leader, but committed.
+            // A later leader must not replace a committed entry.
             (&before, state_with(4, (2, 1), &[4]), "entry 3"),
         ];
         for (before, recovered, expected) in violations {

@@ -1,5 +1,7 @@
-//! What is known of one group from all its replicas together: who led which term, which entries there are, which are
-//! committed.
+//! Raft safety checks that span all replicas of a group.
+//!
+//! [`RaftGroup`] remembers the leader of each term, every entry that has appeared in any log, and the committed
+//! entries. Each replica's steps are checked against this global history.
 
 use super::StoreRun;
 use super::durability::{DiskStates, log_state};
@@ -9,61 +11,62 @@ use ringkv_storage::wal::durable_model::DurableLog;
 use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 
-/// An entry, wherever it stands: the term of the one before it, and its body's checksum.
+/// The properties of an entry that must be equal in every log that has the same index and term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryFingerprint {
-    /// Term of the entry before it.
+    /// Term of the preceding entry.
     pub prev_term: u64,
-    /// Checksum of its body.
+    /// Checksum of the entry's body.
     pub crc: u32,
 }
 
-/// One replica in its present life, as it was after its last step.
+/// A replica's state after its latest step.
 pub struct TrackedReplica {
-    /// Its life.
+    /// The store lifetime that the state belongs to.
     pub run: StoreRun,
-    /// All but the log.
+    /// Role, term, vote and indexes.
     pub state: ReplicaSummary,
-    /// Its log.
+    /// The terms of the replica's log entries.
     pub log: DurableLog,
 }
 
-/// One group.
+/// The global history of one Raft group.
 pub struct RaftGroup {
-    /// Which.
+    /// The shard that the group replicates.
     pub shard: ShardId,
-    /// Who led each term.
+    /// The leader of each term.
     pub leaders: BTreeMap<u64, StoreRun>,
-    /// Every entry that was ever in a log, by index and term.
+    /// Every entry that has appeared in any log, keyed by index and term.
     pub entries: BTreeMap<(u64, u64), EntryFingerprint>,
-    /// Of each committed entry, at its index - 1: its term, and the term of the leader that committed it.
+    /// Element `i` describes committed index `i + 1`: the entry's term, and the term of the leader that committed it.
     pub committed: Vec<(u64, u64)>,
-    /// The replicas that were looked at.
+    /// The replicas that have opened so far.
     pub replicas: BTreeMap<StoreId, TrackedReplica>,
-    /// Role and term of the replica that stepped last, when the step changed them.
+    /// The new role and term, if the latest step changed either. The caller takes the value after each step.
     pub role_change: Option<(Role, u64)>,
 }
 
 impl RaftGroup {
-    /// Nothing is known.
+    /// Creates a group with an empty history.
     pub fn new(shard: ShardId) -> RaftGroup {
         let (leaders, entries, committed, replicas) = Default::default();
         RaftGroup { shard, leaders, entries, committed, replicas, role_change: None }
     }
 
-    /// The term of a committed entry.
+    /// Returns the term of the entry at `index`, or `None` if that index is not committed.
     pub fn committed_term(&self, index: u64) -> Option<u64> {
         self.committed.get(usize::try_from(index.checked_sub(1)?).ok()?).map(|(term, _)| *term)
     }
 
-    /// Somebody leads. Election Safety (Raft §5.2).
+    /// Records `run` as the leader of `term` and checks Election Safety (Raft §5.2).
     pub fn check_single_leader(&mut self, run: StoreRun, term: u64) -> Option<String> {
         let first = *self.leaders.entry(term).or_insert(run);
         let (a, b) = (first.0, run.0);
         (first != run).then(|| format!("Election Safety: {}: two leaders of term {term}: {a} and {b}", self.shard))
     }
 
-    /// A replica was opened: all of it is new to the checks. Its disk has judged what it must hold.
+    /// Starts tracking a newly opened replica, and checks its whole log as if one step had appended it. The durability
+    /// checker separately verifies that the log lacks nothing.
     pub fn on_open(&mut self, run: StoreRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
         let log = log_state(view);
         let compacted = log.compacted;
@@ -75,14 +78,15 @@ impl RaftGroup {
         violations
     }
 
-    /// What lies below a floor was applied, so it was committed.
+    /// Checks that a log's compacted index and term belong to a committed entry. Only applied entries may be compacted.
     pub fn check_compacted(&self, compacted: (u64, u64)) -> Option<String> {
         let committed_term = if compacted.0 == 0 { Some(0) } else { self.committed_term(compacted.0) };
         (committed_term != Some(compacted.1))
-            .then(|| format!("a log begins behind {compacted:?}, but the term committed there is {committed_term:?}"))
+            .then(|| format!("log is compacted to {compacted:?}, but the committed term there is {committed_term:?}"))
     }
 
-    /// A leader was elected: a majority's durable votes stand behind it.
+    /// Checks that a majority has durably voted for a new leader. A voter whose durable term is already higher, or
+    /// whose disk is corrupt, counts as having voted.
     pub fn check_votes_durable(
         &self,
         leader: StoreId,
@@ -99,8 +103,9 @@ impl RaftGroup {
             .then(|| format!("Election Safety: {leader} leads term {term} without a majority's durable votes"))
     }
 
-    /// A new leader has every entry that leaders of lower terms committed. Its log matches all others (checked by itself), so
-    /// the last one stands for all. Leader Completeness (Raft §5.4.3).
+    /// Checks Leader Completeness (Raft §5.4.3): the leader of `term` has every entry committed in an earlier term.
+    ///
+    /// Log Matching is checked separately, so it is enough to look for the last such entry.
     pub fn check_leader_completeness(&self, term: u64, log: &DurableLog) -> Option<String> {
         let at = self.committed.iter().rposition(|(_, leader_term)| *leader_term < term)?;
         let (index, entry_term) = (at as u64 + 1, self.committed[at].0);
@@ -108,12 +113,14 @@ impl RaftGroup {
         (!has).then(|| {
             let found = log.term_at(index);
             format!(
-                "Leader Completeness: term {term} began without committed entry {index} of term {entry_term}: {found:?}"
+                "Leader Completeness: leader of term {term} lacks committed entry {index} of term {entry_term} \
+                 (found {found:?})"
             )
         })
     }
 
-    /// A leader of `term` says that everything up to `index` is committed: durable on a majority, as the disks tell.
+    /// Records that the leader of `term` has committed all entries up to `index`. The entry at `index` must be from
+    /// `term` and durable on a majority of the disks.
     pub fn on_leader_commit(
         &mut self,
         term: u64,
@@ -125,7 +132,7 @@ impl RaftGroup {
         let entry = view.term_at(index);
         if entry != Some(term) {
             violations.push(format!(
-                "a leader of term {term} commits by counting entry {index} of term {entry:?} (Raft §5.4.2)"
+                "leader of term {term} committed entry {index} of term {entry:?} by counting replicas (Raft §5.4.2)"
             ));
         }
         let has = |store: StoreId| {
@@ -137,20 +144,22 @@ impl RaftGroup {
         };
         if !is_majority(view.config(), has) {
             violations
-                .push(format!("entry {index} of term {entry:?} counts as committed, durable on less than a majority"));
+                .push(format!("entry {index} of term {entry:?} is committed but durable on less than a majority"));
         }
         for at in self.committed.len() as u64 + 1..=index {
             self.committed.push((view.term_at(at).unwrap_or_default(), term));
         }
-        // Leaders of later terms must have had it from the start.
+        // Leaders already elected in later terms must also have the newly committed entries.
         let later = self.replicas.values().filter(|r| r.state.role == Role::Leader && r.state.hard_state.0 > term);
         let missing = later.filter_map(|r| self.check_leader_completeness(r.state.hard_state.0, &r.log));
         violations.extend(missing.collect::<Vec<_>>());
         violations
     }
 
-    /// An entry stands in a log. Log Matching (Raft §5.3): equal index and term mean equal entries, and equal ones before;
-    /// and only the leader of a term makes its entries.
+    /// Checks Log Matching (Raft §5.3) for the entry with index and term `at`.
+    ///
+    /// Entries with equal index and term must have equal bodies and equal preceding terms. An entry must first appear
+    /// in the log of its term's leader; `is_author` says whether the replica is that leader.
     pub fn check_log_matching(
         &mut self,
         at: (u64, u64),
@@ -164,7 +173,7 @@ impl RaftGroup {
             Some(_) => None,
             None => {
                 self.entries.insert(at, fingerprint);
-                (!is_author).then(|| format!("entry {} of term {} stands in a log, and no leader made it", at.0, at.1))
+                (!is_author).then(|| format!("entry {} of term {} was not created by a leader", at.0, at.1))
             }
         }
     }

@@ -1,16 +1,18 @@
-//! No acknowledged write is lost: said directly, beside what linearizability implies.
+//! Checks that no acknowledged write is lost.
+//!
+//! Linearizability implies this property, but a direct check names the lost write.
 
 use lincheck::{Kind, Op, Outcome};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 struct KeyOps<'o> {
-    /// The last read that was answered.
+    /// The successful read that started last.
     last_read: Option<&'o Op>,
     writes: Vec<&'o Op>,
 }
 
-/// Keys whose last answered read, made after their writes, shows less than was acknowledged.
+/// Returns one violation per key whose last successful read is older than a write acknowledged before that read began.
 pub fn lost_writes(history: &[Op]) -> Vec<String> {
     let mut keys: BTreeMap<&str, KeyOps> = BTreeMap::new();
     for op in history {
@@ -33,7 +35,7 @@ fn check_key(name: &str, key: &KeyOps) -> Option<String> {
     let version = write.version?;
     let explained = match (&last.value, last.version) {
         (Some(_), Some(found)) => found >= version,
-        // Absent: by this very delete, or by one that nobody heard the end of.
+        // The key is absent. That requires a delete at this version or later, or a delete with an unknown outcome.
         _ => {
             let deletes =
                 |w: &&Op| w.kind == Kind::Delete && (w.outcome == Outcome::Unknown || w.version >= write.version);
@@ -41,7 +43,7 @@ fn check_key(name: &str, key: &KeyOps) -> Option<String> {
         }
     };
     let found = last.version;
-    (!explained).then(|| format!("acknowledged and lost: {name} at version {version}: the last read found {found:?}"))
+    (!explained).then(|| format!("acknowledged write lost: {name} at version {version}; the last read found {found:?}"))
 }
 
 #[cfg(test)]
@@ -73,7 +75,7 @@ mod tests {
             &[op(Put, 0, Ok, Some(3)), op(Get, 10, Ok, Some(9))],
             &[op(Put, 0, Ok, Some(3)), op(Delete, 4, Ok, Some(5)), op(Get, 10, Ok, None)],
             &[op(Put, 0, Ok, Some(3)), op(Delete, 4, Unknown, None), op(Get, 10, Ok, None)],
-            // Still under way when the read was asked.
+            // The write is concurrent with the read.
             &[op(Get, 0, Ok, None), op(Put, 0, Ok, Some(3))],
         ];
         for history in valid {

@@ -1,7 +1,8 @@
-//! What leaves a store: a vote, a candidacy or an acknowledgement is a promise, and its disk must hold it already.
+//! Checks Raft's persist-before-send rule.
 //!
-//! The bytes are read as they go to the network and compared with what the disk has made durable; what the store believes
-//! of itself does not come into it.
+//! A store may send a vote request, a granted vote or an append acknowledgement only after the state behind it is
+//! durable. The checker decodes the bytes that the store hands to the network and compares them with the disk's durable
+//! state. It does not rely on the store's own view of durability.
 
 use super::durability::DiskState;
 use super::group::RaftGroup;
@@ -13,14 +14,14 @@ use ringkv_wire::frame::{FRAME_HEADER_BYTES, Kind};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 
-/// Where a frame's header says its kind and the length of its body (PROTOCOL.md §3).
+/// Offsets of the kind and the body length in a frame header (`wire/PROTOCOL.md` §3).
 const KIND_OFFSET: usize = 5;
 const BODY_LEN_OFFSET: usize = 8;
-/// Bytes before a peer message's body, where they say its kind, and its body's length (PROTOCOL.md §6.4).
+/// Size of a peer message's header, and the offsets of its kind and body length (`wire/PROTOCOL.md` §6.4).
 const MESSAGE_HEADER_BYTES: usize = 32;
 const MESSAGE_KIND_OFFSET: usize = 16;
 const MESSAGE_LEN_OFFSET: usize = 20;
-/// A candidacy, a vote, an answer to an append: the kinds of peer messages that promise something.
+/// The wire kinds of `Vote`, `VoteReply` and `AppendReply`, the messages that depend on durable state.
 const VOTE_AND_ACK_KINDS: [u8; 3] = [3, 4, 6];
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<usize> {
@@ -28,7 +29,8 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_le_bytes(four)).ok()
 }
 
-/// The promises in whole frames. Everything else is stepped over by its length, unread.
+/// Decodes the vote requests, vote replies and append replies in a sequence of complete frames. Other messages are
+/// skipped without decoding.
 pub fn votes_and_acks(bytes: &Bytes) -> Vec<PeerMessage> {
     let (mut found, mut at) = (Vec::new(), 0);
     while let (Some(&kind), Some(body_bytes)) = (bytes.get(at + KIND_OFFSET), u32_at(bytes, at + BODY_LEN_OFFSET)) {
@@ -53,7 +55,7 @@ fn collect_from_frame(frame: &Bytes, found: &mut Vec<PeerMessage>) {
     }
 }
 
-/// Whether a promise by `me` to `to` is durable; what is wrong when it is not.
+/// Returns a violation if `message`, sent by `me` to `to`, depends on state that is not yet durable.
 pub fn check_persisted(
     me: StoreId,
     to: StoreId,
@@ -70,33 +72,36 @@ pub fn check_persisted(
     let HardState { term: durable, vote } = durable_log.hard;
     let action = match &message.body {
         PeerBody::VoteReply { granted: true } if durable < term || (durable == term && vote != Some(to)) => {
-            format!("gave {to} its vote of term {term}")
+            format!("sent a vote for {to} in term {term}")
         }
         PeerBody::Vote { .. } if durable < term || (durable == term && vote != Some(me)) => {
-            format!("stands for election in term {term}")
+            format!("sent a vote request in term {term}")
         }
-        // What the winner of that very election has replaced was there when the question was made.
+        // The advertised entry may be gone if the winner of this election replaced it after the request was created.
         PeerBody::Vote { last_index, last_term, .. }
             if durable == term
                 && !has_entry(durable_log, *last_index, Some(*last_term))
                 && !lost_election(me, term, durable_log, group) =>
         {
-            format!("stands for election with entry {last_index} of term {last_term}")
+            format!("sent a vote request with last entry {last_index} of term {last_term}")
         }
-        PeerBody::AppendReply { accepted: true, .. } if durable < term => format!("acknowledged in term {term}"),
-        // What a later leader has replaced was there when the answer was made.
+        PeerBody::AppendReply { accepted: true, .. } if durable < term => {
+            format!("sent an acknowledgement in term {term}")
+        }
+        // With a higher durable term there is nothing to check: a later leader may have replaced the entry since.
         PeerBody::AppendReply { accepted: true, index, .. } if durable == term => {
             let expected = leader_term_at(group, term, *index);
             if has_entry(durable_log, *index, expected) {
                 return None;
             }
-            format!("acknowledged up to {index}, where the leader has term {expected:?},")
+            format!("sent an acknowledgement of entry {index} (term {expected:?} on the leader)")
         }
         _ => return None,
     };
     let (last, last_term) = (durable_log.last_index(), durable_log.last_term());
     Some(format!(
-        "Durable before answered: {me} {}: {action} to {to} while its disk holds term {durable}, vote {vote:?}, a log to {last} of term {last_term}",
+        "Persist before send: {me} {}: {action} to {to}, but its disk holds term {durable}, vote {vote:?} \
+         and last entry {last} of term {last_term}",
         message.shard
     ))
 }
@@ -106,12 +111,13 @@ fn has_entry(durable_log: &DurableLog, index: u64, term: Option<u64>) -> bool {
         || durable_log.term_at(index).is_some_and(|found| term.is_none_or(|term| term == found))
 }
 
-/// Whether another leads `term`, and its entries stand in the log: the election that `me` still asks for is over.
+/// Returns whether another store won `term` and has already replicated entries of that term to `me`.
 fn lost_election(me: StoreId, term: u64, durable_log: &DurableLog, group: &RaftGroup) -> bool {
     durable_log.last_term() == term && group.leaders.get(&term).is_some_and(|leader| leader.0 != me)
 }
 
-/// The term of an entry in the log of the leader of `term`, while it still leads.
+/// Returns the term at `index` in the log of the leader of `term`, or `None` if that leader has stepped down or no
+/// longer has the entry.
 fn leader_term_at(group: &RaftGroup, term: u64, index: u64) -> Option<u64> {
     let leader = group.replicas.get(&group.leaders.get(&term)?.0)?;
     let leads = leader.state.role == Role::Leader && leader.state.hard_state.0 == term;

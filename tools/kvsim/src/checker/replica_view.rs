@@ -1,33 +1,33 @@
-//! What the checks ask a replica.
+//! The read-only view of a replica that the checkers use. It is a trait so that tests can supply fake replicas.
 
 use ringkv_core::raft::{Raft, Role};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::config::{Configuration, Replica};
 
-/// A replica between two steps, but for its log.
+/// A replica's Raft state between two steps, excluding the log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaSummary {
-    /// Its role.
+    /// The replica's role.
     pub role: Role,
-    /// Term and vote.
+    /// The current term and vote.
     pub hard_state: (u64, Option<StoreId>),
-    /// Commit index.
+    /// The commit index.
     pub commit: u64,
-    /// Index and term behind which its log begins.
+    /// Index and term of the last compacted entry. The log starts after it.
     pub compacted: (u64, u64),
-    /// Index and term of its last entry.
+    /// Index and term of the last entry.
     pub last: (u64, u64),
 }
 
-/// A replica, as a check sees it.
+/// Read-only access to a replica's Raft state.
 pub trait ReplicaView {
-    /// All but the log.
+    /// Returns the replica's state, excluding the log entries.
     fn summary(&self) -> ReplicaSummary;
-    /// The term of an entry, from the floor to the last one.
+    /// Returns the term at `index`, or `None` outside the range from the compacted index to the last index.
     fn term_at(&self, index: u64) -> Option<u64>;
-    /// Checksum of an entry's body, when memory holds the entry: always of what was just appended.
+    /// Returns the body checksum of the entry at `index` if the entry is in memory. Newly appended entries always are.
     fn crc_at(&self, index: u64) -> Option<u32>;
-    /// The active configuration.
+    /// Returns the active membership configuration.
     fn config(&self) -> &Configuration;
 }
 
@@ -56,7 +56,8 @@ impl ReplicaView for Raft {
     }
 }
 
-/// Whether those for whom `yes` holds are a majority; of both halves while a joint configuration holds (Raft §6).
+/// Returns whether `predicate` holds for a majority of the voters. A joint configuration needs a majority in both the
+/// old and the new set (Raft §6).
 pub fn is_majority(config: &Configuration, predicate: impl Fn(StoreId) -> bool) -> bool {
     let has_quorum = |half: &[Replica]| half.iter().filter(|replica| predicate(replica.store)).count() * 2 > half.len();
     has_quorum(&config.voters) && (config.outgoing.is_empty() || has_quorum(&config.outgoing))

@@ -1,4 +1,7 @@
-//! What one step of a replica may change (Raft, figure 3). The work is in proportion to what it changed.
+//! Checks one Raft step of a replica against the properties in figure 3 of the Raft paper.
+//!
+//! The replica's new state is compared with the checker's copy of its previous state, so the cost is proportional to
+//! the change.
 
 use super::StoreRun;
 use super::durability::DiskStates;
@@ -9,10 +12,10 @@ use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
 
 impl RaftGroup {
-    /// A replica took a step.
+    /// Checks the changes that a replica has made since its previous step, and returns any violations.
     pub fn on_step(&mut self, run: StoreRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
         let Some(replica) = self.replicas.get_mut(&run.0).filter(|replica| replica.run == run) else {
-            return vec![format!("{} steps and was never opened", run.0)];
+            return vec![format!("{} took a step before it was opened", run.0)];
         };
         let (old, new) = (replica.state, view.summary());
         if old == new {
@@ -42,6 +45,7 @@ impl RaftGroup {
         violations.into_iter().map(|message| format!("{} {}: {message}", run.0, self.shard)).collect()
     }
 
+    /// Updates `log`, the checker's copy, to match the replica. Checks every entry that was removed or appended.
     fn check_log_change(
         &mut self,
         old: &ReplicaSummary,
@@ -54,36 +58,37 @@ impl RaftGroup {
             violations.extend(self.check_compacted(new.compacted));
             log.compact_to(new.compacted);
         }
-        // Equal terms at one index mean equal logs up to there: everything that was appended is checked for that.
+        // Find the common prefix. Comparing terms is enough, because every appended entry is checked for Log Matching.
         let mut common_index = log.last_index().min(new.last.0);
         while common_index > log.compacted.0 && view.term_at(common_index) != log.term_at(common_index) {
             common_index -= 1;
         }
+        // Entries after the common prefix were truncated.
         let still_leader = old.role == Role::Leader && new.role == Role::Leader && old.hard_state.0 == new.hard_state.0;
         for index in common_index + 1..=log.last_index() {
             let term = log.term_at(index);
             if still_leader {
-                violations.push(format!("Leader Append-Only: a leader dropped its entry {index} of term {term:?}"));
+                violations.push(format!("Leader Append-Only: the leader removed its entry {index} of term {term:?}"));
             }
             if index <= old.commit || (self.committed_term(index) == term && term.is_some()) {
-                violations.push(format!("entry {index} of term {term:?} was committed, and is dropped"));
+                violations.push(format!("committed entry {index} of term {term:?} was truncated"));
             }
         }
         log.truncate_after(common_index);
         for index in common_index + 1..=new.last.0 {
             let prev_term = log.last_term();
             let Some(term) = view.term_at(index) else {
-                violations.push(format!("its log has a gap at {index}"));
+                violations.push(format!("the log has a gap at index {index}"));
                 break;
             };
             log.push(term);
             if term < prev_term || term > new.hard_state.0 {
                 violations.push(format!(
-                    "in term {} entry {index} of term {term} follows one of term {prev_term}",
+                    "entry {index} of term {term} follows term {prev_term}, and the current term is {}",
                     new.hard_state.0
                 ));
             }
-            // Of a long log that was read back, the oldest entries are not in memory any more.
+            // After recovery of a long log, the oldest entries are no longer in memory.
             let Some(crc) = view.crc_at(index) else { continue };
             let is_author = new.role == Role::Leader && term == new.hard_state.0;
             violations.extend(self.check_log_matching((index, term), EntryFingerprint { prev_term, crc }, is_author));
@@ -91,6 +96,8 @@ impl RaftGroup {
         violations
     }
 
+    /// Checks a change of the commit index. Entries that the group has already committed must match, and only a leader
+    /// may commit new ones.
     fn check_commit_advance(
         &mut self,
         old: &ReplicaSummary,
@@ -104,7 +111,7 @@ impl RaftGroup {
             let (term, committed) = (view.term_at(index), self.committed_term(index));
             if term != committed {
                 violations.push(format!(
-                    "it commits entry {index} of term {term:?}, and term {committed:?} is committed there"
+                    "replica commits conflicting entry {index} of term {term:?}; the committed term is {committed:?}"
                 ));
             }
         }
@@ -112,28 +119,29 @@ impl RaftGroup {
             violations.extend(self.on_leader_commit(new.hard_state.0, new.commit, view, disk_states));
         } else if new.commit > max_committed {
             violations
-                .push(format!("it commits {}, and no leader has committed more than {max_committed}", new.commit));
+                .push(format!("commit index is {}, but no leader has committed beyond {max_committed}", new.commit));
         }
         violations
     }
 }
 
-/// What never goes back within one life.
+/// Checks that the term, commit index and compacted index never decrease within a process lifetime, that a vote never
+/// changes within a term, and that the indexes are ordered.
 fn check_monotonic(old: &ReplicaSummary, new: &ReplicaSummary) -> Option<String> {
     let ((old_term, old_vote), (term, vote)) = (old.hard_state, new.hard_state);
     if term < old_term {
-        return Some(format!("term went back from {old_term} to {term}"));
+        return Some(format!("term decreased from {old_term} to {term}"));
     }
     if term == old_term && old_vote.is_some() && vote != old_vote {
-        return Some(format!("in term {term} its vote changed from {old_vote:?} to {vote:?}"));
+        return Some(format!("vote changed from {old_vote:?} to {vote:?} within term {term}"));
     }
     if new.commit < old.commit {
-        return Some(format!("commit went back from {} to {}", old.commit, new.commit));
+        return Some(format!("commit index decreased from {} to {}", old.commit, new.commit));
     }
     if new.compacted.0 < old.compacted.0 {
-        return Some(format!("floor went back from {} to {}", old.compacted.0, new.compacted.0));
+        return Some(format!("compacted index decreased from {} to {}", old.compacted.0, new.compacted.0));
     }
     let (compacted, commit, last) = (new.compacted.0, new.commit, new.last.0);
     (compacted > commit || commit > last)
-        .then(|| format!("floor {compacted} <= commit {commit} <= last {last} does not hold"))
+        .then(|| format!("compacted {compacted} <= commit {commit} <= last {last} does not hold"))
 }

@@ -1,4 +1,4 @@
-//! What a look at a whole store shows, now and then.
+//! Periodic checks of a store's reported status: one leader per term, and `applied <= commit <= last` for each replica.
 
 use super::group::RaftGroup;
 use super::{State, StoreRun};

@@ -1,4 +1,4 @@
-//! Each check can say no: a history that is right passes, and one wrong step in it is named.
+//! Unit tests of the checkers: valid histories pass, and each kind of invalid step is reported.
 
 use super::durability::DiskState;
 use super::replica_view::{ReplicaSummary, ReplicaView};
@@ -19,14 +19,14 @@ fn store(n: u32) -> StoreId {
     StoreId::new(n, 0)
 }
 
-/// A replica as it might be.
+/// A replica whose state the test sets directly.
 #[derive(Clone)]
 struct FakeReplica {
     role: Role,
     hard_state: (u64, Option<StoreId>),
     commit: u64,
     compacted: (u64, u64),
-    /// Term and checksum of each entry behind the floor.
+    /// Term and checksum of each entry after the compacted index.
     log: Vec<(u64, u32)>,
     config: Configuration,
 }
@@ -65,11 +65,11 @@ impl ReplicaView for FakeReplica {
     }
 }
 
-/// Three stores whose disks hold what they say.
+/// Checker state for a group of three stores, whose durable state the test sets directly.
 struct Harness(State);
 
 impl Harness {
-    /// Store 1 leads term 1 with three entries, of which two are committed; 2 has them all, 3 only the first.
+    /// Store 1 leads term 1 with three entries, two of them committed. Store 2 has all three; store 3 has the first.
     fn new() -> Harness {
         let mut harness = Harness(State::default());
         for n in 1..=3 {
@@ -134,19 +134,19 @@ fn each_invalid_step_is_reported() {
         ),
         ("Leader Append-Only", 1, FakeReplica::new(Leader, 1, 1, 2, &all[..2])),
         ("Log Matching", 3, FakeReplica::new(Follower, 1, 0, 0, &[all[0], (1, 99)])),
-        ("no leader made it", 3, FakeReplica::new(Follower, 1, 0, 0, &[all[0], all[1], all[2], (1, 14)])),
+        ("not created by a leader", 3, FakeReplica::new(Follower, 1, 0, 0, &[all[0], all[1], all[2], (1, 14)])),
         ("Leader Completeness", 3, FakeReplica::new(Leader, 2, 3, 0, &[all[0], (2, 21)])),
-        ("was committed, and is dropped", 2, FakeReplica::new(Follower, 2, 0, 2, &all[..1])),
+        ("was truncated", 2, FakeReplica::new(Follower, 2, 0, 2, &all[..1])),
         ("durable on less than a majority", 1, FakeReplica::new(Leader, 1, 1, 4, &[all[0], all[1], all[2], (1, 14)])),
         ("no leader has committed", 2, FakeReplica::new(Follower, 1, 1, 3, &all)),
-        ("term went back", 2, FakeReplica::new(Follower, 0, 0, 2, &all)),
-        ("its vote changed", 2, FakeReplica::new(Follower, 1, 3, 2, &all)),
-        ("its vote changed", 2, FakeReplica::new(Follower, 1, 0, 2, &all)),
-        ("commit went back", 2, FakeReplica::new(Follower, 1, 1, 1, &all)),
+        ("term decreased", 2, FakeReplica::new(Follower, 0, 0, 2, &all)),
+        ("vote changed", 2, FakeReplica::new(Follower, 1, 3, 2, &all)),
+        ("vote changed", 2, FakeReplica::new(Follower, 1, 0, 2, &all)),
+        ("commit index decreased", 2, FakeReplica::new(Follower, 1, 1, 1, &all)),
         ("does not hold", 3, FakeReplica::new(Follower, 1, 0, 2, &all[..1])),
-        ("it commits entry 2", 3, FakeReplica::new(Follower, 2, 0, 2, &[all[0], (2, 22)])),
-        ("follows one of term", 3, FakeReplica::new(Candidate, 1, 3, 0, &[all[0], (2, 22)])),
-        ("a log begins behind", 2, FakeReplica { compacted: (2, 9), ..FakeReplica::new(Follower, 1, 1, 2, &all[2..]) }),
+        ("commits conflicting entry 2", 3, FakeReplica::new(Follower, 2, 0, 2, &[all[0], (2, 22)])),
+        ("follows term", 3, FakeReplica::new(Candidate, 1, 3, 0, &[all[0], (2, 22)])),
+        ("log is compacted to", 2, FakeReplica { compacted: (2, 9), ..FakeReplica::new(Follower, 1, 1, 2, &all[2..]) }),
     ];
     for (expected, n, fake) in cases {
         let violations = Harness::new().step(n, &fake);
@@ -159,7 +159,7 @@ fn valid_steps_pass() {
     use Role::{Follower, Leader};
     let all = [(1, 11), (1, 12), (1, 13)];
     let mut harness = Harness::new();
-    // An uncommitted tail is replaced by the leader of a later term; a log is reclaimed below the commit index.
+    // A later leader replaces an uncommitted tail, and then a log is compacted below the commit index.
     harness.set_durable(3, (2, 3), &[1, 1, 2]);
     harness.set_durable(2, (2, 3), &[1, 1, 2]);
     let valid = [
@@ -172,7 +172,7 @@ fn valid_steps_pass() {
     for (n, fake) in &valid {
         assert_eq!(harness.step(*n, fake), Vec::<String>::new());
     }
-    // What counted as committed then must not be missed by a leader of a later term; that of the lower one may lack it.
+    // The deposed leader may lack the entry committed in term 2, but it must not become leader without it.
     assert_eq!(harness.step(1, &FakeReplica::new(Follower, 2, 3, 2, &all)), Vec::<String>::new());
     harness.set_durable(1, (3, 1), &[1, 1, 1]);
     harness.set_durable(2, (3, 1), &[1, 1, 2]);
@@ -184,11 +184,11 @@ fn valid_steps_pass() {
 fn durable_state_must_survive_a_restart() {
     let all = [(1, 11), (1, 12), (1, 13)];
     let cases = [
-        ("durable, and now", FakeReplica::new(Role::Follower, 1, 0, 2, &all)),
+        ("but recovery found", FakeReplica::new(Role::Follower, 1, 0, 2, &all)),
         ("entry 2 of term 1 was durable", FakeReplica::new(Role::Follower, 1, 1, 1, &all[..1])),
         ("Log Matching", FakeReplica::new(Role::Follower, 1, 1, 2, &[all[0], (1, 99), all[2]])),
         ("no leader has committed", FakeReplica::new(Role::Follower, 1, 1, 3, &all)),
-        ("its tables held 2", FakeReplica::new(Role::Follower, 1, 1, 1, &all)),
+        ("flushed up to index 2", FakeReplica::new(Role::Follower, 1, 1, 1, &all)),
     ];
     let reopened = |fake: &FakeReplica, corrupt: bool| {
         let mut harness = Harness::new();
@@ -203,7 +203,7 @@ fn durable_state_must_survive_a_restart() {
         assert!(violations.iter().any(|w| w.contains(expected)), "{expected}: {violations:?}");
     }
     assert_eq!(reopened(&FakeReplica::new(Role::Follower, 1, 1, 2, &all), false), Vec::<String>::new());
-    // A damaged disk may lose what it promised; it may not make things up.
+    // A corrupt disk may lose durable entries, but it must not return altered ones.
     assert_eq!(reopened(&cases[1].1, true), Vec::<String>::new());
     assert!(!reopened(&cases[2].1, true).is_empty());
 }
@@ -222,10 +222,7 @@ fn votes_and_acks_must_be_durable_before_sending() {
         harness.check_send(1, 2, 1, vote(4)),
     ];
     for (at, violations) in violations.iter().enumerate() {
-        assert!(
-            violations.as_ref().is_some_and(|w| w.starts_with("Durable before answered")),
-            "case {at}: {violations:?}"
-        );
+        assert!(violations.as_ref().is_some_and(|w| w.starts_with("Persist before send")), "case {at}: {violations:?}");
     }
     let valid = [
         harness.check_send(2, 1, 1, ack(3)),
@@ -236,22 +233,22 @@ fn votes_and_acks_must_be_durable_before_sending() {
         harness.check_send(1, 2, 1, vote(2)),
         harness.check_send(2, 1, 0, ack(9)),
     ];
-    assert_eq!(valid.map(|violations| violations.is_some()), [false; 7], "somebody is accused wrongly");
+    assert_eq!(valid.map(|violations| violations.is_some()), [false; 7], "a valid message was reported");
 }
 
-/// Found by seed 10056: the question was made with a log that the winner of the election has replaced since.
+/// Regression test (seed 10056): the election's winner replaced the candidate's log after the request was created.
 #[test]
 fn vote_request_sent_after_a_lost_election_is_allowed() {
     let mut harness = Harness::new();
     let vote = PeerBody::Vote { last_index: 4, last_term: 1, transfer: false };
     harness.set_durable(2, (1, 2), &[1, 1, 1]);
     assert_eq!(harness.check_send(2, 3, 1, vote.clone()), None);
-    // Nobody has won: then it is one.
+    // If the term has no leader, the same request is a violation.
     harness.set_durable(2, (2, 2), &[1, 1, 1]);
     assert!(harness.check_send(2, 3, 2, vote).is_some());
 }
 
-/// An acknowledged entry is the leader's own, not just any entry in its place.
+/// The durable entry must have the same term as the leader's entry at that index.
 #[test]
 fn ack_of_a_conflicting_entry_is_reported() {
     let mut harness = Harness::new();
@@ -274,7 +271,7 @@ fn votes_and_acks_are_extracted_from_frames() {
     encode(Kind::Peer, 0, &body, &mut second_frame);
     frames.extend_from_slice(&second_frame);
     assert_eq!(persist_before_send::votes_and_acks(&frames.clone().into()), [vote.clone(), vote]);
-    // Bytes that are no frames are no promise, and no panic.
+    // Malformed input must not cause a panic.
     (0..frames.len()).for_each(|cut| drop(persist_before_send::votes_and_acks(&frames[cut..].to_vec().into())));
 }
 
@@ -304,10 +301,10 @@ fn entries_apply_identically_and_exactly_once() {
     let cases: [Case; 7] = [
         ("State Machine Safety", &[(1, entry(1, 1, 1), ok_result(1)), (2, entry(1, 2, 1), ok_result(1))]),
         ("State Machine Safety", &[(1, entry(1, 1, 1), ok_result(1)), (2, entry(1, 1, 2), ok_result(1))]),
-        // One replica ran what the other had run before: it forgot.
+        // The results differ: one replica executes a retry that the other recognizes as a duplicate.
         ("State Machine Safety", &[(1, entry(9, 1, 1), ok_result(9)), (2, entry(9, 1, 1), ok_result(4))]),
         ("Exactly-once", &[(1, entry(1, 1, 1), ok_result(1)), (1, entry(2, 1, 1), ok_result(2))]),
-        ("go back", &[(1, entry(1, 2, 1), ok_result(1)), (1, entry(2, 1, 2), ok_result(2))]),
+        ("decreased", &[(1, entry(1, 2, 1), ok_result(1)), (1, entry(2, 1, 2), ok_result(2))]),
         ("again", &[(1, entry(1, 1, 1), ok_result(1)), (1, entry(1, 1, 1), ok_result(1))]),
         (
             "",

@@ -1,4 +1,4 @@
-//! `kvsim fuzz`: many seeds.
+//! `kvsim fuzz`: runs consecutive seeds on one or more threads, then reports failures and coverage.
 
 use super::{SimArgs, print_line, run_seed};
 use clap::Args;
@@ -13,38 +13,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Without a terminal the progress is told this often.
+/// Interval between progress lines when standard error is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// See [`fuzz`].
+/// Arguments of `kvsim fuzz`.
 #[derive(Debug, Args)]
 pub struct FuzzArgs {
-    /// For so long, in real seconds. Without it and without --seeds: until interrupted.
+    /// Stop starting seeds after this many real seconds. Without this option or --seeds, run until interrupted.
     #[arg(long)]
     seconds: Option<u64>,
-    /// So many.
+    /// Number of seeds to run.
     #[arg(long)]
     seeds: Option<u64>,
-    /// The first.
+    /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Threads.
+    /// Number of worker threads.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1024))]
     jobs: u64,
-    /// Runs each seed once: faster, but nobody sees whether two runs are the same.
+    /// Run each seed once instead of twice. This is faster but skips the determinism check.
     #[arg(long)]
     once: bool,
-    /// Exit code 1 also when a mark was reached by too few of the seeds that count.
+    /// Also exit with code 1 if a coverage probe is hit by fewer than 5% of the eligible seeds.
     #[arg(long)]
-    require_marks: bool,
-    /// One JSON object for each seed, and one at the end, instead of the table.
+    require_coverage: bool,
+    /// Print one JSON object per seed and a final summary object instead of the table.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    shape: SimArgs,
+    sim: SimArgs,
 }
 
-/// Runs seeds until the time is up or there are no more. Exit code 1 when something is wrong.
+/// Runs seeds until the time limit or the seed count is reached. Returns exit code 1 if a seed fails or if required
+/// coverage is missing.
 pub fn fuzz(args: &FuzzArgs) -> ExitCode {
     silence_panics();
     let display = ProgressDisplay::new();
@@ -57,7 +58,7 @@ pub fn fuzz(args: &FuzzArgs) -> ExitCode {
     };
     std::thread::scope(|scope| {
         for _ in 0..args.jobs {
-            // A run never leaves its thread, and its panics are reported with its seed.
+            // Each run stays on one thread, and a panic in it is reported with its seed.
             scope.spawn(|| work.run_seeds());
         }
     });
@@ -78,7 +79,7 @@ impl Fuzzer<'_> {
     }
 
     fn run_seeds(&self) {
-        let options = self.args.shape.options();
+        let options = self.args.sim.options();
         let end = self.args.seeds.map_or(u64::MAX, |seeds| self.args.from.saturating_add(seeds));
         let deadline = self.args.seconds.map(|seconds| self.started + Duration::from_secs(seconds));
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
@@ -109,18 +110,19 @@ impl Fuzzer<'_> {
             print_line(coverage_table(&totals));
             print_line(format_args!("{}\n{}", eligibility_line(&totals), progress(&totals, elapsed)));
             if !totals.failed_seeds.is_empty() {
-                print_line(format_args!("seeds with findings: {:?}", totals.failed_seeds));
+                print_line(format_args!("failed seeds: {:?}", totals.failed_seeds));
             }
         }
-        let missing = self.args.require_marks && !totals.missing().is_empty();
+        let missing = self.args.require_coverage && !totals.missing().is_empty();
         ExitCode::from(u8::from(missing || !totals.failed_seeds.is_empty()))
     }
 }
 
-/// What all came to, in one line.
+/// Formats the totals as one line.
 fn progress(totals: &Totals, elapsed: Duration) -> String {
     format!(
-        "{} seeds, {:.2}/s, {:.1} simulated hours, {:.0} times real time, {} faults, {} operations ({} acknowledged), {} findings",
+        "{} seeds, {:.2}/s, {:.1} simulated hours, {:.0} times real time, {} faults, \
+         {} operations ({} acknowledged), {} failed seeds",
         totals.seeds,
         totals.seeds as f64 / elapsed.as_secs_f64().max(1e-3),
         totals.virtual_ns as f64 / 3.6e12,
@@ -134,15 +136,15 @@ fn progress(totals: &Totals, elapsed: Duration) -> String {
 
 fn eligibility_line(totals: &Totals) -> String {
     format!(
-        "{} of {} seeds count (50 operations asked per simulated second, 30% of them acknowledged)",
+        "{} of {} seeds are eligible for coverage (at least 50 operations per virtual second, 30% acknowledged)",
         totals.eligible, totals.seeds
     )
 }
 
-/// How often each mark was reached.
+/// Builds the table of hits per coverage probe.
 fn coverage_table(totals: &Totals) -> Table {
     let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(["mark", "times", "seeds", "per 1000", ""]);
+    table.load_style(TableStyle::new()).set_header(["probe", "hits", "seeds", "per 1000", ""]);
     for (probe, hits) in &totals.probes {
         let per_1000 = totals.per_1000(hits).map_or_else(|| "-".to_owned(), |n| n.to_string());
         let verdict = if totals.is_missing(hits) { format!("MISSING (< {REQUIRED_PER_1000})") } else { String::new() };
@@ -151,7 +153,7 @@ fn coverage_table(totals: &Totals) -> Table {
     table
 }
 
-/// Where progress is shown: a line that changes on a terminal, else a line now and then.
+/// Shows progress on standard error: a live status line on a terminal, and periodic lines otherwise.
 struct ProgressDisplay {
     bar: ProgressBar,
     is_terminal: bool,
@@ -173,9 +175,9 @@ impl ProgressDisplay {
             self.bar.tick();
             return;
         }
-        let mut told = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.elapsed() >= PROGRESS_INTERVAL {
-            *told = Instant::now();
+        let mut last_printed = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_printed.elapsed() >= PROGRESS_INTERVAL {
+            *last_printed = Instant::now();
             eprintln!("{}", line());
         }
     }
@@ -209,6 +211,6 @@ mod tests {
         let row =
             |probe: &str| text.lines().find(|line| line.trim_start().starts_with(probe)).unwrap_or_default().to_owned();
         assert!(row("flush").contains("1000") && !row("flush").contains("MISSING"), "{text}");
-        assert!(row("merge").contains("MISSING"), "{text}");
+        assert!(row("compaction").contains("MISSING"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! `kvsim replay`: one seed, followed.
+//! `kvsim replay`: runs one seed and logs its events with virtual timestamps.
 
 mod json_format;
 
@@ -15,27 +15,27 @@ use std::str::FromStr;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-/// See [`replay`].
+/// Arguments of `kvsim replay`.
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
     #[command(flatten)]
-    chosen: SeedArgs,
-    /// Up to this virtual time: `37.5s`, `1500ms`, `2m`; to the end when not given.
+    seed_args: SeedArgs,
+    /// Stop at this virtual time, e.g. `37.5s`, `1500ms` or `2m` [default: the end of the run].
     #[arg(long)]
     until: Option<VirtualTime>,
-    /// Quiet before this virtual time.
+    /// Print nothing before this virtual time.
     #[arg(long, default_value = "0s")]
     from_time: VirtualTime,
-    /// Says also what the stores log at levels below `info`, and how they are every virtual second.
+    /// Also print debug logs, and the status of every store once per virtual second.
     #[arg(short, long)]
     verbose: bool,
-    /// One JSON object for each event (`at_ns`, `level`, `target`, `message` and what else it tells), and at the end the one
-    /// that `run --json` gives.
+    /// Print one JSON object per event (`at_ns`, `level`, `target`, `message` and the event's fields), followed by the
+    /// object that `run --json` prints.
     #[arg(long)]
     json: bool,
 }
 
-/// A virtual time, ns.
+/// A virtual time in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct VirtualTime(u64);
 
@@ -47,12 +47,12 @@ impl FromStr for VirtualTime {
         let parsed = units.iter().find_map(|(unit, ns)| Some((text.strip_suffix(unit)?.parse::<f64>().ok()?, ns)));
         match parsed {
             Some((number, ns)) if number >= 0.0 && number.is_finite() => Ok(VirtualTime((number * ns) as u64)),
-            _ => Err(format!("{text} is no time: say 37.5s, 1500ms or 2m")),
+            _ => Err(format!("invalid time `{text}`: expected a value such as 37.5s, 1500ms or 2m")),
         }
     }
 }
 
-/// Runs a seed once and tells all that happens. Exit code 1 when something is wrong up to then.
+/// Runs a seed once and logs its events. Returns exit code 1 if a violation is found before the run stops.
 pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     let level = if args.verbose { tracing::Level::DEBUG } else { tracing::Level::INFO };
     let from_ns = args.from_time.0;
@@ -68,27 +68,27 @@ pub fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
         verbose: args.verbose,
         until_ns,
         quiet_until_ns: from_ns,
-        ..args.chosen.options()
+        ..args.seed_args.options()
     };
-    let outcome = run(args.chosen.seed, &options);
+    let outcome = run(args.seed_args.seed, &options);
     let code = ExitCode::from(u8::from(!outcome.violations.is_empty()));
     if args.json {
-        print_line(report::json(args.chosen.seed, &options, &outcome, 0));
+        print_line(report::json(args.seed_args.seed, &options, &outcome, 0));
         return Ok(code);
     }
     for violation in &outcome.violations {
-        print_line(format_args!("WRONG {}", violation.trim_end()));
+        print_line(format_args!("VIOLATION {}", violation.trim_end()));
     }
     let faults = outcome.faults.len();
     print_line(format_args!(
-        "{} the end: trace {:016x}, {faults} faults",
+        "{} end of run: trace {:016x}, {faults} faults",
         format_seconds(outcome.virtual_ns),
         outcome.trace
     ));
     Ok(code)
 }
 
-/// Virtual time in front of each line.
+/// Timestamps each log line with the virtual time.
 struct VirtualTimer;
 
 impl FormatTime for VirtualTimer {
@@ -97,7 +97,7 @@ impl FormatTime for VirtualTimer {
     }
 }
 
-/// Standard output from a virtual time on.
+/// Writes to standard output, discarding all output before the virtual time `from_ns`.
 struct StdoutAfter {
     from_ns: u64,
 }

@@ -1,4 +1,4 @@
-//! `kvsim run`: one seed.
+//! `kvsim run`: runs one seed and reports the outcome.
 
 use super::{SeedArgs, print_line, run_seed};
 use anyhow::Context;
@@ -10,28 +10,28 @@ use std::io::BufWriter;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// See [`run`].
+/// Arguments of `kvsim run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
     #[command(flatten)]
-    chosen: SeedArgs,
-    /// Runs it once: faster, but nobody sees whether two runs are the same.
+    seed_args: SeedArgs,
+    /// Run the seed once instead of twice. This is faster but skips the determinism check.
     #[arg(long)]
     once: bool,
-    /// Writes the clients' history there, as `lincheck` reads it.
+    /// Write the clients' operation history to this file, in `lincheck`'s input format.
     #[arg(long)]
     history: Option<PathBuf>,
-    /// Says what the seed means.
+    /// Print the plan derived from the seed to standard error.
     #[arg(short, long)]
     verbose: bool,
-    /// Says everything as one JSON object.
+    /// Print the outcome as one JSON object.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs a seed and says what happened. Exit code 1 when something is wrong.
+/// Runs a seed and prints the outcome. Returns exit code 1 if there are violations.
 pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
-    let (seed, options) = (args.chosen.seed, args.chosen.options());
+    let (seed, options) = (args.seed_args.seed, args.seed_args.options());
     if args.verbose {
         eprintln!("{:#?}", Plan::new(seed, &options));
     }
@@ -42,7 +42,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
         print_line(report::format_outcome(seed, &options, &outcome));
     }
     if let Some(path) = &args.history {
-        let file = File::create(path).with_context(|| path.display().to_string())?;
+        let file = File::create(path).with_context(|| format!("cannot create history file {}", path.display()))?;
         lincheck::write(&outcome.history, BufWriter::new(file))?;
     }
     Ok(ExitCode::from(u8::from(!outcome.violations.is_empty())))

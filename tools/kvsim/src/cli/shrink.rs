@@ -1,4 +1,4 @@
-//! `kvsim shrink`: a smaller variant of a failing seed.
+//! `kvsim shrink`: minimizes a failing run.
 
 use super::{SeedArgs, print_line};
 use clap::Args;
@@ -7,23 +7,24 @@ use kvsim::shrink::{self, ShrinkResult, violated_property};
 use kvsim::sim::{run, silence_panics};
 use std::process::ExitCode;
 
-/// See [`shrink`].
+/// Arguments of `kvsim shrink`.
 #[derive(Debug, Args)]
 pub struct ShrinkArgs {
     #[command(flatten)]
-    chosen: SeedArgs,
-    /// Tries at most so many variants.
+    seed_args: SeedArgs,
+    /// Maximum number of runs to try.
     #[arg(long, default_value_t = 200)]
     runs: u64,
-    /// Says the result as one JSON object.
+    /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
 }
 
-/// Makes a seed smaller as long as it breaks the same property. Exit code 1 when it does, 0 when nothing is wrong with it.
+/// Searches for the smallest variant of a run that violates the same property. Returns exit code 1 if the seed fails
+/// and 0 if it passes.
 pub fn shrink(args: &ShrinkArgs) -> ExitCode {
     silence_panics();
-    let (seed, options) = (args.chosen.seed, args.chosen.options());
+    let (seed, options) = (args.seed_args.seed, args.seed_args.options());
     let on_progress = |shrunk: &ShrinkResult| {
         let faults = shrunk.outcome.faults.len();
         eprintln!(
@@ -33,7 +34,7 @@ pub fn shrink(args: &ShrinkArgs) -> ExitCode {
         );
     };
     let Some(shrunk) = shrink::shrink(&options, args.runs, |options| run(seed, options), on_progress) else {
-        eprintln!("seed {seed}: nothing is wrong, so there is nothing to make smaller");
+        eprintln!("seed {seed} passes: nothing to shrink");
         return ExitCode::SUCCESS;
     };
     if args.json {
@@ -41,11 +42,11 @@ pub fn shrink(args: &ShrinkArgs) -> ExitCode {
     } else {
         let first = shrunk.outcome.violations.first().map_or("", String::as_str);
         print_line(report::format_outcome(seed, &shrunk.options, &shrunk.outcome));
-        print_line(format_args!("broken: {} ({} runs)", violated_property(first), shrunk.runs));
+        print_line(format_args!("violated property: {} ({} runs)", violated_property(first), shrunk.runs));
         for fault in &shrunk.outcome.faults {
             print_line(format_args!("fault {} at {:.3} s: {}", fault.id, fault.at_ns as f64 / 1e9, fault.kind.name()));
         }
-        print_line(format_args!("smallest: kvsim {}", report::command_line("run", seed, &shrunk.options)));
+        print_line(format_args!("smallest failing run: kvsim {}", report::command_line("run", seed, &shrunk.options)));
     }
     ExitCode::from(1)
 }

@@ -1,12 +1,12 @@
-//! Faults of clocks.
+//! Clock faults: drift and jumps.
 //!
-//! Leases are safe while no boot-time clock runs faster than another by a quarter of its rate (150 ms against 120 ms); log time
-//! while most wall clocks of a shard's voters are right.
+//! Leases are safe as long as no boot-time clock runs 25% faster than another (150 ms against a 120 ms lease). Log time
+//! is correct as long as a majority of a shard's voters have correct wall clocks.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
 
-/// Within the bound whichever way two clocks differ: 1.09 / 0.91 is below 1.25.
+/// Maximum drift within the fault model. The worst ratio of two clocks, 1.09 / 0.91, is below the lease bound of 1.25.
 const DRIFT_PPM: u64 = 90_000;
 
 impl Fault {
@@ -25,7 +25,7 @@ impl Fault {
                 self.nodes().iter().for_each(|node| node.clock.set_wall_offset(self.random_jump_ms()))
             }
             _ => {
-                // One clock at a time: the median of the voters' clocks stays right.
+                // Only one wall clock is wrong at a time, so the median of the voters' clocks stays correct.
                 self.nodes().iter().for_each(|node| node.clock.set_wall_offset(0));
                 self.nodes()[n].clock.set_wall_offset(self.random_jump_ms());
             }

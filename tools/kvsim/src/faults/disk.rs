@@ -1,8 +1,8 @@
-//! Faults of disks that show: slow, failing, full.
+//! Detectable disk faults: high latency, hangs, I/O errors and a full disk.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
-use ringkv_storage::disk::fault::{Fault as Strike, Injection};
+use ringkv_storage::disk::fault::{Fault as DiskFault, Injection};
 
 impl Fault {
     pub(super) async fn inject_disk_fault(&self) {
@@ -16,22 +16,23 @@ impl Fault {
             }
             FaultKind::HangDisk => self.hang(n).await,
             FaultKind::DiskFull => {
-                // No store may end of that, and nobody restarts one. What is free may be less than a segment, or than a table.
+                // A store must survive a full disk without a restart. The free space may be smaller than a WAL segment
+                // or a table.
                 let free = *self.rng.pick(&[0, 4 << 10, 300 << 10, 3 << 20]);
                 node.disk().set_capacity(Some(node.disk().used() + free));
                 self.sleep_between_ms(500, 10_000).await;
                 node.disk().set_capacity(None);
             }
             FaultKind::BadRange => self.bad_range(n).await,
-            FaultKind::FailedSync => self.inject_disk_error(n, Strike::FailedSync).await,
+            FaultKind::FailedSync => self.inject_disk_error(n, DiskFault::FailedSync).await,
             FaultKind::TornWrite => {
-                self.inject_disk_error(n, *self.rng.pick(&[Strike::TornWrite, Strike::ShortWrite])).await
+                self.inject_disk_error(n, *self.rng.pick(&[DiskFault::TornWrite, DiskFault::ShortWrite])).await
             }
-            _ => self.inject_disk_error(n, Strike::Eio).await,
+            _ => self.inject_disk_error(n, DiskFault::Eio).await,
         }
     }
 
-    async fn inject_disk_error(&self, n: usize, fault: Strike) {
+    async fn inject_disk_error(&self, n: usize, fault: DiskFault) {
         self.cluster().disk_errors_expected.set(true);
         let path = (*self.rng.pick(&["", "/log", "/tables", "MANIFEST"])).to_owned();
         self.nodes()[n].disk().inject(Injection { path, skip: self.rng.below(50), fault });
@@ -39,7 +40,7 @@ impl Fault {
         self.restart_if_failed(n);
     }
 
-    /// Operations wait until it is over; or for ever, until somebody restarts the node.
+    /// Hangs node `n`'s disk, either temporarily or until this fault restarts the node.
     async fn hang(&self, n: usize) {
         let (cluster, node) = (self.cluster(), &self.nodes()[n]);
         let (permanent, ms) = (self.rng.ratio(1, 2), self.rng.between(500, 5_000));

@@ -1,24 +1,24 @@
-//! Sets of faults of a run, by their ordinals: `3,7,9-20,40-`.
+//! Sets of fault IDs, written as comma-separated numbers and ranges: `3,7,9-20,40-`.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// A set of ordinals, as sorted ranges with gaps between them. Both ends belong to a range.
+/// A set of fault IDs, stored as sorted inclusive ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdSet(Vec<(u32, u32)>);
 
 impl IdSet {
-    /// Whether `n` is one of them.
+    /// Returns whether the set contains `n`.
     pub fn contains(&self, n: u32) -> bool {
         self.0.iter().any(|&(low, high)| (low..=high).contains(&n))
     }
 
-    /// Whether there is none.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All but `kept`.
+    /// Returns the set of all IDs that are not in `kept`.
     pub fn all_except(kept: &[u32]) -> IdSet {
         let mut kept = kept.to_vec();
         kept.sort_unstable();

@@ -1,98 +1,102 @@
-//! The kinds of faults.
+//! The kinds of faults that the simulator can inject.
+//!
+//! The order of the variants matters. It determines which faults a seed selects and feeds the trace hash, and the kinds
+//! outside the fault model must come last.
 
 use clap::ValueEnum;
 
-/// A kind of fault.
+/// A kind of fault. The variant descriptions also appear in `--help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum FaultKind {
-    /// Kill -9 of a node, and its restart.
+    /// A node's process is killed (SIGKILL) and later restarted.
     KillProcess,
-    /// Power loss of a node, and its boot.
+    /// A node loses power and later reboots.
     PowerLoss,
-    /// Power loss of all nodes at once; they boot in any order.
+    /// All nodes lose power at once and reboot in random order.
     Blackout,
-    /// Kill -9 of all nodes at once; they start in any order.
+    /// All nodes are killed at once and restart in random order.
     KillAll,
-    /// Kill -9 or power loss of a node between two polls of tasks, anywhere in a busy instant.
+    /// A node is killed or loses power between two task polls, even if no virtual time passes between them.
     KillAtStep,
-    /// A node dies, and again at one of the first operations on its disk after each start, up to three times.
+    /// A node crashes, then crashes again during one of its first disk operations after a restart, up to three times.
     CrashInRecovery,
-    /// A node is asked to end, and starts again.
+    /// A node shuts down gracefully and restarts.
     Shutdown,
-    /// A node's process is stopped for a while (SIGSTOP).
+    /// A node's process is paused (SIGSTOP) and later resumed.
     Pause,
     /// One node's wall clock jumps.
     ClockJump,
-    /// The nodes' boot-time clocks run at other rates, within the bound.
+    /// The nodes' boot-time clocks drift, within the bound that leases tolerate.
     ClockDrift,
-    /// A client's process is killed with calls under way; another one, with another id, takes its place.
+    /// A client is killed with calls in flight and replaced by a client with a new ID.
     ClientKill,
-    /// A node is cut off from everybody.
+    /// A node is partitioned from all other nodes, and sometimes from the clients too.
     Isolate,
-    /// The nodes fall into two parts that do not reach each other; clients reach one of them, or both.
+    /// The nodes are partitioned into two groups. Each client reaches one group or both.
     Partition,
-    /// Two machines do not reach each other; others may reach both.
+    /// Two machines cannot reach each other, while other machines can reach both.
     PartitionPair,
-    /// One direction between two machines is cut.
+    /// Traffic between two machines is blocked in one direction.
     PartitionOneWay,
-    /// A link goes up and down every 100 to 500 ms.
+    /// A link goes down and up every 100 to 500 ms.
     Flap,
-    /// A client is cut off from the nodes.
+    /// A client is partitioned from all nodes.
     PartitionClient,
-    /// Connections end, at both sides at once or at one of them later.
+    /// A connection is reset, at both ends at once or at one end first.
     Reset,
-    /// One side of a connection forgets it; for a while nothing answers the other.
+    /// A connection becomes half-open: one end drops it, and the other end gets no response for a while.
     HalfOpen,
-    /// What a process sent before it was killed arrives long after its next life began.
+    /// Messages from a killed process arrive long after it has restarted.
     OldMessages,
-    /// A link is slow and stalls often.
+    /// A link has high latency, low bandwidth and frequent stalls.
     BadLink,
-    /// A link alters bytes, and TCP does not notice.
+    /// A link corrupts bytes without TCP's checksum detecting it.
     CorruptLink,
-    /// A node's disk is slow.
+    /// A node's disk has high latency.
     SlowDisk,
-    /// Operations of a node's disk do not end for seconds, or not before the node is restarted.
+    /// A node's disk hangs for seconds, or until the node is restarted.
     HangDisk,
-    /// A sync fails: what it was to keep may be lost.
+    /// An fsync fails, and the unsynced data may be lost.
     FailedSync,
-    /// A write fails half way.
+    /// A write fails after writing only part of its data.
     TornWrite,
-    /// One operation of a disk fails.
+    /// One disk operation fails with EIO.
     Eio,
-    /// Part of a file can be neither read nor written for a while.
+    /// A byte range of a file is temporarily unreadable and unwritable.
     BadRange,
-    /// A node's disk is full for a while.
+    /// A node's disk is temporarily full.
     DiskFull,
-    /// Bits of a log segment flip at rest. This kind and those that follow are silent and hit fewer nodes than a majority of
-    /// replicas in a run.
+    /// Bits flip in a stored WAL segment. This fault and the next five are silent; in one run they affect only a
+    /// minority of each shard's replicas.
     CorruptWal,
-    /// Bits of a table flip at rest.
+    /// Bits flip in a stored table.
     CorruptTable,
-    /// A bit of the manifest, or of the file that names it, flips at rest.
+    /// Bits flip in the manifest or in the CURRENT file that points to it.
     CorruptManifest,
-    /// A write to a table or the manifest is acknowledged and dropped.
+    /// A write to a table or the manifest is acknowledged but dropped.
     LostWrite,
-    /// A write to a table or the manifest lands elsewhere in the file.
+    /// A write to a table or the manifest goes to the wrong offset.
     MisdirectedWrite,
-    /// A read of a table or the manifest gives bytes from elsewhere in the file.
+    /// A read of a table or the manifest returns data from the wrong offset.
     MisdirectedRead,
-    /// Beyond the promise: boot-time clocks at half to double rate.
+    /// Outside the fault model: a boot-time clock runs at half or double speed.
     ClockRate,
-    /// Beyond the promise: a boot-time clock jumps ahead.
+    /// Outside the fault model: a boot-time clock jumps forward.
     MonotonicJump,
-    /// Beyond the promise: all wall clocks jump.
+    /// Outside the fault model: all wall clocks jump.
     WallClocks,
-    /// Beyond the promise: a node's disk is empty after a restart.
+    /// Outside the fault model: a node restarts with an empty disk.
     Wipe,
 }
 
 impl FaultKind {
-    /// Its name on a command line.
+    /// Returns the name used on the command line, such as `kill-process`.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// Whether it is more than the protocol promises to survive: then answers may be errors, never wrong.
+    /// Returns whether the fault is outside the fault model. Such a fault may cause errors and unavailability, but must
+    /// not cause incorrect results.
     pub fn is_beyond_fault_model(self) -> bool {
         self >= FaultKind::ClockRate
     }

@@ -1,4 +1,4 @@
-//! Faults of the network.
+//! Network faults: partitions, connection resets, delayed messages and degraded links.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
@@ -35,7 +35,7 @@ impl Fault {
         self.nodes().iter().map(|node| node.machine).collect()
     }
 
-    /// Any two different machines, at least one of them a node's.
+    /// Returns two different random machines, at least one of which is a node.
     fn random_pair(&self) -> (Machine, Machine) {
         let a = self.nodes()[self.random_node()].machine;
         let mut all = self.machines();
@@ -45,7 +45,7 @@ impl Fault {
         if self.rng.ratio(1, 2) { (a, b) } else { (b, a) }
     }
 
-    /// Cuts every link between the two sides, or heals them.
+    /// Cuts or heals every link between the two groups, in both directions.
     fn set_partition(&self, one: &[Machine], other: &[Machine], cut: bool) {
         for &a in one {
             for &b in other {
@@ -74,12 +74,12 @@ impl Fault {
         self.set_partition(&[client], &self.machines(), false);
     }
 
-    /// Each node and client falls to one side; some clients reach both.
+    /// Splits the nodes into two groups. Each client joins one group or stays connected to both.
     async fn partition(&self) {
         let mut sides = [Vec::new(), Vec::new()];
         let first = self.random_node();
         for (n, machine) in self.machines().into_iter().enumerate() {
-            // Neither side is empty.
+            // Fix one node on each side so that neither group is empty.
             let side = if n == first {
                 0
             } else if n == (first + 1) % self.nodes().len() {
@@ -120,7 +120,8 @@ impl Fault {
         }
     }
 
-    /// A link holds back, or delays by seconds, what a process sends; the process is killed and starts again.
+    /// Blocks or delays one of a node's outgoing links, then restarts the node, so that messages from the old process
+    /// arrive after the new one has started.
     async fn old_messages(&self) {
         let n = self.random_node();
         let from = self.nodes()[n].machine;
@@ -138,7 +139,7 @@ impl Fault {
         self.sleep_between_ms(20, 500).await;
         self.cluster().start(n);
         if cut {
-            // A kernel gives up after 5 s.
+            // Test both short and long cuts: the sender's kernel drops the connection after 5 s.
             self.sleep_between_ms(100, *self.rng.pick(&[2_000, 60_000])).await;
             self.net().set_cut(from, to, false);
         } else {

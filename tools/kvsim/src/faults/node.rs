@@ -1,4 +1,4 @@
-//! Faults of machines and processes.
+//! Process and machine faults: crashes, power loss, shutdowns, pauses and wiped disks.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
@@ -61,7 +61,7 @@ impl Fault {
         let (exec, until_ns) = (cluster.exec.clone(), self.until_ns);
         let killed = dead.clone();
         exec.after_polls(self.rng.below(5_000), move || {
-            // A step that comes only after the faults are over kills nobody: who would start it again?
+            // Skip the kill if the fault phase has ended, because nothing would restart the node.
             if cluster.exec.now_ns() < until_ns {
                 cluster.kill(n, power_loss);
                 killed.set(true);
@@ -74,7 +74,8 @@ impl Fault {
         self.cluster().start(n);
     }
 
-    /// The second death, and those after it, come while the log is being read, rewritten, or just opened.
+    /// Kills node `n`, then kills it up to three more times while it is replaying, rewriting or has just opened its
+    /// WAL.
     async fn crash_in_recovery(&self, n: usize) {
         let exec = &self.cluster().exec;
         self.cluster().kill(n, self.rng.ratio(1, 2));

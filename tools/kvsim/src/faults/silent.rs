@@ -1,20 +1,20 @@
-//! Faults of disks that say nothing.
+//! Silent disk faults: bit flips, lost writes, and misdirected reads and writes.
 //!
-//! They hit fewer nodes of a run than a majority of a shard's replicas. A store that finds the damage stops with what it
-//! found, or fails reads: an end that is expected there, and nowhere else. No write of the log is lost or misdirected: one
-//! copy cannot notice that of its last batch (`storage::disk::fault`, the fault model).
+//! In one run these faults affect only a minority of each shard's replicas. An affected store may stop with a
+//! corruption error or fail reads; on any other store that is a violation. WAL writes are never lost or misdirected,
+//! because a single replica cannot detect the loss of its last batch (see [`ringkv_storage::disk::fault`]).
 
 use super::Fault;
 use crate::plan::FaultKind;
-use ringkv_storage::disk::fault::{Fault as Strike, Injection};
+use ringkv_storage::disk::fault::{Fault as DiskFault, Injection};
 
-/// The manifest and the file that names it.
+/// Path fragments that match the manifest and the file that points to it.
 const MANIFEST: [&str; 2] = ["MANIFEST", "CURRENT"];
 
 impl Fault {
     pub(super) fn inject_silent_fault(&self) {
         let n = self.random_node();
-        // Not before the cluster has formed: its first boot needs every member.
+        // Skip the fault until the cluster has formed, because the first boot needs every member.
         let admitted = self.cluster().views().iter().filter(|view| view.admitted).count();
         if !self.cluster().may_corrupt(n) || admitted < self.cluster().plan.stores * self.nodes().len() {
             return;
@@ -23,13 +23,14 @@ impl Fault {
             FaultKind::CorruptWal => self.flip_bits(n, "/log/"),
             FaultKind::CorruptTable => self.flip_bits(n, "/tables/"),
             FaultKind::CorruptManifest => self.flip_bits(n, MANIFEST[self.rng.below(2) as usize]),
-            FaultKind::LostWrite => self.inject_silent_io(n, Strike::LostWrite),
-            FaultKind::MisdirectedWrite => self.inject_silent_io(n, Strike::MisdirectedWrite),
-            _ => self.inject_silent_io(n, Strike::MisdirectedRead),
+            FaultKind::LostWrite => self.inject_silent_io(n, DiskFault::LostWrite),
+            FaultKind::MisdirectedWrite => self.inject_silent_io(n, DiskFault::MisdirectedWrite),
+            _ => self.inject_silent_io(n, DiskFault::MisdirectedRead),
         }
     }
 
-    /// Flips a bit, or one in each of several bytes side by side, of something that was written.
+    /// Flips one bit in each of 1, 8 or 600 consecutive bytes of a random file whose path contains `path_part`. The
+    /// range starts at a nonzero byte, so that it hits written data and not preallocated space.
     fn flip_bits(&self, n: usize, path_part: &str) {
         let disk = self.nodes()[n].disk();
         let paths: Vec<String> = disk.paths().into_iter().filter(|path| path.contains(path_part)).collect();
@@ -48,7 +49,7 @@ impl Fault {
         }
     }
 
-    fn inject_silent_io(&self, n: usize, fault: Strike) {
+    fn inject_silent_io(&self, n: usize, fault: DiskFault) {
         let path = (*self.rng.pick(&["/tables/", "/tables/", "MANIFEST"])).to_owned();
         self.cluster().mark_corrupt(n, true, path == "MANIFEST");
         self.nodes()[n].disk().inject(Injection { path, skip: self.rng.below(5), fault });

@@ -1,57 +1,61 @@
-//! Marks: what a run must be seen to reach now and then, or else it tests less than it seems to.
+//! Coverage probes: named events that a minimum share of the seeds must reach.
+//!
+//! A simulation that never reaches a rare path passes without testing it. Each probe is either a production counter or
+//! a fault kind. Only seeds with enough successful operations count toward coverage (see [`is_eligible`]).
 
 use crate::plan::FaultKind;
 use crate::sim::Outcome;
 use clap::ValueEnum;
 use std::collections::BTreeMap;
 
-/// Seeds of 1,000 counted ones that must reach each mark.
+/// Minimum number of seeds, per 1,000 eligible seeds, that must hit each probe.
 pub const REQUIRED_PER_1000: u64 = 50;
-/// A seed counts from so many attempted operations per simulated second on.
+/// Minimum attempted operations per virtual second for a seed to be eligible.
 const MIN_OPERATIONS_PER_S: u64 = 50;
-/// A seed counts when so many percent of its operations were acknowledged.
+/// Minimum percentage of acknowledged operations for a seed to be eligible.
 const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
-/// Marks that counters tell: name, and the counters (of stores, logs, clients, disks) that add up to it.
+/// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients and disks, and
+/// are matched by name; an unknown name counts as 0.
 const PROBES: [(&str, &[&str]); 35] = [
     ("election won", &["elections_won"]),
-    ("candidacy timed out (split vote)", &["elections_timed_out"]),
-    ("pre-vote refused", &["pre_votes_rejected"]),
-    ("leadership transferred", &["leader_transfers_received"]),
+    ("election timed out (split vote)", &["elections_timed_out"]),
+    ("pre-vote rejected", &["pre_votes_rejected"]),
+    ("leadership transfer received", &["leader_transfers_received"]),
     ("leader stepped down without a quorum", &["quorums_lost"]),
     ("conflicting tail truncated", &["log_conflicts_truncated"]),
-    ("lease expired with a read waiting", &["leases_expired"]),
-    ("read by lease", &["reads_by_lease"]),
-    ("read by a round (read-index)", &["reads_by_read_index"]),
-    ("redirect (not the leader)", &["redirects"]),
-    ("redirect followed by a client", &["client_redirects"]),
-    ("retry answered from the session table", &["duplicates"]),
-    ("expired operation refused", &["expired"]),
-    ("unknown outcome told to a caller", &["client_unknown"]),
-    ("map asked for again", &["client_map_refetches"]),
-    ("further connection to a store", &["client_extra_connects"]),
-    ("overload refused", &["busy"]),
-    ("clients waited for the next turn", &["ingress_deferred"]),
-    ("store admitted at its first boot", &["admitted"]),
-    ("redo at boot", &["entries_replayed"]),
-    ("torn tail cut", &["wal_tails_truncated"]),
-    ("damaged store refused to open", &["corrupt_opens_rejected"]),
-    ("rot found in a table", &["corruptions_found"]),
-    ("rot repaired", &["corruptions_repaired"]),
-    ("log poisoned", &["wal_poisoned"]),
-    ("failed fsync", &["disk_failed_sync"]),
+    ("lease expired with a read pending", &["leases_expired"]),
+    ("lease read", &["reads_by_lease"]),
+    ("ReadIndex read", &["reads_by_read_index"]),
+    ("not-leader redirect sent", &["redirects"]),
+    ("client followed a redirect", &["client_redirects"]),
+    ("retry deduplicated by the session table", &["duplicates"]),
+    ("expired operation rejected", &["expired"]),
+    ("client returned an unknown outcome", &["client_unknown"]),
+    ("client refetched the cluster map", &["client_map_refetches"]),
+    ("client opened an extra connection", &["client_extra_connects"]),
+    ("request rejected as busy", &["busy"]),
+    ("client input deferred", &["ingress_deferred"]),
+    ("store admitted at first boot", &["admitted"]),
+    ("WAL entry replayed", &["entries_replayed"]),
+    ("torn WAL tail truncated", &["wal_tails_truncated"]),
+    ("corrupt store refused to open", &["corrupt_opens_rejected"]),
+    ("table corruption found", &["corruptions_found"]),
+    ("table corruption repaired", &["corruptions_repaired"]),
+    ("WAL poisoned", &["wal_poisoned"]),
+    ("fsync failed", &["disk_failed_sync"]),
     ("disk full", &["disk_full"]),
-    ("disk full and back", &["disk_full_cleared"]),
-    ("segment recycled", &["segments_recycled"]),
+    ("recovered from a full disk", &["disk_full_cleared"]),
+    ("WAL segment recycled", &["segments_recycled"]),
     ("flush", &["flushes"]),
-    ("merge", &["compactions"]),
+    ("compaction", &["compactions"]),
     ("snapshot sent", &["snapshots_sent"]),
     ("snapshot installed", &["snapshots_installed"]),
     ("snapshot interrupted", &["snapshots_interrupted"]),
-    ("late answer ignored by a client", &["client_late_replies"]),
+    ("client ignored a late reply", &["client_late_replies"]),
 ];
 
-/// Every mark of one run and how often it was reached, faults included.
+/// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
     let count = |names: &[&str]| names.iter().map(|name| outcome.counters.get(*name).copied().unwrap_or(0)).sum();
     let mut all: BTreeMap<String, u64> =
@@ -68,7 +72,8 @@ fn fault_probe(kind: FaultKind) -> String {
     format!("fault: {}", kind.name())
 }
 
-/// Whether a run says something: enough was asked, and enough of it acknowledged.
+/// Returns whether a run counts toward coverage. During its workload it must attempt at least 50 operations per virtual
+/// second, and at least 30% of them must be acknowledged.
 pub fn is_eligible(outcome: &Outcome) -> bool {
     let (attempted, acknowledged) = outcome.load_operations;
     let required = MIN_OPERATIONS_PER_S * outcome.load_ns / 1_000_000_000;
@@ -77,38 +82,38 @@ pub fn is_eligible(outcome: &Outcome) -> bool {
         && acknowledged as u64 * 100 >= attempted as u64 * MIN_ACKNOWLEDGED_PERCENT
 }
 
-/// How often a mark was reached.
+/// Hit counts of one probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProbeHits {
-    /// In all counted seeds together.
+    /// Total hits in all eligible seeds.
     pub hits: u64,
-    /// Counted seeds that reached it.
+    /// Number of eligible seeds with at least one hit.
     pub seeds: u64,
 }
 
-/// What many runs came to.
+/// Statistics accumulated over many seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
-    /// Seeds run.
+    /// Number of seeds run.
     pub seeds: u64,
-    /// Those that count for the marks.
+    /// Number of seeds that count toward coverage.
     pub eligible: u64,
-    /// Simulated time, ns; of both runs where a seed ran twice.
+    /// Total virtual time in nanoseconds. A seed that ran twice counts twice.
     pub virtual_ns: u64,
-    /// Processor time, ns.
+    /// Total CPU time in nanoseconds.
     pub cpu_ns: u64,
-    /// Operations asked and acknowledged.
+    /// Number of operations attempted and acknowledged.
     pub operations: (u64, u64),
-    /// Faults caused.
+    /// Number of faults injected.
     pub faults: u64,
-    /// By mark.
+    /// Hit counts by probe name.
     pub probes: BTreeMap<String, ProbeHits>,
-    /// Seeds with a finding.
+    /// The seeds that had a violation.
     pub failed_seeds: Vec<u64>,
 }
 
 impl Totals {
-    /// Adds a seed that ran `runs` times in `cpu_ns`.
+    /// Adds a seed that ran `runs` times and used `cpu_ns` nanoseconds of CPU time in total.
     pub fn add(&mut self, seed: u64, outcome: &Outcome, runs: u64, cpu_ns: u64) {
         self.seeds += 1;
         self.virtual_ns += outcome.virtual_ns * runs;
@@ -128,22 +133,22 @@ impl Totals {
         }
     }
 
-    /// Simulated seconds per second of processor time.
+    /// Returns the virtual seconds simulated per second of CPU time.
     pub fn speedup(&self) -> f64 {
         self.virtual_ns as f64 / self.cpu_ns.max(1) as f64
     }
 
-    /// Seeds per 1,000 counted ones that reached a mark; `None` when none counted.
+    /// Returns how many of every 1,000 eligible seeds hit a probe, or `None` if no seed was eligible.
     pub fn per_1000(&self, hits: &ProbeHits) -> Option<u64> {
         (hits.seeds * 1_000).checked_div(self.eligible)
     }
 
-    /// Whether a mark was reached by too few.
+    /// Returns whether a probe is below [`REQUIRED_PER_1000`], or no seed was eligible.
     pub fn is_missing(&self, hits: &ProbeHits) -> bool {
         self.per_1000(hits).is_none_or(|n| n < REQUIRED_PER_1000)
     }
 
-    /// Marks that too few seeds reached.
+    /// Returns the names of the probes that too few seeds hit.
     pub fn missing(&self) -> Vec<&str> {
         self.probes.iter().filter(|(_, hits)| self.is_missing(hits)).map(|(probe, _)| probe.as_str()).collect()
     }
@@ -175,13 +180,13 @@ mod tests {
             let compactions = u64::from(seed < 4);
             totals.add(seed, &outcome(100, 90, &[("flushes", flushes), ("compactions", compactions)]), 1, 1);
         }
-        // A seed that does not count reaches nothing.
+        // Hits in an ineligible seed are ignored.
         totals.add(100, &outcome(1, 1, &[("compactions", 50)]), 1, 1);
         assert_eq!((totals.seeds, totals.eligible), (101, 100));
         assert_eq!(totals.probes["flush"], ProbeHits { hits: 15, seeds: 5 });
-        assert_eq!(totals.probes["merge"], ProbeHits { hits: 4, seeds: 4 });
+        assert_eq!(totals.probes["compaction"], ProbeHits { hits: 4, seeds: 4 });
         let missing = totals.missing();
-        assert!(missing.contains(&"merge") && !missing.contains(&"flush"), "{missing:?}");
+        assert!(missing.contains(&"compaction") && !missing.contains(&"flush"), "{missing:?}");
         assert!(missing.contains(&"fault: blackout"));
     }
 }

@@ -1,5 +1,6 @@
-//! The last things that happened to each node, kept cheaply and told only when something is wrong; told at once when a run
-//! is followed.
+//! Bounded buffers of each node's recent events, for failure reports.
+//!
+//! Events are stored unformatted, so recording is cheap. During a replay they are also logged as they happen.
 
 use crate::plan::FaultKind;
 use crate::world::executor::Executor;
@@ -9,27 +10,27 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-/// Events kept of each node, and of the cluster as a whole.
+/// Number of events kept per node. Cluster-wide events have their own buffer of the same size.
 const EVENTS_PER_NODE: usize = 30;
 
-/// Something that happened.
+/// A notable event in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A fault was caused.
+    /// A fault with this ID and kind was injected.
     Fault(u32, FaultKind),
-    /// A node's process starts.
+    /// The node's process started.
     Started,
-    /// It was killed; with its machine's power or not.
+    /// The node's process was killed: by power loss if `true`, otherwise by SIGKILL.
     Killed(bool),
-    /// It was stopped, or goes on.
+    /// The node's process was paused (`true`) or resumed (`false`).
     Paused(bool),
-    /// A store has opened.
+    /// A store finished opening.
     Opened(StoreId),
-    /// A store's log has failed.
+    /// A store's WAL failed.
     Failed(StoreId),
-    /// A store has ended by itself, well or not.
+    /// A store exited: cleanly if `true`, otherwise with an error.
     Exited(StoreId, bool),
-    /// A replica has another role or term.
+    /// A replica changed to this role and term.
     RoleChanged(StoreId, ShardId, Role, u64),
 }
 
@@ -37,47 +38,47 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Event::Fault(id, kind) => write!(f, "fault {id}: {}", kind.name()),
-            Event::Started => write!(f, "starts"),
+            Event::Started => write!(f, "started"),
             Event::Killed(true) => write!(f, "killed by power loss"),
             Event::Killed(false) => write!(f, "killed"),
-            Event::Paused(true) => write!(f, "stopped (SIGSTOP)"),
-            Event::Paused(false) => write!(f, "goes on (SIGCONT)"),
-            Event::Opened(store) => write!(f, "{store} has opened"),
-            Event::Failed(store) => write!(f, "{store} has a failed log"),
+            Event::Paused(true) => write!(f, "paused (SIGSTOP)"),
+            Event::Paused(false) => write!(f, "resumed (SIGCONT)"),
+            Event::Opened(store) => write!(f, "{store} opened"),
+            Event::Failed(store) => write!(f, "{store} WAL failed"),
             Event::Exited(store, ok) => {
-                write!(f, "{store} has ended {}", if *ok { "as asked" } else { "by an error" })
+                write!(f, "{store} exited {}", if *ok { "cleanly" } else { "with an error" })
             }
-            Event::RoleChanged(store, shard, role, term) => write!(f, "{store} {shard} is {role:?} of term {term}"),
+            Event::RoleChanged(store, shard, role, term) => write!(f, "{store} {shard} is {role:?} in term {term}"),
         }
     }
 }
 
-/// The last events of one node, oldest first, each with its virtual time in ns.
+/// One node's recent events, oldest first, each with its virtual time in nanoseconds.
 type EventBuffer = VecDeque<(u64, Event)>;
 
-/// The last events of each node, and those of nobody.
+/// The recent events of each node and of the cluster as a whole.
 pub struct Events {
     exec: Executor,
-    /// By node; `None`: of the cluster as a whole.
+    /// Keyed by node index; `None` holds the cluster-wide events.
     buffers: RefCell<BTreeMap<Option<usize>, EventBuffer>>,
-    /// Stores whose logs have failed in their present lives.
+    /// Stores whose WAL failure has already been recorded since they last opened.
     failed: RefCell<BTreeSet<StoreId>>,
     tracing_enabled: Cell<bool>,
 }
 
 impl Events {
-    /// None yet.
+    /// Creates empty buffers that take their timestamps from `exec`.
     pub fn new(exec: Executor) -> Events {
         let (buffers, failed) = Default::default();
         Events { exec, buffers, failed, tracing_enabled: Cell::new(false) }
     }
 
-    /// Whether each event is told at once from now on, through `tracing`.
-    pub fn set_tracing(&self, followed: bool) {
-        self.tracing_enabled.set(followed);
+    /// Sets whether events are also logged through `tracing` when they are recorded.
+    pub fn set_tracing(&self, enabled: bool) {
+        self.tracing_enabled.set(enabled);
     }
 
-    /// Something happened to a node, or to the cluster.
+    /// Records an event for a node (by zero-based index), or for the whole cluster if `node` is `None`.
     pub fn record(&self, node: Option<usize>, event: Event) {
         let mut buffers = self.buffers.borrow_mut();
         let buffer = buffers.entry(node).or_default();
@@ -90,30 +91,30 @@ impl Events {
         }
     }
 
-    /// A store has opened.
+    /// Records that a store has opened.
     pub fn store_opened(&self, store: StoreId) {
         self.failed.borrow_mut().remove(&store);
         self.record(Some(node_of(store)), Event::Opened(store));
     }
 
-    /// A store has ended by itself.
+    /// Records that a store has exited; `ok` is false if it returned an error.
     pub fn store_exited(&self, store: StoreId, ok: bool) {
         self.record(Some(node_of(store)), Event::Exited(store, ok));
     }
 
-    /// A replica has another role or term.
+    /// Records a replica's new role and term.
     pub fn role_changed(&self, store: StoreId, shard: ShardId, role: Role, term: u64) {
         self.record(Some(node_of(store)), Event::RoleChanged(store, shard, role, term));
     }
 
-    /// How a store is now: noted when its log has failed.
+    /// Records a WAL failure the first time that a store's status shows it.
     pub fn check_failed(&self, view: &ringkv_shard::config::StoreView) {
         if view.failed && self.failed.borrow_mut().insert(view.id) {
             self.record(Some(node_of(view.id)), Event::Failed(view.id));
         }
     }
 
-    /// The last events of these nodes and of the cluster, in order, a line each.
+    /// Formats the recent events of `nodes` and of the whole cluster, one line each, in time order.
     pub fn recent(&self, nodes: &BTreeSet<usize>) -> Vec<String> {
         let buffers = self.buffers.borrow();
         let wanted = buffers.iter().filter(|(node, _)| node.is_none_or(|node| nodes.contains(&node)));
@@ -133,12 +134,12 @@ fn node_prefix(node: Option<usize>) -> String {
     node.map_or_else(String::new, |node| format!("n{}: ", node + 1))
 }
 
-/// A virtual time for people: seconds with six places.
+/// Formats a virtual time as right-aligned seconds with six decimal places.
 pub fn format_seconds(ns: u64) -> String {
     format!("{:>10.6}s", ns as f64 / 1e9)
 }
 
-/// The nodes (from 0) that a message speaks of: `n2/0` and `n2` is node 1.
+/// Returns the zero-based indexes of the nodes named in `text`. Both `n2` and `n2/0` refer to index 1.
 pub fn mentioned_nodes(text: &str) -> BTreeSet<usize> {
     let number = |word: &str| word.strip_prefix('n')?.split('/').next()?.parse::<usize>().ok()?.checked_sub(1);
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '/').filter_map(number).collect()
@@ -160,7 +161,7 @@ mod tests {
         let lines = events.recent(&BTreeSet::from([1]));
         assert_eq!(lines.len(), 2 * EVENTS_PER_NODE);
         assert!(lines.is_sorted(), "{lines:?}");
-        assert_eq!(lines.last().map(String::as_str), Some("  0.099000s n2: goes on (SIGCONT)"));
+        assert_eq!(lines.last().map(String::as_str), Some("  0.099000s n2: resumed (SIGCONT)"));
         assert!(lines.iter().all(|line| !line.contains("n1:")));
     }
 

@@ -1,4 +1,6 @@
-//! A client: the shipped session, driven over the virtual network.
+//! A simulated client, which drives the production [`Session`] over the virtual network.
+//!
+//! The module also generates the workload's self-verifying values.
 
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
@@ -13,10 +15,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// How long a session waits before it asks elsewhere, ms. One that moves on while a leader that was cut off may still believe
-/// in its lease sees what that leader's readers must not miss.
+/// Choices for the time after which a session retries on another store. With a short timeout, a client reaches the new
+/// leader while a partitioned leader may still hold its lease, which exposes stale reads.
 const ATTEMPT_TIMEOUTS_MS: [u64; 4] = [LONG_ATTEMPT_TIMEOUT_MS, LONG_ATTEMPT_TIMEOUT_MS, 300, 150];
-/// How long one waits that gives a right but slow store the time to answer, ms.
+/// An attempt timeout, in milliseconds, that is long enough for a slow but correct store to reply.
 pub const LONG_ATTEMPT_TIMEOUT_MS: u64 = 1_000;
 
 #[derive(Default)]
@@ -36,15 +38,17 @@ struct Inner {
     calls: RefCell<BTreeMap<CallId, CallState>>,
 }
 
-/// The window of one client in four, bytes: the little that it asks crowds a connection, and it makes further ones.
+/// The request window of 25% of the clients. Even a light workload fills it, which makes the session open extra
+/// connections.
 const SMALL_WINDOW_BYTES: usize = 4 << 10;
 
-/// A handle to a client. Clones are cheap.
+/// A handle to a simulated client. Cloning is cheap.
 #[derive(Clone)]
 pub struct Client(Rc<Inner>);
 
 impl Client {
-    /// A client with a fresh session, as patient as said, or by chance; runs on `host` until its group dies.
+    /// Creates a client with a new session, which runs on `host` until the host's task group is killed. If
+    /// `attempt_timeout_ms` is `None`, the timeout and the request window are chosen at random.
     pub fn new(host: VirtualHost, seeds: Vec<SocketAddr>, attempt_timeout_ms: Option<u64>) -> Client {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&host.random().to_le_bytes());
@@ -63,22 +67,22 @@ impl Client {
         client
     }
 
-    /// What its session has counted.
+    /// Returns the session's counters.
     pub fn stats(&self) -> SessionStats {
         self.0.session.borrow().stats()
     }
 
-    /// What waits in its session, and how many calls its callers wait for.
+    /// Returns the session's queue depths and the number of calls that callers are waiting for.
     pub fn queue_depths(&self) -> (QueueDepths, usize) {
         (self.0.session.borrow().queue_depths(), self.0.calls.borrow().len())
     }
 
-    /// Its host.
+    /// Returns the client's host.
     pub fn host(&self) -> &VirtualHost {
         &self.0.host
     }
 
-    /// Asks, and waits for the answer.
+    /// Submits a call and waits for its completion.
     pub async fn call(&self, command: Command, timeout_ms: u64, level: Option<ReadLevel>) -> Completion {
         let inner = &self.0;
         let call = Call { command, timeout_ms: Some(timeout_ms), level };
@@ -167,7 +171,7 @@ fn on_net_event(session: &mut Session, conns: &mut ConnMap, host: &VirtualHost, 
     }
 }
 
-/// A value that tells who wrote it and proves that it is whole: `name:length:` and filling that follows from both.
+/// Builds a self-verifying value: the header `name:bytes:`, followed by `bytes` bytes that repeat the header's CRC.
 pub fn value(name: &str, bytes: usize) -> Bytes {
     let (mut value, fill) = value_header(name, bytes);
     value.extend_from_slice(&fill.repeat(bytes.div_ceil(fill.len()))[..bytes]);
@@ -180,14 +184,14 @@ fn value_header(name: &str, bytes: usize) -> (Vec<u8>, [u8; 4]) {
     (header, fill)
 }
 
-/// The name in a value; `None` when it is not whole.
+/// Returns the name in a value built by [`value`], or `None` if the value is corrupt.
 pub fn verified_name(found: &[u8]) -> Option<String> {
     let mut parts = found.splitn(3, |b| *b == b':');
     let name = std::str::from_utf8(parts.next()?).ok()?;
     let bytes: usize = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
     let (header, fill) = value_header(name, bytes);
     let rest = found.strip_prefix(&header[..])?;
-    // Every four bytes are those before, the first four the filling.
+    // The padding must start with the CRC and repeat every 4 bytes.
     let period = fill.len().min(rest.len());
     let intact = rest.len() == bytes && rest[..period] == fill[..period] && rest[period..] == rest[..bytes - period];
     intact.then(|| name.to_owned())

@@ -1,4 +1,4 @@
-//! All that clients asked and were told.
+//! Records all client operations and their results, as input for the linearizability checker.
 
 use crate::checker::Checker;
 use crate::workload::client::{Client, verified_name};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// All that clients asked and were told.
+/// The operations of all clients in a run, in order of invocation.
 pub struct History {
     exec: Executor,
     map: Arc<ClusterMap>,
@@ -24,25 +24,26 @@ pub struct History {
 }
 
 impl History {
-    /// Nothing yet.
+    /// Creates an empty history. Corrupt values and exceeded session bounds are reported to `checker`.
     pub fn new(exec: Executor, map: Arc<ClusterMap>, checker: Rc<Checker>) -> History {
         let (ops, last_timestamp, name_count, clients) = Default::default();
         History { exec, map, checker, ops, last_timestamp, name_count, clients }
     }
 
-    /// Virtual time, ns, made strictly growing: what happens later in one instant is later.
+    /// Returns the virtual time in nanoseconds, adjusted to increase strictly, so that events at one instant keep their
+    /// order.
     fn timestamp(&self) -> u64 {
         self.last_timestamp.set(self.exec.now_ns().max(self.last_timestamp.get() + 1));
         self.last_timestamp.get()
     }
 
-    /// A name that no value has had.
+    /// Returns a value name that is unique within the run.
     pub(crate) fn unique_name(&self, client: u64) -> String {
         self.name_count.set(self.name_count.get() + 1);
         format!("c{client}.{}", self.name_count.get())
     }
 
-    /// An operation begins; until it ends its outcome is unknown. Its place in the history.
+    /// Records the start of an operation and returns its index. Its outcome is unknown until it ends.
     pub(crate) fn begin(&self, client: u64, key: &str, kind: Kind, value: Option<String>) -> usize {
         let shard = self.map.shard_of(KEYSPACE, key.as_bytes()).map(|s| u64::from(s.id.0));
         let (key, call) = (key.to_owned(), self.timestamp());
@@ -52,7 +53,7 @@ impl History {
         self.ops.borrow().len() - 1
     }
 
-    /// An operation ends.
+    /// Records the outcome of an operation.
     pub(crate) fn end(&self, op_index: usize, outcome: Outcome, version: Option<u64>) {
         let ret = self.timestamp();
         let mut ops = self.ops.borrow_mut();
@@ -62,7 +63,7 @@ impl History {
         self.exec.add_to_trace(ret ^ version.unwrap_or(0));
     }
 
-    /// A write ends. Whether it was acknowledged.
+    /// Records the result of a write. Returns whether the write is known to have been applied.
     pub(crate) fn end_write(&self, op_index: usize, result: Result<WriteAck, Error>) -> bool {
         match result {
             Ok(ack) => self.end(op_index, Outcome::Ok, Some(ack.version)),
@@ -75,7 +76,7 @@ impl History {
         self.ops.borrow()[op_index].outcome == Outcome::Ok
     }
 
-    /// A read ends. Whether it was answered.
+    /// Records the result of a read and verifies its value. Returns whether the read succeeded.
     pub(crate) fn end_read(&self, op_index: usize, result: Result<Option<Value>, Error>) -> bool {
         let Ok(found) = result else {
             self.end(op_index, Outcome::Failed, None);
@@ -85,27 +86,27 @@ impl History {
         let name = found.as_ref().map(|value| verified_name(&value.value));
         if let Some(None) = name {
             let key = self.ops.borrow()[op_index].key.clone();
-            self.checker.report_violation(format!("the value of {key} that was read was never written"));
+            self.checker.report_violation(format!("a read of {key} returned a value that was never written"));
         }
         self.ops.borrow_mut()[op_index].value = name.map(|name| name.unwrap_or_else(|| "?".to_owned()));
         self.end(op_index, Outcome::Ok, version);
         true
     }
 
-    /// A client whose calls are recorded here.
+    /// Registers a client for the session checks and counters.
     pub(crate) fn register_client(&self, client: &Client) {
         self.clients.borrow_mut().push(client.clone());
     }
 
-    /// Looks at what waits in the sessions of all clients.
+    /// Checks the queue bounds of every registered client's session.
     pub fn check_sessions(&self) {
         for client in self.clients.borrow().iter() {
-            let (held, pending) = client.queue_depths();
-            self.checker.check_session(&held, pending, self.map.nodes.iter().map(|node| node.stores.len()).sum());
+            let (depths, pending) = client.queue_depths();
+            self.checker.check_session(&depths, pending, self.map.nodes.iter().map(|node| node.stores.len()).sum());
         }
     }
 
-    /// What all clients together have counted.
+    /// Returns the session counters, summed over all clients.
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
         let mut all = BTreeMap::new();
         for (name, n) in self.clients.borrow().iter().flat_map(|client| client.stats().named()) {
@@ -114,7 +115,7 @@ impl History {
         all
     }
 
-    /// The operations so far.
+    /// Removes and returns the operations recorded so far.
     pub fn take(&self) -> Vec<Op> {
         std::mem::take(&mut self.ops.borrow_mut())
     }

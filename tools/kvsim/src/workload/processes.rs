@@ -1,4 +1,4 @@
-//! The clients' machines and the processes on them: started, killed, started again under another id.
+//! Client machines and their processes. A killed client restarts with a new session and client ID.
 
 use crate::workload::client::Client;
 use crate::workload::history::History;
@@ -18,7 +18,7 @@ struct ClientSlot {
     process: Cell<Option<TaskGroup>>,
 }
 
-/// All clients of a run.
+/// The workload clients of a run, each on its own machine.
 pub struct Clients {
     cluster: Rc<Cluster>,
     history: Rc<History>,
@@ -28,7 +28,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Machines, and nothing on them yet.
+    /// Adds one machine per client to the network, without starting any process.
     pub fn new(cluster: Rc<Cluster>, history: Rc<History>) -> Clients {
         let slot = |_| ClientSlot { machine: cluster.net.add_machine(), process: Cell::new(None) };
         let slots = (0..cluster.plan.workload.clients).map(slot).collect();
@@ -36,22 +36,23 @@ impl Clients {
         Clients { cluster, history, workload, slots, next_number: Cell::new(0) }
     }
 
-    /// Their machines.
+    /// Returns the clients' machines.
     pub fn machines(&self) -> Vec<Machine> {
         self.slots.iter().map(|slot| slot.machine).collect()
     }
 
-    /// A number that no client has had.
+    /// Returns an unused client number.
     pub(crate) fn allocate_number(&self) -> u64 {
         self.next_number.replace(self.next_number.get() + 1)
     }
 
-    /// A client process with a fresh session and an id of its own; `attempt_ms`: how long it waits before it asks elsewhere.
+    /// Starts a client process on `machine`, with a new session and client ID. The session retries on another store
+    /// after `attempt_timeout_ms`; `None` picks a random timeout.
     pub fn new_caller(&self, machine: Machine, attempt_timeout_ms: Option<u64>) -> Caller {
         let cluster = &self.cluster;
         let number = self.allocate_number();
         let rng = SimRng::new(cluster.plan.seed, Stream::Client, number << 8);
-        // Nothing may rest on a client's clocks.
+        // Correctness must not depend on client clocks, so give them a random offset and drift.
         let wall_ms = *rng.pick(&[200, 200, 60_000, 86_400_000]);
         let wall_ms = rng.between(0, 2 * wall_ms) as i64 - wall_ms as i64;
         let drift = rng.between(0, 100_000) as i64 - 50_000;
@@ -69,7 +70,7 @@ impl Clients {
         Caller { client, number, history: self.history.clone() }
     }
 
-    /// Starts the process on machine `n`, which calls until the load ends; nothing when it runs.
+    /// Starts client `n`, which issues calls until the workload ends. Does nothing if it is already running.
     pub fn start(&self, n: usize) {
         let slot = &self.slots[n];
         if slot.process.get().is_some() {
@@ -83,7 +84,7 @@ impl Clients {
         self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.load_ns));
     }
 
-    /// Kill -9 of the process on machine `n`: what it had asked and not been told stays unknown for ever.
+    /// Kills client `n`. The outcomes of its calls in flight remain unknown.
     pub fn kill(&self, n: usize) {
         if let Some(group) = self.slots[n].process.take() {
             self.cluster.exec.add_to_trace(0xc11e_0000 + n as u64);

@@ -1,8 +1,10 @@
-//! A client that asks whom it should not: it writes to every new leader, and then asks all others for what it wrote.
+//! A client that provokes stale reads from deposed leaders.
 //!
-//! Who was deposed and does not know it yet is so asked at the one moment at which a stale answer shows: right after its
-//! successor's first acknowledgement. The shipped session seldom does: it stays with whom it knows, or follows hints. No fault
-//! touches this client's machine, so it reaches leaders that nobody else reaches.
+//! The probe writes through every newly elected leader. As soon as the write is acknowledged, it reads the key from the
+//! shard's other replicas. A deposed leader that wrongly trusts its lease returns a stale value at exactly that moment.
+//! The production session rarely does this, because it stays with the known leader or follows redirects.
+//!
+//! No fault targets the probe's machine, so it also reaches leaders that are partitioned from all other machines.
 
 mod connections;
 
@@ -33,35 +35,35 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// How long a store may take to answer, ms.
+/// The deadline sent with each request.
 const DEADLINE_MS: u32 = 2_000;
 
-/// What was asked and not yet answered, with its place in the history.
+/// A request in flight, with its index in the history.
 enum PendingRequest {
-    /// A put, and whom.
+    /// A put, with the leader and shard that it was sent to.
     Put(usize, StoreId, ShardId),
     Get(usize),
 }
 
-/// The client.
+/// The probe client. It speaks the wire protocol directly, so that it can choose the store for each request.
 pub struct StaleReadProbe {
     host: VirtualHost,
     map: Arc<ClusterMap>,
-    /// What it writes in each shard.
+    /// The key that the probe uses in each shard.
     keys: BTreeMap<ShardId, Bytes>,
     history: Rc<History>,
     number: u64,
     id: ClientId,
     level: ReadLevel,
-    /// Who was elected, and was not yet asked.
+    /// Newly elected leaders that the probe has not written to yet.
     new_leaders: RefCell<Vec<(StoreId, ShardId)>>,
     conns: RefCell<Connections>,
-    /// By number of the request, from 1.
+    /// Element `i` is the request with ID `i + 1`, or `None` once its reply has arrived.
     pending: RefCell<Vec<Option<PendingRequest>>>,
 }
 
 impl StaleReadProbe {
-    /// Goes to work on a machine of its own.
+    /// Starts the probe on a new machine and subscribes it to the checker's election callback.
     pub fn start(cluster: &Cluster, clients: &Clients, history: Rc<History>) {
         let (map, number) = (cluster.map.clone(), clients.allocate_number());
         let id = ClientId([number as u8 + 1; 16]);
@@ -105,7 +107,7 @@ impl StaleReadProbe {
     }
 
     fn shard(&self, id: ShardId) -> &ShardInfo {
-        self.map.shards.iter().find(|shard| shard.id == id).expect("the map does not change")
+        self.map.shards.iter().find(|shard| shard.id == id).expect("the cluster map must not change")
     }
 
     fn header(&self, shard: &ShardInfo) -> RequestHeader {
@@ -122,7 +124,7 @@ impl StaleReadProbe {
         let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
         let mut pending = self.pending.borrow_mut();
         pending.push(Some(PendingRequest::Put(op_index, leader, shard)));
-        // Each is sent once, so all before it are given up.
+        // The probe never retries, so it declares all earlier sequence numbers closed.
         let seq = pending.len() as u64;
         let expiry_ms = self.host.now().wall_ms + EXPIRY_DEFAULT_MS;
         let op = Operation { seq, expiry_ms, keyspace: KEYSPACE, kind: OpKind::Put, key, value };
@@ -158,7 +160,7 @@ impl StaleReadProbe {
     }
 
     fn on_write_reply(&self, op_index: usize, leader: StoreId, shard: ShardId, reply: Bytes) {
-        let (header, results) = decode_write_reply(reply).expect("a put is answered as a put");
+        let (header, results) = decode_write_reply(reply).expect("a put must get a write reply");
         let status = results.first().map_or(header.status, |result| result.status);
         let version = results.first().map(|result| result.version);
         match status.outcome() {
@@ -173,7 +175,7 @@ impl StaleReadProbe {
     }
 
     fn on_read_reply(&self, op_index: usize, reply: Bytes) {
-        let (_, results) = decode_read_reply(reply).expect("a get is answered as a get").swap_remove(0);
+        let (_, results) = decode_read_reply(reply).expect("a get must get a read reply").swap_remove(0);
         match results.iter().next() {
             Some(ReadResult::Found { value, version }) => {
                 self.history.end_read(op_index, Ok(Some(Value { value, version })));
@@ -190,7 +192,7 @@ fn key_string(key: &Bytes) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// Its clocks are right, so that what it writes is not refused for its time.
+/// Creates the probe's host. Its clocks are accurate, so that stores do not reject its expiry times.
 fn host(cluster: &Cluster, number: u64) -> VirtualHost {
     VirtualHost::new(HostParts {
         exec: cluster.exec.clone(),
@@ -203,7 +205,7 @@ fn host(cluster: &Cluster, number: u64) -> VirtualHost {
     })
 }
 
-/// A key for each shard.
+/// Returns one key for each shard, made of the prefix `name` and a number.
 pub fn key_per_shard(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
     let mut keys = BTreeMap::new();
     for key in (0..).map(|n| format!("{name}{n}")) {

@@ -1,25 +1,28 @@
-//! The clocks of one machine: how virtual time looks from there.
+//! Simulated machine clocks, derived from the executor's virtual time.
 
 use ringkv_wire::ids::Now;
 use std::cell::Cell;
 
-/// Wall clock at virtual time 0, ms: any date will do.
+/// Unix time at virtual time 0. The date is arbitrary.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// A boot-time clock that runs at its own rate, and a wall clock that may be wrong and may jump.
+/// A machine's boot-time clock, which can drift, and its wall clock, which can be offset.
 pub struct MachineClock {
-    /// Virtual time of the last boot, and what the boot-time clock showed then.
+    /// A reference point: a virtual time and the boot-time clock's reading at that time, both in nanoseconds.
     booted: Cell<(u64, u64)>,
-    /// Nanoseconds gained per million.
+    /// The boot-time clock's drift. A positive value means that it runs fast.
     drift_ppm: Cell<i64>,
     wall_offset_ms: Cell<i64>,
 }
 
 impl MachineClock {
-    /// A machine booted `uptime_ns` ago. `drift_ppm`: ns gained per million, above -1,000,000. `wall_offset_ms`: how far the
-    /// wall clock is ahead.
+    /// Creates clocks whose boot-time reading is `uptime_ns` at virtual time 0. The boot-time clock gains `drift_ppm`
+    /// parts per million, and the wall clock is ahead by `wall_offset_ms`.
+    ///
+    /// # Panics
+    /// Panics unless `drift_ppm` is greater than -1,000,000.
     pub fn new(uptime_ns: u64, drift_ppm: i64, wall_offset_ms: i64) -> MachineClock {
-        assert!(drift_ppm > -1_000_000, "a clock goes forward");
+        assert!(drift_ppm > -1_000_000, "the clock rate must be positive");
         MachineClock {
             booted: Cell::new((0, uptime_ns)),
             drift_ppm: Cell::new(drift_ppm),
@@ -27,7 +30,7 @@ impl MachineClock {
         }
     }
 
-    /// What this machine's clocks show at virtual time `at_ns`.
+    /// Returns both clock readings at the virtual time `at_ns`.
     pub fn now(&self, at_ns: u64) -> Now {
         let (booted_at, base_ns) = self.booted.get();
         let boot_ns =
@@ -36,16 +39,17 @@ impl MachineClock {
         Now { boot_ns, wall_ms }
     }
 
-    /// The first virtual time at which the boot-time clock shows `boot_ns` or more; 0 when it long has.
+    /// Returns the earliest virtual time at which the boot-time clock reads at least `boot_ns`. Returns 0 if that
+    /// reading precedes the last reboot, jump or rate change.
     pub fn virtual_ns(&self, boot_ns: u64) -> u64 {
         let (booted_at, base_ns) = self.booted.get();
         let Some(ahead) = boot_ns.checked_sub(base_ns) else { return 0 };
         let at = booted_at.saturating_add(self.scale(ahead, 1_000_000, 1_000_000 + self.drift_ppm.get()));
-        // Rounding goes down twice: step over it.
+        // Both conversions round down, so search a few nanoseconds forward.
         (at..at.saturating_add(4)).find(|&at| self.now(at).boot_ns >= boot_ns).unwrap_or(at.saturating_add(4))
     }
 
-    /// How much virtual time passes while the boot-time clock shows `ns` more, at its present rate.
+    /// Converts a duration on the boot-time clock to virtual time, at the current drift.
     pub fn virtual_duration_ns(&self, ns: u64) -> u64 {
         self.scale(ns, 1_000_000, 1_000_000 + self.drift_ppm.get())
     }
@@ -54,24 +58,27 @@ impl MachineClock {
         u64::try_from(u128::from(ns) * numerator as u128 / denominator as u128).unwrap_or(u64::MAX)
     }
 
-    /// The machine boots: its boot-time clock starts again.
+    /// Resets the boot-time clock to 1 s at the virtual time `at_ns`.
     pub fn reboot(&self, at_ns: u64) {
         self.booted.set((at_ns, 1_000_000_000));
     }
 
-    /// The boot-time clock runs at another rate from now on: `drift_ppm` ns gained per million.
+    /// Changes the boot-time clock's drift from the virtual time `at_ns` on, without a jump in its reading.
+    ///
+    /// # Panics
+    /// Panics unless `drift_ppm` is greater than -1,000,000.
     pub fn set_drift(&self, at_ns: u64, drift_ppm: i64) {
-        assert!(drift_ppm > -1_000_000, "a clock goes forward");
+        assert!(drift_ppm > -1_000_000, "the clock rate must be positive");
         self.booted.set((at_ns, self.now(at_ns).boot_ns));
         self.drift_ppm.set(drift_ppm);
     }
 
-    /// The boot-time clock jumps ahead, as after a suspend that it was told of late.
+    /// Moves the boot-time clock forward by `by_ns`, as if it had accounted for a suspend late.
     pub fn jump_monotonic(&self, at_ns: u64, by_ns: u64) {
         self.booted.set((at_ns, self.now(at_ns).boot_ns.saturating_add(by_ns)));
     }
 
-    /// The wall clock is set to be ahead by this much.
+    /// Sets how far the wall clock is ahead of the true time. A negative offset puts it behind.
     pub fn set_wall_offset(&self, offset_ms: i64) {
         self.wall_offset_ms.set(offset_ms);
     }

@@ -1,4 +1,4 @@
-//! Nodes on the virtual network: started, watched, killed, started again from the same disks.
+//! The simulated cluster. It starts, observes, kills and restarts nodes, whose disks persist across restarts.
 
 mod disks;
 
@@ -26,28 +26,28 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The keyspace that clients use.
+/// The keyspace that all simulated clients use.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
-/// How long a node may take to end when it is asked to, ns.
+/// Time that a node has for a graceful shutdown before it is killed.
 const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
 
-/// What runs a store: [`ringkv_shard::store::run`], or a wrong one that the checks must catch.
+/// A function that runs a store: [`ringkv_shard::store::run`], or a faulty store that tests the checkers.
 pub type StoreRunner = Rc<dyn Fn(VirtualHost, StoreConfig, StoreHandle) -> Pin<Box<dyn Future<Output = StoreResult>>>>;
 type StoreResult = Result<(), StoreError>;
 
-/// The shipped store.
+/// Returns the runner for the production store.
 pub fn production_runner() -> StoreRunner {
     Rc::new(|host, config, handle| Box::pin(ringkv_shard::store::run(host, config, handle)))
 }
 
-/// One store of a node, over all its lives.
+/// The state of one store that persists across restarts.
 struct Store {
     id: StoreId,
     incarnation: Incarnation,
-    /// It has opened once: a log must be found from then on.
+    /// Whether the store has ever opened. If so, it must find its WAL at every later start.
     initialized: Rc<Cell<bool>>,
     run_count: Cell<u32>,
-    /// Its present life.
+    /// The current process lifetime, or `None` while the node is down.
     running: RefCell<Option<RunningStore>>,
 }
 
@@ -58,13 +58,13 @@ struct RunningStore {
     result: Rc<RefCell<Option<StoreResult>>>,
 }
 
-/// One node: a machine, its disk, and a process that may or may not run.
+/// A simulated node: a machine, its disk, and a process that may be running.
 pub struct Node {
-    /// Its machine.
+    /// The node's machine on the network.
     pub machine: Machine,
-    /// Its machine's clocks.
+    /// The machine's clocks.
     pub clock: Rc<MachineClock>,
-    /// How fast its disk is.
+    /// The latency model of the node's disk.
     pub latency: Rc<DiskLatency>,
     disk: RefCell<FaultDisk>,
     stores: Vec<Store>,
@@ -72,51 +72,51 @@ pub struct Node {
     corruption: Rc<Cell<Corruption>>,
 }
 
-/// What silent faults did to a node's disk, for good as far as the simulator knows.
+/// The silent faults that a node's disk has suffered. The flags stay set for the rest of the run, even after a repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Corruption {
-    /// A store may stop with what it found, and stay down.
+    /// Whether any silent fault was injected. If so, the node's stores may stop with an error and stay down.
     pub any: bool,
-    /// Reads may fail.
+    /// Whether tables may be corrupt. If so, reads may fail.
     pub tables: bool,
 }
 
 impl Node {
-    /// Its disk, as it is now.
+    /// Returns the current handle to the node's disk. A crash invalidates earlier handles.
     pub fn disk(&self) -> FaultDisk {
         self.disk.borrow().clone()
     }
 
-    /// What silent faults did to its disk.
+    /// Returns the silent faults that the node's disk has suffered.
     pub fn corruption(&self) -> Corruption {
         self.corruption.get()
     }
 
-    /// Whether its process runs.
+    /// Returns whether the node's process is running or paused.
     pub fn is_up(&self) -> bool {
         self.process.get().is_some()
     }
 }
 
-/// A cluster.
+/// The nodes of a run, with their executor, network and checker.
 pub struct Cluster {
-    /// Runs it.
+    /// The executor that runs all tasks.
     pub exec: Executor,
-    /// Carries its bytes.
+    /// The virtual network.
     pub net: Net,
-    /// What is being run.
+    /// The run's parameters.
     pub plan: Plan,
-    /// Its map.
+    /// The cluster map, which is fixed for the whole run.
     pub map: Arc<ClusterMap>,
-    /// Its nodes, by number - 1.
+    /// The nodes. Element `n` has node ID `n + 1`.
     pub nodes: Vec<Node>,
-    /// Checks every step.
+    /// The invariant checker.
     pub checker: Rc<Checker>,
-    /// The last that happened to each node.
+    /// The recent events of each node.
     pub events: Rc<Events>,
-    /// What the stores of past lives have counted.
+    /// Store counters, summed over the process lifetimes that have ended.
     counters: RefCell<BTreeMap<&'static str, u64>>,
-    /// Disks were made to fail: a store that stops because of its disk is no surprise.
+    /// Whether disk errors have been injected. If so, a store may stop with a disk error.
     pub disk_errors_expected: Rc<Cell<bool>>,
     runner: StoreRunner,
 }
@@ -140,7 +140,7 @@ fn cluster_map(plan: &Plan) -> ClusterMap {
 }
 
 impl Cluster {
-    /// Machines and empty disks; nothing runs yet.
+    /// Creates the machines and their empty disks, without starting any node.
     pub fn new(exec: Executor, plan: Plan, runner: StoreRunner) -> Cluster {
         let net = Net::new(exec.clone(), plan.seed, plan.lan);
         let rng = SimRng::new(plan.seed, Stream::Plan, 1);
@@ -152,12 +152,12 @@ impl Cluster {
         Cluster { exec, net, map, plan, nodes, checker, events, counters, disk_errors_expected: Rc::default(), runner }
     }
 
-    /// Addresses that clients are given.
+    /// Returns the node addresses that clients use as seeds.
     pub fn seeds(&self) -> Vec<SocketAddr> {
         self.map.nodes.iter().map(|node| node.address).collect()
     }
 
-    /// Starts a node's process, and its machine when that is down.
+    /// Starts node `n`'s process, powering its machine on if necessary. Does nothing if the process is running.
     pub fn start(&self, n: usize) {
         let node = &self.nodes[n];
         if node.is_up() {
@@ -228,14 +228,14 @@ impl Cluster {
         running
     }
 
-    /// Looks at all stores that are open.
+    /// Runs the periodic checks on every open store.
     pub fn check_stores(&self) {
         for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
             let running = store.running.borrow();
             let Some(running) = running.as_ref() else { continue };
             if let Some(view) = running.handle.observe() {
                 if view.failed && !self.disk_errors_expected.get() && !self.corruption_of(store.id).any {
-                    self.checker.report_violation(format!("{} failed though its disk did not", view.id));
+                    self.checker.report_violation(format!("{} failed without a disk fault", view.id));
                 }
                 self.checker.check_store(running.run, &view, &self.plan.limits);
                 self.events.check_failed(&view);
@@ -243,9 +243,9 @@ impl Cluster {
         }
     }
 
-    /// A log that, at rest, takes more of its disk than it may.
+    /// Returns a violation for the first WAL that uses more disk space than an idle WAL may.
     pub fn oversized_wal(&self) -> Option<String> {
-        // One that awaits tables keeps what they will lack.
+        // Skip corrupt nodes: a store that is waiting for a repair keeps the entries that the new tables will lack.
         let up = self.nodes.iter().filter(|node| node.is_up() && !node.corruption.get().any);
         let mut stores = up.flat_map(|node| node.stores.iter().map(move |store| (node, store.id)));
         stores.find_map(|(node, store)| {
@@ -254,26 +254,31 @@ impl Cluster {
         })
     }
 
-    /// Whether silent damage may be done to node `n`: in a run they stay fewer than a majority of a shard's replicas.
+    /// Returns whether a silent fault may target node `n`. The corrupt nodes of a run must remain a minority of each
+    /// shard's replicas.
     pub fn may_corrupt(&self, n: usize) -> bool {
         let max = (usize::from(self.plan.replicas) - 1) / 2;
         let corrupt = self.nodes.iter().filter(|node| node.corruption.get().any).count();
         self.nodes[n].corruption.get().any || corrupt < max
     }
 
-    /// Silent damage is done to node `n`: to its tables, or to what its stores know of themselves besides.
+    /// Records a silent fault on node `n`. `tables` means that reads may fail. `wal` means that the WAL or manifest is
+    /// affected, which exempts the node's stores from the durability checks.
     pub fn mark_corrupt(&self, n: usize, tables: bool, wal: bool) {
         let tables = tables || self.nodes[n].corruption.get().tables;
         self.nodes[n].corruption.set(Corruption { any: true, tables });
         self.nodes[n].stores.iter().filter(|_| wal).for_each(|store| self.checker.mark_wal_corrupt(store.id));
     }
 
-    /// What was silently done to the disk under a store.
+    /// Returns the silent faults that the disk of `store`'s node has suffered.
     pub fn corruption_of(&self, store: StoreId) -> Corruption {
         self.nodes[store.node.0 as usize - 1].corruption.get()
     }
 
-    /// A node's disk is replaced by an empty one; its process must not run.
+    /// Replaces node `n`'s disk with an empty one.
+    ///
+    /// # Panics
+    /// Panics if the node's process is running.
     pub fn wipe(&self, n: usize) {
         let node = &self.nodes[n];
         assert!(!node.is_up());
@@ -284,7 +289,7 @@ impl Cluster {
         self.mark_corrupt(n, true, true);
     }
 
-    /// Begins a digest of every replica that is whole.
+    /// Starts a digest of every running replica whose state is complete.
     pub fn digests(&self) -> Vec<(StoreId, ShardId, DigestFuture)> {
         let mut all = Vec::new();
         for store in self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores) {
@@ -296,14 +301,14 @@ impl Cluster {
         all
     }
 
-    /// Begins a digest of one replica; `None`: its store is down, or the replica is not whole.
+    /// Starts a digest of one replica. Returns `None` if its store is down or its state is incomplete.
     pub fn digest(&self, store: StoreId, shard: ShardId) -> Option<DigestFuture> {
         let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
         let running = stores.filter(|s| s.id == store).find_map(|s| s.running.borrow().clone());
         running?.handle.digest(shard)
     }
 
-    /// Views of all stores that are open.
+    /// Returns the status of every open store.
     pub fn views(&self) -> Vec<StoreView> {
         let stores = self.nodes.iter().filter(|node| node.is_up()).flat_map(|node| &node.stores);
         stores
@@ -311,7 +316,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Kill -9 of a node's process; `power`: its machine goes dark.
+    /// Kills node `n`'s process. With `power_loss`, the machine goes down too, and unsynced writes may be lost.
     pub fn kill(&self, n: usize, power_loss: bool) {
         let node = &self.nodes[n];
         let Some(group) = node.process.take() else { return };
@@ -336,7 +341,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node to end, and kills it when it does not.
+    /// Shuts node `n` down gracefully, and kills it if that takes more than 3 s.
     pub async fn shutdown(&self, n: usize) {
         let node = &self.nodes[n];
         let Some(group) = node.process.get() else { return };
@@ -353,7 +358,7 @@ impl Cluster {
         }
     }
 
-    /// Stops a node's process, or lets it go on.
+    /// Pauses (SIGSTOP) or resumes (SIGCONT) node `n`'s process.
     pub fn pause(&self, n: usize, paused: bool) {
         if let Some(group) = self.nodes[n].process.get() {
             self.exec.pause(group, paused);
@@ -361,7 +366,7 @@ impl Cluster {
         }
     }
 
-    /// Adds up what a store has counted in the life that ends.
+    /// Adds the counters of a store whose process is ending to the totals.
     fn collect_counters(&self, running: &RunningStore) {
         let refused = matches!(
             &*running.result.borrow(),
@@ -374,7 +379,7 @@ impl Cluster {
         }
     }
 
-    /// What all stores have counted in all their lives that are over, and all disks.
+    /// Returns the counters of the disks and of all store lifetimes that have ended.
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
         let mut all = self.counters.borrow().clone();
         for (fault, n) in self.nodes.iter().flat_map(|node| node.disk().fault_counts()) {
@@ -385,7 +390,7 @@ impl Cluster {
         all
     }
 
-    /// Whether a store of this node has ended, is about to, or has a poisoned log.
+    /// Returns whether a store on node `n` has exited, is stopping, or has a poisoned WAL.
     pub fn needs_restart(&self, n: usize) -> bool {
         self.nodes[n].stores.iter().any(|store| {
             let running = store.running.borrow();
@@ -397,7 +402,7 @@ impl Cluster {
         })
     }
 
-    /// Ends everything: breaks the circles of handles.
+    /// Kills all nodes and drops all tasks and connections, which breaks the `Rc` cycles between them.
     pub fn clear(&self) {
         self.events.set_tracing(false);
         (0..self.nodes.len()).for_each(|n| self.kill(n, false));
@@ -406,21 +411,21 @@ impl Cluster {
     }
 }
 
-/// A store has ended by itself: a disk that fails is a reason, and so is damage that it finds where something was damaged.
+/// Reports a store's exit error as a violation unless an injected disk error or silent fault explains it.
 fn check_exit_error(error: &StoreError, disk_errors_expected: bool, corruption: Corruption, checker: &Checker) {
     let expected = match error {
         StoreError::Storage { source: StorageError::Disk(_) | StorageError::Poisoned { .. }, .. } => {
             disk_errors_expected
         }
         StoreError::Storage { .. } => false,
-        StoreError::Config { .. } => return checker.report_violation(format!("a store stopped: {error}")),
+        StoreError::Config { .. } => return checker.report_violation(format!("store exited unexpectedly: {error}")),
     };
     if !expected && !corruption.any {
-        checker.report_violation(format!("a store stopped: {error}"));
+        checker.report_violation(format!("store exited unexpectedly: {error}"));
     }
 }
 
-/// Tells the checks of what a node's disk makes durable in its stores' logs.
+/// Forwards the WAL writes that a node's disk makes durable to the checker.
 fn observe_syncs(node: &Node, checker: &Rc<Checker>) {
     let wal_dirs: Vec<(String, StoreId)> =
         node.stores.iter().map(|store| (format!("{}/log/", store_dir(store.id)), store.id)).collect();
@@ -433,7 +438,7 @@ fn observe_syncs(node: &Node, checker: &Rc<Checker>) {
     }));
 }
 
-/// A store's folder on its node's disk.
+/// Returns a store's directory on its node's disk.
 fn store_dir(store: StoreId) -> String {
     format!("store-{:04}", store.store)
 }

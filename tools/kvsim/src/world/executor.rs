@@ -1,7 +1,10 @@
-//! The executor: one thread, a virtual clock, tasks and timers in an order that only the seed decides.
+//! A deterministic single-threaded async executor with a virtual clock.
 //!
-//! Time stands still while tasks run and jumps to the next timer when none is ready. Tasks belong to groups: one group is one
-//! life of a process. A killed group's tasks are dropped where they stand; a paused group's tasks wait.
+//! The seed alone determines the order of tasks and timers. Virtual time does not advance while tasks run; it jumps to
+//! the next timer when no task is ready.
+//!
+//! Every task belongs to a group, which represents one process lifetime. Killing a group drops its tasks at their
+//! current await points, and pausing a group defers them.
 
 use crate::world::rng::{SimRng, Stream};
 use std::cell::{Cell, RefCell};
@@ -13,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Polls at one instant after which the run counts as stuck.
+/// Number of polls without an advance of virtual time after which the run is considered livelocked.
 const POLLS_MAX: u64 = 1_000_000;
 
-/// One life of a process.
+/// A set of tasks that are killed and paused together, like those of one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskGroup(usize);
 
@@ -31,12 +34,12 @@ type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 struct Task {
     number: u64,
     group: TaskGroup,
-    /// Taken out while it runs.
+    /// `None` while the task is being polled.
     future: Option<(BoxedTask, Waker)>,
     waker: Arc<TaskWaker>,
 }
 
-/// Puts its task into the queue of ready ones, once.
+/// Adds its task to the ready queue, unless the task is already queued.
 struct TaskWaker {
     key: TaskKey,
     queued: AtomicBool,
@@ -63,7 +66,7 @@ enum TimerAction {
     Run(Box<dyn FnOnce()>),
 }
 
-/// What is to happen before the poll of a number.
+/// A poll count, and the action to run when the executor reaches it.
 type PollTrigger = (u64, Box<dyn FnOnce()>);
 
 struct Timer {
@@ -111,12 +114,12 @@ struct Inner {
     next_trigger: Cell<u64>,
 }
 
-/// A handle to the executor. Clones are cheap.
+/// A handle to the executor. Cloning is cheap.
 #[derive(Clone)]
 pub struct Executor(Rc<Inner>);
 
 impl Executor {
-    /// At time 0, with nothing to do.
+    /// Creates an executor at virtual time 0. `seed` determines the order of ready tasks.
     pub fn new(seed: u64) -> Executor {
         Executor(Rc::new(Inner {
             now_ns: Cell::new(0),
@@ -134,40 +137,40 @@ impl Executor {
         }))
     }
 
-    /// Virtual time, ns since the start.
+    /// Returns the virtual time in nanoseconds since the start of the run.
     pub fn now_ns(&self) -> u64 {
         self.0.now_ns.get()
     }
 
-    /// Mixes something that happened into the trace.
+    /// Mixes `value` into the trace hash.
     pub fn add_to_trace(&self, value: u64) {
         let mixed = (self.0.trace.get() ^ value).wrapping_mul(0xff51_afd7_ed55_8ccd);
         self.0.trace.set(mixed ^ (mixed >> 32));
     }
 
-    /// The hash of all that happened so far.
+    /// Returns the trace hash, which covers every poll and every value passed to [`Executor::add_to_trace`].
     pub fn trace(&self) -> u64 {
         self.0.trace.get()
     }
 
-    /// Polls of tasks so far.
+    /// Returns the number of task polls so far.
     pub fn polls(&self) -> u64 {
         self.0.polls.get()
     }
 
-    /// A new life.
+    /// Creates an empty task group.
     pub fn new_group(&self) -> TaskGroup {
         let mut groups = self.0.groups.borrow_mut();
         groups.push(GroupState::default());
         TaskGroup(groups.len() - 1)
     }
 
-    /// Whether a group was not killed.
+    /// Returns whether `group` has not been killed.
     pub fn is_alive(&self, group: TaskGroup) -> bool {
         !self.0.groups.borrow()[group.0].dead
     }
 
-    /// Runs a task in a group. In a dead group it is dropped.
+    /// Spawns a task in `group`. If the group has been killed, the future is dropped.
     pub fn spawn(&self, group: TaskGroup, future: impl Future<Output = ()> + 'static) {
         if !self.is_alive(group) {
             return;
@@ -197,12 +200,12 @@ impl Executor {
         self.0.next_number.replace(self.0.next_number.get() + 1)
     }
 
-    /// Drops a group's tasks where they stand; its timers come to nothing.
+    /// Drops all tasks of `group`. Timers that would have woken them have no effect.
     pub fn kill(&self, group: TaskGroup) {
         self.0.groups.borrow_mut()[group.0].dead = true;
         let mut dead = Vec::new();
         for (slot, task) in self.0.tasks.borrow_mut().iter_mut().enumerate() {
-            // The one that runs now is dropped when its poll ends.
+            // The task that is being polled is dropped when its poll returns.
             if task.as_ref().is_some_and(|t| t.group == group && t.future.is_some()) {
                 dead.push(task.take());
                 self.0.free.borrow_mut().push(slot);
@@ -211,7 +214,7 @@ impl Executor {
         drop(dead);
     }
 
-    /// Stops a group's tasks (SIGSTOP), or lets them go on.
+    /// Pauses or resumes the tasks of `group`, like SIGSTOP and SIGCONT.
     pub fn pause(&self, group: TaskGroup, paused: bool) {
         let deferred = {
             let state = &mut self.0.groups.borrow_mut()[group.0];
@@ -221,12 +224,12 @@ impl Executor {
         lock(&self.0.ready).extend(deferred);
     }
 
-    /// Runs `what` at a time.
+    /// Runs `action` at the virtual time `at_ns`, or at the current time if that has passed.
     pub fn run_at(&self, at_ns: u64, action: impl FnOnce() + 'static) {
         self.add_timer(at_ns, TimerAction::Run(Box::new(action)));
     }
 
-    /// Wakes at a time.
+    /// Wakes `waker` at the virtual time `at_ns`, or at the current time if that has passed.
     pub fn wake_at(&self, at_ns: u64, waker: Waker) {
         self.add_timer(at_ns, TimerAction::Wake(waker));
     }
@@ -236,7 +239,7 @@ impl Executor {
         self.0.timers.borrow_mut().push(Reverse(timer));
     }
 
-    /// Ready at a time.
+    /// Sleeps until the virtual time `at_ns`.
     pub async fn sleep_until(&self, at_ns: u64) {
         let mut armed = false;
         std::future::poll_fn(|context| {
@@ -251,15 +254,15 @@ impl Executor {
         .await;
     }
 
-    /// Ready after a while.
+    /// Sleeps for `ns` nanoseconds of virtual time.
     pub async fn sleep(&self, ns: u64) {
         self.sleep_until(self.now_ns() + ns).await;
     }
 
-    /// Runs every task that is ready, and those that they make ready. Time does not move.
+    /// Polls tasks until none is ready, without advancing virtual time.
     ///
     /// # Panics
-    /// When they make each other ready without end.
+    /// Panics after 1,000,000 polls, which indicates a livelock.
     pub fn run_ready(&self) {
         for _ in 0..POLLS_MAX {
             let Some(key) = self.take_ready() else { return };
@@ -268,10 +271,10 @@ impl Executor {
             }
             self.poll(key);
         }
-        panic!("stuck at {} ns: tasks wake each other without end", self.now_ns());
+        panic!("livelock at {} ns: tasks keep waking each other", self.now_ns());
     }
 
-    /// Runs `what` between two polls: after `polls` more of them, whatever the time is then.
+    /// Runs `action` between two polls, after `polls` further polls, regardless of the virtual time.
     pub fn after_polls(&self, polls: u64, action: impl FnOnce() + 'static) {
         let at = self.polls() + polls;
         self.0.triggers.borrow_mut().push((at, Box::new(action)));
@@ -289,7 +292,7 @@ impl Executor {
     fn take_ready(&self) -> Option<TaskKey> {
         let mut ready = lock(&self.0.ready);
         let n = ready.len() as u64;
-        // Mostly in order; now and then another goes first.
+        // Mostly FIFO, but 25% of the time a random ready task runs first.
         if n > 1 && self.0.rng.ratio(1, 4) {
             return ready.swap_remove_front(self.0.rng.below(n) as usize);
         }
@@ -322,7 +325,8 @@ impl Executor {
         }
     }
 
-    /// Moves time to the next timer and fires it. `false`: there is none up to `until_ns`, and time is now `until_ns`.
+    /// Advances virtual time to the next timer and fires it. If no timer is due by `until_ns`, advances to `until_ns`
+    /// and returns false.
     pub fn advance(&self, until_ns: u64) -> bool {
         let next = {
             let mut timers = self.0.timers.borrow_mut();
@@ -340,7 +344,7 @@ impl Executor {
         true
     }
 
-    /// Drops all tasks and timers: breaks the circles that they hold.
+    /// Drops all tasks, timers and triggers, which breaks the `Rc` cycles that they hold.
     pub fn clear(&self) {
         let tasks = std::mem::take(&mut *self.0.tasks.borrow_mut());
         drop(tasks);
@@ -405,10 +409,10 @@ mod tests {
         }
         exec.run_ready();
         exec.kill(dead);
-        assert_eq!(Rc::strong_count(&held), 2, "what the dead task held is gone");
+        assert_eq!(Rc::strong_count(&held), 2, "the killed task must release its captures");
         let write2 = write.clone();
         exec.spawn(other, async move { write2(77) });
-        exec.spawn(dead, async { unreachable!("a dead group runs nothing") });
+        exec.spawn(dead, async { unreachable!("a killed group must not run tasks") });
         run(&exec, 100);
         assert_eq!(*log.borrow(), [77, 1]);
     }
@@ -455,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "without end")]
+    #[should_panic(expected = "livelock")]
     fn livelock_is_detected() {
         let exec = Executor::new(1);
         exec.spawn(exec.new_group(), async {

@@ -1,4 +1,6 @@
-//! The virtual host: what one store, in one life of its process, sees of the virtual world.
+//! The simulator's implementation of [`Host`].
+//!
+//! A virtual host gives one store or client its clock, network, disk and randomness for one process lifetime.
 
 use crate::world::clock::MachineClock;
 use crate::world::executor::{Executor, TaskGroup};
@@ -15,49 +17,49 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// What a host is made of.
+/// The components of a [`VirtualHost`].
 pub struct HostParts {
-    /// Runs its tasks.
+    /// The executor that runs the host's tasks.
     pub exec: Executor,
-    /// Carries its bytes.
+    /// The virtual network.
     pub net: Net,
-    /// Its machine.
+    /// The machine that the host runs on.
     pub machine: Machine,
-    /// Its life.
+    /// The task group of the host's process.
     pub group: TaskGroup,
-    /// Its machine's clocks.
+    /// The machine's clocks.
     pub clock: Rc<MachineClock>,
-    /// Its disk.
+    /// The machine's disk.
     pub disk: FaultDisk,
-    /// Its chance.
+    /// The source of [`Host::random`] and of scheduling delays.
     pub rng: SimRng,
 }
 
 struct Inner {
     parts: HostParts,
     inbox: RefCell<Vec<NetEvent>>,
-    /// A turn is scheduled for the events in the inbox.
+    /// Whether a wake-up is already scheduled for the events in the inbox.
     scheduled: Cell<bool>,
-    /// The next wait returns at once.
+    /// Whether the next wait returns without sleeping.
     woken: Cell<bool>,
     waiter: RefCell<Option<Waker>>,
-    /// The earliest timer that is set, virtual ns.
+    /// The virtual time of the earliest armed timer.
     armed_ns: Cell<u64>,
-    /// Hears what is sent to other stores.
+    /// Observes the bytes sent to other stores.
     send_hook: RefCell<Option<SendHook>>,
-    /// Connections to other stores.
+    /// The destination of each outgoing connection to another store.
     stores: RefCell<BTreeMap<ConnId, StoreId>>,
 }
 
-/// Hears whom a store sends which bytes, as they go to the network.
+/// Callback that receives the destination store and the bytes of each send, before they reach the network.
 pub type SendHook = Rc<dyn Fn(StoreId, &Bytes)>;
 
-/// A handle to the host. Clones are cheap.
+/// A handle to a simulated host. Cloning is cheap.
 #[derive(Clone)]
 pub struct VirtualHost(Rc<Inner>);
 
 impl VirtualHost {
-    /// A host with nothing in its inbox.
+    /// Creates a host with no pending events.
     pub fn new(parts: HostParts) -> VirtualHost {
         VirtualHost(Rc::new(Inner {
             parts,
@@ -71,17 +73,17 @@ impl VirtualHost {
         }))
     }
 
-    /// From now on `ear` hears what is sent over new connections to other stores.
+    /// Installs a hook that observes sends on the connections that this host opens to other stores from now on.
     pub fn set_send_hook(&self, hook: SendHook) {
         *self.0.send_hook.borrow_mut() = Some(hook);
     }
 
-    /// As a receiver of events.
+    /// Returns the host as a sink for network events.
     pub fn port(&self) -> Rc<dyn EventSink> {
         Rc::new(self.clone())
     }
 
-    /// Its executor.
+    /// Returns the host's executor.
     pub fn exec(&self) -> &Executor {
         &self.0.parts.exec
     }
@@ -96,13 +98,14 @@ impl Inner {
 }
 
 impl VirtualHost {
-    /// Does `what` to this host at a time.
+    /// Runs `action` on this host at the virtual time `at_ns`.
     fn run_at(&self, at_ns: u64, action: impl FnOnce(&Inner) + 'static) {
         let inner = self.0.clone();
         self.exec().run_at(at_ns, move || action(&inner));
     }
 
-    /// How long after an event the loop's turn comes, ns: mostly at once, now and then after others had the processor.
+    /// Draws the delay between a network event and the event loop's wake-up. It is usually 2 to 60 µs; 1 in 2,000 is 1
+    /// to 30 ms, as if another process had the CPU.
     fn scheduling_delay_ns(&self) -> u64 {
         let rng = &self.0.parts.rng;
         if rng.ratio(1, 2_000) { rng.between(1_000_000, 30_000_000) } else { rng.between(2_000, 60_000) }
@@ -187,7 +190,7 @@ impl Host for VirtualHost {
         let mut waited = false;
         std::future::poll_fn(|context| {
             if inner.woken.get() || exec.now_ns() >= until_ns {
-                // Others go first, once: so a loop that never sleeps is noticed.
+                // Always yield once, so that the executor can detect a loop that never sleeps.
                 if !std::mem::replace(&mut waited, true) {
                     context.waker().wake_by_ref();
                     return Poll::Pending;

@@ -1,10 +1,13 @@
-//! The virtual network: machines, links between them, connections over the links.
+//! The virtual network: machines, the links between them, and TCP-like connections.
 //!
-//! A connection is TCP as an application sees it: bytes arrive in order and unaltered, or the connection ends. So loss is a
-//! stall (a retransmission) or an end. A link can be slow, stall now and then, or be cut in one direction: then bytes wait,
-//! as TCP's do, and arrive with the first attempt after it heals; when they are not acknowledged for 5 s, the connection ends
-//! (`patience`). A process that dies ends its connections; a machine that loses power says nothing, and the other side learns
-//! of it when it sends. What a process had sent before it was killed still arrives. A link can also alter bytes.
+//! Connections model TCP as an application sees it. Bytes arrive in order or the connection closes, so packet loss
+//! appears as a stall or a disconnect.
+//!
+//! - A link can be slow, stall at random, corrupt bytes, or be cut in one direction.
+//! - Bytes sent over a cut link arrive with the first retransmission after it heals. If they stay unacknowledged for 5
+//!   s, the connection closes.
+//! - When a process dies, its kernel closes its connections. Bytes that were already sent still arrive.
+//! - When a machine loses power, its peers are not notified. They find out when they send, or through keepalive.
 
 mod conn;
 mod connect;
@@ -14,27 +17,27 @@ mod retransmit;
 
 pub use conn::{EventSink, Net};
 
-/// A machine on the network.
+/// Identifies a machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(pub usize);
 
-/// How one direction between two machines behaves.
+/// The properties of one direction of a link between two machines.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkQuality {
-    /// Shortest and longest delay, ns.
+    /// Minimum and maximum propagation delay, in nanoseconds.
     pub delay_ns: (u64, u64),
-    /// Of 10,000 sends, how many stall.
+    /// Number of sends per 10,000 that stall.
     pub stalls_per_10k: u64,
-    /// Shortest and longest stall, ns.
+    /// Minimum and maximum duration of a stall, in nanoseconds.
     pub stall_ns: (u64, u64),
-    /// Bytes per second.
+    /// Bandwidth in bytes per second.
     pub bytes_per_s: u64,
-    /// Of 10,000 sends, how many arrive with a byte altered, as they do where TCP's checksum did not notice.
+    /// Number of sends per 10,000 that arrive with one corrupted byte, as if TCP's checksum had missed it.
     pub corruptions_per_10k: u64,
 }
 
 impl LinkQuality {
-    /// A quiet local network.
+    /// A healthy local network.
     pub const LAN: LinkQuality = LinkQuality {
         delay_ns: (50_000, 300_000),
         stalls_per_10k: 2,

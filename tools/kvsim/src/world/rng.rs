@@ -1,67 +1,73 @@
-//! Chance, from one seed. Each use has its own stream, so that a draw more in one place changes nothing in another.
+//! Seeded random number generation.
+//!
+//! Each component has its own ChaCha8 stream, so an extra draw in one component does not affect the others.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use std::cell::RefCell;
 
-/// What a stream of chance is for.
+/// The purpose of an RNG stream. The discriminant is the base of the stream number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Stream {
-    /// Order of tasks that are ready at one instant.
+    /// The order of tasks that are ready at the same time.
     Tasks = 1,
-    /// Delays and breaks of connections.
+    /// Network delays, stalls and connection failures.
     Net,
-    /// Shape of the cluster and of its settings.
+    /// The cluster's shape and settings.
     Plan,
-    /// Delays and faults of disks; add the machine.
+    /// Disk latencies and faults, with two streams per node.
     Disk = 1 << 8,
-    /// Random bits that a store asks for; add the machine.
+    /// The randomness of a store's host, with one stream per store lifetime.
     Store = 1 << 16,
-    /// What a client does; add the client.
+    /// Client behavior, with separate streams for each client.
     Client = 1 << 24,
-    /// One fault: when, which, where, how long; add its ordinal. So a fault that is left out changes no other.
+    /// The time, kind, target and duration of a fault. Each fault ID has its own stream, so skipping one fault does not
+    /// affect the others.
     Fault = 1 << 40,
 }
 
-/// One stream of chance.
+/// One deterministic random number stream.
 pub struct SimRng(RefCell<ChaCha8Rng>);
 
 impl SimRng {
-    /// Stream `stream` of `seed`, number `n` where a use has several.
+    /// Creates stream number `stream + n` of `seed`. `n` distinguishes several streams with the same purpose.
     pub fn new(seed: u64, stream: Stream, n: u64) -> SimRng {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream as u64 + n);
         SimRng(RefCell::new(rng))
     }
 
-    /// A stream of its own for something that begins here.
+    /// Creates an independent generator, seeded by one draw from this one.
     pub fn fork(&self) -> SimRng {
         SimRng(RefCell::new(ChaCha8Rng::seed_from_u64(self.next_u64())))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn next_u64(&self) -> u64 {
         self.0.borrow_mut().next_u64()
     }
 
-    /// A number below `n`, which is not 0.
+    /// Returns a random number in `0..n`.
+    ///
+    /// # Panics
+    /// Panics if `n` is 0.
     pub fn below(&self, n: u64) -> u64 {
-        assert!(n > 0, "nothing is below 0");
+        assert!(n > 0, "the range must not be empty");
         ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
-    /// A number in `low..=high`.
+    /// Returns a random number in `low..=high`.
     pub fn between(&self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True `n` times in `of`.
+    /// Returns true with probability `n / denominator`.
     pub fn ratio(&self, n: u64, denominator: u64) -> bool {
         self.below(denominator) < n
     }
 
-    /// One of these.
+    /// Returns a random element of `items`, which must not be empty.
     pub fn pick<'t, T>(&self, items: &'t [T]) -> &'t T {
         &items[self.below(items.len() as u64) as usize]
     }

@@ -1,4 +1,4 @@
-//! Flaws of what clients are promised: once, and whole.
+//! Flaws that break guarantees to clients: exactly-once writes and complete data.
 
 use crate::flaw::{Flaw, StoreContext};
 use bytes::Bytes;
@@ -9,13 +9,13 @@ use ringkv_wire::msg::client::WriteRequest;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use std::cell::Cell;
 
-/// Takes a request that was sent again for a new one, of another client.
+/// Rewrites the client ID in each retried write, so that the store cannot deduplicate it.
 pub struct TreatsRetryAsNew {
     next_client_id: Cell<u64>,
 }
 
 impl TreatsRetryAsNew {
-    /// In this life: no other gives the same names.
+    /// Seeds the fake client IDs from the start time and node ID, so that store lifetimes do not share them.
     pub fn new(ctx: &StoreContext) -> TreatsRetryAsNew {
         TreatsRetryAsNew { next_client_id: Cell::new(ctx.host.now().boot_ns << 8 | u64::from(ctx.config.id.node.0)) }
     }
@@ -26,11 +26,11 @@ impl Flaw for TreatsRetryAsNew {
         if request.kind != Kind::Write {
             return;
         }
-        let write = WriteRequest::decode(request.body.clone()).expect("sessions speak the protocol");
+        let write = WriteRequest::decode(request.body.clone()).expect("the client must send a valid write request");
         if write.header.attempt == 0 {
             return;
         }
-        let mut ops = Operations::decode(write.body).expect("sessions speak the protocol");
+        let mut ops = Operations::decode(write.body).expect("the client must send valid operations");
         self.next_client_id.set(self.next_client_id.get() + 1);
         ops.client.0[..8].copy_from_slice(&self.next_client_id.get().to_le_bytes());
         let mut body = Vec::new();
@@ -39,7 +39,7 @@ impl Flaw for TreatsRetryAsNew {
     }
 }
 
-/// Ships a snapshot without its oldest table.
+/// Omits the oldest table from each snapshot offer.
 pub struct OmitsSnapshotTable;
 
 impl Flaw for OmitsSnapshotTable {

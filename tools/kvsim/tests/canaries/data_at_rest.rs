@@ -1,17 +1,18 @@
-//! Flaws of what rests: a store that wakes up with less than it went to sleep with, and right checksums on all of it.
+//! Flaws that edit a store's files before it starts, keeping all checksums valid. They imitate bugs in persistence and
+//! recovery.
 
 use crate::flaw::StoreContext;
 use crate::table_editor;
 use crate::wal_editor::{self, Batch, COMPACTED, HARD_STATE, OLDEST, SHARD_STATE};
 use std::collections::BTreeMap;
 
-/// Where a shard's state holds its term, whether it voted, and its floor.
+/// Offsets in a shard state record: the term, the voted flag, the compacted index and the compacted term.
 const TERM_OFFSET: usize = 16;
 const VOTED_OFFSET: usize = 30;
 const COMPACTED_OFFSET: usize = 32;
 const COMPACTED_TERM_OFFSET: usize = 40;
 
-/// The log was never told of terms and votes: what is left is the term of the last entry.
+/// Imitates a store that never persists its term and vote. Only the term of the last entry survives.
 pub fn erase_votes(ctx: &StoreContext) {
     wal_editor::edit(ctx, |batches| {
         let mut terms = BTreeMap::<u32, u64>::new();
@@ -23,7 +24,8 @@ pub fn erase_votes(ctx: &StoreContext) {
             }
         }
         for record in batches.iter_mut().flat_map(|batch| &mut batch.records) {
-            // Shard, generation, term, vote, voted; a state has eight bytes more in front of the term.
+            // Both records hold shard, generation, term, vote and voted flag. A shard state has 8 more bytes before the
+            // term.
             let (term_at, voted_at) = match record.kind {
                 HARD_STATE => (TERM_OFFSET - 8, VOTED_OFFSET - 8),
                 SHARD_STATE => (TERM_OFFSET, VOTED_OFFSET),
@@ -36,10 +38,10 @@ pub fn erase_votes(ctx: &StoreContext) {
     });
 }
 
-/// Entries that a log cut too short loses.
+/// Number of entries that [`truncate_tail`] removes.
 const TRUNCATED_ENTRIES: usize = 3;
 
-/// Recovery cuts the log a few entries too early.
+/// Imitates a recovery that truncates the WAL a few entries too early.
 pub fn truncate_tail(ctx: &StoreContext) {
     wal_editor::edit(ctx, |batches| {
         let mut remaining = TRUNCATED_ENTRIES;
@@ -54,7 +56,8 @@ pub fn truncate_tail(ctx: &StoreContext) {
     });
 }
 
-/// A batch in the middle was lost and the next one does not say so: an entry is missing and those behind it have moved up.
+/// Imitates an undetected gap in the WAL. Removes an entry from the middle of the last segment, and renumbers the
+/// shard's later entries.
 pub fn drop_middle_entry(ctx: &StoreContext) {
     wal_editor::edit(ctx, |batches| {
         let start = batches.iter().rposition(Batch::is_segment_header).map_or(0, |at| at + 1);
@@ -79,7 +82,7 @@ pub fn drop_middle_entry(ctx: &StoreContext) {
     });
 }
 
-/// Segments were recycled and the log does not say where it now begins.
+/// Imitates a store that recycles WAL segments without recording where its logs now start.
 pub fn erase_compacted_index(ctx: &StoreContext) {
     wal_editor::edit(ctx, |batches| {
         for batch in batches {
@@ -92,18 +95,19 @@ pub fn erase_compacted_index(ctx: &StoreContext) {
     });
 }
 
-/// Where the session table's clients begin; what stands before a client's outcomes; one outcome (FORMAT.md §5).
+/// Session table layout: the offset of the first client, the size of a client's header, and the size of one outcome
+/// (`storage/FORMAT.md` §5).
 const CLIENTS_OFFSET: usize = 16;
 const CLIENT_BYTES: usize = 36;
 const OUTCOME_BYTES: usize = 25;
 
-/// The session table that was written with the flush is another one: nobody in it is known by name.
+/// Changes every client ID in the flushed session table, so that the store no longer recognizes retries.
 pub fn scramble_session_ids(ctx: &StoreContext) {
     table_editor::edit(ctx, |item| {
         let table = item.keyspace == 0 && *item.key == *b"sessions/00000000";
         let mut at = CLIENTS_OFFSET;
         while let Some(client) = item.value.get_mut(at..at + CLIENT_BYTES).filter(|_| table) {
-            // The last byte of sixteen: the order of clients stays.
+            // Change only the last of the 16 bytes, to keep the clients sorted.
             client[15] = client[15].wrapping_add(1);
             let outcomes = u32::from_le_bytes(client[32..36].try_into().expect("four bytes"));
             at += CLIENT_BYTES + outcomes as usize * OUTCOME_BYTES;
@@ -112,7 +116,7 @@ pub fn scramble_session_ids(ctx: &StoreContext) {
     });
 }
 
-/// One replica's tables hold a value that was never written.
+/// Flips a bit in every user value in node 1's tables.
 pub fn corrupt_values(ctx: &StoreContext) {
     if ctx.config.id.node.0 != 1 {
         return;

@@ -1,4 +1,4 @@
-//! A disk that lies about what is durable.
+//! A disk wrapper that reports durability falsely, as selected by [`SyncMode`].
 
 use crate::flaw::SyncMode;
 use kvsim::world::host::VirtualHost;
@@ -9,7 +9,7 @@ use ringkv_storage::error::DiskError;
 use std::ops::Range;
 use std::rc::Rc;
 
-/// The fault disk of one life of a store, with a flaw.
+/// Wraps a store's fault disk for one process lifetime.
 #[derive(Clone)]
 pub struct FlawedDisk {
     inner: FaultDisk,
@@ -17,7 +17,7 @@ pub struct FlawedDisk {
     sync_mode: SyncMode,
 }
 
-/// A file of it.
+/// An open file of a [`FlawedDisk`].
 #[derive(Clone)]
 pub struct FlawedFile {
     inner: FaultFile,
@@ -25,7 +25,7 @@ pub struct FlawedFile {
 }
 
 impl FlawedDisk {
-    /// The disk of `host`.
+    /// Wraps the disk of `host`.
     pub fn new(host: VirtualHost, sync_mode: SyncMode) -> FlawedDisk {
         FlawedDisk { inner: host.disk(), host, sync_mode }
     }

@@ -1,4 +1,5 @@
-//! Flaws of elections and of leading: votes, acknowledgements and commit indices that are not what they say.
+//! Flaws in elections and replication: false votes, acknowledgements and commit indexes. The module also has two benign
+//! flaws, which duplicate and replay messages.
 
 use crate::flaw::{Flaw, StoreContext};
 use ringkv_shard::host::Host;
@@ -7,12 +8,12 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Votes for everybody who asks in a term in which it has voted.
+/// Grants a vote to every candidate of a term in which the store has already voted.
 #[derive(Default)]
 pub struct VotesTwice {
-    /// The term in which each candidate asked.
+    /// The term of each candidate's latest vote request.
     requested_terms: RefCell<BTreeMap<(ShardId, StoreId), u64>>,
-    /// Terms in which this store has voted, for itself or another.
+    /// The terms in which this store has voted, for itself or for another candidate.
     voted: RefCell<BTreeSet<(ShardId, u64)>>,
 }
 
@@ -40,7 +41,7 @@ impl Flaw for VotesTwice {
     }
 }
 
-/// Votes for candidates whose log is behind its own (Raft §5.4.1 forbids it).
+/// Votes for candidates whose logs are less up to date than its own, which Raft §5.4.1 forbids.
 pub struct VotesForAnyLog;
 
 impl Flaw for VotesForAnyLog {
@@ -53,14 +54,14 @@ impl Flaw for VotesForAnyLog {
     }
 }
 
-/// Counts a follower's acknowledgement when the entries leave.
+/// Forges a follower's acknowledgement as soon as the leader sends it entries.
 pub struct ForgesAcks {
     ctx: StoreContext,
     acknowledged: RefCell<Vec<(StoreId, PeerMessage)>>,
 }
 
 impl ForgesAcks {
-    /// In this life.
+    /// Creates the flaw for one store lifetime.
     pub fn new(ctx: StoreContext) -> ForgesAcks {
         ForgesAcks { ctx, acknowledged: RefCell::default() }
     }
@@ -83,10 +84,10 @@ impl Flaw for ForgesAcks {
     }
 }
 
-/// Tells followers its own commit index, whatever they have acknowledged.
+/// Sends the leader's full commit index in heartbeats, even beyond the follower's match index.
 #[derive(Default)]
 pub struct CommitsUnmatched {
-    /// The highest commit index that was told, by shard and term.
+    /// The highest commit index sent in an append, by shard and term.
     commit: RefCell<BTreeMap<(ShardId, u64), u64>>,
 }
 
@@ -104,7 +105,7 @@ impl Flaw for CommitsUnmatched {
     }
 }
 
-/// One node takes two operations that travel together in the other order.
+/// Swaps the bodies of the last two entries in each received append, if they are of the same kind.
 #[derive(Clone, Copy)]
 pub struct SwapsAdjacentEntries;
 
@@ -121,7 +122,7 @@ impl Flaw for SwapsAdjacentEntries {
     }
 }
 
-/// Hears each message of a peer twice. A right store bears it.
+/// Delivers every peer message twice. A correct store tolerates this.
 pub struct DuplicatesMessages;
 
 impl Flaw for DuplicatesMessages {
@@ -131,21 +132,21 @@ impl Flaw for DuplicatesMessages {
     }
 }
 
-/// What a store heard last, over all its lives.
+/// The most recent peer messages that each store has received, kept across restarts.
 pub type ReceivedMessages = std::rc::Rc<RefCell<BTreeMap<StoreId, Vec<(StoreId, PeerMessage)>>>>;
 
-/// Hears again, after a restart, what it had heard before.
+/// After a restart, redelivers messages that the store received before it. A correct store tolerates this.
 pub struct ReplaysOldMessages {
     me: StoreId,
     received: ReceivedMessages,
     to_replay: RefCell<Vec<(StoreId, PeerMessage)>>,
 }
 
-/// Messages of a life that come again in the next one.
+/// Maximum number of messages redelivered after a restart.
 const REPLAYED_MESSAGES: usize = 300;
 
 impl ReplaysOldMessages {
-    /// A store that begins a life.
+    /// Creates the flaw for a starting store, taking its earlier messages from `received`.
     pub fn new(ctx: &StoreContext, received: &ReceivedMessages) -> ReplaysOldMessages {
         let me = ctx.config.id;
         let past = received.borrow_mut().remove(&me).unwrap_or_default();
@@ -159,7 +160,7 @@ impl Flaw for ReplaysOldMessages {
         let kept = received.entry(self.me).or_default();
         kept.extend(messages.iter().map(|message| (from, message.clone())));
         kept.drain(..kept.len().saturating_sub(REPLAYED_MESSAGES));
-        // One old message behind each frame of that peer.
+        // Append one old message to each frame from the same peer.
         let mut repeated = self.to_replay.borrow_mut();
         if let Some(at) = repeated.iter().position(|(past, _)| *past == from) {
             messages.push(repeated.remove(at).1);

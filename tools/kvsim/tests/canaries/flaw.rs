@@ -1,4 +1,4 @@
-//! What can be wrong with a store: edits of what it sees of the world and of what the world sees of it.
+//! The [`Flaw`] trait: hooks that plant a bug in a store by editing its inputs and outputs.
 
 use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::StoreConfig;
@@ -8,67 +8,67 @@ use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use std::rc::Rc;
 
-/// One life of a store, before it opens.
+/// The environment of a store that is about to start.
 pub struct StoreContext {
-    /// Its host, as it is in truth.
+    /// The store's unmodified host.
     pub host: VirtualHost,
-    /// What it is told.
+    /// The store's configuration.
     pub config: StoreConfig,
 }
 
-/// Edits in one life of a store. Each does nothing unless a canary says so.
+/// Hooks for one store lifetime. The default implementations change nothing.
 pub trait Flaw {
-    /// What the store's clocks show when they should show `now`.
+    /// Maps the host's clock readings to the readings that the store sees.
     fn now(&self, now: Now) -> Now {
         now
     }
-    /// The boot time at which this store's clock shows `shown_ns`.
+    /// Maps a deadline on the store's boot-time clock back to the host's clock.
     fn real_deadline_ns(&self, local_ns: u64) -> u64 {
         local_ns
     }
-    /// Messages of one frame from a peer, before the store sees them.
+    /// Edits the messages of one frame from a peer before the store receives them.
     fn on_receive(&self, _from: StoreId, _messages: &mut Vec<PeerMessage>) {}
-    /// Messages of one frame to a peer, before they leave.
+    /// Edits the messages of one frame before they are sent to a peer.
     fn on_send(&self, _to: StoreId, _messages: &mut Vec<PeerMessage>) {}
-    /// A message about a snapshot, before it leaves.
+    /// Edits a snapshot message before it is sent.
     fn on_snapshot_send(&self, _message: &mut SnapshotMessage) {}
-    /// A client's request, before the store sees it.
+    /// Edits a client request before the store receives it.
     fn on_request(&self, _request: &mut Message) {}
-    /// Whether what peers sent is to be heard one turn later than what clients sent.
+    /// Returns whether to hold back peer input for one event-loop iteration, so that client input is handled first.
     fn delay_peers(&self) -> bool {
         false
     }
-    /// Messages that the store is to see although nobody sent them now. Asked for after each turn's events.
+    /// Returns forged peer messages with their supposed senders. They are delivered after each iteration's real events.
     fn take_forged(&self) -> Vec<(StoreId, PeerMessage)> {
         Vec::new()
     }
-    /// What the store's disk makes of being asked for durability.
+    /// Returns how the store's disk handles requests for durability.
     fn sync_mode(&self) -> SyncMode {
         SyncMode::Correct
     }
 }
 
-/// What a disk makes of being asked for durability.
+/// How a disk handles requests for durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
-    /// It does what it says.
+    /// The disk behaves correctly.
     Correct,
-    /// A commit to the log is answered when it is written, and synced so much later, ns.
+    /// A durable WAL write completes without a sync. The sync follows this many nanoseconds later.
     Delayed(u64),
-    /// An error of a commit or a sync is called success.
+    /// Errors from durable writes and syncs are reported as success.
     IgnoreErrors,
-    /// Names are never made durable.
+    /// Directory syncs do nothing.
     SkipDirSync,
 }
 
-/// Nothing is wrong.
+/// A flaw that changes nothing.
 pub struct NoFlaw;
 impl Flaw for NoFlaw {}
 
-/// Makes the flaw of each life, within one run. May edit the life's disk.
+/// Creates the flaw for each store lifetime in one run. It may also edit the store's disk before the store opens.
 pub type FlawFactory = Box<dyn Fn(&StoreContext) -> Rc<dyn Flaw>>;
 
-/// Wraps a flaw that needs to know nothing of its life.
+/// Returns a factory for a flaw that needs no [`StoreContext`].
 pub fn always<F: Flaw + 'static>(flaw: impl Fn() -> F + 'static) -> FlawFactory {
     Box::new(move |_| Rc::new(flaw()))
 }

@@ -1,4 +1,5 @@
-//! A host that lets a flaw edit what passes: frames are opened, edited and closed again with right checksums.
+//! A host wrapper that applies a [`Flaw`]. It decodes each frame, lets the flaw edit it, and encodes it again with
+//! valid checksums.
 
 use crate::disk::FlawedDisk;
 use crate::flaw::{Flaw, FlawFactory, StoreContext};
@@ -17,24 +18,24 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// The shipped store, on a host with these flaws.
+/// Returns a runner for the production store on a host with the flaws that `factory` creates.
 pub fn flawed_runner(factory: FlawFactory) -> StoreRunner {
-    Rc::new(move |host: VirtualHost, config: StoreConfig, control: StoreHandle| {
+    Rc::new(move |host: VirtualHost, config: StoreConfig, handle: StoreHandle| {
         let ctx = StoreContext { host: host.clone(), config: config.clone() };
         let flaw = factory(&ctx);
         let disk = FlawedDisk::new(host.clone(), flaw.sync_mode());
         let inner = Inner { host, disk, flaw, conns: RefCell::default(), deferred: RefCell::default() };
-        Box::pin(ringkv_shard::store::run(FlawedHost(Rc::new(inner)), config, control))
+        Box::pin(ringkv_shard::store::run(FlawedHost(Rc::new(inner)), config, handle))
     })
 }
 
-/// One connection, as its bytes tell.
+/// The decoding state of one connection.
 struct ConnState {
-    /// The store at the other side.
+    /// The store at the other end, or `None` for a client.
     peer: Option<StoreId>,
-    /// Messages of the other side may be forged here.
+    /// Whether this is a peer's inbound control connection, on which forged messages can be delivered.
     control: bool,
-    /// The hello has left, where this side answers one.
+    /// Whether this side has sent its hello, so that all further sends are frames.
     hello_sent: bool,
     incoming: Decoder,
     outgoing: Decoder,
@@ -49,7 +50,7 @@ impl ConnState {
     }
 }
 
-/// More bytes than a frame's header, and none.
+/// Bytes that are longer than a frame header and fail to decode.
 const INVALID_FRAME: [u8; 64] = [0xff; 64];
 
 struct Inner {
@@ -57,15 +58,15 @@ struct Inner {
     disk: FlawedDisk,
     flaw: Rc<dyn Flaw>,
     conns: RefCell<BTreeMap<ConnId, ConnState>>,
-    /// What peers sent, kept from the store for a turn.
+    /// Peer events held back for one event-loop iteration.
     deferred: RefCell<Vec<NetEvent>>,
 }
 
-/// A virtual host with a flaw. Clones are cheap.
+/// A virtual host with a flaw applied. Cloning is cheap.
 #[derive(Clone)]
 pub struct FlawedHost(Rc<Inner>);
 
-/// The messages that `bytes` complete; `None`: these are no frames (a link may alter a byte).
+/// Returns the messages that `bytes` complete, or `None` if the stream is invalid because a link corrupted it.
 fn decode_messages(decoder: &mut Decoder, bytes: &[u8]) -> Option<Vec<Message>> {
     decoder.feed(bytes);
     let mut messages = Vec::new();
@@ -76,7 +77,7 @@ fn decode_messages(decoder: &mut Decoder, bytes: &[u8]) -> Option<Vec<Message>> 
 }
 
 fn decode_peer_messages(body: &Bytes) -> Vec<PeerMessage> {
-    PeerMessage::decode_all(body.clone()).expect("peers speak the protocol")
+    PeerMessage::decode_all(body.clone()).expect("peer messages must be valid")
 }
 
 fn encode_peer_frame(messages: &[PeerMessage], out: &mut Vec<u8>) {
@@ -109,7 +110,7 @@ impl Inner {
                 return encode_peer_frame(&messages, out);
             }
             (Kind::Snapshot, Some(_)) => {
-                let mut snapshot = SnapshotMessage::decode(message.body).expect("peers speak the protocol");
+                let mut snapshot = SnapshotMessage::decode(message.body).expect("snapshot messages must be valid");
                 self.flaw.on_snapshot_send(&mut snapshot);
                 let mut body = Vec::new();
                 snapshot.encode(&mut body);
@@ -120,7 +121,7 @@ impl Inner {
         encode(message.kind, message.id, &message.body, out);
     }
 
-    /// An event as the store is to see it; none when a message is not yet whole.
+    /// Applies the flaw to an incoming event. Returns `None` if there is no complete message to deliver.
     fn rewrite_event(&self, event: NetEvent) -> Option<NetEvent> {
         let mut conns = self.conns.borrow_mut();
         match event {
@@ -136,7 +137,7 @@ impl Inner {
                 let Some(state) = conns.get_mut(&conn) else { return Some(NetEvent::Received { conn, bytes }) };
                 let (peer, mut out) = (state.peer, Vec::new());
                 let Some(messages) = decode_messages(&mut state.incoming, &bytes) else {
-                    // The store is to see it for itself, and ends the connection.
+                    // Pass the corruption on, so that the store closes the connection itself.
                     return Some(NetEvent::Received { conn, bytes: Bytes::from_static(&INVALID_FRAME) });
                 };
                 messages.into_iter().for_each(|message| self.on_receive(peer, message, &mut out));
@@ -150,7 +151,7 @@ impl Inner {
         self.conns.borrow().get(conn).is_some_and(|state| state.peer.is_none())
     }
 
-    /// A message as if it had come from `from`, when a connection of that store is open.
+    /// Builds an event that delivers `message` as if `from` had sent it. Returns `None` if that peer is not connected.
     fn forge(&self, from: StoreId, message: &PeerMessage) -> Option<NetEvent> {
         let conns = self.conns.borrow();
         let open = conns.iter().find(|(_, state)| state.control && state.hello_sent && state.peer == Some(from));
@@ -195,7 +196,7 @@ impl Host for FlawedHost {
                 return self.0.host.send(conn, bytes);
             };
             let peer = state.peer;
-            let messages = decode_messages(&mut state.outgoing, &bytes).expect("a store speaks the protocol");
+            let messages = decode_messages(&mut state.outgoing, &bytes).expect("the store must send valid frames");
             messages.into_iter().for_each(|message| self.0.on_send(peer, message, &mut out));
         }
         self.0.host.send(conn, Bytes::from(out));
@@ -221,7 +222,7 @@ impl Host for FlawedHost {
         let inner = &self.0;
         let mut events = inner.deferred.take();
         inner.host.take_events(&mut events);
-        // A pause is told by the clock.
+        // Let the flaw read the clock first, because it detects a pause by the gap between readings.
         inner.flaw.now(inner.host.now());
         if inner.flaw.delay_peers() {
             let (deferred, now) = events.into_iter().partition(|event| !inner.is_client_event(event));

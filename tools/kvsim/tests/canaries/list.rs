@@ -1,4 +1,4 @@
-//! All canaries: what is wrong with them, and where each is caught soonest.
+//! The list of canaries, each with its flaw, the violations that it must cause, and a seed known to catch it.
 
 use crate::clients::{OmitsSnapshotTable, TreatsRetryAsNew};
 use crate::data_at_rest;
@@ -10,15 +10,15 @@ use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use std::rc::Rc;
 
-/// A store that is wrong on purpose.
+/// A store with a deliberately planted bug.
 pub struct Canary {
-    /// What is wrong with it.
+    /// A short description of the bug.
     pub name: &'static str,
-    /// A seed that catches it, and after how many seconds of load: where the test begins. Found by `scan_quick`.
+    /// The seed and workload duration in seconds that the test tries first. `scan_quick` finds these values.
     pub known_seed: (u64, u64),
-    /// What it breaks: the finding has one of these words; any other finding is not this canary's.
+    /// Substrings of the violations that count as catching this canary. Other violations do not count.
     pub expected: &'static [&'static str],
-    /// Begins a run of such stores.
+    /// Creates the flaw factory for one run.
     pub factory: fn() -> FlawFactory,
 }
 
@@ -29,7 +29,7 @@ impl Flaw for SyncFlaw {
     }
 }
 
-/// A flaw that edits the disk before each life.
+/// Returns a factory that applies `edit` to a store's disk before each start.
 fn edit_on_restart(edit: fn(&StoreContext)) -> FlawFactory {
     Box::new(move |ctx| {
         edit(ctx);
@@ -37,28 +37,28 @@ fn edit_on_restart(edit: fn(&StoreContext)) -> FlawFactory {
     })
 }
 
-/// A flaw that knows its life.
+/// Returns a factory for a flaw that needs the [`StoreContext`].
 fn with_context<F: Flaw + 'static>(flaw: impl Fn(StoreContext) -> F + 'static) -> FlawFactory {
     Box::new(move |ctx| Rc::new(flaw(StoreContext { host: ctx.host.clone(), config: ctx.config.clone() })))
 }
 
-/// A flaw of one node; the others are right.
+/// Returns a factory that applies `flaw` to node 1 only.
 fn on_node_1<F: Flaw + Copy + 'static>(flaw: F) -> FlawFactory {
     Box::new(move |ctx| if ctx.config.id.node.0 == 1 { Rc::new(flaw) as Rc<dyn Flaw> } else { Rc::new(NoFlaw) })
 }
 
-/// How long after an acknowledgement the log is synced, ns.
+/// Delay between acknowledging a WAL write and syncing it.
 const SYNC_DELAY_NS: u64 = 100_000_000;
 
-/// Not wrong, or only as the protocol survives it: these must pass where the canaries are caught.
+/// Controls that must pass: first the wrapper with no flaw, then flaws that the protocol tolerates.
 pub const BENIGN: &[Canary] = &[
     benign("no flaw", || always(|| NoFlaw)),
-    benign("peers' messages twice", || always(|| DuplicatesMessages)),
-    benign("messages from before the restart", || {
-        let heard = ReceivedMessages::default();
-        Box::new(move |life| Rc::new(ReplaysOldMessages::new(life, &heard)))
+    benign("duplicated peer messages", || always(|| DuplicatesMessages)),
+    benign("messages replayed after a restart", || {
+        let received = ReceivedMessages::default();
+        Box::new(move |ctx| Rc::new(ReplaysOldMessages::new(ctx, &received)))
     }),
-    benign("late answers to heartbeats", || with_context(|life| LateReplies::new(life, LeaseStart::AtSend))),
+    benign("late heartbeat replies", || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtSend))),
     benign("clients before peers after a pause", || always(|| ClientsFirst::new(false))),
 ];
 
@@ -66,67 +66,85 @@ const fn benign(name: &'static str, factory: fn() -> FlawFactory) -> Canary {
     Canary { name, known_seed: (0, 0), expected: &[], factory }
 }
 
-/// A promise left a store before the disk held it.
-const NOT_PERSISTED: &str = "Durable before answered";
-/// A read did not show what had been acknowledged before it began.
-const STALE_READ: &[&str] = &["acknowledged and lost", "not linearizable"];
+/// The violation for a vote or acknowledgement sent before its state was durable.
+const NOT_PERSISTED: &str = "Persist before send";
+/// The violation for durable state that is missing after a restart.
+const LOST_ON_RESTART: &str = "Durability after restart";
+/// The violation for a committed entry that lacks a durable majority.
+const NO_MAJORITY: &str = "durable on less than a majority";
+/// The violation for a store that exits with an error that no injected fault explains.
+const STORE_EXITED: &str = "store exited unexpectedly";
+/// The violations for a read that misses a write acknowledged before the read began.
+const STALE_READ: &[&str] = &["acknowledged write lost", "not linearizable"];
 
+/// Defines `CANARIES` and one test per canary. Each row has the test name, the description, the known seed and
+/// duration, the expected violations, and the flaw factory.
 macro_rules! canaries {
-    ($($(#[$attribute:meta])* $name:ident, $text:literal, $at:expr, $words:expr, $make:expr;)*) => {
-        /// Each must be caught.
-        pub const CANARIES: &[Canary] = &[$(Canary { name: $text, known_seed: $at, expected: $words, factory: $make }),*];
-        /// One test for each.
+    ($($(#[$attribute:meta])* $name:ident, $label:literal, $known_seed:expr, $expected:expr, $factory:expr;)*) => {
+        /// The canaries that the checkers must catch.
+        pub const CANARIES: &[Canary] = &[$(
+            Canary { name: $label, known_seed: $known_seed, expected: $expected, factory: $factory }
+        ),*];
+        /// One test per canary.
         mod caught {
             $(#[test]
             $(#[$attribute])*
             fn $name() {
-                let canary = super::CANARIES.iter().find(|canary| canary.name == $text);
-                crate::scan::assert_caught(canary.expect("it is in the list"));
+                let canary = super::CANARIES.iter().find(|canary| canary.name == $label);
+                crate::scan::assert_caught(canary.expect("the canary must be in CANARIES"));
             })*
         }
     };
 }
 
 canaries! {
-    vote_not_persisted, "vote not persisted", (0, 8), &["Promises survive"],
+    vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
-    two_votes, "two votes in a term", (1, 105), &[NOT_PERSISTED], || always(VotesTwice::default);
-    vote_for_a_shorter_log, "vote for a shorter log", (0, 6), &["Leader Completeness"],
+    two_votes_in_one_term, "two votes in one term", (1, 105), &[NOT_PERSISTED],
+        || always(VotesTwice::default);
+    vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
     acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[NOT_PERSISTED],
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
-    failed_fsync, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, "durable on less than a majority", "Promises survive"],
+    failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    names_not_synced, "names never synced", (0, 9), &["Promises survive", "a store stopped"],
+    directory_never_synced, "directory never synced", (0, 9), &[LOST_ON_RESTART, STORE_EXITED],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
-    minority, "commit counted from a minority", (0, 2), &["durable on less than a majority"],
+    commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    commit_not_matched, "commit beyond what matched", (2, 46), &["it commits entry"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    commit_beyond_match_index, "commit beyond match index", (2, 46), &["commits conflicting entry"],
         || always(CommitsUnmatched::default);
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    lease_from_the_answer, "lease counted from the answer", (2, 120), STALE_READ,
-        || with_context(|life| LateReplies::new(life, LeaseStart::AtReply));
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    endless_lease, "lease without end", (0, 120), STALE_READ, || with_context(EndlessLease::new);
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    stale_after_a_pause, "stale read after a pause", (10, 120), STALE_READ, || always(|| ClientsFirst::new(true));
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    slow_clock, "clock beyond its bound", (2, 120), STALE_READ, || with_context(|life| SlowClock::new(&life, 4));
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    retry_taken_for_new, "retry taken for new", (0, 120), &["applied twice", "Exactly-once"],
-        || with_context(|life| TreatsRetryAsNew::new(&life));
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    session_table, "session table forgotten", (0, 30), &["replicas differ", "Exactly-once"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
+        || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtReply));
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    lease_never_expires, "lease never expires", (0, 120), STALE_READ,
+        || with_context(EndlessLease::new);
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    stale_read_after_a_pause, "stale read after a pause", (10, 120), STALE_READ,
+        || always(|| ClientsFirst::new(true));
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (2, 120), STALE_READ,
+        || with_context(|ctx| SlowClock::new(&ctx, 4));
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
+        || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    session_table_lost, "session table lost", (0, 30), &["replicas differ", "Exactly-once"],
         || edit_on_restart(data_at_rest::scramble_session_ids);
-    log_cut, "log cut below commit", (0, 9), &["Promises survive"], || edit_on_restart(data_at_rest::truncate_tail);
-    batch_chain, "batch chain ignored", (0, 9), &["Promises survive"], || edit_on_restart(data_at_rest::drop_middle_entry);
-    floor_lost, "floor lost at reuse", (0, 26), &["a store stopped"], || edit_on_restart(data_at_rest::erase_compacted_index);
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    snapshot_lacks, "snapshot lacks a table", (2, 30), &["replicas differ", "State Machine Safety"],
+    wal_tail_lost, "WAL tail lost", (0, 9), &[LOST_ON_RESTART],
+        || edit_on_restart(data_at_rest::truncate_tail);
+    wal_gap_undetected, "WAL gap undetected", (0, 9), &[LOST_ON_RESTART],
+        || edit_on_restart(data_at_rest::drop_middle_entry);
+    compacted_index_lost, "compacted index lost", (0, 26), &[STORE_EXITED],
+        || edit_on_restart(data_at_rest::erase_compacted_index);
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    snapshot_omits_a_table, "snapshot omits a table", (2, 30), &["replicas differ", "State Machine Safety"],
         || always(|| OmitsSnapshotTable);
-    #[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
-    value_altered, "value altered at rest", (0, 30), &["replicas differ", "was never written"],
+    #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
+    stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
         || edit_on_restart(data_at_rest::corrupt_values);
-    order_changed, "order of entries changed", (0, 3), &["Log Matching"], || on_node_1(SwapsAdjacentEntries);
+    entries_reordered, "entries reordered", (0, 3), &["Log Matching"],
+        || on_node_1(SwapsAdjacentEntries);
 }

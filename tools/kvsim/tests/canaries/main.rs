@@ -1,16 +1,20 @@
-//! A simulator that cannot fail proves nothing: stores that are wrong on purpose must be caught, and right ones must pass.
+//! Canary tests, which validate the checkers. Stores with planted bugs must be caught, and correct stores must pass.
 //!
-//! `toy` stores are wrong by themselves. The canaries of `list` are the shipped store on a host and a disk that edit what
-//! passes: production code has no switch for them. Which seeds of two minutes catch which, from seed 0, up to 10 of 300 each;
-//! then the seeds with which the tests begin, to be found again when seeds have changed their meaning:
+//! The `toy` module has minimal stores with their own bugs. The canaries in `list` run the production store on a host
+//! and disk that edit its inputs and outputs, so production code needs no test switches.
+//!
+//! Canaries that need long simulations run only in release builds. Two ignored tests help to maintain the list.
+//! `scan_all` measures each canary's detection rate on two-minute runs from seed 0, stopping after 10 detections or 300
+//! seeds. `scan_quick` finds new values for `known_seed` after a change to the simulator has altered the runs.
 //!
 //! ```text
+//! cargo test --release -p kvsim --test canaries
 //! cargo test --release -p kvsim --test canaries -- --ignored --nocapture scan_all
 //! cargo test --release -p kvsim --test canaries -- --ignored --nocapture scan_quick
 //! ```
 //!
-//! Canaries that only whole minutes of a cluster find are tested in release builds: `cargo test --release -p kvsim --test
-//! canaries`. `ONLY=lease` chooses by name; `SEEDS`, `SECONDS` and `ENOUGH` say how many.
+//! The scans read environment variables. `ONLY=lease` selects canaries by a substring of their name, and `SEEDS` limits
+//! the seeds. For `scan_all`, `SECONDS` sets the duration of a run and `ENOUGH` the number of detections.
 
 mod clients;
 mod data_at_rest;

@@ -1,4 +1,4 @@
-//! Running canaries: until one is caught, or over many seeds with a table of what caught it.
+//! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
 
 use crate::host::flawed_runner;
 use crate::list::{BENIGN, CANARIES, Canary};
@@ -7,16 +7,16 @@ use kvsim::sim::{Outcome, run_with, silence_panics};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Seeds within which a canary must be caught, and virtual seconds of each.
+/// A canary must be caught within `SEEDS` seeds of `SECONDS` virtual seconds each.
 const SEEDS: u64 = 300;
 const SECONDS: u64 = 120;
 
-/// Runs a seed on such stores.
+/// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
     run_with(seed, &Options { seconds: Some(seconds), ..Options::default() }, flawed_runner((canary.factory)()))
 }
 
-/// The finding that a flaw leads to, and by which words it is known.
+/// Returns the first violation that the canary expects, together with the substring that matched.
 fn expected_violation(canary: &Canary, violations: Vec<String>) -> Option<(&'static str, String)> {
     let named = |finding: String| {
         let pattern = canary.expected.iter().find(|pattern| finding.contains(**pattern));
@@ -33,8 +33,9 @@ fn first_line(finding: &str) -> &str {
     finding.lines().next().unwrap_or_default()
 }
 
-/// Begins with the seed that is known to catch it; goes on from 0 when seeds have changed their meaning since. A store without
-/// the flaw passes the same seed.
+/// Asserts that some seed catches the canary, and that the same seed passes without the flaw.
+///
+/// The known seed is tried first. If a change to the simulator has altered that run, the search continues from seed 0.
 pub fn assert_caught(canary: &Canary) {
     let seeds = std::iter::once(canary.known_seed).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
     let caught = seeds.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
@@ -42,10 +43,10 @@ pub fn assert_caught(canary: &Canary) {
     assert_eq!(
         run_canary(&BENIGN[0], seed, seconds).violations,
         Vec::<String>::new(),
-        "seed {seed}: it was not the flaw"
+        "seed {seed} also fails without the flaw"
     );
     if (seed, seconds) != canary.known_seed {
-        println!("{}: caught by seed {seed}, {seconds} s, no longer by {:?}", canary.name, canary.known_seed);
+        println!("{}: caught by seed {seed}, {seconds} s; known seed {:?} is outdated", canary.name, canary.known_seed);
     }
 }
 
@@ -71,7 +72,7 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
             }
             caught.push(tried);
         } else if !other.is_empty() {
-            println!("{}: seed {tried}, something else: {other}", canary.name);
+            println!("{}: seed {tried}, unexpected violation: {other}", canary.name);
         }
         tried += 1;
     }
@@ -80,18 +81,18 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
     println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by_pattern:?} {took} s: {first}", caught.len());
 }
 
-/// The honest measure: every canary from seed 0.
+/// Measures every canary's detection rate from seed 0, without using the known seeds.
 #[test]
-#[ignore = "minutes to hours: see the head of main.rs"]
+#[ignore = "takes minutes to hours; see the module documentation in main.rs"]
 fn scan_all() {
     silence_panics();
     let (seeds, seconds) = (env_number("SEEDS", SEEDS), env_number("SECONDS", SECONDS));
     selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
 }
 
-/// For the list: the seed that catches a canary soonest.
+/// Finds the shortest run that catches each canary, for its `known_seed`.
 #[test]
-#[ignore = "minutes: see the head of main.rs"]
+#[ignore = "takes minutes; see the module documentation in main.rs"]
 fn scan_quick() {
     silence_panics();
     for canary in selected_canaries().skip_while(|canary| canary.known_seed == (0, 0)) {
@@ -107,7 +108,8 @@ fn scan_quick() {
 #[test]
 fn flawless_wrapper_leaves_the_trace_unchanged() {
     let options = Options { seconds: Some(5), ..Options::default() };
-    // Where a turn takes in all that came: the wrapped host passes whole messages on, which come to other shares.
+    // Use only seeds whose ingress budget never defers input. The wrapper delivers whole messages, so a small budget
+    // would split the input differently.
     let large_ingress = |seed: &u64| Plan::new(*seed, &options).limits.ingress_bytes >= 256 << 10;
     for seed in (0..).filter(large_ingress).take(3) {
         let (production, wrapped) = (kvsim::sim::run(seed, &options), run_canary(&BENIGN[0], seed, 5));

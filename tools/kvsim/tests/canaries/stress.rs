@@ -1,11 +1,11 @@
-//! Right stores pass also where everything that is rare happens by the thousand.
+//! A stress test: the production store must pass when normally rare events happen thousands of times.
 
 use kvsim::plan::{FaultKind, Options};
 use kvsim::sim::run;
 
-/// Memtables of a few entries, a log that forgets soon, and nodes that die all the time.
+/// Combines tiny memtables, no WAL retention and frequent crashes.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "whole minutes of a cluster: in release builds only")]
+#[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
 fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
     let options = Options {
         shards: Some(64),

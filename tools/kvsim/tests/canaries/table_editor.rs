@@ -1,5 +1,6 @@
-//! A hex editor for tables: reads blocks as FORMAT.md §2 says, lets their entries be edited, and makes their checksums right
-//! again.
+//! Edits the entries of stored tables in place and recomputes the block checksums.
+//!
+//! The parser is independent of the storage engine's, and follows `storage/FORMAT.md` §2.
 
 use crate::flaw::StoreContext;
 use ringkv_shard::host::Host;
@@ -8,13 +9,13 @@ use ringkv_storage::sst::TableId;
 const FOOTER_BYTES: usize = 128;
 const TRAILER_BYTES: usize = 24;
 
-/// An entry of a block, in place.
+/// A mutable view of one entry in a block.
 pub struct BlockEntry<'b> {
-    /// Its keyspace.
+    /// The entry's keyspace.
     pub keyspace: u32,
-    /// Its key.
+    /// The entry's key, without the keyspace.
     pub key: &'b [u8],
-    /// Its value; empty when deleted.
+    /// The entry's value, which is empty for a tombstone.
     pub value: &'b mut [u8],
 }
 
@@ -27,7 +28,7 @@ fn is_valid_block(block: &[u8], id: &TableId, offset: usize) -> bool {
     end >= 4 && id.checksum(offset as u64, &block[..end]) as usize == read_le::<4>(block, end)
 }
 
-/// Takes a number of as many bytes as it needs.
+/// Reads a varint at `*at` and advances `at` past it.
 fn varint(bytes: &[u8], at: &mut usize) -> usize {
     let (mut number, mut shift) = (0, 0);
     loop {
@@ -41,7 +42,8 @@ fn varint(bytes: &[u8], at: &mut usize) -> usize {
     }
 }
 
-/// Shows every entry of a block; whether one was changed. What merges made smaller is left alone: flushes are not.
+/// Calls `edit` on every entry of a block, and returns whether any changed. Compressed blocks are skipped; only
+/// compaction writes them.
 fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> bool {
     let trailer = block.len() - TRAILER_BYTES;
     if block[trailer + 16] != 0 {
@@ -67,14 +69,14 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
     changed
 }
 
-/// Shows every entry of every table of the life's store; `edit` says whether it changed one.
+/// Calls `edit` on every uncompressed entry in the store's tables. `edit` returns whether it changed the entry.
 pub fn edit(ctx: &StoreContext, mut edit: impl FnMut(BlockEntry) -> bool) {
     let (disk, dir) = (ctx.host.disk(), format!("{}/tables/", ctx.config.dir));
     for path in disk.paths().into_iter().filter(|path| path.starts_with(&dir)) {
         let mut bytes = disk.peek(&path).unwrap_or_default();
         let Some(footer) = bytes.len().checked_sub(FOOTER_BYTES).map(|at| bytes[at..].to_vec()) else { continue };
         if !footer.starts_with(b"RKST") {
-            continue; // A crash came before the end.
+            continue; // A crash left the table without a footer.
         }
         let id = TableId(footer[8..24].try_into().expect("sixteen bytes"));
         let (index, blocks) = (read_le::<8>(&footer, 40), read_le::<4>(&footer, 56));
@@ -82,7 +84,7 @@ pub fn edit(ctx: &StoreContext, mut edit: impl FnMut(BlockEntry) -> bool) {
             let (offset, length) = (read_le::<8>(&bytes, at), read_le::<4>(&bytes, at + 8));
             let Some(block) = bytes.get_mut(offset..offset + length).filter(|block| is_valid_block(block, &id, offset))
             else {
-                continue; // Torn: an orphan that the manifest does not name.
+                continue; // A torn block, in an orphan table that the manifest does not list.
             };
             if edit_block(block, &mut edit) {
                 let crc = id.checksum(offset as u64, &block[..length - 4]);

@@ -1,4 +1,4 @@
-//! Flaws of leases and clocks.
+//! Flaws in leases and clocks.
 
 use crate::flaw::{Flaw, StoreContext};
 use ringkv_shard::host::Host;
@@ -7,31 +7,31 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long answers to heartbeats are under way, ns: longer than a lease.
+/// The delay added to heartbeat replies. It is longer than a lease.
 const REPLY_DELAY_NS: u64 = 200_000_000;
 
-/// Answers to heartbeats come late. A right store then has no lease, and loses nothing.
+/// Delays heartbeat replies. A correct store then never holds a lease, but stays correct.
 pub struct LateReplies {
     ctx: StoreContext,
-    /// What passes for the time at which an answered round was sent.
+    /// Whether a delayed reply keeps its round or claims the latest one.
     lease: LeaseStart,
-    /// The newest round, by shard and term.
+    /// The latest heartbeat round, by shard and term.
     latest_round: RefCell<BTreeMap<(ShardId, u64), u64>>,
-    /// Answers, and when they are to be heard, virtual ns.
+    /// The delayed replies, each with its virtual delivery time in nanoseconds and its sender.
     delayed: RefCell<VecDeque<(u64, StoreId, PeerMessage)>>,
 }
 
-/// From when a lease is counted.
+/// The time from which a lease is measured.
 #[derive(Clone, Copy, PartialEq)]
 pub enum LeaseStart {
-    /// From the sending of the round that was answered.
+    /// From when the acknowledged heartbeat was sent. This is correct.
     AtSend,
-    /// From when the answer comes: it passes for one to the newest round.
+    /// From when the reply arrives. The flaw relabels the reply with the latest round.
     AtReply,
 }
 
 impl LateReplies {
-    /// In this life.
+    /// Creates the flaw for one store lifetime.
     pub fn new(ctx: StoreContext, lease: LeaseStart) -> LateReplies {
         LateReplies { ctx, lease, latest_round: RefCell::default(), delayed: RefCell::default() }
     }
@@ -76,7 +76,7 @@ impl Flaw for LateReplies {
     }
 }
 
-/// A leader that takes its followers' last answers again for each of its rounds: its lease never ends.
+/// Forges a reply to every heartbeat from the follower's last real reply, so that the leader's lease never expires.
 pub struct EndlessLease {
     ctx: StoreContext,
     replies: RefCell<BTreeMap<(StoreId, ShardId), PeerMessage>>,
@@ -84,7 +84,7 @@ pub struct EndlessLease {
 }
 
 impl EndlessLease {
-    /// In this life.
+    /// Creates the flaw for one store lifetime.
     pub fn new(ctx: StoreContext) -> EndlessLease {
         EndlessLease { ctx, replies: RefCell::default(), due: RefCell::default() }
     }
@@ -118,13 +118,13 @@ impl Flaw for EndlessLease {
     }
 }
 
-/// A gap this long between two looks at the clock is a pause, ns: a store looks every 10 ms.
+/// A longer gap between two clock readings indicates a pause. A running store reads its clock every 10 ms.
 const PAUSE_THRESHOLD_NS: u64 = 100_000_000;
 
-/// A process that was stopped hears its clients before its peers. A right store answers no read in between.
+/// After a pause, delivers client input before peer input. A correct store serves no lease read in between.
 #[derive(Default)]
 pub struct ClientsFirst {
-    /// The clock of the lease stood still while the process was stopped.
+    /// Whether the boot-time clock stops during a pause, which keeps an expired lease valid.
     clock_stops: bool,
     last_ns: Cell<u64>,
     lost_ns: Cell<u64>,
@@ -132,7 +132,7 @@ pub struct ClientsFirst {
 }
 
 impl ClientsFirst {
-    /// `clock_stops`: the clock of the lease stands still in a pause.
+    /// Creates the flaw. It is benign unless `clock_stops` is set, which stops the boot-time clock during pauses.
     pub fn new(clock_stops: bool) -> ClientsFirst {
         ClientsFirst { clock_stops, ..ClientsFirst::default() }
     }
@@ -160,14 +160,14 @@ impl Flaw for ClientsFirst {
     }
 }
 
-/// The clock of one node runs at a fraction of its rate: far beyond the bound that leases allow for.
+/// Slows one node's boot-time clock far beyond the drift that leases tolerate.
 pub struct SlowClock {
     start_ns: u64,
     divisor: u64,
 }
 
 impl SlowClock {
-    /// A clock that shows one of `part` nanoseconds, on the node with number 1; the others' are right.
+    /// Divides the clock rate of node 1 by `divisor`. The other nodes are unaffected.
     pub fn new(ctx: &StoreContext, divisor: u64) -> SlowClock {
         let divisor = if ctx.config.id.node.0 == 1 { divisor } else { 1 };
         SlowClock { start_ns: ctx.host.now().boot_ns, divisor }

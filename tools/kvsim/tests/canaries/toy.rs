@@ -1,6 +1,6 @@
-//! Toy stores, wrong by themselves: what the checks say of a store that has no protocol at all.
+//! Tests the checkers against a minimal store that has no replication protocol, with optional bugs.
 
-#![expect(clippy::unwrap_used, reason = "a toy may stop at what the shipped session must never send")]
+#![expect(clippy::unwrap_used, reason = "the toy store may panic on input that a correct client never sends")]
 
 use bytes::Bytes;
 use kvsim::plan::{FaultKind, Options};
@@ -22,21 +22,22 @@ use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// How a toy store is wrong.
+/// The bug planted in a toy store.
 #[derive(Clone, Copy, PartialEq)]
 enum Flaw {
     None,
-    /// Now and then a read is answered from before the last write.
+    /// 10% of the reads return the previous value.
     StaleReads,
-    /// Now and then a write is acknowledged and not done.
+    /// 10% of the writes are acknowledged but not applied.
     DropsWrites,
-    /// It says that it leads although another does.
+    /// Every replica claims to be the leader of the same term.
     TwoLeaders,
-    /// It draws from a chance that is not the seed's.
+    /// The store adds real addresses and times to the trace hash.
     Nondeterministic,
 }
 
-/// A store without replication: the first replica of a shard keeps it in memory. Right as long as nobody dies.
+/// An unreplicated store. The first replica of each shard keeps the data in memory, which is correct only without
+/// crashes.
 struct ToyStore {
     host: VirtualHost,
     config: StoreConfig,
@@ -188,11 +189,11 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
 }
 
 fn toy_runner(flaw: Flaw) -> StoreRunner {
-    Rc::new(move |host: VirtualHost, config: StoreConfig, control: StoreHandle| {
+    Rc::new(move |host: VirtualHost, config: StoreConfig, handle: StoreHandle| {
         let seen = config.clone();
-        // Another term in each life: only what it forgets is wrong.
+        // Use a new term after each restart, so that data loss is the only violation.
         let term = if flaw == Flaw::TwoLeaders { 1 } else { host.exec().now_ns() + 1 };
-        control.attach(Rc::new(|| {}), Rc::new(move || view(&seen, flaw, term)));
+        handle.attach(Rc::new(|| {}), Rc::new(move || view(&seen, flaw, term)));
         let (decoders, data, previous, results) = Default::default();
         let mut toy = ToyStore { host: host.clone(), config, flaw, decoders, data, previous, results, index: 0 };
         Box::pin(async move {
@@ -224,10 +225,10 @@ fn correct_store_passes_without_faults() {
     }
 }
 
-/// How many of 10 seeds find it.
-fn count_detections(flaw: Flaw, calm: bool, expected: &str) -> usize {
+/// Returns how many of 10 seeds report a violation that contains `expected`.
+fn count_detections(flaw: Flaw, no_faults: bool, expected: &str) -> usize {
     (0..10)
-        .filter(|&seed| run_toy(seed, flaw, calm).violations.iter().any(|violation| violation.contains(expected)))
+        .filter(|&seed| run_toy(seed, flaw, no_faults).violations.iter().any(|violation| violation.contains(expected)))
         .count()
 }
 
@@ -235,10 +236,10 @@ fn count_detections(flaw: Flaw, calm: bool, expected: &str) -> usize {
 fn data_loss_on_restart_is_caught() {
     let options =
         Options { nodes: Some(3), seconds: Some(10), faults: Some(vec![FaultKind::KillProcess]), ..Options::default() };
-    let forgets = |&seed: &u64| {
+    let loses_data = |&seed: &u64| {
         run_with(seed, &options, toy_runner(Flaw::None)).violations.iter().any(|w| w.contains("not linearizable"))
     };
-    assert!((0..10).filter(forgets).count() >= 3);
+    assert!((0..10).filter(loses_data).count() >= 3);
 }
 
 #[test]

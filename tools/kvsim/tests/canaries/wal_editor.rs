@@ -1,5 +1,7 @@
-//! A hex editor for the log: reads batches as FORMAT.md §1 says, lets them be edited, and makes every checksum and chain
-//! right again. What it writes, only the group can tell from the truth.
+//! Edits the records of a stored WAL in place and recomputes all sector checksums and batch chain checksums.
+//!
+//! The parser is independent of the storage engine's, and follows `storage/FORMAT.md` §1. An edited WAL looks valid to
+//! its store, so only a comparison with the rest of the cluster can reveal the edit.
 
 use crate::flaw::StoreContext;
 use bytes::Bytes;
@@ -15,65 +17,67 @@ const PAGE_BYTES: usize = 4096;
 const HEADER_BYTES: usize = 64;
 const FIRST_SECTOR_FLAG: u32 = 1 << 31;
 
-/// Kinds of records.
+/// Record kind of a Raft entry.
 pub const ENTRY: u8 = 1;
-/// Term and vote.
+/// Record kind of a term and vote.
 pub const HARD_STATE: u8 = 2;
-/// All of a shard that a segment's head restates.
+/// Record kind of a shard's full state, which each segment header repeats.
 pub const SHARD_STATE: u8 = 3;
 const CUT: u8 = 7;
-/// Where a shard's log begins.
+/// Record kind of a shard's compacted index.
 pub const COMPACTED: u8 = 9;
-/// Where the store's log begins.
+/// Record kind that marks where the WAL starts.
 pub const OLDEST: u8 = 10;
 
-/// A record, or a fragment of one.
+/// A WAL record, or one fragment of it.
 #[derive(Clone, PartialEq)]
 pub struct Record {
     pub kind: u8,
-    /// 3: whole.
+    /// Fragment flags. The value 3 (first and last) marks a complete record.
     pub flags: u8,
     pub bytes: Vec<u8>,
 }
 
 impl Record {
-    /// A number in it.
+    /// Reads the little-endian `u64` at offset `at`.
     pub fn u64_at(&self, at: usize) -> u64 {
         u64_at(&self.bytes, at)
     }
-    /// A number in it.
+    /// Reads the little-endian `u32` at offset `at`.
     pub fn u32_at(&self, at: usize) -> u32 {
         u32_at(&self.bytes, at)
     }
-    /// Writes a number into it.
+    /// Writes a little-endian `u64` at offset `at`.
     pub fn put_u64(&mut self, at: usize, value: u64) {
         self.bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
     }
-    /// The entry that it is, when it is a whole one.
+    /// Decodes the record if it is a complete entry.
     pub fn entry(&self) -> Option<Entry> {
         let complete = self.kind == ENTRY && self.flags == 3;
-        complete.then(|| Entry::decode(&mut Reader::new(Bytes::from(self.bytes.clone()))).expect("an entry in a log"))
+        complete.then(|| {
+            Entry::decode(&mut Reader::new(Bytes::from(self.bytes.clone()))).expect("an entry record must decode")
+        })
     }
-    /// Shard and term of the entry that it begins.
+    /// Returns the entry's shard and term if the record is the first or only fragment of an entry.
     pub fn entry_shard_and_term(&self) -> Option<(u32, u64)> {
         let begins = self.kind == ENTRY && self.flags & 1 != 0 && self.bytes.len() >= 48;
         begins.then(|| (self.u32_at(0), self.u64_at(8)))
     }
-    /// Makes it hold this entry.
+    /// Replaces the record's contents with `entry`.
     pub fn set_entry(&mut self, entry: &Entry) {
         self.bytes.clear();
         entry.encode(&mut self.bytes);
     }
 }
 
-/// A whole batch in a segment.
+/// A complete batch in a WAL segment.
 pub struct Batch {
     path: String,
     offset: usize,
     number: u64,
     header: [u8; HEADER_BYTES],
     original: Vec<Record>,
-    /// Its records, to be edited; they may not take more room.
+    /// The records to edit. They must still fit in the batch's sectors afterward.
     pub records: Vec<Record>,
 }
 
@@ -99,7 +103,7 @@ fn is_valid_sector(sector: &[u8], number: u64, index: u32, seed: u32) -> bool {
         && u32_at(sector, 508) == crc32c::crc32c_append(seed, &sector[..508])
 }
 
-/// The batch at `offset` of a segment's bytes.
+/// Parses the batch at `offset` in a segment. Returns `None` if no complete, valid batch starts there.
 fn read_batch(path: &str, bytes: &[u8], offset: usize, seed: u32) -> Option<Batch> {
     let first = bytes.get(offset..offset + SECTOR_BYTES)?;
     let number = u64_at(first, PAYLOAD_BYTES);
@@ -132,12 +136,13 @@ impl Batch {
         u32_at(&self.header, 32) as usize
     }
 
-    /// Whether it belongs to its segment's head.
+    /// Returns whether the batch is part of its segment's header.
     pub fn is_segment_header(&self) -> bool {
         self.header[6] & 1 != 0
     }
 
-    /// Closes the batch; `chains` leads from the chains that were to those that are.
+    /// Rewrites the batch if its records or its predecessor's chain checksum changed. `chains` maps the old chain
+    /// checksums of rewritten batches to their new values.
     fn write_back(&mut self, disk: &FaultDisk, seed: u32, chains: &mut BTreeMap<u32, u32>) {
         let (before, old_chain) = (u32_at(&self.header, 44), u32_at(&self.header, 48));
         for cut in self.records.iter_mut().filter(|record| record.kind == CUT) {
@@ -162,7 +167,7 @@ impl Batch {
         let chain = crc32c::crc32c_append(crc32c::crc32c(&self.header[..48]), &payload[HEADER_BYTES..]);
         self.header[48..52].copy_from_slice(&chain.to_le_bytes());
         payload[..HEADER_BYTES].copy_from_slice(&self.header);
-        assert!(payload.len() <= self.sectors() * PAYLOAD_BYTES, "an edit may not take more room");
+        assert!(payload.len() <= self.sectors() * PAYLOAD_BYTES, "edited records must fit in the batch");
         payload.resize(self.sectors() * PAYLOAD_BYTES, 0);
         chains.insert(old_chain, chain);
         disk.poke(&self.path, self.offset as u64, &self.encode_sectors(&payload, seed));
@@ -198,7 +203,7 @@ fn read_batches(disk: &FaultDisk, dir: &str, seed: u32) -> Vec<Batch> {
     out
 }
 
-/// Edits all batches of the life's log, oldest first, and makes them right again.
+/// Passes all batches of the store's WAL to `edit`, oldest first, and writes the changes back with valid checksums.
 pub fn edit(ctx: &StoreContext, edit: impl FnOnce(&mut [Batch])) {
     let (disk, seed) = (ctx.host.disk(), crc_seed(ctx));
     let mut all = read_batches(&disk, &format!("{}/log/segment-", ctx.config.dir), seed);

@@ -1,4 +1,4 @@
-//! A whole store flushes as its rota says.
+//! Tests that a running store staggers the flushes of its trees as the WAL fills.
 
 use crate::harness::{Harness, KEYS};
 use ringkv_shard::config::StoreLimits;
@@ -6,7 +6,7 @@ use ringkv_shard::config::StoreLimits;
 #[test]
 fn flushes_are_staggered_before_the_wal_fills() {
     const TREES: usize = 8;
-    // Each takes two pages: these fill 8 MiB.
+    // Each put takes two 4 KiB pages of WAL, so these puts fill 8 MiB.
     const PUTS: u64 = 1024;
     let limits = StoreLimits { segment_bytes: 2 << 20, wal_retention_bytes: 8 << 20, ..StoreLimits::default() };
     let harness = Harness::with_limits((1, 1, TREES), limits);
@@ -17,6 +17,6 @@ fn flushes_are_staggered_before_the_wal_fills() {
         flushed_at.resize(harness.tables(0).len(), put);
     }
     assert!((TREES..TREES + 3).contains(&flushed_at.len()), "{flushed_at:?}");
-    assert!(flushed_at[0] > PUTS * 2 / 5, "none of a young log: {flushed_at:?}");
+    assert!(flushed_at[0] > PUTS * 2 / 5, "flushed while the WAL was mostly empty: {flushed_at:?}");
     assert!(flushed_at.windows(2).all(|two| two[1] - two[0] > PUTS / 32), "{flushed_at:?}");
 }

@@ -1,4 +1,4 @@
-//! A small cluster whose disks are spoilt by hand.
+//! A small simulated cluster for scripted tests that corrupt disks and kill nodes directly.
 
 use kvsim::plan::{Options, Plan};
 use kvsim::workload::Caller;
@@ -18,12 +18,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
-/// A repair takes no longer than this when all is quiet, ms.
+/// Upper bound on a repair or a call in the absence of faults, in virtual milliseconds.
 pub const TIMEOUT_MS: u64 = 20_000;
-/// Keys of a scene.
+/// Number of keys that the tests use.
 pub const KEYS: u64 = 60;
 
-/// One shard on as many nodes as it has replicas, or several on five.
+/// A cluster without random faults, with one store per node, up to three replicas per shard, and one client.
 pub struct Harness {
     pub cluster: Rc<Cluster>,
     pub history: Rc<History>,
@@ -32,17 +32,17 @@ pub struct Harness {
 }
 
 impl Harness {
-    /// Started, with a leader that took a write. Nothing looks for rot by itself.
+    /// Starts a single-shard cluster with scrubbing disabled, and waits for its first write.
     pub fn new(seed: u64, nodes: usize) -> Harness {
         Harness::with_scrub(seed, nodes, 0)
     }
 
-    /// The same; stores read their tables at a rate.
+    /// Like [`Harness::new`], but each store scrubs its tables at `scrub_bytes_per_s`.
     pub fn with_scrub(seed: u64, nodes: usize, scrub_bytes_per_s: u64) -> Harness {
         Harness::build((seed, nodes, 1), scrub_bytes_per_s)
     }
 
-    /// Eight shards on five nodes, each on three of them.
+    /// Starts five nodes with eight shards of three replicas each.
     pub fn multi_shard(seed: u64) -> Harness {
         Harness::build((seed, 5, 8), 0)
     }
@@ -60,7 +60,7 @@ impl Harness {
         Harness::with_limits(shape, limits)
     }
 
-    /// Stores that have these budgets.
+    /// Starts a cluster with the given store limits, and waits for its first write.
     pub fn with_limits((seed, nodes, shards): (u64, usize, usize), limits: StoreLimits) -> Harness {
         let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, ..Options::default() };
         let mut plan = Plan::new(seed, &options);
@@ -73,11 +73,12 @@ impl Harness {
         (0..nodes).for_each(|n| cluster.start(n));
         let caller = Clients::new(cluster.clone(), history.clone()).new_caller(cluster.net.add_machine(), None);
         let harness = Harness { cluster, history, caller, group };
-        assert!(harness.put("k0", 10), "the cluster begins");
+        assert!(harness.put("k0", 10), "the first write must succeed");
         harness
     }
 
-    /// Runs until `done` or for so long; whether it is done.
+    /// Runs until `done` returns true, for at most `ms` virtual milliseconds. Returns whether it did. Panics on a
+    /// violation.
     pub fn run_until(&self, ms: u64, done: impl Fn() -> bool) -> bool {
         let exec = &self.cluster.exec;
         let until_ns = exec.now_ns() + ms * MS;
@@ -101,7 +102,7 @@ impl Harness {
         }
     }
 
-    /// Runs what a caller does.
+    /// Runs the simulation until `future` completes, and returns its output.
     fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let done = result.clone();
@@ -109,32 +110,32 @@ impl Harness {
             let value = future.await;
             *done.borrow_mut() = Some(value);
         });
-        assert!(self.run_until(120_000, || result.borrow().is_some()), "a call ends at its deadline");
-        result.take().expect("just seen")
+        assert!(self.run_until(120_000, || result.borrow().is_some()), "the call must end by its deadline");
+        result.take().expect("the future has completed")
     }
 
     pub fn put(&self, key: &str, bytes: usize) -> bool {
         self.put_with_timeout(key, bytes, TIMEOUT_MS)
     }
 
-    /// Whether a put is answered within so long.
+    /// Returns whether a put is acknowledged within `timeout_ms`.
     pub fn put_with_timeout(&self, key: &str, bytes: usize, timeout_ms: u64) -> bool {
         let (caller, key) = (self.caller.clone(), key.to_owned());
         self.run(async move { caller.put(&key, bytes, timeout_ms).await })
     }
 
-    /// Whether a key is answered within so long.
+    /// Returns whether a read of key number `n` succeeds within `timeout_ms`.
     pub fn get(&self, n: u64, timeout_ms: u64) -> bool {
         let caller = self.caller.clone();
         self.run(async move { caller.get(&format!("k{n}"), timeout_ms, ReadLevel::Linearizable).await })
     }
 
-    /// Puts every key; `bytes` in each value.
+    /// Writes a value with `bytes` bytes of padding to every key.
     pub fn fill(&self, bytes: usize) {
         (0..KEYS).for_each(|n| assert!(self.put(&format!("k{n}"), bytes), "k{n}"));
     }
 
-    /// Until every node has so many tables, and none that is half written.
+    /// Writes until every node has at least `tables` tables, then waits until all table files are complete.
     pub fn fill_tables(&self, tables: usize) {
         let too_few = |n: usize| self.tables(n).len() < tables;
         for _ in 0..20 {
@@ -143,24 +144,24 @@ impl Harness {
                 let complete = |n: usize| self.tables(n).iter().all(|path| self.footer(n, path).is_some());
                 assert!(
                     self.run_until(TIMEOUT_MS, || (0..self.cluster.nodes.len()).all(complete)),
-                    "tables are finished"
+                    "table files were not completed in time"
                 );
                 return;
             }
         }
-        panic!("no tables after 20 rounds");
+        panic!("too few tables after 20 rounds of writes");
     }
 
-    /// Every key is answered.
+    /// Asserts that every key is readable.
     pub fn read_all(&self) {
-        (0..KEYS).for_each(|n| assert!(self.get(n, TIMEOUT_MS), "k{n} is not answered"));
+        (0..KEYS).for_each(|n| assert!(self.get(n, TIMEOUT_MS), "k{n} is unreadable"));
     }
 
     pub fn disk(&self, n: usize) -> FaultDisk {
         self.cluster.nodes[n].disk()
     }
 
-    /// Table files of a node, oldest first.
+    /// Returns the paths of node `n`'s tables, oldest first.
     pub fn tables(&self, n: usize) -> Vec<String> {
         self.disk(n).paths().into_iter().filter(|path| path.ends_with(".sst")).collect()
     }
@@ -168,25 +169,25 @@ impl Harness {
     pub fn leader(&self) -> usize {
         let leads = |node: &ringkv_shard::config::StoreView| node.shards.iter().any(|s| s.role == Role::Leader);
         let found = || self.cluster.views().into_iter().find(leads);
-        assert!(self.run_until(TIMEOUT_MS, || found().is_some()), "somebody leads");
-        found().expect("just seen").id.node.0 as usize - 1
+        assert!(self.run_until(TIMEOUT_MS, || found().is_some()), "no leader was elected");
+        found().expect("a leader was just found").id.node.0 as usize - 1
     }
 
-    /// None while the table is being written.
+    /// Returns a table's footer, or `None` while the table is being written.
     fn footer(&self, n: usize, path: &str) -> Option<Footer> {
         let bytes = self.disk(n).peek(path)?;
         Footer::decode(&bytes[bytes.len().checked_sub(FOOTER_BYTES)?..], bytes.len() as u64, path).ok()
     }
 
-    /// Rots the data blocks of a table.
+    /// Flips one bit in every 512 bytes of a table's data blocks.
     pub fn corrupt_blocks(&self, n: usize, path: &str) {
-        let footer = self.footer(n, path).expect("a whole table");
+        let footer = self.footer(n, path).expect("the table must be complete");
         (0..footer.blocks_bytes).step_by(512).for_each(|offset| assert!(self.disk(n).flip_bit(path, offset, 3)));
     }
 
-    /// Rots the footer of a table: it does not open again.
+    /// Flips a bit in a table's footer, so that the table can no longer be opened.
     pub fn corrupt_footer(&self, n: usize, path: &str) {
-        let bytes = self.disk(n).peek(path).expect("there").len() as u64;
+        let bytes = self.disk(n).peek(path).expect("the table must exist").len() as u64;
         assert!(self.disk(n).flip_bit(path, bytes - 100, 3));
     }
 
@@ -195,7 +196,7 @@ impl Harness {
         self.cluster.start(n);
     }
 
-    /// What is wrong with the tables that a node's manifest names.
+    /// Scans a copy of node `n`'s live tables and returns the first error, if any.
     pub fn find_corruption(&self, n: usize) -> Option<StorageError> {
         let disk = self.disk(n).fork(1);
         disk.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
@@ -218,7 +219,7 @@ impl Harness {
         })
     }
 
-    /// Waits until a node's tables are sound.
+    /// Waits until node `n`'s tables are intact.
     pub fn wait_for_repair(&self, n: usize) {
         for _ in 0..TIMEOUT_MS / 100 {
             if self.find_corruption(n).is_none() {
@@ -229,12 +230,13 @@ impl Harness {
         panic!("node {} is not repaired after {TIMEOUT_MS} ms: {:?}", n + 1, self.find_corruption(n));
     }
 
-    /// Bytes of the longest log.
+    /// Returns the size of the largest WAL in bytes.
     pub fn max_wal_bytes(&self) -> u64 {
         self.cluster.views().iter().map(|view| view.queues.wal_bytes).max().unwrap_or(0)
     }
 
-    /// Nothing wrong was ever read, all replicas come to the same entries.
+    /// Asserts that all keys are readable, the replicas converge and the history is linearizable. Then stops the
+    /// cluster.
     pub fn verify(&self) {
         self.read_all();
         let equal = || {
@@ -242,7 +244,7 @@ impl Harness {
             let applied: Vec<u64> = views.iter().flat_map(|view| view.shards.iter().map(|s| s.applied)).collect();
             applied.len() == self.cluster.nodes.len() && applied.iter().all(|index| *index == applied[0])
         };
-        assert!(self.run_until(TIMEOUT_MS, equal), "replicas do not come to the same index");
+        assert!(self.run_until(TIMEOUT_MS, equal), "replicas did not reach the same applied index");
         let findings = lincheck::check(&self.history.take()).findings;
         assert!(findings.is_empty(), "{}", findings[0]);
         self.cluster.clear();

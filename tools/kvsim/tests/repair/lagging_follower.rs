@@ -1,8 +1,9 @@
-//! A follower that the log no longer reaches.
+//! Tests catch-up of a follower that lags behind the leader's compacted index.
 
 use crate::harness::Harness;
 
-/// While it fetches the leader's tables more is written than the log keeps: what follows on them must still be there.
+/// During the snapshot transfer, clients write more than the WAL normally retains. The leader must still keep the
+/// entries that follow the snapshot.
 #[test]
 fn follower_catches_up_by_snapshot_under_write_load() {
     let harness = Harness::new(11, 3);
@@ -25,6 +26,6 @@ fn follower_catches_up_by_snapshot_under_write_load() {
         fill(0..50);
         applied(follower) >= applied(harness.leader()).map(|applied| applied - 50)
     });
-    assert!(caught_up, "it never does");
+    assert!(caught_up, "the follower never caught up");
     harness.verify();
 }

@@ -1,4 +1,7 @@
-//! Rot in the tables of running clusters: found, never answered with wrong data, repaired from the peers.
+//! Scripted cluster tests for table corruption. A store must detect it, never return corrupt data, and repair the
+//! tables from a peer.
+//!
+//! The submodules use the same harness to test flush scheduling, snapshot catch-up and long outages.
 
 mod flush_schedule;
 mod harness;
@@ -15,10 +18,10 @@ fn corrupt_leader_fails_over_and_is_repaired() {
     let corrupt = harness.tables(leader);
     corrupt.iter().for_each(|path| harness.corrupt_blocks(leader, path));
     harness.read_all();
-    assert_ne!(harness.leader(), leader, "it does not lead while it cannot read");
+    assert_ne!(harness.leader(), leader, "a leader with unreadable tables must step down");
     harness.wait_for_repair(leader);
     let deleted = || corrupt.iter().all(|path| !harness.tables(leader).contains(path));
-    assert!(harness.run_until(1_000, deleted), "the rotten files are gone");
+    assert!(harness.run_until(1_000, deleted), "the corrupt files must be deleted");
     harness.verify();
 }
 
@@ -43,16 +46,16 @@ fn compaction_detects_corrupt_blocks_on_a_follower() {
 fn scrub_detects_corruption_in_unread_data() {
     let harness = Harness::with_scrub(10, 3, 64 << 10);
     harness.fill_tables(3);
-    // In a block of one node, in the footer of another.
+    // Corrupt a data block on one node and a footer on another.
     for n in 0..2 {
         let path = harness.tables(n).remove(n);
-        let bytes = harness.disk(n).peek(&path).expect("there").len() as u64;
+        let bytes = harness.disk(n).peek(&path).expect("the table must exist").len() as u64;
         assert!(harness.disk(n).flip_bit(&path, [100, bytes - 50][n], 0));
     }
     let intact = || (0..2).all(|n| harness.find_corruption(n).is_none());
     assert!(!intact());
     let found = (0..60).any(|_| harness.run_until(2_000, || false) || intact());
-    assert!(found, "two walks over so little data took more than two minutes");
+    assert!(found, "scrubbing did not lead to a repair within two minutes");
     harness.verify();
 }
 
@@ -80,7 +83,7 @@ fn corrupt_leader_and_follower_are_both_repaired() {
     let leader = harness.leader();
     let follower = (leader + 1) % 3;
     harness.corrupt_blocks(leader, &harness.tables(leader)[0]);
-    let newest = harness.tables(follower).pop().expect("a table");
+    let newest = harness.tables(follower).pop().expect("the follower must have a table");
     harness.corrupt_footer(follower, &newest);
     harness.restart(follower, false);
     harness.read_all();
@@ -97,15 +100,16 @@ fn two_corrupt_replicas_wait_for_the_intact_one() {
         harness.tables(n).iter().for_each(|path| harness.corrupt_blocks(n, path));
     }
     harness.cluster.kill(2, false);
-    assert!(harness.put("k0", 50), "the logs are sound: writes go on");
+    assert!(harness.put("k0", 50), "writes must succeed while the WALs are intact");
     let served = (0..KEYS).filter(|n| harness.get(*n, 300)).count();
-    assert!(served < KEYS as usize, "nobody has what is rotten twice");
+    assert!(served < KEYS as usize, "data that is corrupt on both live replicas must be unreadable");
     harness.cluster.start(2);
     (0..2).for_each(|n| harness.wait_for_repair(n));
     harness.verify();
 }
 
-/// It asked less and less often: peers that came back after twenty seconds were asked after another ten. Found by seed 1000263.
+/// Regression test (seed 1000263): repair requests backed off too far. Peers that returned after 20 s were not
+/// contacted for another 10 s.
 #[test]
 fn repair_resumes_promptly_after_a_long_partition() {
     let harness = Harness::new(9, 3);
@@ -120,29 +124,30 @@ fn repair_resumes_promptly_after_a_long_partition() {
         }
     };
     cut(true);
-    let newest = harness.tables(follower).pop().expect("a table");
+    let newest = harness.tables(follower).pop().expect("the follower must have a table");
     harness.corrupt_footer(follower, &newest);
     harness.restart(follower, false);
     harness.run_until(30_000, || false);
-    assert!(harness.find_corruption(follower).is_some(), "nobody was there to repair it");
+    assert!(harness.find_corruption(follower).is_some(), "repair must be impossible without peers");
     cut(false);
     assert!(
         harness.run_until(7_000, || harness.find_corruption(follower).is_none()),
-        "not repaired 7 s after its peers were back"
+        "not repaired within 7 s after the partition healed"
     );
     harness.verify();
 }
 
-/// It gave the tables up for want of space and said so to nobody: it was offered none for ten seconds. Found by seed 1000403.
+/// Regression test (seed 1000403): a follower with a full disk abandoned a transfer without notifying the sender, and
+/// got no new offer for 10 s.
 #[test]
 fn repair_resumes_promptly_after_a_full_disk() {
     let harness = Harness::new(10, 3);
     harness.fill_tables(2);
     let follower = (harness.leader() + 1) % 3;
-    let newest = harness.tables(follower).pop().expect("a table");
+    let newest = harness.tables(follower).pop().expect("the follower must have a table");
     harness.corrupt_footer(follower, &newest);
     let disk = harness.disk(follower);
-    // A log segment that was being made gives its room back at the restart.
+    // The restart frees any partly prepared WAL segment, so exclude that space from the capacity.
     let paths = disk.paths().into_iter().filter(|path| path.contains("/segment-"));
     let segments: Vec<_> = paths.filter_map(|path| Some(disk.peek(&path)?.len() as u64)).collect();
     let full_bytes = segments.iter().copied().max().unwrap_or_default();
@@ -150,11 +155,11 @@ fn repair_resumes_promptly_after_a_full_disk() {
     disk.set_capacity(Some(disk.used() - growing));
     harness.restart(follower, false);
     harness.run_until(3_000, || false);
-    assert!(harness.find_corruption(follower).is_some(), "there is no space for tables");
+    assert!(harness.find_corruption(follower).is_some(), "repair must be impossible on a full disk");
     disk.set_capacity(None);
     assert!(
         harness.run_until(5_000, || harness.find_corruption(follower).is_none()),
-        "not repaired 5 s after there is space again"
+        "not repaired within 5 s after space was freed"
     );
     harness.verify();
 }
@@ -163,16 +168,16 @@ fn repair_resumes_promptly_after_a_full_disk() {
 fn single_node_serves_intact_data_and_fails_corrupt_reads() {
     let harness = Harness::new(7, 1);
     harness.fill_tables(3);
-    // What was written last is in memory.
+    // The latest writes are still in the memtable, so some reads succeed.
     harness.tables(0).iter().for_each(|path| harness.corrupt_blocks(0, path));
     let served = (0..KEYS).filter(|n| harness.get(*n, 2_000)).count();
-    assert!((1..KEYS as usize).contains(&served), "{served} answered");
+    assert!((1..KEYS as usize).contains(&served), "{served} reads succeeded");
     assert!(harness.put("k0", 50) && harness.get(0, 2_000));
-    // No table opens, not even the one with the session table: nothing is known, nothing is served, nothing falls over.
+    // Now no table opens, including the one with the session table. The store must serve nothing but keep running.
     harness.tables(0).iter().for_each(|path| harness.corrupt_footer(0, path));
     harness.restart(0, true);
     harness.run_until(2_000, || false);
-    assert!(!harness.get(0, 2_000), "without its session table it says nothing");
+    assert!(!harness.get(0, 2_000), "reads must fail without the session table");
     assert!(harness.cluster.views().iter().all(|view| !view.failed) && !harness.cluster.needs_restart(0));
     let findings = lincheck::check(&harness.history.take()).findings;
     assert!(findings.is_empty(), "{}", findings[0]);
@@ -183,14 +188,14 @@ fn single_node_reads_a_corrupt_session_table_from_its_copy() {
     let harness = Harness::new(9, 1);
     harness.fill_tables(3);
     let corrupt = |path: &String| {
-        let bytes = harness.disk(0).peek(path).expect("there");
+        let bytes = harness.disk(0).peek(path).expect("the table must exist");
         let at = bytes.windows(8).position(|key| key == b"sessions");
         at.is_some_and(|at| harness.disk(0).flip_bit(path, at as u64, 3))
     };
     assert!(harness.tables(0).iter().filter(|path| corrupt(path)).count() > 0);
     harness.restart(0, true);
     let served = (0..KEYS).filter(|n| harness.get(*n, 2_000)).count();
-    assert!(served > KEYS as usize / 2, "{served} answered");
+    assert!(served > KEYS as usize / 2, "{served} reads succeeded");
     assert!(harness.put("k0", 50) && harness.get(0, 2_000));
     let findings = lincheck::check(&harness.history.take()).findings;
     assert!(findings.is_empty(), "{}", findings[0]);
@@ -210,16 +215,16 @@ fn repair_survives_a_crash_at_every_write() {
         harness.cluster.kill(victim, false);
         harness.corrupt_footer(victim, &tables[step as usize % tables.len()]);
         harness.cluster.start(victim);
-        // The first question goes out half a second after the start.
+        // The store sends its first repair request 500 ms after it starts.
         harness.run_until(400, || false);
         let disk = harness.disk(victim);
         disk.crash_after_writes(step);
         stopped += usize::from(harness.run_until(1_500, || disk.is_down()));
-        // A stop that did not come must not come later, when nobody would start the machine again.
+        // Cancel the crash if it has not happened. After a later crash, nothing would restart the node.
         disk.heal();
         harness.restart(victim, step % 2 == 0);
     }
-    assert!(stopped > 8, "{stopped} stopped");
+    assert!(stopped > 8, "only {stopped} crashes happened");
     harness.wait_for_repair(victim);
     harness.verify();
 }

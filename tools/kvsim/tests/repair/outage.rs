@@ -1,9 +1,10 @@
-//! A shard that is without a majority for long, and what others have of that.
+//! Tests the effect of one shard's long loss of quorum on the other shards.
 
 use crate::harness::{Harness, KEYS};
 use ringkv_core::raft::Role;
 
-/// It can apply nothing of what its leader still took in, and others go on writing to the same log.
+/// The shard cannot apply the entries that its leader has already accepted, while other shards keep appending to the
+/// same WAL.
 #[test]
 fn shard_without_quorum_does_not_pin_the_wal() {
     let harness = Harness::multi_shard(1);
@@ -12,8 +13,8 @@ fn shard_without_quorum_does_not_pin_the_wal() {
         let led = view.shards.iter().find(|shard| shard.role == Role::Leader)?;
         Some((view.id, led.shard))
     });
-    let (leader, shard) = led.expect("somebody leads");
-    let info = harness.cluster.map.shards.iter().find(|info| info.id == shard).expect("it is on the map");
+    let (leader, shard) = led.expect("some shard must have a leader");
+    let info = harness.cluster.map.shards.iter().find(|info| info.id == shard).expect("the shard must be in the map");
     let killed: Vec<usize> =
         info.replicas.iter().filter(|store| **store != leader).map(|s| s.node.0 as usize - 1).collect();
     killed.iter().for_each(|n| harness.cluster.kill(*n, true));
@@ -23,7 +24,8 @@ fn shard_without_quorum_does_not_pin_the_wal() {
     assert!(!available.is_empty() && !stuck.is_empty(), "{available:?} and {stuck:?}");
     for n in available.iter().cycle().take(500) {
         assert!(harness.put(&key(*n), 60_000), "k{n}");
-        // Of 2 MiB: the one that takes batches, two that are ready, one that is being made anew, and one that is moved out of.
+        // Segments are 2 MiB. Allow for the active one, two spares, one being recycled, and one whose live entries are
+        // being rewritten.
         assert!(harness.max_wal_bytes() <= 6 * (2 << 20), "{} bytes", harness.max_wal_bytes());
     }
     killed.iter().for_each(|n| harness.cluster.start(*n));

@@ -1,65 +1,65 @@
-//! One chart: axes, a grid, lines, a legend.
+//! Draws one line chart with axes, a grid and a legend.
 
 use svg::node::element::path::Data;
 use svg::node::element::{Circle, Group, Line, Path, Rectangle, Text};
 
 use super::scale::{Scale, Tick};
 
-/// Width of a chart with all its margins.
+/// Width of a chart including margins, in pixels.
 pub const WIDTH: f64 = 960.0;
-/// Height of a chart with all its margins.
+/// Height of a chart including margins, in pixels.
 pub const HEIGHT: f64 = 360.0;
-/// The plot itself: left, top, width, height.
+/// The plot area: left, top, width, height.
 const PLOT: (f64, f64, f64, f64) = (92.0, 62.0, 824.0, 230.0);
-/// Colours that are told apart by most eyes (Okabe and Ito 2008), yellow left out: it is too light.
-const COLOURS: [&str; 7] = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#444444"];
-/// Width of a letter of the legend, about.
+/// The colorblind-safe palette of Okabe and Ito (2008), without yellow, which is too light.
+const COLORS: [&str; 7] = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#444444"];
+/// Approximate width of a legend character, in pixels.
 const CHAR_WIDTH: f64 = 7.0;
-/// Points of a line that are still marked one by one.
+/// A line with at most this number of points gets a dot at each point.
 const MARKED_POINTS_MAX: usize = 40;
 
-/// A line.
+/// One line of a chart.
 pub struct Series {
-    /// Its name in the legend.
+    /// Name in the legend.
     pub name: String,
-    /// What it joins, in the units of the axes.
+    /// Data points, in axis units.
     pub points: Vec<(f64, f64)>,
-    /// Number of its colour: the same thing has the same in every chart.
-    pub colour: usize,
+    /// Palette index. A phase has the same color in every chart.
+    pub color: usize,
 }
 
 impl Series {
-    fn colour(&self) -> &'static str {
-        COLOURS.get(self.colour % COLOURS.len()).copied().unwrap_or("#444444")
+    fn color(&self) -> &'static str {
+        COLORS.get(self.color % COLORS.len()).copied().unwrap_or("#444444")
     }
 }
 
-/// An axis.
+/// One axis of a chart.
 pub struct Axis {
-    /// What it shows, with its unit.
+    /// Axis title, including the unit.
     pub title: &'static str,
-    /// Where values stand.
+    /// Maps values to positions.
     pub scale: Scale,
-    /// How they are written.
+    /// Formats a tick label.
     pub label: fn(f64) -> String,
 }
 
-/// A chart.
+/// A line chart.
 pub struct Chart {
-    /// What it shows.
+    /// Title above the plot.
     pub title: String,
-    /// From left to right.
+    /// Horizontal axis.
     pub x: Axis,
-    /// From below.
+    /// Vertical axis.
     pub y: Axis,
-    /// Its lines.
+    /// Lines to draw.
     pub series: Vec<Series>,
-    /// A value on the first axis to be marked, and what it is.
+    /// An x value to mark with a vertical line, and its label.
     pub marker: Option<(f64, String)>,
 }
 
 impl Chart {
-    /// The chart, its upper left corner at the origin.
+    /// Draws the chart with its upper left corner at the origin.
     pub fn draw(&self) -> Group {
         let (left, top, width, height) = PLOT;
         let title = text(left, 26.0, &self.title).set("class", "title");
@@ -102,14 +102,14 @@ impl Chart {
     }
 
     fn draw_line(&self, mut group: Group, series: &Series) -> Group {
-        let colour = series.colour();
+        let color = series.color();
         let pixels: Vec<(f64, f64)> = series.points.iter().map(|point| self.to_pixels(*point)).collect();
         let Some((first, others)) = pixels.split_first() else { return group };
         let data = others.iter().fold(Data::new().move_to(*first), |data, pixel| data.line_to(*pixel));
-        group = group.add(Path::new().set("d", data).set("stroke", colour).set("class", "line"));
+        group = group.add(Path::new().set("d", data).set("stroke", color).set("class", "line"));
         if pixels.len() <= MARKED_POINTS_MAX {
             for (x, y) in pixels {
-                group = group.add(Circle::new().set("cx", x).set("cy", y).set("r", 3).set("fill", colour));
+                group = group.add(Circle::new().set("cx", x).set("cy", y).set("r", 3).set("fill", color));
             }
         }
         group
@@ -126,14 +126,14 @@ impl Chart {
         group.add(line).add(label)
     }
 
-    /// Names and colours, above the plot, from the right.
+    /// Draws the legend above the plot, aligned to the right.
     fn draw_legend(&self, mut group: Group) -> Group {
         let (left, top, width, _) = PLOT;
         let mut x = left + width;
         for series in self.series.iter().rev() {
             x -= series.name.chars().count() as f64 * CHAR_WIDTH;
             let swatch = Line::new().set("x1", x - 24.0).set("x2", x - 6.0).set("y1", top - 18.0).set("y2", top - 18.0);
-            group = group.add(swatch.set("stroke", series.colour()).set("class", "line")).add(text(
+            group = group.add(swatch.set("stroke", series.color()).set("class", "line")).add(text(
                 x,
                 top - 14.0,
                 &series.name,

@@ -1,6 +1,6 @@
-//! Axes: where a value stands on them, and which values are named.
+//! Axis scales: map values to positions and choose the ticks.
 
-/// An axis from one value to another.
+/// The range and the kind of an axis.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Scale {
     from: f64,
@@ -12,36 +12,36 @@ pub struct Scale {
 enum Kind {
     Linear,
     Logarithmic,
-    /// Quantiles below 1, equal steps for each nine.
+    /// A percentile scale on which 90%, 99%, 99.9% and so on are equally spaced.
     Nines,
 }
 
-/// A line across the plot; named when it has a value to show.
+/// A grid line with an optional label.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Tick {
-    /// Place on the axis, 0 to 1.
+    /// Position on the axis, 0 to 1.
     pub position: f64,
-    /// Value to be written there.
+    /// Value to show as the label.
     pub label: Option<f64>,
 }
 
-/// Steps on a linear axis, about.
+/// Approximate number of intervals on a linear axis.
 const STEPS: f64 = 6.0;
 
 impl Scale {
-    /// From 0 to a round number that holds all of `values`.
+    /// Returns a linear scale from 0 to a round number that covers all `values`.
     pub fn linear(values: impl Iterator<Item = f64>) -> Scale {
         let max = values.fold(f64::MIN_POSITIVE, f64::max);
         let step = step(max);
         Scale { from: 0.0, to: (max / step).ceil() * step, kind: Kind::Linear }
     }
 
-    /// From 0 to exactly `to`.
+    /// Returns a linear scale from 0 to exactly `to`.
     pub fn linear_to(to: f64) -> Scale {
         Scale { from: 0.0, to: to.max(f64::MIN_POSITIVE), kind: Kind::Linear }
     }
 
-    /// From a decade or half of one below all of the positive `values` to one above.
+    /// Returns a logarithmic scale that covers all positive `values`. Each bound is 1, 2 or 5 times a power of 10.
     pub fn logarithmic(values: impl Iterator<Item = f64>) -> Scale {
         let positive = values.filter(|value| *value > 0.0 && value.is_finite());
         let (min, max) = positive.fold((f64::MAX, f64::MIN_POSITIVE), |(a, b), value| (a.min(value), b.max(value)));
@@ -51,12 +51,12 @@ impl Scale {
         Scale { from, to, kind: Kind::Logarithmic }
     }
 
-    /// From 0 to the quantile that the slowest of `count` calls stands for.
+    /// Returns a percentile scale with as many nines as `count` samples can resolve, at most 7.
     pub fn nines(count: u64) -> Scale {
         Scale { from: 0.0, to: (count.max(10) as f64).log10().ceil().min(7.0), kind: Kind::Nines }
     }
 
-    /// Where `value` stands, 0 to 1.
+    /// Returns the position of `value`, clamped to between 0 and 1.
     pub fn position(&self, value: f64) -> f64 {
         let (from, to) = (self.from, self.to);
         let at = match self.kind {
@@ -67,7 +67,7 @@ impl Scale {
         at.clamp(0.0, 1.0)
     }
 
-    /// The lines across the plot.
+    /// Returns the grid lines.
     pub fn ticks(&self) -> Vec<Tick> {
         let tick =
             |value: f64, is_named: bool| Tick { position: self.position(value), label: is_named.then_some(value) };
@@ -94,7 +94,7 @@ impl Scale {
     }
 }
 
-/// 1, 2 or 5 of a power of ten, so that about six make `most`.
+/// Returns the tick interval: 1, 2 or 5 times a power of 10, such that about 6 intervals reach `max`.
 fn step(max: f64) -> f64 {
     let min = max / STEPS;
     let power = 10f64.powf(min.log10().floor());
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(scale.position(0.0), 0.0);
         assert!((scale.position(0.99) - 0.5).abs() < 1e-9 && (scale.position(0.9999) - 1.0).abs() < 1e-9);
         assert_eq!(scale.position(1.0), 1.0);
-        assert_eq!(scale.ticks().len(), 6, "0, 50%, and four times nine");
+        assert_eq!(scale.ticks().len(), 6, "expected ticks at 0%, 50%, and 1 to 4 nines");
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! One caller: takes a call, makes it, judges what comes back.
+//! A caller: a task that repeatedly takes a call from the schedule, makes it, and checks the result.
 //!
-//! What calls of many keys need is boxed: thousands of callers of single keys are as fast as they are small.
+//! The futures of batch calls are boxed. This keeps the caller's own future small, which matters with thousands of
+//! single-key callers.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -15,12 +16,12 @@ use crate::target::{Failure, ReadResult, Target, VersionedValue};
 use crate::workload::WorkloadOp;
 use crate::workload::keys::Key;
 
-/// Who calls.
+/// Identifies a caller and its client.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerId {
-    /// Number of the caller.
+    /// Caller number, unique across all workers.
     pub number: u64,
-    /// Number of the client through which it calls.
+    /// Number of the client that this caller uses.
     pub client: u64,
 }
 
@@ -28,13 +29,13 @@ struct Caller<T> {
     state: Rc<PhaseState>,
     target: T,
     id: CallerId,
-    /// The keys of the present call.
+    /// The keys of the current call.
     key_numbers: SmallVec<[u64; 1]>,
-    /// Values written under a history.
+    /// Number of values written while recording a history.
     writes: u64,
 }
 
-/// Makes calls until there are none left.
+/// Makes calls until the schedule ends.
 pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
     let think_time = state.workload.think_time;
     let mut caller = Caller { state: state.clone(), target, id, key_numbers: SmallVec::new(), writes: 0 };
@@ -42,7 +43,7 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
     while let Some(slot) = state.schedule.next(now).await {
         let op = state.next_op();
         caller.choose_keys(op, slot);
-        // In a closed loop it is the time of the last answer: one look at the clock a call.
+        // In a closed loop, a call starts when the previous one completed, so each call reads the clock only once.
         let scheduled = slot.scheduled.unwrap_or(now);
         if slot.scheduled.is_some() {
             now = state.on_started(scheduled);
@@ -70,8 +71,8 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
 }
 
 impl<T: Target> Caller<T> {
-    /// Chooses the keys of a call. Of a key written twice in one call either value may last, which no history can tell:
-    /// there each stands once.
+    /// Chooses the keys of a call. When a history is recorded, a write batch is deduplicated: if a batch wrote a key
+    /// twice, the history could not express which value wins.
     fn choose_keys(&mut self, op: WorkloadOp, slot: ScheduledCall) {
         let key_count = self.state.workload.keys;
         let mut keys = self.state.chooser.borrow_mut();
@@ -100,7 +101,7 @@ impl<T: Target> Caller<T> {
         self.key_numbers.iter().map(|number| (self.key(*number), self.state.values.for_key(*number))).collect()
     }
 
-    /// Reads; gives when the answer was there.
+    /// Reads the chosen keys and returns the completion time.
     async fn get(&mut self, invoked: Instant) -> Instant {
         if let [number] = self.key_numbers[..] {
             let reply = self.target.get(self.key(number)).await;
@@ -120,7 +121,7 @@ impl<T: Target> Caller<T> {
         completed
     }
 
-    /// Writes; gives when the answer was there.
+    /// Writes the chosen keys and returns the completion time.
     async fn put(&mut self, invoked: Instant) -> Instant {
         if self.state.history.borrow().is_some() {
             return Box::pin(self.put_recorded(invoked)).await;
@@ -143,7 +144,7 @@ impl<T: Target> Caller<T> {
         completed
     }
 
-    /// The same under a history, where each write has a value of its own.
+    /// Like `put`, but writes a unique value for each key and records the writes in the history.
     async fn put_recorded(&mut self, invoked: Instant) -> Instant {
         let mut pairs = Vec::new();
         for number in &self.key_numbers {
@@ -170,7 +171,7 @@ impl<T: Target> Caller<T> {
         completed
     }
 
-    /// Removes the one key of the call; gives when the answer was there.
+    /// Deletes the single chosen key and returns the completion time.
     async fn delete(&mut self, invoked: Instant) -> Instant {
         let Some(number) = self.key_numbers.first().copied() else { return invoked };
         let key = self.key(number);
@@ -198,7 +199,7 @@ impl<T: Target> Caller<T> {
         self.state.counters.borrow_mut().errors.unanswered += unanswered;
     }
 
-    /// Judges what was read: a value tells whose it is.
+    /// Checks that a read returned a value that belongs to its key, and records the read in the history.
     fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
         match reply {
             Ok(Some(value)) => {

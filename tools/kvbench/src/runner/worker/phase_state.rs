@@ -1,4 +1,4 @@
-//! What the callers of one lane share during one stretch of work. They live on one thread, so nothing is locked.
+//! State that the callers of one worker share during an interval. They run on one thread, so it needs no locks.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::workload::keys::KeyFormatter;
 use crate::workload::values::Values;
 use crate::workload::{PhaseKind, Workload, WorkloadOp};
 
-/// The stretch.
+/// One worker's schedule, key chooser and counters for an interval.
 pub struct PhaseState {
     pub workload: Arc<Workload>,
     pub kind: PhaseKind,
@@ -27,19 +27,20 @@ pub struct PhaseState {
     pub counters: RefCell<Counters>,
     pub history: RefCell<Option<WorkerHistory>>,
     stalls: Arc<Stalls>,
-    /// Whether a key that is not there is no error.
+    /// Whether a read may find its key absent without counting as an error.
     pub allow_absent: bool,
-    /// Differs from stretch to stretch.
+    /// Unique per interval.
     pub interval_id: u64,
     start_delay: RefCell<Latencies>,
-    /// When somebody here last looked at the clock.
+    /// The latest clock reading on this worker.
     cached_now: Cell<Instant>,
     keys_completed: Cell<u64>,
     shared_progress: Arc<AtomicU64>,
 }
 
 impl PhaseState {
-    /// Of lane `number` of `lanes`; keys that were answered are shown in `shown`.
+    /// Creates the state for worker `number` of `workers`. The count of completed keys is published in
+    /// `shared_progress`.
     pub fn new(
         command: WorkerCommand,
         (number, workers): (usize, usize),
@@ -47,12 +48,13 @@ impl PhaseState {
     ) -> PhaseState {
         let (workload, kind) = (command.workload, command.phase.kind);
         let (number, workers) = (number as u64, workers as u64);
-        // Keys are removed one a call.
+        // There is no batch delete.
         let batch = if kind == PhaseKind::Delete { 1 } else { workload.batch as u64 };
         let quota = Quota::new(command.first_key, command.keys, batch, command.deadline);
         let schedule = match command.rate {
             None => Schedule::Closed(quota),
             Some(rate) => {
+                // Each worker runs at an equal share of the rate, offset so that the workers' calls interleave.
                 let interval_ns = 1e9 * batch as f64 * workers as f64 / rate;
                 let offset = Duration::from_nanos((interval_ns * number as f64 / workers as f64) as u64);
                 Schedule::Open(RateSchedule::new(quota, command.started + offset, interval_ns))
@@ -80,26 +82,26 @@ impl PhaseState {
         }
     }
 
-    /// What the next call does.
+    /// Chooses the operation of the next call.
     pub fn next_op(&self) -> WorkloadOp {
         self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
     }
 
-    /// Looks at the clock.
+    /// Reads the clock and caches the result.
     pub fn refresh_now(&self) -> Instant {
         self.cached_now.set(Instant::now());
         self.cached_now.get()
     }
 
-    /// A call that was meant at one time is made now. Gives the time as it was last seen: in an open loop the pacer has just looked, or
-    /// another caller has, and one look a call is saved.
+    /// Records the start delay of a call and returns its start time. This uses the cached time, which the pacer or
+    /// another caller has just updated, and saves one clock read per call.
     pub fn on_started(&self, scheduled: Instant) -> Instant {
         let now = self.cached_now.get().max(scheduled);
         self.start_delay.borrow_mut().record(now.saturating_duration_since(scheduled));
         now
     }
 
-    /// A call of so many keys, meant at one time, was answered at another.
+    /// Records a completed call of `keys` keys, with its latency measured from `scheduled`.
     pub fn on_completed(&self, keys: u64, scheduled: Instant, completed: Instant) {
         self.cached_now.set(completed);
         let mut counters = self.counters.borrow_mut();
@@ -111,7 +113,7 @@ impl PhaseState {
         self.shared_progress.store(self.keys_completed.get(), Ordering::Relaxed);
     }
 
-    /// Counts the calls that were never made; gives what only an open loop has to tell.
+    /// Records the latencies of the calls that were never sent, and returns the open-loop statistics.
     pub fn finish(&self) -> OpenLoopStats {
         let mut unsent = 0;
         if let Schedule::Open(schedule) = &self.schedule
@@ -130,7 +132,7 @@ impl PhaseState {
     }
 }
 
-/// Phases choose independently of each other.
+/// Returns the RNG stream of a phase kind, so that different kinds choose keys independently.
 fn stream(kind: PhaseKind) -> u64 {
     match kind {
         PhaseKind::Load | PhaseKind::Verify => 0,

@@ -1,31 +1,31 @@
-//! Which call comes next, and when it is meant to be made.
+//! Call schedules for closed and open loops. A schedule determines each call's key range and start time.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// One call to be made.
+/// One call to make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScheduledCall {
-    /// Place of its first key in the phase.
+    /// Index of the call's first key in the phase.
     pub first: u64,
-    /// How many keys.
+    /// Number of keys.
     pub count: u64,
-    /// When it is meant to be made; in a closed loop whenever there is somebody to make it.
+    /// Scheduled start time. `None` in a closed loop, where a call starts as soon as a caller is free.
     pub scheduled: Option<Instant>,
 }
 
-/// Where callers get their calls from.
+/// The source of calls for the callers of one worker.
 pub enum Schedule {
-    /// As soon as there is a caller.
+    /// Closed loop: a call starts as soon as a caller is free.
     Closed(Quota),
-    /// At their times.
+    /// Open loop: calls start at fixed times.
     Open(RateSchedule),
 }
 
 impl Schedule {
-    /// The next call, for a caller that knows the time; `None` at the end.
+    /// Returns the next call, or `None` at the end. `now` is the caller's latest clock reading.
     pub async fn next(&self, now: Instant) -> Option<ScheduledCall> {
         match self {
             Schedule::Closed(quota) => quota.take(now),
@@ -34,7 +34,7 @@ impl Schedule {
     }
 }
 
-/// The keys of a lane, handed out call by call.
+/// A worker's range of keys, handed out one batch at a time.
 pub struct Quota {
     next: Cell<u64>,
     end: u64,
@@ -43,7 +43,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// `keys` keys from place `first` on, in calls of `batch`, until `ends`.
+    /// Creates a quota of `keys` keys from index `first`, in calls of `batch` keys, that ends at `deadline` at the
+    /// latest.
     pub fn new(first: u64, keys: u64, batch: u64, deadline: Option<Instant>) -> Quota {
         Quota { next: Cell::new(first), end: first.saturating_add(keys), batch, deadline }
     }
@@ -59,7 +60,7 @@ impl Quota {
     }
 }
 
-/// Calls at fixed distances. The pacer opens it for those that are due; callers take them, oldest first.
+/// Calls at fixed intervals. The pacer releases the calls that are due, and callers take them oldest first.
 pub struct RateSchedule {
     quota: Quota,
     started: Instant,
@@ -72,9 +73,9 @@ pub struct RateSchedule {
 }
 
 impl RateSchedule {
-    /// The calls of `quota`, `every_ns` apart, the first at `started`.
+    /// Schedules the calls of `quota` `interval_ns` apart, the first at `started`.
     pub fn new(quota: Quota, started: Instant, interval_ns: f64) -> RateSchedule {
-        assert!(interval_ns > 0.0, "calls are some time apart");
+        assert!(interval_ns > 0.0, "the interval between calls must be positive");
         let (due, taken) = (Cell::new(0), Cell::new(0));
         RateSchedule { quota, started, interval_ns, due, taken, closed: Cell::new(false), waiters: RefCell::default() }
     }
@@ -83,7 +84,7 @@ impl RateSchedule {
         self.started + Duration::from_nanos((call as f64 * self.interval_ns) as u64)
     }
 
-    /// Calls in all: those meant before the end.
+    /// Returns the total number of calls, limited by the quota and by the deadline.
     fn total_calls(&self) -> u64 {
         let by_keys = (self.quota.end - self.quota.next.get()).div_ceil(self.quota.batch) + self.taken.get();
         let Some(deadline) = self.quota.deadline else { return by_keys };
@@ -91,7 +92,8 @@ impl RateSchedule {
         by_keys.min((span.as_nanos() as f64 / self.interval_ns).ceil() as u64)
     }
 
-    /// Lets out what is due at `now`. Gives the time of the next, `None` when there is none.
+    /// Releases the calls that are due at `now` and wakes one waiting caller for each. Returns the time of the next
+    /// call, or `None` if all calls are released.
     pub fn release_due(&self, now: Instant) -> Option<Instant> {
         if now < self.started {
             return Some(self.started);
@@ -107,18 +109,18 @@ impl RateSchedule {
         (due < calls).then(|| self.scheduled_time(due))
     }
 
-    /// Nothing more is let out; what was and is not yet taken still is, unless the time is up.
+    /// Ends the schedule. Without a deadline, callers can still take the calls that were already released.
     pub fn close(&self) {
         self.closed.set(true);
         self.waiters.take().into_iter().for_each(Waker::wake);
     }
 
-    /// When its time is up.
+    /// Returns the time at which the interval ends, if it has a time limit.
     pub fn deadline(&self) -> Option<Instant> {
         self.quota.deadline
     }
 
-    /// When those calls were meant that were due and that nobody took.
+    /// Yields the scheduled times of the calls that were released but never taken.
     pub fn unsent(&self) -> impl Iterator<Item = Instant> {
         (self.taken.get()..self.due.get()).map(|call| self.scheduled_time(call))
     }
@@ -174,7 +176,7 @@ mod tests {
         assert_eq!(schedule.release_due(start), Some(start + MS));
         assert_eq!(next(&schedule), Poll::Ready(Some(ScheduledCall { first: 0, count: 1, scheduled: Some(start) })));
         assert!(next(&schedule).is_pending());
-        assert_eq!(schedule.release_due(start + 9 * MS), None, "only three are to be made");
+        assert_eq!(schedule.release_due(start + 9 * MS), None, "the quota has only 3 calls");
         schedule.close();
         assert_eq!(
             next(&schedule),

@@ -1,4 +1,4 @@
-//! What is wrong with a tree, what would be lost, and whether it may be.
+//! Assesses a tree for repair: which tables are corrupt, which data is lost, and whether a repair is safe.
 
 use bytes::Bytes;
 use ringkv_storage::error::StorageError;
@@ -12,35 +12,35 @@ use crate::offline::Corruption;
 use crate::offline::sst::{corrupt_blocks, table_corruption};
 use crate::offline::tables::{OpenTable, Record, TableFile};
 
-/// The store's own keyspace: it holds the session table.
+/// The store's internal keyspace, which holds the session table.
 const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(0);
-/// The key of the same table once more, in a shard without peers.
+/// Key of the session table's second copy, which a single-replica shard writes (`storage/FORMAT.md` §5).
 const SESSION_COPY_KEY: &[u8] = b"again";
 
-/// A tree and its tables, newest run first, those of one run by key.
+/// A tree and the health of its tables. Tables are ordered newest run first, and by key within a run.
 pub struct TreeAssessment {
     pub shard: ShardId,
-    /// What the tables reflect.
+    /// The Raft log position that the tables reflect.
     pub flush_point: FlushPoint,
     pub tables: Vec<(TableFile, TableHealth)>,
-    /// Why it is not to be rewritten.
+    /// The reason why the tree must not be rewritten, if any.
     pub refusal: Option<String>,
 }
 
-/// What became of a table.
+/// The result of verifying one table.
 pub enum TableHealth {
-    /// It is as it was written.
+    /// The table passed verification.
     Intact(OpenTable),
-    /// Some of its blocks cannot be read, or its filter or index, which the others do without.
+    /// Some data blocks, or the filter or index, are corrupt. The remaining blocks are readable.
     Partial { table: OpenTable, lost: Vec<(usize, Corruption)>, metadata_error: Option<Corruption>, records_lost: u64 },
-    /// Its file is gone.
+    /// The file does not exist.
     Missing(Corruption),
-    /// It is there, and its blocks cannot be told apart or do not fit together.
+    /// The file exists, but it cannot be opened or its blocks are inconsistent.
     Unreadable(Corruption),
 }
 
 impl TableHealth {
-    /// Reads all of a table.
+    /// Reads and verifies a whole table.
     pub async fn assess(file: &TableFile) -> anyhow::Result<TableHealth> {
         let table = match file.open().await {
             Ok(table) => table,
@@ -61,6 +61,7 @@ impl TableHealth {
         if lost.is_empty() && metadata_error.is_none() {
             return Ok(TableHealth::Unreadable(Corruption::from_error(&file.root, first)?));
         }
+        // The lost records are those that the table's properties count but no readable block contains.
         let mut left = table.entries_and_versions().0;
         let mut blocks = table.blocks();
         while let Some((_, records)) = blocks.next().await {
@@ -69,7 +70,7 @@ impl TableHealth {
         Ok(TableHealth::Partial { table, lost, metadata_error, records_lost: left })
     }
 
-    /// Whether a block with keys of the store's own keyspace is lost, or may be.
+    /// Returns whether a block with keys of the internal keyspace may be lost.
     fn lost_system_keys(&self) -> bool {
         match self {
             TableHealth::Intact(_) => false,
@@ -80,7 +81,7 @@ impl TableHealth {
         }
     }
 
-    /// Its highest version, where that is known.
+    /// Returns the table's highest version, if known.
     fn version_max(&self) -> Option<u64> {
         match self {
             TableHealth::Intact(table) | TableHealth::Partial { table, .. } => Some(table.entries_and_versions().2),
@@ -90,12 +91,12 @@ impl TableHealth {
 }
 
 impl TreeAssessment {
-    /// Whether nothing is wrong.
+    /// Returns whether all tables are intact.
     pub fn is_intact(&self) -> bool {
         self.tables.iter().all(|(_, health)| matches!(health, TableHealth::Intact(_)))
     }
 
-    /// How many records are lost; none when a whole table is, and nobody knows.
+    /// Returns the number of lost records, or `None` if a whole table is lost and its record count is unknown.
     pub fn records_lost(&self) -> Option<u64> {
         let of = |health: &TableHealth| match health {
             TableHealth::Intact(_) => Some(0),
@@ -105,29 +106,32 @@ impl TreeAssessment {
         self.tables.iter().map(|(_, health)| of(health)).sum()
     }
 
-    /// Why it is not to be rewritten, if so.
+    /// Returns the reason why the tree must not be rewritten, if any.
     pub async fn refusal_reason(&self, store: StoreId) -> Option<String> {
         if self.is_intact() {
             return None;
         }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
-            Err(error) => return Some(format!("who its peers are cannot be read: {error}")),
+            Err(error) => return Some(format!("its Raft configuration cannot be decoded: {error}")),
             Ok(Configuration { voters, learners, outgoing }) => {
                 let sole_voter = voters.iter().map(|voter| voter.store).eq([store]);
                 if !sole_voter || !learners.is_empty() || !outgoing.is_empty() {
-                    return Some("it has other replicas: start the node, they repair it".to_owned());
+                    return Some("it has other replicas; start the node and they will repair it".to_owned());
                 }
             }
         }
         if self.tables.iter().any(|(_, health)| matches!(health, TableHealth::Unreadable(_))) {
-            return Some("a table is there that does not open or does not add up: its blocks may be sound".to_owned());
+            return Some("a table cannot be opened or is inconsistent, and its blocks may be intact".to_owned());
         }
         let lost = (0..self.tables.len()).any(|at| self.may_have_lost_sessions(at));
         let is_lost = lost && !self.has_session_copy().await;
-        is_lost.then(|| "its session table may be lost: a retried write might take effect twice".to_owned())
+        is_lost.then(|| "its session table may be lost, so a retried write could apply twice".to_owned())
     }
 
-    /// Whether the last flush's second session table can be read: a node goes by it where the first one is lost.
+    /// Returns whether the last flush's copy of the session table is completely readable. A node falls back to this
+    /// copy if the original is lost.
+    ///
+    /// The copy consists of a record that holds the chunk count, and one record per chunk.
     async fn has_session_copy(&self) -> bool {
         let (mut count, mut chunks) = (None, 0);
         for (_, health) in &self.tables {
@@ -150,8 +154,10 @@ impl TreeAssessment {
         count.is_some_and(|count| chunks >= u32::from_le_bytes(count))
     }
 
-    /// Whether what a table lost may be of the session table that the last flush wrote. Each flush writes it wholly, at its
-    /// own log index: what an older run has where a newer one lies above it is of an earlier flush.
+    /// Returns whether table `at` may have lost part of the current session table.
+    ///
+    /// Every flush writes the whole session table, with the flushed index as its version. Session records are therefore
+    /// obsolete in a table with only lower versions, or where a newer run covers them with readable blocks.
     fn may_have_lost_sessions(&self, at: usize) -> bool {
         let (file, health) = &self.tables[at];
         let Some(listed) = file.listed().filter(|_| health.lost_system_keys()) else { return false };
@@ -169,7 +175,7 @@ impl TreeAssessment {
         bounds.smallest().0 == SYSTEM_KEYSPACE && !self.tables.iter().any(shadows)
     }
 
-    /// Whether an older run may have keys that a damaged table lost.
+    /// Returns whether an older run overlaps a table that lost records, so that old values could reappear.
     fn may_expose_older(&self) -> bool {
         let overlap = |a: &Bounds, b: &Bounds| a.contains(b.smallest()) || b.contains(a.smallest());
         let loses = |health: &TableHealth| match health {
@@ -185,7 +191,7 @@ impl TreeAssessment {
         })
     }
 
-    /// Tells what is damaged and what would be lost.
+    /// Prints each corruption and the resulting data loss.
     pub fn print(&self, as_json: bool) {
         let name = self.shard.to_string();
         let mut corruptions = Vec::new();
@@ -229,20 +235,18 @@ impl TreeAssessment {
         }
         crate::print_best_effort(format_args!("tree {name}: {}", describe_loss(lost)));
         match &self.refusal {
-            Some(reason) => crate::print_best_effort(format_args!("  not repaired: {reason}")),
+            Some(reason) => crate::print_best_effort(format_args!("  repair refused: {reason}")),
             None if older => {
                 crate::print_best_effort(
-                    "  repaired, their keys may be absent, show an older value, or be back after a delete",
+                    "  after a repair, these keys may be absent, have an older value, or reappear after a delete",
                 );
             }
-            None => crate::print_best_effort(
-                "  repaired, their keys may be absent; there is no older value of them to show",
-            ),
+            None => crate::print_best_effort("  after a repair, these keys may be absent; no older value can reappear"),
         }
     }
 }
 
-/// How many records are lost, in words.
+/// Formats the result of [`TreeAssessment::records_lost`].
 pub fn describe_loss(lost: Option<u64>) -> String {
     lost.map_or_else(|| "a whole table lost".to_owned(), |lost| format!("{lost} records lost"))
 }

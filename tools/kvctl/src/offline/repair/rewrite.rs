@@ -1,4 +1,4 @@
-//! Rewriting a damaged tree through the engine, as a peer's snapshot would be installed.
+//! Rebuilds corrupt trees through the storage engine's snapshot installation path.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,15 +18,16 @@ use super::assess::{TableHealth, TreeAssessment};
 use crate::offline::data_dir::StoreDir;
 use crate::offline::tables::OpenTable;
 
-/// Where damaged files go.
+/// Directory in which corrupt files are preserved.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Where a table is made before the engine takes it.
+/// Temporary file in which a replacement table is built.
 const SCRATCH_PATH: &str = "lost+found/rewritten.sst";
-/// Bytes given to the engine at once.
+/// Size of the chunks in which a table is passed to the engine.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Rewrites trees from what is readable of them.
+/// Rebuilds `trees` from their readable blocks. The caller must hold the data directory's lock exclusively.
 pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Result<()> {
+    // Preserve the corrupt files durably before the engine can delete them.
     let folder = store.path.join(LOST_AND_FOUND);
     fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
     for (file, health) in trees.iter().flat_map(|tree| &tree.tables) {
@@ -37,14 +38,14 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
     for dir in [&folder, &store.path] {
         File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| dir.display().to_string())?;
     }
-    // Left by a try that was cut off.
+    // An interrupted repair may have left this file behind.
     remove(&store.path.join(SCRATCH_PATH))?;
     let disk = PosixDisk::open(&store.path)?;
     let options = EngineOptions { seed: rand::random(), ..EngineOptions::default() };
     let engine = Engine::open(disk.clone(), "", options.clone()).await?;
     for tree in trees {
         let receiver = engine.tree(tree.shard).receive();
-        // In the order that installing wants: newest run first, and those of a run by key.
+        // `install` needs the tables newest run first and by key within a run, which is the order of `tree.tables`.
         let mut ids = Vec::new();
         for (file, health) in &tree.tables {
             match health {
@@ -54,7 +55,7 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
                 }
                 TableHealth::Partial { table, lost, .. } => {
                     let lost: BTreeSet<usize> = lost.iter().map(|(block, _)| *block).collect();
-                    // As the engine stores them.
+                    // Use the compression that the engine uses for the table's level.
                     let compression =
                         options.compression_of(file.listed().map_or(LAST_LEVEL, |listed| listed.entry.level));
                     let id = TableId(rand::random());
@@ -74,11 +75,11 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
     Ok(())
 }
 
-/// Gives a file a second name, unless an earlier try did.
+/// Hard-links `file` as `name`, unless an earlier attempt already did.
 fn preserve_link(file: &Path, name: &Path) -> anyhow::Result<()> {
     match fs::hard_link(file, name) {
         Err(e) if e.kind() == ErrorKind::AlreadyExists => Ok(()),
-        linked => linked.with_context(|| format!("{} to {}", file.display(), name.display())),
+        linked => linked.with_context(|| format!("cannot link {} to {}", file.display(), name.display())),
     }
 }
 
@@ -89,7 +90,7 @@ fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Writes the readable blocks of a table as a new one; answers whether there are any.
+/// Copies the readable blocks of `table` to a new table at [`SCRATCH_PATH`]. Returns whether any record was copied.
 async fn copy_readable_blocks(
     disk: &PosixDisk,
     id: TableId,
@@ -101,7 +102,7 @@ async fn copy_readable_blocks(
     let mut writer = TableWriter::create(disk.clone(), path, 0, id, builder, Default::default()).await?;
     let (mut blocks, mut any) = (table.blocks(), false);
     while let Some((number, records)) = blocks.next().await {
-        // One that failed before and is read now is not to be believed.
+        // Skip unreadable blocks. A block that failed during the assessment is not trusted even if it is readable now.
         let Ok(records) = records else { continue };
         if lost.contains(&number) {
             continue;
@@ -118,7 +119,7 @@ async fn copy_readable_blocks(
     Ok(any)
 }
 
-/// Gives a table file to the engine, which verifies it wholly before it counts.
+/// Passes a table file to the snapshot receiver. The engine verifies the whole file before using it.
 async fn ingest(receiver: &SnapshotReceiver<PosixDisk>, id: TableId, path: &Path) -> anyhow::Result<()> {
     let display = || path.display().to_string();
     let mut file = File::open(path).with_context(display)?;
@@ -126,7 +127,7 @@ async fn ingest(receiver: &SnapshotReceiver<PosixDisk>, id: TableId, path: &Path
     let (mut offset, mut chunk) = (0, vec![0; CHUNK_BYTES]);
     while offset < total {
         let got = file.read(&mut chunk).with_context(display)?;
-        anyhow::ensure!(got > 0, "{}: ends at {offset} of {total} bytes", path.display());
+        anyhow::ensure!(got > 0, "{}: unexpected end of file at byte {offset} of {total}", path.display());
         receiver.write(id.0, total, offset, &chunk[..got]).await?;
         offset += got as u64;
     }

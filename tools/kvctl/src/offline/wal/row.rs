@@ -1,4 +1,4 @@
-//! A record of the log as a line: columns for people, an object for machines.
+//! Formats a WAL record as a text row or a JSON object.
 
 use ringkv_storage::wal::inspect::{DiskRecord, LocatedRecord, RecoveryPoint};
 use ringkv_storage::wal::{ReplicaState, ShardState};
@@ -8,14 +8,14 @@ use serde_json::{Map, Value, json};
 
 use crate::offline::unquoted;
 
-/// Keys are cut behind so many bytes where people read them.
+/// Keys in text output are truncated to this many characters.
 const KEY_DISPLAY_CHARS: usize = 32;
 
-/// One record.
+/// The printable fields of one WAL record.
 pub struct Row {
     segment: u64,
     batch: u64,
-    /// The batch in which an entry in fragments ends.
+    /// The batch in which the record ends. It differs from `batch` only for a fragmented entry.
     end_batch: u64,
     offset: u64,
     kind: &'static str,
@@ -26,12 +26,12 @@ pub struct Row {
 }
 
 impl Row {
-    /// The columns' names.
+    /// Returns the header line of the text output.
     pub fn header() -> String {
-        format!("{:>8} {:>10} {:<13} {:<8} {:>6} {:>12}  more", "segment", "batch", "kind", "shard", "term", "index")
+        format!("{:>8} {:>10} {:<14} {:<8} {:>6} {:>12}  details", "segment", "batch", "kind", "shard", "term", "index")
     }
 
-    /// The row of a record.
+    /// Extracts the fields of a record.
     pub fn from_record(located: LocatedRecord<'_>) -> Row {
         let LocatedRecord { start, end_batch, record } = located;
         let (term, index) = match record {
@@ -46,7 +46,7 @@ impl Row {
         Row { segment, batch, end_batch, offset, kind: kind(record), shard: shard_of(record), term, index, details }
     }
 
-    /// The object.
+    /// Returns the row as a JSON object.
     pub fn to_json(&self) -> Value {
         let mut all = self.details.clone();
         all.extend([
@@ -72,7 +72,7 @@ impl std::fmt::Display for Row {
         let shard = self.shard.map_or_else(String::new, |shard| shard.to_string());
         let (segment, batch, kind) = (self.segment, self.batch, self.kind);
         let (term, index) = (number(self.term), number(self.index));
-        write!(f, "{segment:>8} {batch:>10} {kind:<13} {shard:<8} {term:>6} {index:>12} ")?;
+        write!(f, "{segment:>8} {batch:>10} {kind:<14} {shard:<8} {term:>6} {index:>12} ")?;
         if self.end_batch != self.batch {
             write!(f, " ends_in_batch={}", self.end_batch)?;
         }
@@ -84,19 +84,19 @@ impl std::fmt::Display for Row {
     }
 }
 
-/// Whether a record is of the shard asked for, and no entry below `from`.
+/// Returns whether a record passes the `--shard` and `--from` filters. `from` applies only to entries.
 pub fn matches_filter(record: &DiskRecord, shard: Option<ShardId>, from: u64) -> bool {
     let below = matches!(record, DiskRecord::Entry(entry) if entry.index < from);
     !below && shard.is_none_or(|shard| shard_of(record) == Some(shard))
 }
 
-/// What a replica is, in a word.
+/// Returns the display name of a replica state.
 pub fn state_name(state: ReplicaState) -> &'static str {
     match state {
         ReplicaState::Voter => "voter",
         ReplicaState::Learner => "learner",
         ReplicaState::Removed => "removed",
-        ReplicaState::Corrupt => "damaged",
+        ReplicaState::Corrupt => "corrupt",
     }
 }
 
@@ -112,13 +112,13 @@ fn kind(record: &DiskRecord) -> &'static str {
         DiskRecord::Entry(_) => "entry",
         DiskRecord::HardState { .. } => "hard state",
         DiskRecord::Shard { .. } => "shard state",
-        DiskRecord::ShardRemoved(_) => "shard gone",
+        DiskRecord::ShardRemoved(_) => "shard removed",
         DiskRecord::Peer { .. } => "peer",
         DiskRecord::Store { .. } => "store state",
-        DiskRecord::RecoveryPoint(_) => "cut",
-        DiskRecord::HeaderEnd { .. } => "head complete",
-        DiskRecord::Compacted { .. } => "floor",
-        DiskRecord::OldestSegment(_) => "oldest",
+        DiskRecord::RecoveryPoint(_) => "recovery point",
+        DiskRecord::HeaderEnd { .. } => "header end",
+        DiskRecord::Compacted { .. } => "compacted",
+        DiskRecord::OldestSegment(_) => "oldest segment",
     }
 }
 
@@ -137,7 +137,7 @@ fn vote(vote: Option<StoreId>) -> Value {
     vote.map_or(json!("none"), |store| json!(store.to_string()))
 }
 
-/// What is told of a record besides its columns.
+/// Returns the fields that are specific to the record's kind.
 fn record_details(record: &DiskRecord) -> Value {
     match record {
         DiskRecord::Entry(entry) => entry_details(entry),
@@ -150,7 +150,7 @@ fn record_details(record: &DiskRecord) -> Value {
         }
         DiskRecord::Store { admitted } => json!({ "admitted": admitted }),
         DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
-            json!({ "behind_batch": batch, "of_segment": segment, "chain": format!("{chain:08x}") })
+            json!({ "after_batch": batch, "after_segment": segment, "chain": format!("{chain:08x}") })
         }
         DiskRecord::HeaderEnd { states, oldest, first } => {
             json!({ "states": states, "oldest_segment": oldest, "first_batch": first })
@@ -163,7 +163,8 @@ fn record_details(record: &DiskRecord) -> Value {
 fn state_details(shard: &ShardState, kept: u64) -> Value {
     json!({
         "state": state_name(shard.state), "vote": vote(shard.hard.vote), "generation": shard.generation.0,
-        "floor": shard.compacted_index, "floor_term": shard.compacted_term, "flushed": shard.flushed_index,
+        "compacted_index": shard.compacted_index, "compacted_term": shard.compacted_term,
+        "flushed": shard.flushed_index,
         "acknowledged": (shard.state == ReplicaState::Corrupt).then_some(shard.acknowledged_index),
         "config_index": shard.config_index, "kept": if kept == u64::MAX { json!("all") } else { json!(kept) },
     })
@@ -180,11 +181,11 @@ fn entry_details(entry: &Entry) -> Value {
                 let of = |kind| operations.ops.iter().filter(|op| op.kind == kind).count();
                 let key = |op: &Operation| (op.keyspace, op.key.clone());
                 let display = |op: &Operation| format!("{}:{}", op.keyspace.0, op.key.escape_ascii());
-                let [least, greatest] =
+                let [smallest, largest] =
                     [operations.ops.iter().min_by_key(|op| key(op)), operations.ops.iter().max_by_key(|op| key(op))];
                 json!({
                     "entry": "operations", "bytes": bytes, "puts": of(OpKind::Put), "deletes": of(OpKind::Delete),
-                    "least_key": least.map(display), "greatest_key": greatest.map(display),
+                    "smallest_key": smallest.map(display), "largest_key": largest.map(display),
                 })
             }
             Err(error) => json!({ "entry": "operations", "bytes": bytes, "error": error.to_string() }),

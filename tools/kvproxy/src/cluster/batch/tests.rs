@@ -13,7 +13,7 @@ fn get(key: &str) -> Op {
     Op::Get(b(key))
 }
 
-/// How many commands each wave takes.
+/// Returns the number of commands in each batch of `ops`.
 fn batch_sizes(mut ops: &[Op]) -> Vec<usize> {
     let mut sizes = Vec::new();
     while !ops.is_empty() {
@@ -86,8 +86,12 @@ fn write_errors_report_the_outcome() {
         replies([closed(Outcome::NotApplied), closed(Outcome::Unknown)]),
         ["-NOTAPPLIED", "-UNKNOWN", "-UNKNOWN"]
     );
-    assert_eq!(replies([closed(Outcome::Applied), written()]), ["+OK"; 3], "applied, though the answer is gone");
-    assert_eq!(replies([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "the caller's own");
+    assert_eq!(
+        replies([closed(Outcome::Applied), written()]),
+        ["+OK"; 3],
+        "an applied write succeeds even if its result is lost"
+    );
+    assert_eq!(replies([Err(Error::KeySize { bytes: 0 }), written()])[0], "-ERR", "an invalid request is a plain ERR");
 }
 
 #[test]
@@ -125,7 +129,7 @@ fn read_replies_match_the_command_and_respect_the_limit() {
     assert_eq!(reply_text(&done, &ops[2]), ":2\r\n");
     let repeated_mget = |times| Op::Mget(vec![b("a"); times]);
     assert_eq!(reply_text(&done, &repeated_mget(2)), "*2\r\n$3\r\nxyz\r\n$3\r\nxyz\r\n");
-    assert!(reply_text(&done, &repeated_mget(3)).starts_with("-ERR "), "found once, told too often");
+    assert!(reply_text(&done, &repeated_mget(3)).starts_with("-ERR "), "each repetition counts toward the limit");
     let done = BatchResults { reads: vec![value("xyz"), ReadResult::OverLimit], ..done };
-    assert!(reply_text(&done, &ops[0]).starts_with("-ERR "), "no half of an answer");
+    assert!(reply_text(&done, &ops[0]).starts_with("-ERR "), "the error replaces the partial reply");
 }

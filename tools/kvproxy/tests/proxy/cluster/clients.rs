@@ -1,4 +1,4 @@
-//! Real clients, unchanged.
+//! Compatibility tests with unmodified Redis clients.
 
 use crate::harness::cluster::Cluster;
 use std::process::{Command, Output};
@@ -41,7 +41,7 @@ fn works_with_redis_py_with_and_without_hiredis() {
     let proxy = cluster.proxy(&[]);
     for parser in ["python", "hiredis"] {
         let output = run("/usr/bin/python3", &[&script("basics.py"), &proxy.address.port().to_string(), parser]);
-        assert_eq!(output.trim(), "all is well");
+        assert_eq!(output.trim(), "ok");
     }
 }
 
@@ -52,7 +52,7 @@ fn works_with_ioredis() {
     let proxy = cluster.proxy(&[]);
     let modules = format!("{}/../../target/peers/node_modules/ioredis", env!("CARGO_MANIFEST_DIR"));
     let output = run("node", &[&script("basics.js"), &proxy.address.port().to_string(), &modules]);
-    assert_eq!(output.trim(), "all is well");
+    assert_eq!(output.trim(), "ok");
 }
 
 #[test]

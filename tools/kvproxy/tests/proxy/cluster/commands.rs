@@ -1,4 +1,4 @@
-//! Commands of the cluster.
+//! Tests of the commands, pipelining and memory limits of cluster mode.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::{Client, wait_until};
@@ -25,14 +25,14 @@ fn commands_match_redis_or_are_reported_as_unknown() {
     for unknown in ["INCR a", "EXPIRE a 5", "SETNX a 1", "KEYS *", "MULTI"] {
         assert!(client.request(unknown).starts_with("-ERR unknown command"), "{unknown}");
     }
-    assert!(client.request("SET a 1 NX").starts_with("-ERR SET: the option 'NX' does not exist"));
-    assert!(client.request("SET '' 1").starts_with("-ERR a key of 0 bytes"));
+    assert!(client.request("SET a 1 NX").starts_with("-ERR SET: option 'NX' is not supported"));
+    assert!(client.request("SET '' 1").starts_with("-ERR key is 0 bytes long"));
     check_connection_commands(&mut client);
     assert!(client.request_and_quit("INFO").contains("mode:cluster"));
     check_pipelines(&mut proxy.connect());
-    let batches = proxy.metric("kvproxy_batches_total");
+    let pipelines = proxy.metric("kvproxy_pipelines_total");
     proxy.connect().assert_reply(&"GET a\r\n".repeat(64), &"$-1\r\n".repeat(64));
-    assert!(proxy.metric("kvproxy_batches_total") - batches <= 2.0, "64 GETs that came together");
+    assert!(proxy.metric("kvproxy_pipelines_total") - pipelines <= 2.0, "64 GETs sent together share a pipeline");
 }
 
 #[test]
@@ -49,12 +49,12 @@ fn pipelined_replies_use_the_version_active_at_each_command() {
 #[test]
 fn reply_size_is_bounded_when_keys_repeat() {
     let cluster = Cluster::start();
-    let proxy = cluster.proxy(&["--output-mib", "4"]);
+    let proxy = cluster.proxy(&["--output-buffer-mib", "4"]);
     let mut client = proxy.connect();
     client.send(format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20)).as_bytes());
     client.expect("+OK\r\n");
     let reply = client.request(&format!("MGET {}", "a ".repeat(1000)));
-    assert!(reply.starts_with("-ERR the answers are longer together"), "{reply}");
+    assert!(reply.starts_with("-ERR values exceed the proxy's reply size limit"), "{reply}");
     client.assert_reply("MGET b b", "*2\r\n$-1\r\n$-1\r\n");
     let five = (0..5).map(|at| format!(" a{at} ")).collect::<String>();
     for key in five.split_whitespace() {
@@ -63,7 +63,10 @@ fn reply_size_is_bounded_when_keys_repeat() {
     }
     let more = (0..1500).map(|at| format!(" none{at}")).collect::<String>();
     let reply = client.request(&format!("EXISTS{five}{more}"));
-    assert!(reply.starts_with("-ERR the answers are longer together"), "what is fetched is bounded too: {reply}");
+    assert!(
+        reply.starts_with("-ERR values exceed the proxy's reply size limit"),
+        "fetched values are limited too: {reply}"
+    );
     client.assert_reply(&format!("DEL{five}{more}"), ":5\r\n");
     assert!(proxy.process.memory_kib() < 100 << 10, "{} KiB", proxy.process.memory_kib());
 }
@@ -71,17 +74,17 @@ fn reply_size_is_bounded_when_keys_repeat() {
 #[test]
 fn in_flight_commands_count_against_the_shared_budget() {
     let cluster = Cluster::start();
-    let proxy = cluster.proxy(&["--total-mib", "24", "--timeout-ms", "3000"]);
+    let proxy = cluster.proxy(&["--total-buffer-mib", "24", "--timeout-ms", "3000"]);
     cluster.signal(Signal::STOP);
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4194304\r\n{}\r\n", "x".repeat(4 << 20));
     let mut clients: Vec<Client> = (0..20).map(|_| proxy.connect()).collect();
-    // Who is cut off while it still sends was refused as well.
+    // Ignore write errors: a client that is disconnected while sending counts as rejected.
     clients.iter_mut().for_each(|client| drop(client.0.write_all(set.as_bytes())));
     let replies: Vec<String> = clients.iter_mut().map(Client::read_line_or_eof).collect();
     cluster.signal(Signal::CONT);
-    let accepted = replies.iter().filter(|reply| reply.contains("deadline passed")).count();
+    let accepted = replies.iter().filter(|reply| reply.contains("deadline exceeded")).count();
     assert!((1..=6).contains(&accepted), "{accepted} of 20: {replies:?}");
-    wait_until("it goes on", || proxy.connect().request("SET b 1") == "+OK");
+    wait_until("writes succeed again", || proxy.connect().request("SET b 1") == "+OK");
 }
 
 fn check_connection_commands(client: &mut Client) {
@@ -92,10 +95,8 @@ fn check_connection_commands(client: &mut Client) {
     assert!(client.request("SELECT 1").starts_with("-ERR DB index is out of range"));
     client.assert_reply("CLIENT GETNAME", "$-1\r\n");
     client.assert_reply("CLIENT SETNAME me", "+OK\r\n");
-    assert!(
-        client.request(&format!("CLIENT SETNAME {}", "n".repeat(257))).starts_with("-ERR a connection's name is short")
-    );
-    assert!(client.request("CLIENT SETNAME 'a b'").starts_with("-ERR a connection's name is short"));
+    assert!(client.request(&format!("CLIENT SETNAME {}", "n".repeat(257))).starts_with("-ERR invalid client name"));
+    assert!(client.request("CLIENT SETNAME 'a b'").starts_with("-ERR invalid client name"));
     client.assert_reply("CLIENT GETNAME", "$2\r\nme\r\n");
     client.assert_reply("CLIENT SETINFO LIB-NAME x", "+OK\r\n");
     assert!(client.request("CLIENT ID").starts_with(':'));
@@ -116,7 +117,7 @@ fn check_connection_commands(client: &mut Client) {
     client.assert_reply("GET none", "$-1\r\n");
 }
 
-/// What depends on what came before is answered as if it had been asked alone.
+/// Checks that pipelined commands on the same key get the same replies as if they were sent one at a time.
 fn check_pipelines(client: &mut Client) {
     let (mut requests, mut replies) = (String::new(), String::new());
     for n in 0..200 {

@@ -1,4 +1,4 @@
-//! A Redis server of a test's own making: it answers probes, and leaves every other connection to the test.
+//! A fake Redis server that replies to health probes and hands every other connection to the test.
 
 use crate::harness::{Client, TIMEOUT};
 use std::io::{ErrorKind, Read, Write};
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
-/// What probes are answered; `None`: nothing.
+/// The reply to health probes, or `None` to leave them unanswered.
 type ProbeReply = Arc<Mutex<Option<&'static str>>>;
 
-/// A server that is well until it is told otherwise.
+/// A fake server. It is healthy until [`FakeRedis::set_probe_reply`] changes its reply.
 pub struct FakeRedis {
     pub address: SocketAddr,
     probe_reply: ProbeReply,
@@ -35,24 +35,25 @@ impl FakeRedis {
         FakeRedis { address, probe_reply, links }
     }
 
-    /// What it answers probes from now on; `None`: nothing.
+    /// Sets the reply to future probes. `None` simulates a hung server.
     pub fn set_probe_reply(&self, line: Option<&'static str>) {
         *self.probe_reply.lock().unwrap() = line;
     }
 
-    /// The next connection that carries commands, none of them read.
+    /// Waits for the next connection that carries commands. None of its bytes have been read.
     pub fn accept_link(&self) -> Client {
         let stream = self.links.recv_timeout(TIMEOUT).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Client(stream)
     }
 
-    /// No connection with commands comes for a while.
+    /// Returns true if no new command connection arrives within 500 ms.
     pub fn has_no_new_link(&self) -> bool {
         self.links.recv_timeout(Duration::from_millis(500)).is_err()
     }
 }
 
+/// Replies to `PING`s on `stream`, or sends the stream to `links` if it carries anything else.
 fn serve(mut stream: TcpStream, links: &Sender<TcpStream>, probe_reply: &ProbeReply) -> std::io::Result<()> {
     let mut first = [0; PING.len()];
     loop {
@@ -61,7 +62,7 @@ fn serve(mut stream: TcpStream, links: &Sender<TcpStream>, probe_reply: &ProbeRe
             return Err(ErrorKind::UnexpectedEof.into());
         }
         if !PING.starts_with(&first[..bytes]) {
-            // A test that has ended wants no more.
+            // Sending fails only if the test has already finished.
             let _ = links.send(stream);
             return Ok(());
         }

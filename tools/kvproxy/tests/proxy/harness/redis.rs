@@ -1,4 +1,4 @@
-//! Redis servers on loopback.
+//! Real `redis-server` processes on loopback.
 
 use crate::harness::{Client, Process, free_ports, wait_until};
 use std::net::{SocketAddr, TcpStream};
@@ -20,7 +20,7 @@ impl Redis {
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
         let process = Process::start(command.stdout(Stdio::null()));
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        wait_until("a Redis server", || TcpStream::connect(address).is_ok());
+        wait_until("redis-server accepts connections", || TcpStream::connect(address).is_ok());
         Redis { process, address }
     }
 
@@ -28,12 +28,12 @@ impl Redis {
         Client::connect(self.address).request(line)
     }
 
-    /// Keys it holds.
+    /// Returns the number of keys stored.
     pub fn key_count(&self) -> usize {
         self.request("DBSIZE")[1..].parse().unwrap()
     }
 
-    /// GETs and SETs it has carried out.
+    /// Returns the number of `GET` and `SET` commands executed.
     pub fn commands_served(&self) -> u64 {
         let mut client = Client::connect(self.address);
         client.send(b"INFO commandstats\r\nQUIT\r\n");
@@ -46,7 +46,7 @@ impl Redis {
     }
 }
 
-/// Three of them, and how they are listed.
+/// Starts 3 servers. Also returns their addresses as a `--redis` argument.
 pub fn start_three() -> ([Redis; 3], String) {
     let servers = [(); 3].map(|()| Redis::start());
     let list = servers.each_ref().map(|server| server.address.to_string()).join(",");

@@ -1,4 +1,4 @@
-//! Ten thousand connections.
+//! Tests the connection limit and the memory per connection with 10,000 clients.
 
 use crate::harness::{Client, Proxy};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -13,13 +13,13 @@ fn ten_thousand_connections_are_served_and_the_next_is_rejected() {
     let count = CONNECTIONS.min(max.saturating_sub(500));
     println!(
         "{count} connections{}",
-        if count < CONNECTIONS { ": skipped for 10,000, there are too few file descriptors" } else { "" }
+        if count < CONNECTIONS { " (fewer than 10,000 because of the open file limit)" } else { "" }
     );
-    let proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--connections-max", &count.to_string()]);
+    let proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--max-connections", &count.to_string()]);
     let before = proxy.process.memory_kib();
     let mut clients: Vec<Client> = Vec::new();
     for _ in 0..count {
-        // One after the other: a burst would wait in the listener's queue, and be sent again a second later.
+        // Connect serially: a burst would overflow the listen backlog, and each dropped SYN costs 1 s.
         let mut client = proxy.connect();
         client.assert_reply("PING", "+PONG\r\n");
         clients.push(client);

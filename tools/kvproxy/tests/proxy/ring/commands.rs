@@ -1,4 +1,4 @@
-//! Commands through the ring: split and joined, passed through, refused.
+//! Tests of command routing in ring mode: forwarding, splitting and rejection.
 
 use crate::harness::Proxy;
 use crate::harness::redis::{Redis, start_three};
@@ -12,7 +12,7 @@ fn split_commands_return_one_combined_reply() {
     let pairs: Vec<String> = (0..30).map(|key| format!("k{key} v{key}")).collect();
     let names: Vec<String> = (0..30).map(|key| format!("k{key}")).collect();
     client.assert_reply(&format!("MSET {}", pairs.join(" ")), "+OK\r\n");
-    assert!(servers.iter().all(|server| server.key_count() > 0), "they are in all three");
+    assert!(servers.iter().all(|server| server.key_count() > 0), "every server should have some keys");
     let values: String = (0..30).map(|key| format!("${}\r\nv{key}\r\n", format!("v{key}").len())).collect();
     client.assert_reply(&format!("MGET {} none", names.join(" ")), &format!("*31\r\n{values}$-1\r\n"));
     client.assert_reply(&format!("EXISTS {} none k0", names.join(" ")), ":31\r\n");
@@ -62,11 +62,11 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
     client.assert_reply("RENAME {t}a {t}c", "+OK\r\n");
     let keys: Vec<String> = (0..20).map(|key| format!("s{key}")).collect();
     assert!(client.request(&format!("SUNION {}", keys.join(" "))).starts_with("-CROSSSLOT "));
-    for refused in
+    for unsupported in
         ["KEYS *", "MULTI", "BLPOP l 0", "SUBSCRIBE c", "EVAL x 0", "FLUSHALL", "WAIT 1 0", "XREAD STREAMS a 0"]
     {
-        let reply = client.request(refused);
-        assert!(reply.starts_with("-ERR ") && reply.contains("not possible"), "{refused}: {reply}");
+        let reply = client.request(unsupported);
+        assert!(reply.starts_with("-ERR ") && reply.contains("not supported"), "{unsupported}: {reply}");
     }
     assert!(client.request("NONSENSE a").starts_with("-ERR unknown command 'NONSENSE'"));
     assert!(client.request("GET").starts_with("-ERR wrong number of arguments"));

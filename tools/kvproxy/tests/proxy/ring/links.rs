@@ -1,4 +1,4 @@
-//! What happens to commands on their way to a server, played by the test.
+//! Tests of the shared server connections, using a fake server that the test controls.
 
 use crate::harness::fake::FakeRedis;
 use crate::harness::{Client, Proxy, wait_until};
@@ -14,14 +14,14 @@ fn is_up(fake: &FakeRedis, proxy: &Proxy) -> bool {
     proxy.metric(&format!("kvproxy_server_up{{server=\"{}\"}}", fake.address)) == 1.0
 }
 
-/// A command in the array form.
+/// Encodes the words of `line` as a RESP array.
 fn array(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
     format!("*{}\r\n{bulks}", words.len())
 }
 
-/// The server is asked this.
+/// Asserts that the next command that the server receives is `line`.
 fn expect_command(link: &mut Client, line: &str) {
     link.expect(&array(line));
 }
@@ -39,7 +39,7 @@ fn in_flight_commands_fail_as_unknown_and_are_not_resent() {
     client.expect(":1\r\n");
     drop(link);
     for _ in 0..2 {
-        assert!(client.read_line().starts_with("-UNKNOWN the connection to "));
+        assert!(client.read_line().starts_with("-UNKNOWN connection to "));
     }
     client.expect("+PONG\r\n");
     client.send(b"GET d\r\n");
@@ -74,7 +74,7 @@ fn protocol_switch_waits_for_earlier_commands() {
     client.send(b"SET a 1\r\nHELLO 3\r\nGET a\r\n");
     let mut two = fake.accept_link();
     expect_command(&mut two, "SET a 1");
-    assert!(fake.has_no_new_link(), "the GET on another connection could be there before the SET");
+    assert!(fake.has_no_new_link(), "a GET on another connection could overtake the SET");
     two.send(b"+OK\r\n");
     client.expect("+OK\r\n%7\r\n");
     (0..25).for_each(|_| drop(client.read_line()));
@@ -95,10 +95,10 @@ fn recovered_server_gets_a_new_connection() {
     old.send(b"_\r\n");
     client.expect("_\r\n");
     fake.set_probe_reply(None);
-    assert_eq!(old.read_to_end(), "", "nothing waited on it, and it ends all the same");
-    wait_until("it is down", || client.request("GET a").starts_with("-NOTAPPLIED no server is up"));
+    assert_eq!(old.read_to_end(), "", "an idle connection to a down server is closed");
+    wait_until("the server is down", || client.request("GET a").starts_with("-NOTAPPLIED no server is up"));
     fake.set_probe_reply(Some("+PONG"));
-    wait_until("it is up", || is_up(&fake, &proxy));
+    wait_until("the server is up", || is_up(&fake, &proxy));
     client.send(b"GET a\r\n");
     let mut new = fake.accept_link();
     expect_command(&mut new, "GET a");
@@ -109,7 +109,7 @@ fn recovered_server_gets_a_new_connection() {
 #[test]
 fn client_waiting_for_a_reply_is_not_idle() {
     let fake = FakeRedis::start();
-    let proxy = Proxy::start(&["--redis", &fake.address.to_string(), "--idle-s", "1"]);
+    let proxy = Proxy::start(&["--redis", &fake.address.to_string(), "--idle-timeout-s", "1"]);
     let mut client = proxy.connect();
     client.send(b"GET a\r\n");
     let mut link = fake.accept_link();
@@ -126,7 +126,7 @@ fn stalled_connection_to_a_healthy_server_is_dropped() {
     client.send(b"GET a\r\n");
     let mut dead = fake.accept_link();
     expect_command(&mut dead, "GET a");
-    assert!(client.read_line().starts_with("-UNKNOWN the connection to "));
+    assert!(client.read_line().starts_with("-UNKNOWN connection to "));
     assert!(is_up(&fake, &proxy));
     client.send(b"GET b\r\n");
     let mut link = fake.accept_link();
@@ -175,10 +175,10 @@ fn large_commands_wait_for_earlier_replies() {
 fn loading_server_gets_no_commands() {
     let (fake, proxy) = start_fake();
     fake.set_probe_reply(Some("-LOADING Redis is loading the dataset in memory"));
-    wait_until("it is down", || !is_up(&fake, &proxy));
+    wait_until("the server is down", || !is_up(&fake, &proxy));
     assert!(proxy.connect().request("GET a").starts_with("-NOTAPPLIED no server is up"));
     fake.set_probe_reply(Some("+PONG"));
-    wait_until("it is up", || is_up(&fake, &proxy));
+    wait_until("the server is up", || is_up(&fake, &proxy));
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn malformed_reply_closes_only_the_server_connection() {
         client.send(b"GET a\r\n");
         let mut link = fake.accept_link();
         expect_command(&mut link, "GET a");
-        // It may be hung up on while it speaks.
+        // Ignore write errors: the proxy may close the connection before all bytes are sent.
         let _ = std::io::Write::write_all(&mut link.0, garbage.as_bytes());
         assert!(client.read_line().starts_with("-UNKNOWN "), "{garbage:.20}");
         link.read_to_end();
@@ -200,10 +200,10 @@ fn malformed_reply_closes_only_the_server_connection() {
     expect_command(&mut link, "GET a");
     link.send(b"$1\r\na\r\n:5\r\n");
     client.expect("$1\r\na\r\n");
-    assert_eq!(link.read_to_end(), "", "an answer that nobody asked for: which is whose is not known any more");
+    assert_eq!(link.read_to_end(), "", "an unsolicited reply closes the connection");
 }
 
-/// What is said of a split command when one server answers its part, and the other's connection is lost.
+/// Returns the reply to split command `line` when one server sends `reply` and the other's connection is lost.
 fn reply_with_one_part_lost(line: &str, reply: &str) -> String {
     let (one, two) = (FakeRedis::start(), FakeRedis::start());
     let proxy = Proxy::start(&["--redis", &format!("{},{}", one.address, two.address)]);
@@ -222,9 +222,9 @@ fn split_command_reports_a_lost_part() {
     let words = |of: &str| (0..40).map(|key| format!(" k{key}{of}")).collect::<String>();
     for (line, reply) in [(format!("MSET{}", words(" v")), "+OK\r\n"), (format!("DEL{}", words("")), ":1\r\n")] {
         let received = reply_with_one_part_lost(&line, reply);
-        let half_done = "-UNKNOWN 1 of the 2 servers have done their part, others may have been: ";
+        let half_done = "-UNKNOWN applied on 1 of 2 servers, possibly on others: ";
         assert!(received.starts_with(half_done), "{line}: {received}");
     }
     let received = reply_with_one_part_lost(&format!("EXISTS{}", words("")), ":1\r\n");
-    assert!(received.starts_with("-UNKNOWN the connection to "), "nothing was to be done: {received}");
+    assert!(received.starts_with("-UNKNOWN connection to "), "a read returns the part's error: {received}");
 }

@@ -1,4 +1,4 @@
-//! One server dies: its keys, and no others, are served elsewhere. It returns: so do they.
+//! Failover tests: only a failed server's keys move to other servers, and they move back when it recovers.
 
 use crate::harness::redis::{Redis, start_three};
 use crate::harness::{Client, Proxy, TIMEOUT, wait_until};
@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 const KEYS: usize = 100;
 
-/// Sets and reads the keys through the proxy. A server that has just died may cost errors until that is found out; they
-/// must say what became of the command.
+/// Sets and reads every key through the proxy, retrying on errors.
+///
+/// Errors are expected until the proxy detects a failed server. Each must be `UNKNOWN` or `NOTAPPLIED`.
 fn set_and_get_all(client: &mut Client) {
     for key in 0..KEYS {
         for line in [format!("SET key:{key} {key}"), format!("GET key:{key}")] {
@@ -35,7 +36,7 @@ fn is_up(proxy: &Proxy, server: &Redis) -> bool {
     proxy.metric(&format!("kvproxy_server_up{{server=\"{}\"}}", server.address)) == 1.0
 }
 
-/// How many commands each server has carried out since `before`.
+/// Returns the number of commands that each server has executed since the counts in `before`.
 fn served_since(servers: &[Redis; 3], before: [u64; 3]) -> [u64; 3] {
     std::array::from_fn(|at| servers[at].commands_served() - before[at])
 }
@@ -57,19 +58,19 @@ fn failover_moves_only_the_dead_servers_keys_and_reverts() {
     set_and_get_all(&mut client);
     assert!(!is_up(&proxy, &servers[0]));
     let after = [1, 2].map(|at| servers[at].key_count());
-    assert_eq!(after[0] + after[1], KEYS, "A's {} keys are in B and C, and nobody else's have moved", key_counts[0]);
+    assert_eq!(after[0] + after[1], KEYS, "only the dead server's {} keys should move", key_counts[0]);
     assert!(after[0] >= key_counts[1] && after[1] >= key_counts[2]);
 
     let port = servers[0].address.port();
     servers[0] = Redis::start_on(port);
-    wait_until("A is taken back", || is_up(&proxy, &servers[0]));
+    wait_until("the restarted server is up", || is_up(&proxy, &servers[0]));
     let before = servers.each_ref().map(Redis::commands_served);
     set_and_get_all(&mut client);
     let served = served_since(&servers, before);
     assert_eq!(
         served.map(|served| served as usize),
         key_counts.map(|keys| 2 * keys),
-        "each key is where it was at first"
+        "each key should return to its original server"
     );
 }
 
@@ -90,7 +91,7 @@ fn hung_server_is_marked_down_and_its_commands_fail_as_unknown() {
     assert!(!is_up(&proxy, &servers[1]));
     set_and_get_all(&mut client);
     servers[1].process.signal(Signal::CONT);
-    wait_until("it is taken back", || is_up(&proxy, &servers[1]));
+    wait_until("the resumed server is up", || is_up(&proxy, &servers[1]));
     set_and_get_all(&mut client);
 }
 
@@ -103,6 +104,6 @@ fn commands_are_rejected_when_no_server_is_up() {
     let mut client = proxy.connect();
     client.assert_reply("SET a 1", "+OK\r\n");
     drop(server);
-    wait_until("a refusal", || client.request("SET a 2").starts_with("-NOTAPPLIED no server is up"));
+    wait_until("commands are rejected", || client.request("SET a 2").starts_with("-NOTAPPLIED no server is up"));
     client.assert_reply("PING", "+PONG\r\n");
 }

@@ -1,4 +1,4 @@
-//! What is followed, for scripts.
+//! JSON Lines log format for `kvsim replay --json`.
 
 use kvsim::sim::virtual_now_ns;
 use serde_json::{Map, Value};
@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Each event as one JSON object on a line.
+/// Formats each `tracing` event as one JSON object on its own line.
 pub struct JsonFormat;
 
 impl<S, N> FormatEvent<S, N> for JsonFormat
@@ -84,7 +84,8 @@ mod tests {
         let bytes = buffer.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let actual: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let expected = serde_json::json!({
-            "at_ns": 0, "level": "INFO", "target": "kvsim", "message": "two\nlines", "index": 7, "store": "n1/0", "text": "\""
+            "at_ns": 0, "level": "INFO", "target": "kvsim", "message": "two\nlines",
+            "index": 7, "store": "n1/0", "text": "\""
         });
         assert_eq!(actual, expected);
     }

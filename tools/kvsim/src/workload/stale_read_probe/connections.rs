@@ -1,4 +1,4 @@
-//! A connection to each store, opened again when it has ended.
+//! The stale-read probe's connections: one per store, reopened whenever it closes.
 
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
@@ -11,19 +11,19 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// How long after a connection has ended it is opened again, ns.
+/// Delay before a closed connection is reopened.
 const RECONNECT_DELAY_NS: u64 = 100_000_000;
 
 struct Connection {
     address: SocketAddr,
     conn: Option<ConnId>,
     open: bool,
-    /// When to connect, boot time, ns.
+    /// The earliest time of the next connection attempt, on the boot-time clock.
     reconnect_at_ns: u64,
     decoder: Decoder,
 }
 
-/// All connections of a client.
+/// One connection to each store in the cluster.
 pub struct Connections {
     host: VirtualHost,
     client_id: ClientId,
@@ -31,7 +31,7 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// None is open yet.
+    /// Creates the set without opening any connection.
     pub fn new(host: VirtualHost, map: &ClusterMap, client_id: ClientId) -> Connections {
         let mut conns = BTreeMap::new();
         for node in &map.nodes {
@@ -44,7 +44,8 @@ impl Connections {
         Connections { host, client_id, conns }
     }
 
-    /// Connects to those to whom it is time to connect. When it is time for others, boot time, ns.
+    /// Opens the connections that are due. Returns the boot time in nanoseconds at which the next one is due, or
+    /// `u64::MAX` if none is waiting.
     pub fn connect(&mut self) -> u64 {
         let (now_ns, mut next_ns) = (self.host.now().boot_ns, u64::MAX);
         for (&store, link) in self.conns.iter_mut().filter(|(_, link)| link.conn.is_none()) {
@@ -57,7 +58,7 @@ impl Connections {
         next_ns
     }
 
-    /// Takes an event; gives the messages that it completes.
+    /// Handles a network event and returns the messages that it completes.
     pub fn on_event(&mut self, event: NetEvent) -> Vec<Message> {
         let (NetEvent::Opened { conn, .. } | NetEvent::Received { conn, .. } | NetEvent::Closed { conn }) = event;
         let mut messages = Vec::new();
@@ -66,7 +67,7 @@ impl Connections {
             NetEvent::Opened { hello, .. } => link.open = hello.status == HandshakeStatus::Accepted,
             NetEvent::Received { bytes, .. } => {
                 link.decoder.feed(&bytes);
-                while let Some(message) = link.decoder.next().expect("nothing on these links is altered") {
+                while let Some(message) = link.decoder.next().expect("the probe's links must not corrupt data") {
                     messages.push(message);
                 }
             }
@@ -79,12 +80,12 @@ impl Connections {
         messages
     }
 
-    /// Whether there is a connection to this store.
+    /// Returns whether `store` has accepted the handshake of the current connection.
     pub fn is_connected(&self, store: StoreId) -> bool {
         self.conns.get(&store).is_some_and(|link| link.open)
     }
 
-    /// Sends a message to a store that is reached.
+    /// Sends a message to `store`, or drops it if there is no connection.
     pub fn send(&self, store: StoreId, kind: frame::Kind, id: u64, body: &[u8]) {
         let mut out = Vec::new();
         frame::encode(kind, id, body, &mut out);

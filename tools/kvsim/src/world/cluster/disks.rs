@@ -1,4 +1,4 @@
-//! How long a disk takes.
+//! The latency model of a simulated disk, including slowdowns, hangs and a trigger on a chosen operation.
 
 use crate::world::executor::Executor;
 use crate::world::rng::SimRng;
@@ -8,40 +8,41 @@ use std::rc::Rc;
 
 type Trigger = (u64, Box<dyn FnOnce()>);
 
-/// The delays of one disk.
+/// Determines how long each operation of one disk takes.
 pub struct DiskLatency {
     exec: Executor,
     rng: SimRng,
-    /// Shortest and longest extra time of a write or sync, ns; (0, 0): none.
+    /// Minimum and maximum extra latency per operation. `(0, 0)` adds none.
     extra_ns: Cell<(u64, u64)>,
-    /// Operations that begin before this end after it, ns.
+    /// Operations that start before this virtual time complete after it.
     hung_until_ns: Cell<u64>,
-    /// Operations that pass before the trap, and what happens then.
+    /// The number of operations to skip, and the action to run at the next one.
     trigger: RefCell<Option<Trigger>>,
 }
 
 impl DiskLatency {
-    /// An ordinary disk.
+    /// Creates the model of a healthy disk.
     pub fn new(exec: Executor, rng: SimRng) -> DiskLatency {
         DiskLatency { exec, rng, extra_ns: Cell::new((0, 0)), hung_until_ns: Cell::new(0), trigger: RefCell::default() }
     }
 
-    /// From now on each write, sync and read takes so much more.
+    /// Adds a random latency between `slow_ns.0` and `slow_ns.1` to every later operation. `(0, 0)` removes it.
     pub fn set_slow(&self, slow_ns: (u64, u64)) {
         self.extra_ns.set(slow_ns);
     }
 
-    /// Nothing that begins from now on ends before `until_ns`; 0: all is well again for what begins later.
+    /// Blocks operations that start from now on until the virtual time `until_ns`. Passing 0 ends the hang for new
+    /// operations only.
     pub fn hang_until(&self, until_ns: u64) {
         self.hung_until_ns.set(until_ns);
     }
 
-    /// After `passing` more operations have begun, `what` happens before the next one ends.
+    /// Skips `skip_ops` operations, then runs `action` while the next one is in flight.
     pub fn set_trigger(&self, skip_ops: u64, action: impl FnOnce() + 'static) {
         *self.trigger.borrow_mut() = Some((skip_ops, Box::new(action)));
     }
 
-    /// Forgets the trap.
+    /// Cancels the pending trigger, if any.
     pub fn clear_trigger(&self) {
         self.trigger.take();
     }
@@ -49,14 +50,14 @@ impl DiskLatency {
     fn advance_trigger(&self) {
         let mut trigger = self.trigger.borrow_mut();
         match trigger.take() {
-            // Not here: whoever calls holds the disk.
+            // Defer the action, because the caller is in the middle of a disk operation.
             Some((0, action)) => self.exec.run_at(self.exec.now_ns(), action),
             Some((skip_ops, action)) => *trigger = Some((skip_ops - 1, action)),
             None => {}
         }
     }
 
-    /// The delays, as the fault disk asks for them.
+    /// Returns this model as the callback that the fault disk expects.
     pub fn latency_model(self: &Rc<DiskLatency>) -> LatencyModel {
         let latency = self.clone();
         Rc::new(move |kind| {

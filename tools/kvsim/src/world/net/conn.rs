@@ -1,4 +1,6 @@
-//! Connections: who holds which end, how they come to be and end.
+//! Connection state, and the operations to listen, send and close.
+//!
+//! A connection has two sides: side 0 connected, and side 1 accepted.
 
 use super::retransmit::Unacked;
 use super::{LinkQuality, Machine};
@@ -12,40 +14,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// What a kernel takes from a sender before anything has arrived, bytes.
+/// Size of the simulated kernel send buffer. Only bytes beyond it count as backlog.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
-/// How long a store's host reads on what it has closed, ns: a reset would overtake its last bytes.
+/// How long a store's host keeps reading from a connection that it has closed. Otherwise a reset could overtake the
+/// last bytes that it sent.
 const LINGER_NS: u64 = 1_000_000_000;
 
-/// Who gets a connection's events: one store's host.
+/// The receiver of a connection's events: the host of a store or client.
 pub trait EventSink {
-    /// Something happened.
+    /// Delivers a network event.
     fn event(&self, event: NetEvent);
-    /// The process it belongs to.
+    /// Returns the task group of the receiver's process.
     fn group(&self) -> TaskGroup;
-    /// The machine it runs on.
+    /// Returns the machine that the receiver runs on.
     fn machine(&self) -> Machine;
-    /// How long its machine's `ns` last, in virtual time.
+    /// Converts a duration on the machine's clock to virtual time.
     fn virtual_duration_ns(&self, ns: u64) -> u64;
 }
 
-/// One end of a connection, as its machine's kernel knows it.
+/// The kernel's state for one end of a connection.
 pub struct Endpoint {
     pub machine: Machine,
-    /// `None`: closed on this side, or its process died; what arrives is answered by a reset.
+    /// `None` once this end is closed or its process has died. Incoming bytes then cause a reset, unless the end
+    /// lingers.
     pub sink: Option<Rc<dyn EventSink>>,
-    /// Until then no reset answers either, ns.
+    /// Until this virtual time, the end does not even send resets.
     pub silent_until_ns: u64,
-    /// Closed, and until then what arrives is read and thrown away, ns.
+    /// Until this virtual time, the closed end reads and discards incoming bytes.
     pub linger_until_ns: u64,
-    /// Closed, and the FIN has not left.
+    /// Whether the end is closed but its FIN has not been sent yet.
     pub fin_pending: bool,
     pub queued: Vec<Bytes>,
     pub queued_bytes: usize,
     pub in_flight_bytes: usize,
     pub unacked: Unacked,
     pub last_arrival_ns: u64,
-    /// Only on the side that connected: bytes of the answer until it is whole.
+    /// On the connecting side, the part of the peer's hello received so far. `None` once the hello is complete.
     pub hello: Option<BytesMut>,
 }
 
@@ -66,43 +70,43 @@ impl Endpoint {
         }
     }
 
-    /// Forgets what has not left.
+    /// Discards the bytes that have not been transmitted.
     pub fn drop_queue(&mut self) {
         self.queued.clear();
         self.queued_bytes = 0;
         self.unacked.clear_lost();
     }
 
-    /// Whether somebody takes what arrives.
+    /// Returns whether this end accepts incoming bytes, because it is open or lingering.
     pub fn is_receiving(&self, now_ns: u64) -> bool {
         self.sink.is_some() || self.linger_until_ns > now_ns
     }
 
-    /// Whether its kernel knows of it: so it does as long as it has something to deliver.
+    /// Returns whether the kernel still knows the connection, which it does while it receives or has data to deliver.
     pub fn has_kernel_state(&self, now_ns: u64) -> bool {
         self.is_receiving(now_ns) || self.fin_pending || self.unacked.has_unacked()
     }
 }
 
-/// A connection, or one that is to be.
+/// An established connection or a connection attempt.
 pub struct Conn {
-    /// The side that connected, and the other one once it accepted.
+    /// The connecting end, and the accepting end once the connection has been accepted.
     pub ends: [Option<Endpoint>; 2],
     pub to: SocketAddr,
     pub hello: Hello,
 }
 
-/// Who takes what arrives at an address.
+/// The process that listens on an address, with its stores by store number.
 pub struct Listener {
     pub group: TaskGroup,
     pub stores: BTreeMap<u16, Rc<dyn EventSink>>,
 }
 
-/// All there is.
+/// The mutable state of the network.
 pub struct State {
     pub conns: BTreeMap<u64, Conn>,
     pub next_id: u64,
-    /// Ends with something that is to leave.
+    /// The ends, as (connection ID, side), that have bytes or a FIN to transmit.
     pub dirty: Vec<(u64, usize)>,
     pub up: Vec<bool>,
     pub machine_by_addr: BTreeMap<SocketAddr, Machine>,
@@ -112,24 +116,24 @@ pub struct State {
     pub default_quality: LinkQuality,
 }
 
-/// The network's insides.
+/// The state shared by all [`Net`] handles.
 pub struct Inner {
     pub exec: Executor,
     pub rng: SimRng,
     pub state: RefCell<State>,
 }
 
-/// A handle to the network. Clones are cheap.
+/// A handle to the virtual network. Cloning is cheap.
 #[derive(Clone)]
 pub struct Net(pub(super) Rc<Inner>);
 
-/// What a host calls its end.
+/// Returns the ID by which a host refers to its side of connection `id`.
 pub fn conn_id(id: u64, side: usize) -> ConnId {
     ConnId(id * 2 + side as u64)
 }
 
 impl Net {
-    /// A network without machines.
+    /// Creates a network with no machines. Links have `default_quality` unless it is overridden.
     pub fn new(exec: Executor, seed: u64, default_quality: LinkQuality) -> Net {
         let state = State {
             conns: BTreeMap::new(),
@@ -145,14 +149,14 @@ impl Net {
         Net(Rc::new(Inner { exec, rng: SimRng::new(seed, Stream::Net, 0), state: RefCell::new(state) }))
     }
 
-    /// A new machine, up.
+    /// Adds a machine, which is initially up.
     pub fn add_machine(&self) -> Machine {
         let up = &mut self.0.state.borrow_mut().up;
         up.push(true);
         Machine(up.len() - 1)
     }
 
-    /// A process listens at an address, for these stores.
+    /// Makes the process `group` listen at an address, on behalf of `stores` (store number and event sink).
     pub fn listen(&self, at: SocketAddr, group: TaskGroup, stores: impl IntoIterator<Item = (u16, Rc<dyn EventSink>)>) {
         let stores: BTreeMap<u16, Rc<dyn EventSink>> = stores.into_iter().collect();
         let mut state = self.0.state.borrow_mut();
@@ -167,7 +171,7 @@ impl Net {
         self.0.exec.run_at(self.0.exec.now_ns() + ns, move || action(&net));
     }
 
-    /// One side is over at once: what has not left never does.
+    /// Closes one side immediately and discards its untransmitted bytes.
     pub(super) fn abort(&self, id: u64, side: usize) {
         if let Some(end) = self.0.state.borrow_mut().conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) {
             end.drop_queue();
@@ -177,7 +181,7 @@ impl Net {
         self.notify_closed(id, side);
     }
 
-    /// Tells one side that it is over.
+    /// Delivers the `Closed` event to one side, unless it has already been closed.
     pub(super) fn notify_closed(&self, id: u64, side: usize) {
         let port = {
             let mut state = self.0.state.borrow_mut();
@@ -191,7 +195,7 @@ impl Net {
         self.remove_if_closed(id);
     }
 
-    /// Forgets a connection that nobody holds.
+    /// Removes the connection if both sides are closed and no FIN is pending.
     pub(super) fn remove_if_closed(&self, id: u64) {
         let mut state = self.0.state.borrow_mut();
         let closed = |end: &Option<Endpoint>| end.as_ref().is_none_or(|end| end.sink.is_none() && !end.fin_pending);
@@ -200,7 +204,7 @@ impl Net {
         }
     }
 
-    /// A FIN is to leave behind what is queued.
+    /// Queues a FIN after the bytes that are already queued.
     pub(super) fn queue_fin(&self, id: u64, side: usize) {
         let mut state = self.0.state.borrow_mut();
         if let Some(end) = state.conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) {
@@ -209,7 +213,7 @@ impl Net {
         }
     }
 
-    /// Queues bytes.
+    /// Queues bytes for the next [`Net::transmit_all`]. Does nothing if the connection is closed.
     pub fn send(&self, conn: ConnId, bytes: Bytes) {
         let (id, side) = (conn.0 / 2, (conn.0 % 2) as usize);
         let mut state = self.0.state.borrow_mut();
@@ -225,14 +229,14 @@ impl Net {
         }
     }
 
-    /// Bytes queued and not yet taken by the kernel.
+    /// Returns the number of queued and in-flight bytes that exceed the send buffer.
     pub fn backlog_bytes(&self, conn: ConnId) -> usize {
         let state = self.0.state.borrow();
         let end = state.conns.get(&(conn.0 / 2)).and_then(|c| c.ends[(conn.0 % 2) as usize].as_ref());
         end.map_or(0, |end| (end.queued_bytes + end.in_flight_bytes).saturating_sub(SEND_BUFFER_BYTES))
     }
 
-    /// Closes after what is queued has left.
+    /// Closes the connection gracefully: the queued bytes are sent first.
     pub fn close(&self, conn: ConnId) {
         let (id, side) = (conn.0 / 2, (conn.0 % 2) as usize);
         self.queue_fin(id, side);
@@ -245,12 +249,12 @@ impl Net {
         self.run_after(1_000, move |net| net.notify_closed(id, side));
     }
 
-    /// Connections that exist.
+    /// Returns the number of connections, including attempts and half-open ones.
     pub fn connections(&self) -> usize {
         self.0.state.borrow().conns.len()
     }
 
-    /// Forgets everything: breaks the circles of handles.
+    /// Drops all connections and listeners, which breaks the `Rc` cycles that they hold.
     pub fn clear(&self) {
         let mut state = self.0.state.borrow_mut();
         let (conns, listeners) = (std::mem::take(&mut state.conns), std::mem::take(&mut state.listeners));

@@ -1,4 +1,5 @@
-//! How a connection comes to be: SYNs until somebody answers or patience ends, then the other side's hello.
+//! Connection establishment. The SYN is retried until it is accepted, refused or times out; then the peer's hello
+//! follows.
 
 use super::Machine;
 use super::conn::{Conn, Endpoint, EventSink, Net, State, conn_id};
@@ -8,13 +9,13 @@ use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, Hello};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// How long a connection may take to come to be, ns: the SYN and the answering hello.
+/// Timeout for the whole handshake, from the first SYN until the peer's hello arrives.
 const CONNECT_TIMEOUT_NS: u64 = 4_000_000_000;
-/// Between two SYNs, ns.
+/// Interval between SYN retries.
 const SYN_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl Net {
-    /// Opens a connection (see [`ringkv_shard::host::Host::connect`]).
+    /// Opens a connection whose events go to `port` (see [`ringkv_shard::host::Host::connect`]).
     pub fn connect(&self, port: Rc<dyn EventSink>, to: SocketAddr, hello: Hello) -> ConnId {
         let from = port.machine();
         let (id, server) = {
@@ -31,7 +32,7 @@ impl Net {
         conn_id(id, 0)
     }
 
-    /// A SYN, with the hello right behind it, arrives or is lost.
+    /// Delivers a SYN together with the connecting side's hello, or retries later if the server is unreachable.
     fn on_syn(&self, id: u64) {
         let mut state = self.0.state.borrow_mut();
         let Some(conn) = state.conns.get(&id) else { return };
@@ -60,7 +61,7 @@ impl Net {
         port.event(NetEvent::Opened { conn: conn_id(id, 1), hello, inbound: true });
     }
 
-    /// The answer "nobody listens here" arrives, or is lost.
+    /// Delivers a "connection refused" reply. If the reverse path is cut, the SYN is retried instead.
     fn on_refused(&self, id: u64, server: Machine, from: Machine) {
         if !self.0.state.borrow().is_reachable(server, from) {
             return self.run_after(SYN_INTERVAL_NS, move |net| net.on_syn(id));

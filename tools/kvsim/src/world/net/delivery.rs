@@ -1,4 +1,4 @@
-//! Bytes under way: taken from an end, carried over a link, handed over at the other end.
+//! Data transfer: transmits queued bytes over a link and delivers them to the other end of the connection.
 
 use super::conn::{EventSink, Net, State, conn_id};
 use super::{LinkQuality, Machine};
@@ -7,14 +7,14 @@ use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
 
 impl State {
-    /// How a direction between two machines behaves.
+    /// Returns the quality of the link from `from` to `to`.
     pub fn quality(&self, from: Machine, to: Machine) -> LinkQuality {
         *self.qualities.get(&(from, to)).unwrap_or(&self.default_quality)
     }
 }
 
 impl Net {
-    /// How long so many bytes take, ns.
+    /// Draws the time that `bytes` bytes take from `from` to `to`, in nanoseconds.
     pub(super) fn delay_ns(&self, from: Machine, to: Machine, bytes: usize) -> u64 {
         let quality = self.0.state.borrow().quality(from, to);
         self.propagation_ns(&quality) + transmission_ns(&quality, bytes)
@@ -28,7 +28,7 @@ impl Net {
         delay
     }
 
-    /// Sends what was queued since the last time. Called when no task is ready.
+    /// Transmits everything queued since the previous call. Call it whenever no task is ready.
     pub fn transmit_all(&self) {
         loop {
             let dirty = std::mem::take(&mut self.0.state.borrow_mut().dirty);
@@ -39,7 +39,8 @@ impl Net {
         }
     }
 
-    /// What is queued leaves, or is lost; it was first sent at `first_ns`.
+    /// Transmits one side's queued bytes and FIN, or marks them as lost if the peer is unreachable. `first_ns` is the
+    /// time of the first attempt.
     pub(super) fn transmit(&self, id: u64, side: usize, first_ns: u64) {
         let mut state = self.0.state.borrow_mut();
         let Some([Some(a), Some(b)]) = state.conns.get(&id).map(|conn| &conn.ends) else { return };
@@ -59,12 +60,13 @@ impl Net {
         end.in_flight_bytes += std::mem::take(&mut end.queued_bytes);
         let (fin, last) = (std::mem::take(&mut end.fin_pending), end.last_arrival_ns);
         let (now, sending) = (self.0.exec.now_ns(), transmission_ns(&quality, bytes.len()));
-        // What a slow link carries is acknowledged piece by piece.
+        // A slow link acknowledges data incrementally, so the transmission time does not count toward the user timeout.
         end.unacked.on_sent(first_ns.max(now + sending));
         if quality.corruptions_per_10k > 0 && !bytes.is_empty() && self.0.rng.ratio(quality.corruptions_per_10k, 10_000)
         {
             bytes = self.corrupt_one_byte(&bytes);
         }
+        // Bytes never overtake earlier bytes on the same connection.
         let arrival = (now + self.propagation_ns(&quality) + sending).max(last);
         end.last_arrival_ns = arrival;
         drop(state);
@@ -72,7 +74,7 @@ impl Net {
         self.run_after(arrival - now, move |net| net.on_arrival(id, 1 - side, bytes, fin));
     }
 
-    /// The same with one byte changed.
+    /// Returns a copy of `bytes` with one random byte changed.
     fn corrupt_one_byte(&self, bytes: &[u8]) -> Bytes {
         let mut corrupt = BytesMut::from(bytes);
         let at = self.0.rng.below(bytes.len() as u64) as usize;
@@ -80,6 +82,7 @@ impl Net {
         corrupt.freeze()
     }
 
+    /// Handles the arrival of `bytes`, and optionally a FIN, at `side`.
     fn on_arrival(&self, id: u64, side: usize, bytes: Bytes, fin: bool) {
         self.0.exec.add_to_trace(id << 1 | side as u64);
         self.0.exec.add_to_trace(u64::from(crc32c::crc32c(&bytes)) << 32 | bytes.len() as u64);
@@ -97,11 +100,12 @@ impl Net {
                 self.acknowledge(id, 1 - side);
                 return self.remove_if_closed(id);
             }
-            // What had been sent from here and has not left dies with it (RFC 2525 §2.17).
+            // Data for a closed end causes a reset, and the end's own untransmitted data is lost (RFC 2525 §2.17).
             self.abort(id, side);
             return self.send_reset(id, 1 - side);
         };
         let mut bytes = bytes;
+        // On the connecting side, the stream starts with the peer's hello, which may arrive in parts.
         let mut opened = None;
         if let Some(mut hello) = end.hello.take() {
             let missing = (HELLO_BYTES - hello.len()).min(bytes.len());
@@ -124,8 +128,8 @@ impl Net {
         }
     }
 
-    /// What `side` sent came to a machine that knows of no such connection, or where nobody takes what arrives. If that machine
-    /// runs it answers with a reset, which waits for nothing that was sent before.
+    /// Resets `side`, whose data reached a closed or unknown end. The reset may overtake earlier bytes. No reset is
+    /// sent if the other machine is unreachable or its end is silent.
     pub(super) fn send_reset(&self, id: u64, side: usize) {
         let route = {
             let state = self.0.state.borrow();
@@ -142,7 +146,7 @@ impl Net {
         }
     }
 
-    /// The bytes of one arrival, now and then in two pieces.
+    /// Delivers the bytes of one arrival. One time in 16 they are split in two, to exercise partial reads.
     fn deliver(&self, port: &dyn EventSink, conn: ConnId, mut bytes: Bytes) {
         if bytes.len() > 1 && self.0.rng.ratio(1, 16) {
             let first = bytes.split_to(self.0.rng.between(1, bytes.len() as u64 - 1) as usize);

@@ -1,4 +1,4 @@
-//! What is done to machines, links and connections.
+//! The network's fault injection interface: process death, power loss, link cuts, resets and half-open connections.
 
 use super::conn::{Conn, EventSink, Net, State};
 use super::{LinkQuality, Machine};
@@ -12,7 +12,7 @@ impl Conn {
 }
 
 impl Net {
-    /// A process died. `power`: with its machine, so that nobody is told.
+    /// Closes the listeners and connections of a dead process. With `power_loss`, the peers are not notified.
     pub fn process_died(&self, group: TaskGroup, power_loss: bool) {
         let mut dropped: Vec<Rc<dyn EventSink>> = Vec::new();
         let mut state = self.0.state.borrow_mut();
@@ -25,7 +25,7 @@ impl Net {
                     continue;
                 };
                 dropped.extend(end.sink.take());
-                // The kernel sends what it has taken, or resets.
+                // After a process crash, the kernel may or may not send the remaining bytes.
                 if power_loss || self.0.rng.ratio(1, 2) {
                     end.drop_queue();
                 }
@@ -46,7 +46,7 @@ impl Net {
         }
     }
 
-    /// A machine goes down, and what its kernel had is gone; or it comes up.
+    /// Powers a machine on or off. Powering off discards its kernel's untransmitted data.
     pub fn set_up(&self, machine: Machine, up: bool) {
         let mut state = self.0.state.borrow_mut();
         state.up[machine.0] = up;
@@ -66,7 +66,7 @@ impl Net {
         affected.into_iter().for_each(|id| self.remove_if_closed(id));
     }
 
-    /// Cuts one direction between two machines, or heals it: then what waited arrives, with TCP's next attempt.
+    /// Cuts or heals the link from `from` to `to`. After healing, blocked bytes arrive with the next retransmission.
     pub fn set_cut(&self, from: Machine, to: Machine, cut: bool) {
         let mut state = self.0.state.borrow_mut();
         if cut {
@@ -77,7 +77,7 @@ impl Net {
         }
     }
 
-    /// How one direction behaves from now on; `None`: as usual.
+    /// Sets the quality of the link from `from` to `to`. `None` restores the default.
     pub fn set_quality(&self, from: Machine, to: Machine, quality: Option<LinkQuality>) {
         let qualities = &mut self.0.state.borrow_mut().qualities;
         match quality {
@@ -86,7 +86,7 @@ impl Net {
         };
     }
 
-    /// Some connection between two machines.
+    /// Returns a random connection between two machines, if there is one.
     fn random_conn_between(&self, a: Machine, b: Machine) -> Option<u64> {
         let state = self.0.state.borrow();
         let all = state.conns.iter().filter(|(_, c)| c.involves(a) && c.involves(b));
@@ -94,8 +94,10 @@ impl Net {
         (!ids.is_empty()).then(|| *self.0.rng.pick(&ids))
     }
 
-    /// Ends one connection between the two machines, if there is one. What is under way is lost, or, when one side learns of
-    /// the end up to a second before the other, still arrives there: done, and nobody is told.
+    /// Resets a random connection between two machines, if there is one.
+    ///
+    /// Either both sides close at once and the bytes in flight are lost, or one side closes up to 1 s later. That side
+    /// may still receive a request and execute it, but its reply is lost.
     pub fn reset_one(&self, a: Machine, b: Machine) {
         let Some(id) = self.random_conn_between(a, b) else { return };
         let side = self.0.rng.below(2) as usize;
@@ -107,8 +109,8 @@ impl Net {
         self.run_after(delay_ns, move |net| net.abort(id, 1 - side));
     }
 
-    /// One side of a connection between the two machines forgets it; the other thinks that it is open, and for `silent_ns`
-    /// nothing answers what it sends, as behind a gateway that lost its table.
+    /// Makes a random connection between two machines half-open. One side drops the connection, and the other side gets
+    /// no response for `silent_ns`, as if a NAT gateway had lost its state.
     pub fn half_open(&self, a: Machine, b: Machine, silent_ns: u64) {
         let Some(id) = self.random_conn_between(a, b) else { return };
         let (side, until) = (self.0.rng.below(2) as usize, self.0.exec.now_ns() + silent_ns);

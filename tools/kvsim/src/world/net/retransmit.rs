@@ -1,50 +1,54 @@
-//! How long a kernel tries: bytes that nobody acknowledges are sent again ever less often, then the connection is over
-//! (TCP_USER_TIMEOUT); a store's host finds out that an idle connection's other side is gone (keepalive).
+//! TCP retransmission, user timeout and keepalive.
 //!
-//! An acknowledgement comes at once with the bytes' arrival, unless the way back is slow or cut. Bytes behind one that was
-//! lost go on arriving, if the way there is open: harsher than TCP, which would go on with its oldest segment alone.
+//! Unacknowledged bytes are retransmitted with exponential backoff until `TCP_USER_TIMEOUT` closes the connection.
+//! Stores also use keepalive to detect a dead peer on an idle connection.
+//!
+//! Bytes are acknowledged on arrival unless the reverse link is slow or cut. If only the acknowledgements are lost, new
+//! bytes keep arriving. This is harsher than real TCP, which would retransmit only its oldest segment.
 
 use super::Machine;
 use super::conn::{Conn, Endpoint, Net, State};
 use ringkv_wire::hello::Role;
 use std::collections::VecDeque;
 
-/// What is not acknowledged for so long ends the connection (`server/node/src/host/socket.rs`), ns of the sender's machine.
+/// Time on the sender's clock after which unacknowledged data closes the connection. It matches the `TCP_USER_TIMEOUT`
+/// that the production node and client set.
 pub const USER_TIMEOUT_NS: u64 = 5_000_000_000;
-/// From the first attempt to the second, ns; then twice as long each time. Linux takes no less, and links are quicker.
+/// The first retransmission timeout, which doubles with each attempt. This is Linux's minimum, which applies on fast
+/// links.
 const INITIAL_RTO_NS: u64 = 200_000_000;
-/// When a store's host asks whether an idle peer is there, ns.
+/// Idle time after which a store's host sends a keepalive probe.
 const KEEPALIVE_NS: u64 = 10_000_000_000;
-/// An acknowledgement that is on its way for less counts at once, ns.
+/// An acknowledgement with a shorter delay than this takes effect immediately.
 const INSTANT_ACK_NS: u64 = 50_000_000;
 
-/// What one end sent and nobody acknowledged.
+/// Tracks the unacknowledged transmissions of one end.
 #[derive(Default)]
 pub struct Unacked {
-    /// When each left, oldest first, ns.
+    /// The send time of each unacknowledged transmission, oldest first.
     sent_ns: VecDeque<u64>,
-    /// Of all that left: how many arrived, how many of these were acknowledged.
+    /// The numbers of transmissions that have arrived and that have been acknowledged.
     arrived: u64,
     acked: u64,
-    /// What is queued was sent in vain, first at this time, ns: it leaves with the next attempt.
+    /// If the queued bytes were lost, the time of their first attempt. They wait for the next retransmission.
     lost_ns: Option<u64>,
-    /// A look at the oldest is due.
+    /// Whether a user timeout check is scheduled.
     timer_armed: bool,
 }
 
 impl Unacked {
-    /// Something left; what is behind other bytes leaves after them.
+    /// Records a transmission. Its send time is never earlier than that of the previous one.
     pub fn on_sent(&mut self, at_ns: u64) {
         self.sent_ns.push_back(self.sent_ns.back().map_or(at_ns, |last| at_ns.max(*last)));
     }
 
-    /// The next one has arrived. Gives its number.
+    /// Records the arrival of the next transmission and returns its sequence number, starting at 1.
     pub fn on_arrived(&mut self) -> u64 {
         self.arrived += 1;
         self.arrived
     }
 
-    /// All up to a number are acknowledged.
+    /// Acknowledges all arrived transmissions up to and including `number`.
     pub fn on_acked(&mut self, number: u64) {
         while self.acked < number.min(self.arrived) {
             self.acked += 1;
@@ -52,33 +56,33 @@ impl Unacked {
         }
     }
 
-    /// What is queued was sent in vain, first at this time.
+    /// Records that the queued bytes, first attempted at `first_ns`, were lost.
     pub fn on_lost(&mut self, first_ns: u64) {
         self.lost_ns = Some(first_ns);
     }
 
-    /// Nothing is queued any more.
+    /// Forgets the lost attempt, because the queue was discarded.
     pub fn clear_lost(&mut self) {
         self.lost_ns = None;
     }
 
-    /// Whether what is queued waits for the next attempt.
+    /// Returns whether the queued bytes are waiting for a retransmission.
     pub fn awaits_retransmit(&self) -> bool {
         self.lost_ns.is_some()
     }
 
-    /// Whether anything is not acknowledged.
+    /// Returns whether any data is unacknowledged.
     pub fn has_unacked(&self) -> bool {
         self.oldest_ns().is_some()
     }
 
-    /// When the oldest was first sent, ns.
+    /// Returns the time at which the oldest unacknowledged data was first sent.
     fn oldest_ns(&self) -> Option<u64> {
         self.sent_ns.front().copied().or(self.lost_ns)
     }
 }
 
-/// When what was first sent at `first_ns` is sent again after `now_ns`.
+/// Returns the first retransmission time after `now_ns` for data first sent at `first_ns`.
 fn next_retransmit_ns(first_ns: u64, now_ns: u64) -> u64 {
     let (mut at_ns, mut wait_ns) = (first_ns + INITIAL_RTO_NS, INITIAL_RTO_NS);
     while at_ns <= now_ns {
@@ -95,21 +99,21 @@ impl Endpoint {
 }
 
 impl State {
-    /// Whether a packet gets from one machine to the other.
+    /// Returns whether both machines are up and the link from `from` to `to` is not cut.
     pub fn is_reachable(&self, from: Machine, to: Machine) -> bool {
         self.up[from.0] && self.up[to.0] && !self.cut.contains(&(from, to))
     }
 }
 
 impl Conn {
-    /// This end, and the other one.
+    /// Returns the end on `side` and the opposite end, if both exist.
     fn both_ends(&self, side: usize) -> Option<(&Endpoint, &Endpoint)> {
         Some((self.ends[side].as_ref()?, self.ends[1 - side].as_ref()?))
     }
 }
 
 impl Net {
-    /// Something is on the way from this end: it will be looked whether it was acknowledged.
+    /// Schedules a user timeout check for this end's oldest unacknowledged data, unless one is already scheduled.
     pub(super) fn arm_user_timeout(&self, id: u64, side: usize) {
         let due_ns = {
             let mut state = self.0.state.borrow_mut();
@@ -138,7 +142,8 @@ impl Net {
         }
     }
 
-    /// Bytes from `side` have arrived, and an acknowledgement goes back, or is lost.
+    /// Acknowledges a transmission from `side` that has just arrived. The acknowledgement is lost if the reverse link
+    /// is cut.
     pub(super) fn acknowledge(&self, id: u64, side: usize) {
         let mut state = self.0.state.borrow_mut();
         let Some((sender, receiver)) = state.conns.get(&id).and_then(|conn| conn.both_ends(side)) else { return };
@@ -162,7 +167,8 @@ impl Net {
         }
     }
 
-    /// A way is open again, or a machine is up: the ends of the connections concerned learn of it with their next attempts.
+    /// Schedules the next retransmission on the `affected` connections, after a link has healed or a machine has come
+    /// up.
     pub(super) fn schedule_retransmits(&self, affected: impl Fn(u64, &Conn) -> bool) {
         let now_ns = self.0.exec.now_ns();
         let mut retransmits = Vec::new();
@@ -177,7 +183,7 @@ impl Net {
         }
     }
 
-    /// An end sends again what was not acknowledged.
+    /// Retransmits one end's unacknowledged data.
     fn retransmit(&self, id: u64, side: usize) {
         let mut state = self.0.state.borrow_mut();
         let Some((end, other)) = state.conns.get(&id).and_then(|conn| conn.both_ends(side)) else { return };
@@ -201,7 +207,7 @@ impl Net {
         }
     }
 
-    /// The other end went without a word. If this one is a store's, its host asks now and then whether anybody is there.
+    /// Schedules a keepalive probe after the other end has vanished silently. Only stores send keepalives.
     pub(super) fn schedule_keepalive(&self, id: u64, side: usize) {
         let wait_ns = {
             let state = self.0.state.borrow();
@@ -214,7 +220,7 @@ impl Net {
         }
     }
 
-    /// A machine that does not know the connection answers with a reset; none that answers ends it a little later.
+    /// Closes the connection: immediately if the peer's machine replies with a reset, otherwise after the user timeout.
     fn probe_keepalive(&self, id: u64, side: usize) {
         let wait_ns = {
             let state = self.0.state.borrow();
@@ -248,10 +254,10 @@ mod tests {
         unacked.on_lost(50);
         assert_eq!(unacked.oldest_ns(), Some(30));
         unacked.on_acked(2);
-        assert_eq!(unacked.oldest_ns(), Some(30), "nothing has arrived");
+        assert_eq!(unacked.oldest_ns(), Some(30), "data must arrive before it is acknowledged");
         assert_eq!((unacked.on_arrived(), unacked.on_arrived()), (1, 2));
         unacked.on_acked(1);
-        assert_eq!(unacked.oldest_ns(), Some(30), "the second left behind the first");
+        assert_eq!(unacked.oldest_ns(), Some(30), "send times must not decrease");
         unacked.on_acked(2);
         assert_eq!(unacked.oldest_ns(), Some(50));
     }

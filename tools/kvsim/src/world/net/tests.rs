@@ -1,3 +1,5 @@
+//! Tests of connection setup, delivery and closing on the virtual network.
+
 use super::*;
 use crate::world::clock::MachineClock;
 use crate::world::executor::{Executor, TaskGroup};
@@ -48,7 +50,7 @@ impl TestNet {
         })
     }
 
-    /// A server that sends back what it gets.
+    /// Starts a server that echoes all bytes, and returns its task group.
     fn start_echo_server(&self) -> TaskGroup {
         let host = self.host(self.server);
         let port = host.port();
@@ -93,7 +95,7 @@ impl TestNet {
     }
 }
 
-/// What a client saw: opened, bytes, closed.
+/// Drains a host's events. Returns whether an outgoing connection opened, the bytes received, and whether one closed.
 fn take_observed(host: &VirtualHost) -> (bool, Vec<u8>, bool) {
     let mut events = Vec::new();
     host.take_events(&mut events);
@@ -145,7 +147,7 @@ fn connect_without_a_listener_fails() {
     let world = TestNet::new(1);
     let (host, _) = world.client();
     world.run(10_000 * MS);
-    assert_eq!(take_observed(&host), (false, Vec::new(), true), "no such address");
+    assert_eq!(take_observed(&host), (false, Vec::new(), true), "an unknown address must time out");
     assert_eq!(world.net.connections(), 0);
 
     let group = world.start_echo_server();
@@ -153,7 +155,7 @@ fn connect_without_a_listener_fails() {
     world.exec.kill(group);
     let (host, _) = world.client();
     world.run(10_100 * MS);
-    assert_eq!(take_observed(&host), (false, Vec::new(), true), "refused at once");
+    assert_eq!(take_observed(&host), (false, Vec::new(), true), "a closed port must refuse immediately");
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Cuts, deaths and silence: what is sent again, what is given up, and who learns of it when.
+//! Tests of retransmission, user timeout and keepalive under partitions and crashes.
 
 use super::*;
 
-/// A world with an open connection.
+/// Returns a network with an echo server's task group, a client host, and an open connection between them.
 fn connected(seed: u64) -> (TestNet, TaskGroup, VirtualHost, ConnId) {
     let world = TestNet::new(seed);
     let group = world.start_echo_server();
@@ -30,20 +30,20 @@ fn partition_delays_bytes_until_the_next_retransmit() {
         world.run(1_050 * MS);
         assert_eq!(take_observed(&host), NO_EVENTS);
         world.cut(false, false);
-        // Attempts come 0.2, 0.6, 1.4 and 3 s after the first.
+        // Retransmissions happen 0.2, 0.6, 1.4 and 3 s after the first attempt.
         world.run(1_440 * MS);
         host.send(conn, Bytes::from_static(b", new"));
-        assert_eq!(take_observed(&host), NO_EVENTS, "what is sent after the heal does not overtake");
+        assert_eq!(take_observed(&host), NO_EVENTS, "new bytes must not overtake blocked bytes");
         world.run(1_800 * MS);
         assert_eq!(take_observed(&host), (false, b"old, new".to_vec(), false));
         world.run(60_000 * MS);
-        assert_eq!(take_observed(&host), NO_EVENTS, "all is acknowledged");
+        assert_eq!(take_observed(&host), NO_EVENTS, "acknowledged bytes must not time out");
     }
 }
 
 #[test]
 fn user_timeout_closes_the_connection() {
-    // A cut on the way there, on the way back, one that heals when no attempt is left.
+    // Cut the forward link, the reverse link, or both. The last case heals after the final retransmission.
     for (forward, reverse, heals_ms) in
         [(true, false, 9_000), (false, true, 9_000), (true, true, 9_000), (true, true, 4_000)]
     {
@@ -62,7 +62,7 @@ fn user_timeout_closes_the_connection() {
         world.run(heals_ms * MS);
         world.cut(false, false);
         world.run(30_000 * MS);
-        assert_eq!(world.net.connections(), 0, "the other side learns of it too");
+        assert_eq!(world.net.connections(), 0, "the server must close its end too");
     }
 }
 
@@ -87,7 +87,7 @@ fn user_timeout_uses_the_senders_clock() {
     world.run(2_540 * MS);
     assert_eq!(take_observed(&host), NO_EVENTS);
     world.run(2_560 * MS);
-    assert_eq!(take_observed(&host), (false, Vec::new(), true), "its clock runs twice as fast");
+    assert_eq!(take_observed(&host), (false, Vec::new(), true), "a 2x clock must time out at 2.5 s");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn low_bandwidth_does_not_trigger_the_user_timeout() {
     let (_, received, closed) = take_observed(&host);
     assert_eq!((received.len(), closed), (100_001, false));
 
-    // But one whose bytes are under way for longer is, though they arrive.
+    // A propagation delay above 5 s does trigger the timeout, even though the bytes arrive.
     let late = LinkQuality { delay_ns: (6_000 * MS, 6_000 * MS), ..LinkQuality::LAN };
     world.net.set_quality(world.client, world.server, Some(late));
     host.send(conn, Bytes::from_static(b"late"));
@@ -110,7 +110,7 @@ fn low_bandwidth_does_not_trigger_the_user_timeout() {
     world.run(16_050 * MS);
     assert_eq!(take_observed(&host), (false, Vec::new(), true));
     world.run(24_000 * MS);
-    assert_eq!(world.net.connections(), 0, "the echo is answered by a reset");
+    assert_eq!(world.net.connections(), 0, "the echo must cause a reset");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn rebooted_machine_replies_with_a_reset() {
     world.run(900 * MS);
     world.net.set_up(world.server, true);
     world.run(1_440 * MS);
-    assert_eq!(take_observed(&host), NO_EVENTS, "until the next attempt");
+    assert_eq!(take_observed(&host), NO_EVENTS, "no reset before the next retransmission");
     world.run(1_800 * MS);
     assert_eq!(take_observed(&host), (false, Vec::new(), true));
     assert_eq!(world.net.connections(), 0);
@@ -182,9 +182,9 @@ fn half_open_connection_is_silent_then_closes() {
         host.send(conn, Bytes::from_static(b"is anybody there"));
         world.run(1_900 * MS);
         let (_, received, closed) = take_observed(&host);
-        assert_eq!(received, b"", "seed {seed}: nobody answers");
+        assert_eq!(received, b"", "seed {seed}: a half-open connection must stay silent");
         if closed {
-            client_closed += 1; // It was the client's side that forgot.
+            client_closed += 1; // The client's side dropped the connection.
             continue;
         }
         let ends_ms = if seed % 2 == 0 { 3_500 } else { 5_060 };
@@ -209,7 +209,7 @@ fn bytes_from_a_killed_process_arrive_until_the_timeout() {
             world.net.set_cut(world.server, world.client, false);
             world.run(20_000 * MS);
             let (_, received, closed) = take_observed(&host);
-            assert!(closed, "then it ends");
+            assert!(closed, "the connection must close eventually");
             assert_eq!(world.net.connections(), 0);
             received == b"old"
         });
@@ -230,7 +230,7 @@ fn store_lingers_for_one_second_after_close() {
         let Some(NetEvent::Opened { conn: server_conn, hello, .. }) = events.first() else { panic!("{events:?}") };
         server.send(*server_conn, Bytes::copy_from_slice(&hello.encode()));
         world.run(20 * MS);
-        // The FIN is lost, so that only a reset can end the client's side.
+        // Drop the FIN, so that only a reset can close the client's side.
         world.net.set_cut(world.server, world.client, true);
         server.close(*server_conn);
         world.run((later_ms + 20) * MS);

@@ -1,0 +1,107 @@
+# The test environment: requirement checks, network namespaces, packet filters and loop disks. Sourced by `run`.
+
+subnet=10.77.0
+client_ip=$subnet.100
+
+skip() { echo "chaos: skipped: $*"; exit 3; }
+
+# Exits with 2 if a binary has not been built, and with 3 if this machine cannot run the tests.
+check_requirements() {
+    local tool
+    for tool in kvnode kvctl kvbench lincheck; do
+        [ -x "$bin/$tool" ] ||
+            die "$bin/$tool not found; run: cargo build --release -p kvnode -p kvctl -p kvbench -p lincheck"
+    done
+    [ "$(id -u)" = 0 ] || skip "needs root for network namespaces, packet filters and mounts"
+    for tool in nft ip jq unshare nsenter; do
+        command -v "$tool" >/dev/null || skip "$tool is missing (packages nftables iproute2 jq util-linux)"
+    done
+    unshare --mount --pid --net --fork --mount-proc true 2>/dev/null || skip "cannot create namespaces"
+    unshare --net nft add table inet probe 2>/dev/null || skip "cannot create nftables rules"
+}
+
+# Succeeds, and sets `disks`, if a loop file system can be mounted and shut down.
+probe_loop_disks() {
+    local at=$tmp/probe rc=1
+    disks=
+    mkdir -p "$at/mnt"
+    if command -v xfs_io mkfs.xfs mkfs.ext4 >/dev/null 2>&1 && disk_create ext4 "$at/img" "$at/mnt"; then
+        xfs_io -x -c shutdown "$at/mnt" 2>/dev/null && disks=yes rc=0
+        umount "$at/mnt"
+    fi 2>/dev/null
+    rm -rf "$at"
+    return $rc
+}
+
+# disk_create xfs|ext4 IMAGE MOUNT: creates a 320 MiB file system in a sparse file and mounts it.
+disk_create() {
+    rm -f "$2"
+    truncate -s 320M "$2"
+    case $1 in
+        xfs) mkfs.xfs -q -K "$2" ;;
+        ext4) mkfs.ext4 -q -F -E nodiscard "$2" ;;
+    esac
+    mount -o loop "$2" "$3"
+}
+
+# in_net HOST COMMAND..: runs COMMAND in the network namespace of HOST. `ip netns exec` is avoided because it copies
+# all mounts, which would keep the loop disks in use.
+in_net() { local host=$1; shift; nsenter --net="/run/netns/$host" "$@"; }
+
+# Mounts a private /run/netns, so that the namespace names are invisible to the rest of the machine.
+net_init() { mkdir -p /run/netns; mount -t tmpfs -o mode=755 chaos /run/netns; }
+
+# Creates a bridge, and one network namespace attached to it for each node and for the client.
+net_up() {
+    local i
+    ip netns add hub
+    ip -n hub link add hub type bridge
+    ip -n hub link set hub up
+    for i in $(seq 1 "$nodes"); do host_up "n$i" "$subnet.$i"; done
+    host_up client "$client_ip"
+}
+
+# host_up HOST IP: creates a namespace with an input filter that drops packets from the addresses in set `blocked`.
+host_up() {
+    ip netns add "$1"
+    ip -n hub link add "$1" type veth peer name eth0 netns "$1"
+    ip -n hub link set "$1" master hub up
+    ip -n "$1" addr add "$2/24" dev eth0
+    ip -n "$1" link set eth0 up
+    ip -n "$1" link set lo up
+    in_net "$1" nft -f - <<'NFT'
+table inet faults {
+    set blocked { type ipv4_addr; }
+    chain loss { }
+    chain in { type filter hook input priority 0; policy accept; ip saddr @blocked drop; jump loss; }
+}
+NFT
+}
+
+net_down() {
+    local host
+    for host in hub client $(seq -f 'n%g' 1 "$nodes"); do ip netns del "$host" 2>/dev/null || true; done
+}
+
+# block_from HOST IP..: makes HOST drop packets from these addresses. The other direction is not affected.
+block_from() {
+    local host=$1; shift
+    for ip in "$@"; do in_net "$host" nft add element inet faults blocked "{ $ip }"; done
+}
+unblock_from() {
+    local host=$1; shift
+    for ip in "$@"; do in_net "$host" nft delete element inet faults blocked "{ $ip }" 2>/dev/null || true; done
+}
+
+# cut_link A B: blocks both directions between two nodes.
+cut_link() { block_from "n$1" "$subnet.$2"; block_from "n$2" "$subnet.$1"; }
+heal_link() { unblock_from "n$1" "$subnet.$2"; unblock_from "n$2" "$subnet.$1"; }
+
+# set_packet_loss PERCENT: makes every node drop this share of its incoming packets. 0 disables the loss.
+set_packet_loss() {
+    local i
+    for i in $(seq 1 "$nodes"); do
+        in_net "n$i" nft flush chain inet faults loss
+        [ "$1" = 0 ] || in_net "n$i" nft add rule inet faults loss iifname eth0 numgen random mod 100 '<' "$1" drop
+    done
+}
