@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Peaks, and latencies at a part of them, of three nodes with a million keys. Each open loop follows the closed ones that tell its peak: a
-# shared machine changes its speed from minute to minute.
+# Measures the peak throughput of three nodes with 1 million keys, and the latency at a fraction of that peak. Each open
+# loop runs right after the closed loops that measure its peak, because a shared machine's speed drifts within minutes.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(dirname "$here")
@@ -8,74 +8,76 @@ root=$(dirname "$here")
 usage() {
     cat <<TEXT
 usage: benches/run-targets.sh [options]
-  --work LIST   reads (nodes on CPU 0, kvbench on CPU 1), writes (all on both), mix (ten minutes, once)    [$work]
-  --store NAME  ringkv3, or redis: one server in their place, which flushes each write before its answer   [$store]
-  --rounds N    how often each is measured; medians are told                                               [$rounds]
-  --seconds S   how long each run takes                                                                    [$seconds]
-  --nice N      of servers and kvbench; below 0 (as root) they come before the machine's other threads     [$nice]
-  --port N      the first of about ten ports on 127.0.0.1                                                  [$port]
-  --out DIR     where runs.jsonl goes, a line for each run                                                 [target/targets/DATE]
-  --bin DIR     where kvnode and kvbench are                                                               [target/release]
-Needs two CPUs, jq, and: cargo build --release -p kvnode -p kvbench. Ends with 2 when nothing could be measured, 1 when calls failed.
+  --work LIST   workloads: reads (nodes on CPU 0, kvbench on CPU 1), writes (all on both CPUs),
+                mix (10 minutes, last round only)                                   [$work]
+  --store NAME  ringkv3, or redis: one server that fsyncs before every reply        [$store]
+  --rounds N    runs of each measurement; the table shows medians                   [$rounds]
+  --seconds S   duration of each run                                                [$seconds]
+  --nice N      nice value of the servers and kvbench; other than 0 needs root      [$nice]
+  --port N      first of 9 consecutive ports on 127.0.0.1                           [$port]
+  --out DIR     directory for runs.jsonl, which has one line per run                [target/targets/DATE]
+  --bin DIR     directory that holds kvnode and kvbench                             [target/dist]
+Needs 2 CPUs and jq. Build first: cargo build --profile dist -p kvnode -p kvbench
+Exit code: 0 on success, 1 if calls failed, 2 if nothing could be measured.
 TEXT
 }
 
 store=ringkv3 work=reads,writes,mix rounds=5 seconds=4 nice=0 port=17400 keys=1000000 value_bytes=100 peak=0
-out=$root/target/targets/$(date +%Y-%m-%dT%H%M%S) bin=$root/target/release
+out=$root/target/targets/$(date +%Y-%m-%dT%H%M%S) bin=$root/target/dist
 while [ $# -gt 0 ]; do
     case $1 in
-        --store | --work | --rounds | --seconds | --nice | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 wants a value}"; shift 2 ;;
+        --store | --work | --rounds | --seconds | --nice | --port | --out | --bin) printf -v "${1#--}" %s "${2:?$1 requires a value}"; shift 2 ;;
         -h | --help) usage; exit 0 ;;
-        *) echo "what is $1?" >&2; usage >&2; exit 2 ;;
+        *) echo "unknown option: $1" >&2; usage >&2; exit 2 ;;
     esac
 done
-[[ $work, =~ ^((reads|writes|mix),)+$ ]] || { echo "what is --work $work?" >&2; usage >&2; exit 2; }
-[[ $store =~ ^(ringkv3|redis)$ ]] || { echo "what is --store $store?" >&2; usage >&2; exit 2; }
-[[ $nice =~ ^-?1?[0-9]$ ]] || { echo "what is --nice $nice?" >&2; usage >&2; exit 2; }
+[[ $work, =~ ^((reads|writes|mix),)+$ ]] || { echo "invalid --work: $work" >&2; usage >&2; exit 2; }
+[[ $store =~ ^(ringkv3|redis)$ ]] || { echo "invalid --store: $store" >&2; usage >&2; exit 2; }
+[[ $nice =~ ^-?1?[0-9]$ ]] || { echo "invalid --nice: $nice" >&2; usage >&2; exit 2; }
 command -v jq >/dev/null || { echo "jq is not installed" >&2; exit 2; }
 source "$here/servers.sh"
 
 bench() {
-    "${kvbench[@]}" "${target[@]}" --keys "$keys" --probe-dir "$dir" --json "$dir/run.json" "$@" >"$dir/said" 2>&1 ||
-        { local rc=$?; cat "$dir/said" >&2; exit "$rc"; }
+    "${kvbench[@]}" "${target[@]}" --keys "$keys" --probe-dir "$dir" --json "$dir/run.json" "$@" >"$dir/output.log" 2>&1 ||
+        { local rc=$?; cat "$dir/output.log" >&2; exit "$rc"; }
 }
 
-# cluster CPUS KVBENCH..: a fresh one with all keys, and how kvbench is to be started beside it.
-cluster() {
+# start_cluster CPUS KVBENCH..: starts a new cluster on CPUS and loads all keys. KVBENCH.. is the kvbench command line.
+start_cluster() {
     stop
-    need_ports
-    server_cpus=$1 kvbench=(${ranked[@]+setsid --wait "${ranked[@]}"} "${@:2}")
+    require_free_ports
+    server_cpus=$1 kvbench=(${nice_prefix[@]+setsid --wait "${nice_prefix[@]}"} "${@:2}")
     rm -rf "$dir/data" && mkdir "$dir/data"
     case $store in
         ringkv3) start_ringkv 3 ;;
-        # It is spared the rewriting of its log, for which it forks.
+        # AOF rewriting is disabled, so that Redis does not fork during a run.
         redis) start_redis --appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0 ;;
     esac
     bench load --batch 64
 }
 
-# What each node has in memory now, MiB, as a JSON array.
+# Prints the resident memory of each server, in MiB, as a JSON array.
 rss_mib() {
     local pid
     for pid in "${pids[@]}"; do awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$pid/status"; done | jq -cs .
 }
 
-# run NAME ARGUMENTS..: notes one run; `peak` is the highest rate since it was set to 0.
+# run NAME ARGUMENTS..: runs kvbench once and appends the result. `peak` tracks the highest rate since its last reset.
 run() {
     local before
     before=$(rss_mib)
     bench --seconds "$seconds" --warmup 0.5 "${@:2}"
     jq -c --arg store "$store" --argjson nice "$nice" --arg name "$1" --arg command "kvbench ${*:2}" \
         --argjson before "$before" --argjson after "$(rss_mib)" \
-        '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $least
-        | {$store, $nice, $name, $command, keys_per_s, least_second: $least, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
+        '.phases[0] | ([.per_second[:-1][].keys_per_s] | min) as $slowest
+        | {$store, $nice, $name, $command, keys_per_s, least_second: $slowest, latency_us, unstalled_us, hiccup_us, stalled_percent, fdatasync_us,
             rss_mib: {$before, $after}}' \
         "$dir/run.json" >>"$out/runs.jsonl"
     peak=$(jq "[$peak, .phases[0].keys_per_s] | max | round" "$dir/run.json")
 }
 
 reads() {
-    cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
+    start_cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
     peak=0
     run "get, 1 caller" get --tasks 1
     [ "$store" = redis ] || run "get, 512 callers, read index" get --tasks 512 --read-level readindex
@@ -84,13 +86,13 @@ reads() {
     peak=0
     for tasks in 24 50; do run "get_many(64), $tasks callers" get --batch 64 --tasks "$tasks"; done
     run "get_many(64), open at 50%" get --batch 64 --rate $((peak / 2))
-    # As many as an open loop has under way when it is behind: it catches up at this rate.
+    # A lagging open loop has 1,024 calls in flight, so this is the rate at which it catches up.
     run "get_many(64), 1024 callers" get --batch 64 --tasks 1024
 }
 
 writes() {
-    cluster 0,1 taskset -c 0,1 "$bin/kvbench"
-    # Until a log has its length each segment is written twice, first with zeros; from then on they are used again.
+    start_cluster 0,1 taskset -c 0,1 "$bin/kvbench"
+    # A new WAL writes each segment twice, first with zeros. Once the WAL reaches full size, it recycles segments.
     run "put, 2048 callers, young log" put --tasks 2048
     seconds=120 run "put_many(64), 64 callers, young log" put --batch 64 --ops 6000000
     peak=0
@@ -101,8 +103,8 @@ writes() {
 
 mix() {
     [ "$round" = "$rounds" ] || return 0
-    cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
-    # In the first minutes all keys move from memtables to tables, and the block cache and the log fill.
+    start_cluster 0 taskset -c 1 "$bin/kvbench" --pin 1
+    # During the first minutes, the keys move from memtables to SSTables, and the block cache and the WAL fill up.
     for age in ", young store" ""; do
         peak=0
         seconds=20 run "mixed, 512 callers$age" mixed --tasks 512
@@ -112,12 +114,12 @@ mix() {
 
 for ((round = 1; round <= rounds; round++)); do
     echo "round $round of $rounds" >&2
-    for one in ${work//,/ }; do "$one"; done
+    for workload in ${work//,/ }; do "$workload"; done
 done
-echo "| medians | K keys/s | least second | p50, us | p99 | p99.9 | p99 less standstills | hiccups, p99 | a flush, p50 | largest RSS before, MiB | after |"
+echo "| medians | K keys/s | slowest second | p50, us | p99 | p99.9 | p99 minus host stalls | hiccups, p99 | fdatasync, p50 | max RSS before, MiB | after |"
 echo "|---|---|---|---|---|---|---|---|---|---|---|"
-jq -rs 'def mid(f): map(f | values) | sort | .[length / 2 | floor] | if . then round else "" end;
-    group_by(.name)[] | [.[0].name, mid(.keys_per_s / 1000), mid(.least_second | values / 1000), mid(.latency_us.p50), mid(.latency_us.p99),
-        mid(.latency_us.p999), mid(.unstalled_us.p99), mid(.hiccup_us.p99), mid(.fdatasync_us.p50), mid(.rss_mib.before | max),
-        mid(.rss_mib.after | max)]
+jq -rs 'def median(f): map(f | values) | sort | .[length / 2 | floor] | if . then round else "" end;
+    group_by(.name)[] | [.[0].name, median(.keys_per_s / 1000), median(.least_second | values / 1000), median(.latency_us.p50), median(.latency_us.p99),
+        median(.latency_us.p999), median(.unstalled_us.p99), median(.hiccup_us.p99), median(.fdatasync_us.p50), median(.rss_mib.before | max),
+        median(.rss_mib.after | max)]
     | "| " + (map(tostring) | join(" | ")) + " |"' "$out/runs.jsonl"

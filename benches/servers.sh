@@ -1,12 +1,12 @@
-# Servers on loopback, for the scripts beside this file, which set bin, out, port, server_cpus, keys and value_bytes. They are ended,
-# and their data removed, when the script ends.
+# Helpers that start servers on loopback. The scripts in this directory source this file after they set bin, out, port,
+# server_cpus, keys and value_bytes. When the script exits, the servers are stopped and their data is removed.
 for tool in kvnode kvbench; do
-    [ -x "$bin/$tool" ] || { echo "$bin/$tool is not there: cargo build --release -p kvnode -p kvbench" >&2; exit 2; }
+    [ -x "$bin/$tool" ] || { echo "$bin/$tool not found; run: cargo build --profile dist -p kvnode -p kvbench" >&2; exit 2; }
 done
 mkdir -p "$out"
 dir=$(mktemp -d "$out/data-XXXXXX")
 pids=()
-# Ends what was started, and nothing else.
+# Stops the servers that this script started: SIGTERM first, then SIGKILL after 10 s.
 stop() {
     local pid waited
     for pid in ${pids[@]+"${pids[@]}"}; do
@@ -22,34 +22,36 @@ stop() {
 trap 'exit 143' TERM INT HUP
 trap 'stop; rm -rf "$dir"' EXIT
 
-# What begins a command at priority `nice`, if that is set. Where the kernel shares time between sessions, only the session's counts.
-ranked=()
+# Command prefix that applies the priority `nice`, if it is set. With autogroup scheduling, only the nice value of the
+# session's autogroup takes effect, so the prefix sets that too.
+nice_prefix=()
 if [ "${nice:-0}" != 0 ]; then
     [ "$(id -u)" = 0 ] || { echo "--nice needs root" >&2; exit 2; }
-    ranked=(nice -n "$nice" sh -c '[ ! -e /proc/self/autogroup ] || echo "$0" >/proc/self/autogroup && exec "$@"' "$nice")
+    nice_prefix=(nice -n "$nice" sh -c '[ ! -e /proc/self/autogroup ] || echo "$0" >/proc/self/autogroup && exec "$@"' "$nice")
 fi
 
-# spawn NAME COMMAND..: a server, on its CPUs, and in a session of its own, as a daemon is: where the kernel shares time between sessions,
-# all servers and the load would else weigh no more than any one of its threads.
+# spawn NAME COMMAND..: starts a server on server_cpus, in its own session like a daemon. With autogroup scheduling, the
+# servers and the load generator would otherwise share the CPU weight of a single session.
 spawn() {
     local log=$dir/$1.log
     shift
-    setsid ${ranked[@]+"${ranked[@]}"} taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
+    setsid ${nice_prefix[@]+"${nice_prefix[@]}"} taskset -c "$server_cpus" "$@" >>"$log" 2>&1 </dev/null &
     pids+=($!)
 }
 
-answers() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
+is_listening() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
-# ready PORT: waits until a server listens there.
-ready() {
+# wait_for_port PORT: waits up to 20 s for a server to listen on PORT.
+wait_for_port() {
     local tries=0
-    until answers "$1"; do
-        [ $((tries += 1)) -lt 200 ] || { echo "nothing listens on port $1 after 20 s:" >&2; tail -n 3 "$dir"/*.log >&2; return 1; }
+    until is_listening "$1"; do
+        [ $((tries += 1)) -lt 200 ] || { echo "no server is listening on port $1 after 20 s:" >&2; tail -n 3 "$dir"/*.log >&2; return 1; }
         sleep 0.1
     done
 }
 
-# ringkv NODES: starts a cluster that keeps as many replicas as it has nodes, and all keys in memory, as the others do.
+# start_ringkv NODES: starts a cluster with one replica per node. The memtable budget is large enough for all keys,
+# because the other stores also serve them from memory.
 start_ringkv() {
     local i members=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
     printf '[memory]\nmemtable_mib = %d\ncache_mib = %d\n' "$mib" "$mib" >"$dir/data/kvnode.toml"
@@ -58,19 +60,19 @@ start_ringkv() {
         spawn "kvnode-$i" "$bin/kvnode" --node-id "$i" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + 2 * i))" --stores 1 \
             --cores 1 --pin none --cluster 5a0c1d7e3b9f48268e11d2c4f6a7b809 "${members[@]}" --replicas "$1" --config "$dir/data/kvnode.toml"
     done
-    for i in $(seq 1 "$1"); do ready $((port + 2 * i)); done
+    for i in $(seq 1 "$1"); do wait_for_port $((port + 2 * i)); done
     target=(--seeds "127.0.0.1:$((port + 2))")
 }
 
 start_redis() {
     spawn redis redis-server --bind 127.0.0.1 --port $((port + 1)) --dir "$dir/data" --save '' --daemonize no "$@"
-    ready $((port + 1))
+    wait_for_port $((port + 1))
     target=(--target "redis://127.0.0.1:$((port + 1))")
 }
 
-need_ports() {
+require_free_ports() {
     local i
     for i in $(seq "$port" $((port + 8))); do
-        ! answers "$i" || { echo "port $i is taken: see --port" >&2; exit 2; }
+        ! is_listening "$i" || { echo "port $i is in use; choose another range with --port" >&2; exit 2; }
     done
 }

@@ -1,4 +1,6 @@
-//! A leader of three: what 64 entries cost it from proposal to commit: `cargo bench -p ringkv-benches --bench raft`.
+//! Benchmarks the CPU cost of a Raft leader with two followers: proposal to commit, and lease reads.
+//!
+//! Run with `cargo bench -p ringkv-benches --bench raft`.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
@@ -10,17 +12,17 @@ use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-/// Proposals of one turn.
+/// Proposals per iteration.
 const ENTRIES: u64 = 64;
 
-/// A leader, and what it wants done.
+/// A leader and its pending effects.
 struct Leader {
     raft: Raft,
     now: Now,
     out: Effects,
 }
 
-/// What a follower says to a message that it agrees with.
+/// Returns the reply of a follower that accepts `message`.
 fn accepting_reply(message: &PeerBody) -> Option<PeerBody> {
     Some(match message {
         PeerBody::PreVote { .. } => PeerBody::PreVoteReply { granted: true },
@@ -66,7 +68,7 @@ impl Leader {
         self.raft.step(self.now, 7, input, &mut self.out);
     }
 
-    /// The disk and the followers do what they are asked to.
+    /// Completes the pending WAL writes and delivers an accepting reply to each pending message.
     fn run_once(&mut self) {
         self.out.persist.clear();
         let mut messages = std::mem::take(&mut self.out.send);
@@ -105,7 +107,7 @@ fn commit(c: &mut Criterion) {
         });
     });
     group.throughput(Throughput::Elements(1));
-    group.bench_function("a read by the lease", |b| {
+    group.bench_function("lease read", |b| {
         b.iter(|| {
             token += 1;
             leader.step(Input::Read { token, read_index: false });

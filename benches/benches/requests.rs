@@ -1,4 +1,6 @@
-//! What a store does with a client's message before and after the work itself: `cargo bench -p ringkv-benches --bench requests`.
+//! Benchmarks the encoding and decoding of client requests and replies.
+//!
+//! Run with `cargo bench -p ringkv-benches --bench requests`.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
@@ -53,7 +55,7 @@ fn reads(c: &mut Criterion) {
     });
     group.bench_function("request decode", |b| {
         b.iter(|| {
-            let parts = ReadRequest::decode_all(black_box(body.clone())).expect("it was encoded");
+            let parts = ReadRequest::decode_all(black_box(body.clone())).expect("the request is valid");
             parts[0].keys.iter().map(|(_, key)| key.len()).sum::<usize>()
         });
     });
@@ -64,7 +66,7 @@ fn reads(c: &mut Criterion) {
             (0..KEYS).for_each(|version| put_found(version, &value, out));
         });
     };
-    group.bench_function("reply encode, in its frame", |b| {
+    group.bench_function("reply encode, with framing", |b| {
         let mut out = Vec::with_capacity(16 << 10);
         b.iter(|| {
             out.clear();
@@ -76,7 +78,7 @@ fn reads(c: &mut Criterion) {
     reply(&mut framed);
     let mut decoder = frame::Decoder::new(1 << 20);
     decoder.feed(&framed);
-    let message = decoder.next().ok().flatten().expect("one frame");
+    let message = decoder.next().ok().flatten().expect("the buffer holds one frame");
     group.bench_function("reply decode", |b| b.iter(|| decode_read_reply(black_box(message.body.clone()))));
     group.finish();
 }
@@ -90,7 +92,7 @@ fn writes(c: &mut Criterion) {
     let body = Bytes::from(body);
     group.bench_function("request decode", |b| {
         b.iter(|| {
-            let request = WriteRequest::decode(black_box(body.clone())).expect("it was encoded");
+            let request = WriteRequest::decode(black_box(body.clone())).expect("the request is valid");
             Operations::decode(request.body)
         });
     });

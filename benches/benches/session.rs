@@ -1,5 +1,6 @@
-//! A client's session from the call to its completion, without sockets: `cargo bench -p ringkv-benches --bench session`. What the
-//! stores do is not counted.
+//! Benchmarks the client session from submission to completion, without sockets.
+//!
+//! The time spent in the fake stores is excluded. Run with `cargo bench -p ringkv-benches --bench session`.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
@@ -19,10 +20,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 const KEYS: u64 = 100_000;
-/// Time between two turns: about what the stores would take.
+/// Simulated time between two polls, about one round trip to a store.
 const POLL_INTERVAL_NS: u64 = 50_000;
 
-/// Three nodes of one store, 16 shards.
+/// Returns a map of 3 nodes with 1 store each, and 16 shards.
 fn map() -> ClusterMap {
     let address = |node: u32, port| SocketAddr::from(([127, 0, 0, node as u8], port));
     let member = |node: u32| Member {
@@ -37,7 +38,7 @@ fn map() -> ClusterMap {
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
 }
 
-/// A session and stores that answer everything at once.
+/// A session connected to fake stores that reply immediately.
 struct Harness {
     session: Session,
     now: Now,
@@ -45,7 +46,7 @@ struct Harness {
     open: BTreeMap<ConnKey, Decoder>,
     actions: Actions,
     value: Bytes,
-    /// Time that the session took.
+    /// Time spent in the session.
     elapsed: Duration,
 }
 
@@ -65,7 +66,7 @@ impl Harness {
         }
     }
 
-    /// Has calls done.
+    /// Submits `commands` and polls until all have completed.
     fn call(&mut self, commands: impl ExactSizeIterator<Item = Command>) {
         let calls = commands.len();
         let started = Instant::now();
@@ -80,10 +81,10 @@ impl Harness {
                 return;
             }
         }
-        panic!("{done} of {calls} calls are done");
+        panic!("only {done} of {calls} calls completed");
     }
 
-    /// One turn, and what the stores have to say to it; gives how many calls are done.
+    /// Polls the session once, delivers the stores' replies, and returns the number of completed calls.
     fn poll(&mut self) -> usize {
         self.now.boot_ns += POLL_INTERVAL_NS;
         let started = Instant::now();
@@ -95,10 +96,10 @@ impl Harness {
         }
         let mut replies = Vec::new();
         for (key, bytes) in actions.send.drain(..) {
-            let decoder = self.open.get_mut(&key).expect("bytes go to open connections");
+            let decoder = self.open.get_mut(&key).expect("the session sends only on open connections");
             decoder.feed(&bytes);
             let mut out = Vec::new();
-            while let Some(message) = decoder.next().expect("the session speaks the protocol") {
+            while let Some(message) = decoder.next().expect("the session sends valid frames") {
                 encode_reply(&self.map, &self.value, message, &mut out);
             }
             replies.push((key, Bytes::from(out)));
@@ -116,14 +117,14 @@ impl Harness {
 
     fn connect(&mut self, key: ConnKey, address: SocketAddr, hello: Hello) {
         let node = self.map.nodes.iter().find(|node| node.address == address || node.stores.contains(&address));
-        let store = StoreId { node: node.expect("an address of the map").id, store: 0 };
+        let store = StoreId { node: node.expect("the address is in the cluster map").id, store: 0 };
         self.open.insert(key, Decoder::new(1 << 20));
         let accepted = Hello { status: HandshakeStatus::Accepted, from: store, cluster: self.map.cluster, ..hello };
         self.session.opened(self.now, key, &accepted);
     }
 }
 
-/// What a store answers: everything is there, everything is done.
+/// Encodes a store's reply in which every read finds its key and every write succeeds.
 fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec<u8>) {
     let header = StatusHeader {
         shard: ShardId(0),
@@ -140,7 +141,7 @@ fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec
     match kind {
         Kind::Map => frame::encode_with(Kind::MapReply, id, out, |out| node::encode_map_reply(&header, Some(map), out)),
         Kind::Read => {
-            let parts = ReadRequest::decode_all(body).expect("a read");
+            let parts = ReadRequest::decode_all(body).expect("the read request is valid");
             frame::encode_with(Kind::ReadReply, id, out, |out| {
                 for part in parts {
                     let keys = part.keys.len();
@@ -150,12 +151,12 @@ fn encode_reply(map: &ClusterMap, value: &Bytes, message: Message, out: &mut Vec
             });
         }
         Kind::Write => {
-            let request = WriteRequest::decode(body).expect("a write");
-            let count = Operations::decode(request.body).expect("operations").ops.len();
+            let request = WriteRequest::decode(body).expect("the write request is valid");
+            let count = Operations::decode(request.body).expect("the operations are valid").ops.len();
             let results = vec![WriteResult { status: Status::Ok, version: 5 }; count];
             frame::encode_with(Kind::WriteReply, id, out, |out| encode_write_reply(&header, &results, out));
         }
-        other => panic!("what is {other:?}?"),
+        other => panic!("unexpected frame kind {other:?}"),
     }
 }
 

@@ -1,7 +1,8 @@
-//! A store's batched reads, whole but for the network: `cargo bench -p ringkv-benches --bench shard`.
+//! Benchmarks a store's batched read path, without the network.
 //!
-//! The loop that ships, as one store with one replica of each shard and everything in memtables: frames in, lease, lookups,
-//! frames out. Its host hands bytes over and drops what is sent.
+//! The production event loop runs as one store, with one replica per shard and all data in memtables. The measurement
+//! covers frame decoding, the lease check, lookups and reply encoding. Run with `cargo bench -p ringkv-benches --bench
+//! shard`.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
@@ -28,7 +29,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Keys there are: 16 + 100 bytes each, more than the caches of a core hold.
+/// Number of keys. At 16 + 100 bytes each, the data exceeds a core's caches.
 const KEYS: u64 = 200_000;
 const CONN: ConnId = ConnId(1);
 const CLIENT: ClientId = ClientId([3; 16]);
@@ -36,7 +37,7 @@ const SHARD_BITS: u8 = 4;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A host of which the other side is this bench.
+/// An in-memory `Host` that exchanges bytes with the benchmark.
 #[derive(Clone)]
 struct BenchHost(Rc<Inner>);
 
@@ -101,7 +102,7 @@ impl Host for BenchHost {
     }
 }
 
-/// A store that serves, and its map.
+/// A running store and its cluster map.
 struct Harness {
     host: BenchHost,
     map: Arc<ClusterMap>,
@@ -125,7 +126,7 @@ impl Harness {
             limits: StoreLimits { memtable_bytes: 1 << 30, wal_retention_bytes: 1 << 30, ..StoreLimits::default() },
         };
         let run = store::run(host.clone(), config, StoreHandle::default());
-        let run = Box::pin(async move { run.await.expect("it serves") });
+        let run = Box::pin(async move { run.await.expect("the store failed") });
         let mut harness = Harness { host, map, run };
         let hello = Hello::client(CLIENT, StoreId::new(1, 0));
         harness.host.0.events.borrow_mut().push(NetEvent::Opened { conn: CONN, hello, inbound: true });
@@ -133,10 +134,10 @@ impl Harness {
         harness
     }
 
-    /// Lets the store and its jobs run once.
+    /// Polls the store and its background tasks once.
     fn poll(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
-        assert!(self.run.as_mut().poll(&mut context).is_pending(), "it serves until it is stopped");
+        assert!(self.run.as_mut().poll(&mut context).is_pending(), "the store exited unexpectedly");
         let tasks = std::mem::take(&mut *self.host.0.tasks.borrow_mut());
         let left =
             tasks.into_iter().filter_map(|mut task| task.as_mut().poll(&mut context).is_pending().then_some(task));
@@ -144,7 +145,7 @@ impl Harness {
         self.host.0.tasks.borrow_mut().extend(left);
     }
 
-    /// Gives the store bytes, and takes `frames` answers; their bytes.
+    /// Delivers `bytes` and polls until the store has sent at least `reply_bytes`. Returns the number of bytes sent.
     fn request(&mut self, bytes: &Bytes, reply_bytes: usize) -> usize {
         self.host.0.sent.borrow_mut().clear();
         self.host.0.events.borrow_mut().push(NetEvent::Received { conn: CONN, bytes: bytes.clone() });
@@ -163,13 +164,13 @@ impl Harness {
         RequestHeader { shard: shard.id, generation: shard.generation, epoch: 1, deadline_ms: 60_000, attempt: 0 }
     }
 
-    /// Writes all keys, a request of 512 to a shard at a time; repeats what is refused, as long as nobody leads.
+    /// Writes all keys in requests of 512 per shard. Retries rejected requests until the shard has a leader.
     fn load(&mut self) {
         let finder = self.map.shard_locator();
         let mut seq = 0;
         let mut by_shard: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
         for number in 0..KEYS {
-            let at = finder.find(KEYSPACE, &key(number)).expect("the keyspace is there");
+            let at = finder.find(KEYSPACE, &key(number)).expect("the keyspace is in the cluster map");
             let expiry_ms = self.host.now().wall_ms + 60_000;
             let op = Operation {
                 seq: 0,
@@ -190,7 +191,7 @@ impl Harness {
                 }
                 let since = Instant::now();
                 while !self.write(at, &Operations { client: CLIENT, first_open_seq: 1, ops: part.clone() }) {
-                    assert!(since.elapsed() < Duration::from_secs(30), "nobody leads");
+                    assert!(since.elapsed() < Duration::from_secs(30), "no leader was elected within 30 s");
                 }
             }
         }
@@ -209,7 +210,7 @@ impl Harness {
         StatusHeader::decode(&mut reader).is_ok_and(|(header, _)| header.status == Status::Ok)
     }
 
-    /// One read of `each` keys of every shard.
+    /// Encodes one read request with `keys_per_shard` keys from every shard.
     fn read(&self, numbers: &mut dyn Iterator<Item = u64>, keys_per_shard: usize) -> Bytes {
         let finder = self.map.shard_locator();
         let mut by_shard = vec![Vec::new(); self.map.shards.len()];
@@ -241,11 +242,11 @@ fn reads(c: &mut Criterion) {
         assert_eq!(
             harness.request(&requests[0], reply_bytes),
             reply_bytes,
-            "every key is found, and answered in one turn"
+            "every key must be found and returned in one reply"
         );
         let mut next = requests.iter().cycle();
         group.throughput(Throughput::Elements((shards * keys_per_shard) as u64));
-        group.bench_function(format!("gets, {keys_per_shard} of each of {shards} shards"), |b| {
+        group.bench_function(format!("gets, {keys_per_shard} from each of {shards} shards"), |b| {
             b.iter(|| next.next().map(|bytes| harness.request(bytes, reply_bytes)));
         });
     }

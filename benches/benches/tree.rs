@@ -1,4 +1,6 @@
-//! A shard's tree while everything is in its memtable: `cargo bench -p ringkv-benches --bench tree`.
+//! Benchmarks puts and gets on a shard's tree whose data is all in the memtable.
+//!
+//! Run with `cargo bench -p ringkv-benches --bench tree`.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::{KEYSPACE, key, scattered, value};
@@ -8,14 +10,14 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::ShardId;
 
-/// Keys there are: 16 + 100 bytes each, more than the caches of a core hold.
+/// Number of keys. At 16 + 100 bytes each, the data exceeds a core's caches.
 const KEYS: u64 = 200_000;
-/// Keys that are looked for at once: those of a call of 64 that are one shard's, or several calls'.
+/// Keys per batched lookup: one shard's part of one or more client calls.
 const BATCH: usize = 32;
 
 fn empty() -> Tree<FaultDisk> {
     let engine = block_on(Engine::open(FaultDisk::new(1), "store-0000", EngineOptions::default()));
-    engine.expect("an empty disk opens").tree(ShardId(1))
+    engine.expect("failed to open the engine").tree(ShardId(1))
 }
 
 fn full() -> Tree<FaultDisk> {
@@ -38,7 +40,7 @@ fn puts(c: &mut Criterion) {
             }
         });
     });
-    group.bench_function("64 fresh keys in order", |b| {
+    group.bench_function("64 new keys in order", |b| {
         b.iter_batched_ref(
             empty,
             |tree| keys.iter().zip(1..).take(64).for_each(|(key, index)| tree.put(index, KEYSPACE, key, value())),
@@ -62,10 +64,10 @@ fn gets(c: &mut Criterion) {
     let mut numbers = scattered(KEYS);
     assert_eq!(multi_get(&mut numbers, &keys), BATCH);
     assert_eq!(multi_get(&mut numbers, &absent), 0);
-    group.bench_function("32 of 200,000, side by side", |b| b.iter(|| multi_get(&mut numbers, &keys)));
-    group.bench_function("32 that are not there", |b| b.iter(|| multi_get(&mut numbers, &absent)));
+    group.bench_function("32 of 200,000, batched", |b| b.iter(|| multi_get(&mut numbers, &keys)));
+    group.bench_function("32 absent keys, batched", |b| b.iter(|| multi_get(&mut numbers, &absent)));
     group.throughput(Throughput::Elements(1));
-    group.bench_function("one of 200,000, as a future", |b| {
+    group.bench_function("1 of 200,000, async", |b| {
         b.iter(|| block_on(tree.get(KEYSPACE, &keys[numbers.next().unwrap_or_default() as usize])));
     });
     group.finish();

@@ -1,4 +1,6 @@
-//! What a frame and an entry cost before any protocol looks at them: `cargo bench -p ringkv-benches --bench wire`.
+//! Benchmarks key hashing and the encoding and decoding of operations, log entries and frames.
+//!
+//! Run with `cargo bench -p ringkv-benches --bench wire`.
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};

@@ -1,23 +1,23 @@
-//! Micro-benchmarks of ringkv's hot parts, through their public faces; and what the benches share.
+//! Shared test data for the micro-benchmarks, which exercise ringkv's hot paths through public APIs.
 
 use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 
-/// The keyspace of all benches.
+/// The keyspace that all benchmarks use.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-/// A key of 16 bytes.
+/// Returns the 16-byte key for `number`.
 pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("key-{number:012}"))
 }
 
-/// A value of 100 bytes.
+/// Returns a 100-byte value.
 pub fn value() -> Bytes {
     Bytes::from_static(&[7; 100])
 }
 
-/// `count` puts of one client, as they stand in the log.
+/// Returns `count` puts from one client, in the form of a Raft log entry's body.
 pub fn operations(count: u64) -> Operations {
     let op = |n: u64| Operation {
         seq: n + 1,
@@ -30,7 +30,7 @@ pub fn operations(count: u64) -> Operations {
     Operations { client: ClientId([1; 16]), first_open_seq: 1, ops: (0..count).map(op).collect() }
 }
 
-/// Numbers below `count` in an order without a pattern: the same for everyone, so that runs compare.
+/// Yields an endless pseudorandom sequence of numbers below `count`. The sequence is fixed, so runs are comparable.
 pub fn scattered(count: u64) -> impl Iterator<Item = u64> {
     (0u64..).map(move |n| {
         let mut x = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -1,4 +1,6 @@
-//! What each large table costs in memory for a key, and how often its filter is wrong. The files themselves are asked.
+//! The `budgets` scenario: filter and index size per key, filter false-positive rate, and reads with a small cache.
+//!
+//! Sizes are read from the table files, not from the engine's statistics.
 
 use crate::Bench;
 use crate::data::{Key, Values, absent, absent_random, keys, present, present_random, shuffled};
@@ -19,14 +21,14 @@ use std::time::Duration;
 
 const ENTRIES: u64 = 2_000_000;
 const ABSENT: usize = 1_000_000;
-/// A table with fewer keys may cost more.
+/// The size targets apply only to tables with at least this number of keys. Smaller tables may cost more per key.
 const LARGE_TABLE_KEYS_MIN: u64 = 100_000;
-/// What merges aim at: three times as many keys.
+/// Target size of a compaction output, which holds about 3 times `LARGE_TABLE_KEYS_MIN` keys.
 const TABLE_BYTES: u64 = 36 << 20;
 
-/// What index and filter take in memory, about.
+/// Approximate memory use of the index and filter per key.
 const METADATA_BYTES_PER_KEY: f64 = 2.45;
-/// What reads have, as a part of what all indexes and filters take.
+/// Cache budgets to test, as multiples of the total size of all indexes and filters.
 const METADATA_BUDGET_RATIOS: [f64; 4] = [2.0, 1.0, 0.5, 0.1];
 const LOOKUPS: usize = 100_000;
 
@@ -43,19 +45,19 @@ pub fn run(bench: &mut Bench) {
     }
 }
 
-/// What a table costs.
+/// Per-key metadata sizes and filter results of one table.
 struct TableCost {
     keys: u64,
     filter_bits: f64,
     index_bytes: f64,
-    /// Of keys that are not there but lie between its least and its greatest.
+    /// Number of absent keys that passed the filter, out of `probes` absent keys within the table's key range.
     false_positives: usize,
     probes: usize,
 }
 
 fn measure_key_shape(bench: &mut Bench, shape: &str, present_key: fn(u64) -> Key, absent_key: fn(u64) -> Key) {
     let (dir, entries) = (bench.temp_dir(), bench.scaled(ENTRIES));
-    // Tables as those of a tree that is larger than this one.
+    // Use the table size that a larger tree would have.
     let table_bytes = bench.scaled(TABLE_BYTES);
     let options = EngineOptions { table_bytes, seed: 1, ..EngineOptions::default() };
     let mut harness = Harness::open_with(dir.path(), bench.memtable_bytes(), options);
@@ -74,15 +76,15 @@ fn measure_key_shape(bench: &mut Bench, shape: &str, present_key: fn(u64) -> Key
     let report = &mut bench.report;
     let mut row = |name: &str, target, got, unit| report.row(format!("{shape}: {name}"), target, got, unit);
     row("large tables", Target::None, large.len() as f64, "tables");
-    row("keys of the largest", Target::None, worst(|cost| cost.keys as f64), "keys");
-    row("filter a key, at most", Target::AtMost(FILTER_BITS_TARGET), worst(|cost| cost.filter_bits), "bits");
-    row("index a key, at most", Target::AtMost(INDEX_BYTES_TARGET), worst(|cost| cost.index_bytes), "bytes");
+    row("keys in the largest table", Target::None, worst(|cost| cost.keys as f64), "keys");
+    row("filter size per key, max", Target::AtMost(FILTER_BITS_TARGET), worst(|cost| cost.filter_bits), "bits");
+    row("index size per key, max", Target::AtMost(INDEX_BYTES_TARGET), worst(|cost| cost.index_bytes), "bytes");
     let (false_positives, probes) =
         large.iter().fold((0, 0), |sum, cost| (sum.0 + cost.false_positives, sum.1 + cost.probes));
-    row("filter says yes to an absent key", Target::None, false_positives as f64 / probes.max(1) as f64 * 100.0, "%");
+    row("filter false-positive rate", Target::None, false_positives as f64 / probes.max(1) as f64 * 100.0, "%");
 }
 
-/// What lookups read, and what is in memory, when indexes and filters are more than reads have.
+/// Measures disk reads and memory use with a cache budget of `ratio` times the size of the indexes and filters.
 fn measure_cache_budget(bench: &mut Bench, ratio: f64) {
     let (dir, entries, order) = (bench.temp_dir(), bench.scaled(ENTRIES), shuffled(bench.scaled(ENTRIES), 2));
     let cache_bytes = (entries as f64 * METADATA_BYTES_PER_KEY * ratio) as usize;
@@ -93,41 +95,43 @@ fn measure_cache_budget(bench: &mut Bench, ratio: f64) {
     progress.finish_and_clear();
     harness.compact_fully();
     let mut row = |label: &str, target, got, unit| {
-        bench.report.row(format!("reads have {ratio} of indexes and filters: {label}"), target, got, unit);
+        bench.report.row(format!("cache of {ratio}x indexes and filters: {label}"), target, got, unit);
     };
     let lookup_keys = &order[..LOOKUPS.min(order.len())];
     let gets = get_all(&harness, keys(lookup_keys, present), true, Duration::ZERO);
-    row("disk reads a present key", Target::None, gets.reads_per_key(), "reads");
+    row("disk reads per present key", Target::None, gets.reads_per_key(), "reads");
     row("rate", Target::None, gets.rate(), "keys/s");
     let gets = get_all(&harness, keys(lookup_keys, absent), false, Duration::ZERO);
-    row("disk reads an absent key", Target::None, gets.reads_per_key(), "reads");
+    row("disk reads per absent key", Target::None, gets.reads_per_key(), "reads");
     let stats = harness.engine.stats();
     let usage = (stats.mapped_bytes + stats.cache_bytes) as f64 / cache_bytes as f64;
-    row("in memory of what reads have", Target::AtMost(1.0), usage, "");
+    row("memory used / budget", Target::AtMost(1.0), usage, "");
 }
 
-/// Opens all table files once more.
+/// Opens all table files independently of the tree.
 fn open_tables(harness: &Harness, dir: &Path) -> Vec<Arc<Table<BenchDisk>>> {
-    let names =
-        harness.executor.block_on(ringkv_storage::disk::Disk::list(&harness.disk, TABLES_DIR)).expect("a sound disk");
+    let names = harness
+        .executor
+        .block_on(ringkv_storage::disk::Disk::list(&harness.disk, TABLES_DIR))
+        .expect("failed to list the tables");
     let context = TableContext::default();
     let open = |name: &String| {
         let footer = footer(&dir.join(TABLES_DIR).join(name));
-        let number = table_number(name).expect("nothing else is there when all is settled");
+        let number = table_number(name).expect("the directory holds only tables after a full compaction");
         let table_ref = TableRef { id: footer.id, number, bytes: footer.file_bytes };
         let path = format!("{TABLES_DIR}/{name}");
         let opened = Table::open(harness.disk.clone(), path, table_ref, number, &context);
-        harness.executor.block_on(opened).expect("a sound disk")
+        harness.executor.block_on(opened).expect("failed to open a table")
     };
     names.iter().map(open).collect()
 }
 
 fn footer(path: &Path) -> Footer {
-    let file = File::open(path).expect("it was listed");
-    let bytes = file.metadata().expect("it is open").len();
+    let file = File::open(path).expect("failed to open a table file");
+    let bytes = file.metadata().expect("failed to get the table's size").len();
     let mut last = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut last, bytes - FOOTER_BYTES as u64).expect("a table has a footer");
-    Footer::decode(&last, bytes, "a table").expect("a sound disk")
+    file.read_exact_at(&mut last, bytes - FOOTER_BYTES as u64).expect("failed to read the table footer");
+    Footer::decode(&last, bytes, "a table").expect("failed to decode the table footer")
 }
 
 fn cost(table: &Table<BenchDisk>, dir: &Path, absent: &[Key]) -> TableCost {

@@ -1,4 +1,4 @@
-//! A disk that counts what passes, so that amplification is known independently of what the engine says of itself.
+//! A `Disk` wrapper that counts I/O and space, to measure amplification independently of the engine's statistics.
 
 use ringkv_storage::disk::{Disk, DiskBuf, Mapped, OpenMode};
 use ringkv_storage::error::DiskError;
@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-/// What a file is for, by its path.
+/// The category of a file, derived from its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
-    /// Tables.
+    /// SSTables.
     Table,
-    /// Manifests, and what names the current one.
+    /// Manifests and the `CURRENT` file.
     Manifest,
-    /// The log, and whatever else there is.
+    /// The WAL and all other files.
     Other,
 }
 
@@ -28,18 +28,18 @@ impl FileKind {
     }
 }
 
-/// What passed to and from the files of one kind.
+/// I/O and space counters for one file category.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Bytes written, zeros of allocations included.
+    /// Bytes written, including the zeros written by `allocate`.
     pub bytes_written: u64,
-    /// Calls of `read_at`.
+    /// Number of `read_at` calls.
     pub reads: u64,
-    /// Their bytes.
+    /// Bytes returned by `read_at`.
     pub bytes_read: u64,
-    /// Bytes that all named files have now.
+    /// Current total size of the files that have not been removed.
     pub bytes_now: u64,
-    /// The most they had since [`CountingDisk::forget_peaks`].
+    /// Maximum of `bytes_now` since [`CountingDisk::reset_peaks`].
     pub bytes_peak: u64,
 }
 
@@ -53,7 +53,7 @@ impl Counts {
 #[derive(Default)]
 struct State {
     counts: [Counts; 3],
-    /// Length of each named file that was made through this disk.
+    /// Size of each existing file that was created through this disk.
     sizes: BTreeMap<String, u64>,
 }
 
@@ -62,7 +62,7 @@ impl State {
         &mut self.counts[FileKind::from_path(path) as usize]
     }
 
-    /// A file was written up to `end`. Answers by how much it grew.
+    /// Extends the recorded size of a file to at least `end` and returns the growth in bytes.
     fn grow_to(&mut self, path: &str, end: u64) -> u64 {
         let Some(size) = self.sizes.get_mut(path) else { return 0 };
         let (from, to) = (*size, end.max(*size));
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-/// Counts and passes on. Clones count together.
+/// Counts operations and forwards them to the inner disk. Clones share the counters.
 #[derive(Clone)]
 pub struct CountingDisk<D> {
     disk: D,
@@ -93,17 +93,17 @@ pub struct CountedFile<F> {
 }
 
 impl<D: Disk> CountingDisk<D> {
-    /// Counts from zero. Files that are there already do not count as space.
+    /// Wraps `disk` with zeroed counters. Existing files do not count as used space.
     pub fn new(disk: D) -> CountingDisk<D> {
         CountingDisk { disk, state: Rc::default() }
     }
 
-    /// What passed so far.
+    /// Returns the counters for `kind`.
     pub fn counts(&self, kind: FileKind) -> Counts {
         self.state.borrow().counts[kind as usize]
     }
 
-    /// Peaks are those from now on.
+    /// Resets each peak to the current size.
     pub fn reset_peaks(&self) {
         self.state.borrow_mut().counts.iter_mut().for_each(|counts| counts.bytes_peak = counts.bytes_now);
     }

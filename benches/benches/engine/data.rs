@@ -1,28 +1,28 @@
-//! Keys, values, and the order in which they come.
+//! Deterministic keys, values and key orders for the engine benchmarks.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// Bytes of a key.
+/// Key size.
 pub const KEY_BYTES: usize = 16;
-/// Bytes of a value.
+/// Default value size.
 pub const VALUE_BYTES: usize = 100;
-/// What a user calls the size of an entry.
+/// Logical size of an entry: key plus value.
 pub const USER_BYTES: u64 = (KEY_BYTES + VALUE_BYTES) as u64;
-/// Random bytes that values are cut from: more than any compressor looks back.
+/// Size of the random pool that values are sliced from. It exceeds any compressor's window.
 const POOL_BYTES: usize = 16 << 20;
 
 /// A key.
 pub type Key = [u8; KEY_BYTES];
 
-/// Key number `n` of those that are there. They are even numbers in decimal digits behind a common prefix.
+/// Returns the `n`th present key: a common prefix followed by an even decimal number.
 pub fn present(n: u64) -> Key {
     decimal_key(2 * n)
 }
 
-/// Key number `n` of those that are not there: each between two that are.
+/// Returns the `n`th absent key, which sorts between two present keys.
 pub fn absent(n: u64) -> Key {
     decimal_key(2 * n + 1)
 }
@@ -36,12 +36,12 @@ fn decimal_key(mut number: u64) -> Key {
     key
 }
 
-/// Keys as [`present`] and [`absent`], of bytes without a pattern.
+/// Like [`present`], but the key consists of pseudorandom bytes.
 pub fn present_random(n: u64) -> Key {
     random_key(2 * n)
 }
 
-/// See [`present_random`].
+/// Like [`absent`], but the key consists of pseudorandom bytes.
 pub fn absent_random(n: u64) -> Key {
     random_key(2 * n + 1)
 }
@@ -52,40 +52,39 @@ fn random_key(number: u64) -> Key {
     key
 }
 
-/// All numbers below `count`, each once, in an order without a pattern: the same for everyone who gives this `seed`.
+/// Returns a pseudorandom permutation of `0..count`, determined by `seed`.
 pub fn shuffled(count: u64, seed: u64) -> Vec<u32> {
-    let mut numbers: Vec<u32> = (0..u32::try_from(count).expect("counts are below 2^32")).collect();
+    let mut numbers: Vec<u32> = (0..u32::try_from(count).expect("the count must be below 2^32")).collect();
     numbers.shuffle(&mut StdRng::seed_from_u64(seed));
     numbers
 }
 
-/// The keys that `name` gives these numbers, in their order.
+/// Maps `numbers` to keys with `key_fn`.
 pub fn keys(numbers: &[u32], key_fn: fn(u64) -> Key) -> Vec<Key> {
     numbers.iter().map(|number| key_fn(u64::from(*number))).collect()
 }
 
-/// Values that do not compress.
+/// A generator of incompressible values.
 #[derive(Clone)]
 pub struct Values {
     pool: Bytes,
-    /// Of each.
     value_bytes: usize,
 }
 
 impl Values {
-    /// Values of the usual length.
+    /// Creates a generator of [`VALUE_BYTES`]-byte values.
     pub fn new() -> Values {
         Values::with_len(VALUE_BYTES)
     }
 
-    /// Values of so many bytes.
+    /// Creates a generator of `value_bytes`-byte values.
     pub fn with_len(value_bytes: usize) -> Values {
         let mut pool = vec![0; POOL_BYTES];
         StdRng::seed_from_u64(1).fill_bytes(&mut pool);
         Values { pool: Bytes::from(pool), value_bytes }
     }
 
-    /// The value that key number `number` gets in pass number `pass`.
+    /// Returns the value of key `number` in overwrite pass `pass`.
     pub fn for_key(&self, number: u64, pass: u64) -> Bytes {
         let at = (number ^ pass << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
         let at = at as usize % (POOL_BYTES - self.value_bytes);

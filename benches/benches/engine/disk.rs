@@ -1,4 +1,4 @@
-//! Lookups of ten million entries beside a cache of a twentieth of them, and the same disk read by fio.
+//! The `disk` scenario: lookups in 10 million entries with a cache of 5% of the data, compared with fio.
 
 use crate::Bench;
 use crate::counting::FileKind;
@@ -19,15 +19,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 const ENTRIES: u64 = 10_000_000;
-/// Keys that are looked for in one round.
+/// Lookups of present keys per round.
 const PRESENT: usize = 300_000;
 const ABSENT: usize = 1_000_000;
 /// Lookups in flight.
 const DEPTH: usize = 32;
-/// How long the thread looks for completions before it sleeps, as with kvnode's `--spin-us`: what a processor needs to wake up it needs
-/// in front of each lookup of a batch.
+/// Time that the thread polls for completions before it sleeps, like kvnode's `--spin-us`. Without polling, the CPU's
+/// wake-up latency adds to the lookups.
 const SPIN: Duration = Duration::from_micros(50);
-/// Turns of fio and of lookups: the disk of a shared machine is not the same from minute to minute.
+/// Number of interleaved fio and lookup rounds. Interleaving is needed because a shared disk's speed varies.
 const ROUNDS: usize = 3;
 const FIO_SECONDS: u64 = 5;
 
@@ -53,7 +53,7 @@ pub fn run(bench: &mut Bench) {
 fn present_keys(bench: &mut Bench, harness: &Harness, tables: &[PathBuf]) {
     let order = shuffled(bench.scaled(ENTRIES), 2);
     let (mut gets, mut no_spin, mut fios): (Vec<GetStats>, Vec<GetStats>, Vec<FioResult>) = Default::default();
-    // Other keys each round: the cache does not know them from the round before.
+    // Each round uses different keys, so that the previous round has not cached them.
     let mut parts = order.chunks(PRESENT.min(order.len() / ROUNDS / 2));
     for (spinning, sleeping) in std::iter::from_fn(|| parts.next().zip(parts.next())).take(ROUNDS) {
         match random_reads(tables, DEPTH, FIO_SECONDS) {
@@ -68,17 +68,17 @@ fn present_keys(bench: &mut Bench, harness: &Harness, tables: &[PathBuf]) {
         |gets: &[GetStats]| median(gets.iter().zip(&fios).map(|(gets, fio)| gets.rate() / fio.reads_per_s * 100.0));
     let report = &mut bench.report;
     let target = Target::AtMost(READS_PER_KEY_TARGET);
-    report.row("present: disk reads a key", target, median_of(GetStats::reads_per_key), "reads");
+    report.row("present: disk reads per key", target, median_of(GetStats::reads_per_key), "reads");
     report.row("present: rate", Target::None, median_of(GetStats::rate), "keys/s");
     if fios.len() == gets.len() {
         report.row("fio: rate", Target::None, median(fios.iter().map(|fio| fio.reads_per_s)), "reads/s");
         report.row("fio: p99", Target::None, median(fios.iter().map(|fio| fio.p99_us)), "us");
-        report.row("present: rate beside fio's", Target::AtLeast(FIO_PERCENT_TARGET), percent_of_fio(&gets), "%");
-        report.row("present: the same, the thread sleeping at once", Target::None, percent_of_fio(&no_spin), "%");
+        report.row("present: rate relative to fio", Target::AtLeast(FIO_PERCENT_TARGET), percent_of_fio(&gets), "%");
+        report.row("present: rate relative to fio, no spinning", Target::None, percent_of_fio(&no_spin), "%");
     }
     report.row("present: p50", Target::None, median_of(|gets| gets.latency_us(0.5)), "us");
     report.row("present: p99", Target::None, median_of(|gets| gets.latency_us(0.99)), "us");
-    report.row("present: CPU a key", Target::None, median_of(GetStats::cpu_us_per_key), "us");
+    report.row("present: CPU per key", Target::None, median_of(GetStats::cpu_us_per_key), "us");
 }
 
 fn absent_keys(bench: &mut Bench, harness: &Harness) {
@@ -86,22 +86,22 @@ fn absent_keys(bench: &mut Bench, harness: &Harness) {
     let gets = get_all(harness, keys(&order[..ABSENT.min(order.len())], absent), false, SPIN);
     let per_run = gets.reads_per_key() / harness.sorted_runs() as f64;
     let report = &mut bench.report;
-    report.row("absent: disk reads a key", Target::None, gets.reads_per_key(), "reads");
+    report.row("absent: disk reads per key", Target::None, gets.reads_per_key(), "reads");
     let target = Target::AtMost(READS_PER_ABSENT_TARGET);
-    report.row("absent: disk reads a key and sorted run", target, per_run, "reads");
+    report.row("absent: disk reads per key per sorted run", target, per_run, "reads");
     report.row("absent: rate", Target::None, gets.rate(), "keys/s");
     report.row("absent: p50", Target::None, gets.latency_us(0.5), "us");
     report.row("absent: p99", Target::None, gets.latency_us(0.99), "us");
-    report.row("absent: CPU a key", Target::None, gets.cpu_us_per_key(), "us");
+    report.row("absent: CPU per key", Target::None, gets.cpu_us_per_key(), "us");
 }
 
-/// What looking some keys up took.
+/// The measurements of a series of lookups.
 pub struct GetStats {
     keys: usize,
     elapsed: Duration,
     cpu: Duration,
     reads: u64,
-    /// Nanoseconds.
+    /// Latencies in nanoseconds.
     latencies: Histogram<u64>,
 }
 
@@ -120,12 +120,12 @@ impl GetStats {
     }
 }
 
-/// Of nanoseconds, up to a minute.
+/// Returns a histogram for 1 ns to 1 minute.
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("these bounds are valid")
+    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the histogram bounds are valid")
 }
 
-/// What a future gives, and whether it had to wait.
+/// Awaits `future`, and also returns whether it was ever pending.
 async fn detect_pending<T>(mut future: Pin<&mut impl Future<Output = T>>) -> (T, bool) {
     let mut waited = false;
     let output = poll_fn(|cx| {
@@ -136,7 +136,7 @@ async fn detect_pending<T>(mut future: Pin<&mut impl Future<Output = T>>) -> (T,
     (output.await, waited)
 }
 
-/// Looks all keys up, [`DEPTH`] at once, by a thread that spins for so long before it sleeps.
+/// Looks up all keys with [`DEPTH`] lookups in flight. The thread polls for `spin` before it sleeps.
 pub fn get_all(harness: &Harness, lookup_keys: Vec<Key>, expect_present: bool, spin: Duration) -> GetStats {
     let (keys, lookup_keys, next) = (lookup_keys.len(), Rc::new(lookup_keys), Rc::new(Cell::new(0)));
     let latencies = Rc::new(RefCell::new(histogram()));
@@ -149,11 +149,11 @@ pub fn get_all(harness: &Harness, lookup_keys: Vec<Key>, expect_present: bool, s
             while let Some(key) = lookup_keys.get(next.replace(next.get() + 1)) {
                 let started = Instant::now();
                 let (got, waited) = detect_pending(pin!(tree.get(KEYSPACE, key))).await;
-                let got = got.expect("a sound disk");
+                let got = got.expect("get failed");
                 latencies.borrow_mut().saturating_record(started.elapsed().as_nanos() as u64);
                 assert_eq!(got.is_some(), expect_present);
                 if !waited {
-                    // Those that need no disk would keep the others from theirs.
+                    // Yield, or lookups that need no I/O would starve those that wait for the disk.
                     yield_now().await;
                 }
             }

@@ -1,4 +1,4 @@
-//! What a run was measured on, since a number without its conditions is no number; and the clocks of its CPU time.
+//! Describes the machine and revision of a run, and reads CPU-time clocks.
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value, json};
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Date, commit, processor, kernel, file system below `dir`, for each JSON line.
+/// Returns the fields added to each JSON line: date, git commit, CPU, kernel, file system of `dir`, and scale.
 pub fn describe(dir: &Path, scale: f64) -> Map<String, Value> {
     let description = json!({
         "date": command_output("date", &["-u", "+%F"]),
@@ -18,10 +18,10 @@ pub fn describe(dir: &Path, scale: f64) -> Map<String, Value> {
         "file_system": file_system(dir),
         "scale": scale,
     });
-    description.as_object().expect("it was made as one").clone()
+    description.as_object().expect("the description is a JSON object").clone()
 }
 
-/// The commit in short, with a plus when files differ from it.
+/// Returns the short commit hash, followed by `+` if the working tree has changes.
 fn git_commit() -> String {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let changed = command_output("git", &["-C", root, "status", "--porcelain"]);
@@ -29,7 +29,7 @@ fn git_commit() -> String {
     command_output("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
 }
 
-/// What a program prints, trimmed; nothing when it cannot be run.
+/// Returns a program's trimmed standard output, or an empty string if it cannot run.
 fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
@@ -41,7 +41,7 @@ fn cpu_model() -> Option<String> {
     line.split_once(':').map(|(_, model)| model.trim().to_owned())
 }
 
-/// The type of the file system that holds `dir`: that of the longest mount point above it.
+/// Returns the type of the file system that holds `dir`, found by the longest matching mount point.
 fn file_system(dir: &Path) -> Option<String> {
     let dir = dir.canonicalize().ok()?;
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
@@ -50,12 +50,12 @@ fn file_system(dir: &Path) -> Option<String> {
     above.max_by_key(|fields| fields[1].len()).map(|fields| fields[2].to_owned())
 }
 
-/// CPU time of this thread.
+/// Returns the CPU time of this thread.
 pub fn thread_cpu() -> Duration {
     cpu(ClockId::ThreadCPUTime)
 }
 
-/// CPU time of all threads of this process, those that the kernel runs for its ring too.
+/// Returns the CPU time of this process, including the kernel's io_uring worker threads.
 pub fn process_cpu() -> Duration {
     cpu(ClockId::ProcessCPUTime)
 }

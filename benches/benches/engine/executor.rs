@@ -1,4 +1,4 @@
-//! Futures side by side on one thread, over one ring: as a host runs them, without a host.
+//! A minimal single-threaded executor over one io_uring. It stands in for the server's I/O backend.
 
 use crate::environment::thread_cpu;
 use ringkv_storage::disk::uring::driver::Uring;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-/// Set when a future may go on.
+/// A waker that sets a flag.
 struct WakeFlag(AtomicBool);
 
 impl Wake for WakeFlag {
@@ -30,7 +30,7 @@ impl WakeFlag {
     fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
-    /// Polls `future` if it is awake.
+    /// Polls `future` if it was woken, and clears the flag.
     fn poll<T>(self: &Arc<Self>, waker: &Waker, future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Poll<T> {
         if !self.is_set() || !self.0.swap(false, Ordering::Relaxed) {
             return Poll::Pending;
@@ -43,7 +43,7 @@ struct Task {
     future: Pin<Box<dyn Future<Output = ()>>>,
     woken: Arc<WakeFlag>,
     waker: Waker,
-    /// Where its CPU time is added up, when somebody asks for it.
+    /// Accumulator for the task's CPU time, if it is metered.
     cpu: Option<Rc<Cell<Duration>>>,
 }
 
@@ -60,7 +60,7 @@ impl Task {
     }
 }
 
-/// The tasks of a thread and the ring that wakes them. Clones are the same.
+/// One thread's tasks and the io_uring that wakes them. Clones share both.
 #[derive(Clone)]
 pub struct Executor {
     uring: Uring,
@@ -68,17 +68,17 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// None yet.
+    /// Creates an executor without tasks.
     pub fn new(uring: Uring) -> Executor {
         Executor { uring, tasks: Rc::default() }
     }
 
-    /// Adds one; it runs when somebody turns.
+    /// Adds a task, which first runs at the next poll.
     pub fn spawn(&self, future: impl Future<Output = ()> + 'static) {
         self.add(None, future);
     }
 
-    /// Adds one whose CPU time is added to `cpu`.
+    /// Adds a task whose CPU time accumulates in `cpu`.
     pub fn spawn_metered(&self, cpu: &Rc<Cell<Duration>>, future: impl Future<Output = ()> + 'static) {
         self.add(Some(cpu.clone()), future);
     }
@@ -89,13 +89,13 @@ impl Executor {
         self.tasks.borrow_mut().push(Task { future: Box::pin(future), woken, waker, cpu });
     }
 
-    /// Lets each that is awake go on once, then hands out completions; never waits.
+    /// Polls each woken task once, then processes I/O completions. Never blocks.
     pub fn poll(&self) {
         self.poll_tasks();
         self.poll_uring();
     }
 
-    /// As [`Tasks::turn`]; sleeps until something completes when nobody can go on.
+    /// Like [`Executor::poll`], but blocks for a completion if tasks remain and none is woken.
     pub fn poll_blocking(&self) {
         self.poll_tasks();
         if !self.tasks.borrow().is_empty() {
@@ -103,24 +103,25 @@ impl Executor {
         }
     }
 
-    /// As [`Tasks::turn`]; sleeps for at most `limit`, or until something completes, when nobody can go on.
+    /// Like [`Executor::poll`], but if no task is woken, blocks until a completion arrives or `limit` has passed.
     pub fn poll_timeout(&self, limit: Duration) {
         self.poll_tasks();
         if self.any_woken() {
             self.poll_uring();
         } else if self.uring.in_flight() > 0 {
-            self.uring.poll().and_then(|_| self.uring.wait_timeout(limit)).expect("the ring works");
+            self.uring.poll().and_then(|_| self.uring.wait_timeout(limit)).expect("failed to wait on io_uring");
         } else {
             std::thread::sleep(limit);
         }
     }
 
-    /// Turns until none is left.
+    /// Runs until all tasks have finished.
     pub fn run(&self) {
         self.run_spinning(Duration::ZERO);
     }
 
-    /// The same; looks for completions for so long before each sleep, as a core that was given a time to spin does.
+    /// Like [`Executor::run`], but polls for completions for up to `limit` before each sleep, like kvnode's
+    /// `--spin-us`.
     pub fn run_spinning(&self, limit: Duration) {
         loop {
             self.poll_tasks();
@@ -132,7 +133,7 @@ impl Executor {
         }
     }
 
-    /// Until somebody is awake, for so long at most.
+    /// Polls for completions until a task is woken or `limit` has passed.
     fn spin(&self, limit: Duration) {
         let started = Instant::now();
         while !self.any_woken() && started.elapsed() < limit {
@@ -140,7 +141,7 @@ impl Executor {
         }
     }
 
-    /// Runs a future to its end, and the tasks beside it.
+    /// Runs `future` to completion, concurrently with the spawned tasks.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let (woken, mut future) = (WakeFlag::new(), pin!(future));
         let waker = Waker::from(woken.clone());
@@ -153,16 +154,16 @@ impl Executor {
         }
     }
 
-    /// Hands out completions; sleeps until there are some when nobody is awake.
+    /// Processes completions. Blocks for one unless `woken` is set or a task is woken.
     ///
     /// # Panics
-    /// When nobody is awake and nothing is in flight: somebody waits for what never comes.
+    /// Panics on a deadlock: no task is woken and no I/O is in flight.
     fn poll_or_park(&self, woken: bool) {
         if woken || self.any_woken() {
             return self.poll_uring();
         }
-        assert!(self.uring.in_flight() > 0, "a task waits for what never comes");
-        self.uring.poll_blocking().expect("the ring works");
+        assert!(self.uring.in_flight() > 0, "deadlock: a task is pending, but no I/O is in flight");
+        self.uring.poll_blocking().expect("failed to wait on io_uring");
     }
 
     fn any_woken(&self) -> bool {
@@ -170,10 +171,10 @@ impl Executor {
     }
 
     fn poll_uring(&self) {
-        self.uring.poll().expect("the ring works");
+        self.uring.poll().expect("failed to poll io_uring");
     }
 
-    /// The list is taken out meanwhile, because a task may add others.
+    /// Polls each woken task once. The list is moved out during polling, because a task may spawn others.
     fn poll_tasks(&self) {
         let mut tasks = self.tasks.take();
         tasks.retain_mut(|task| task.poll().is_pending());

@@ -1,5 +1,6 @@
-//! The same overwrites on fjall, another log-structured store in Rust. Its log cannot be switched off; what it writes
-//! there is not counted, since the engine's own log is not part of these benches either.
+//! The `overwrite` scenario on fjall, another LSM engine in Rust.
+//!
+//! fjall's journal cannot be disabled. Its bytes are excluded, because the ringkv scenario has no WAL either.
 
 use crate::Bench;
 use crate::data::{USER_BYTES, Values, present, shuffled};
@@ -14,20 +15,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Everything but its log lies below this folder.
+/// The directory that holds all of fjall's data except its journal.
 const TABLES: &str = "keyspaces";
-/// How often its files are looked at: a table lives for longer.
+/// Sampling interval for file sizes, shorter than the lifetime of a table.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Without a compaction for so long, it is settled.
+/// Compaction counts as finished after this time without activity.
 const IDLE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Runs it, and tells how it was counted.
+/// Runs the scenario and adds notes on how its bytes were counted.
 pub fn overwrite(bench: &mut Bench) {
     let (dir, entries, values) = (bench.temp_dir(), bench.scaled(ENTRIES), Values::new());
     let database = Database::builder(dir.path()).cache_size(bench.cache_bytes() as u64).manual_journal_persist(true);
-    let database = database.open().expect("an empty folder opens");
+    let database = database.open().expect("failed to open fjall");
     let options = || KeyspaceCreateOptions::default().max_memtable_size(bench.memtable_bytes() as u64);
-    let keyspace = database.keyspace("bench", options).expect("a sound disk");
+    let keyspace = database.keyspace("bench", options).expect("failed to create the keyspace");
     put_all(&keyspace, entries, &values, 0);
     wait_for_compaction(&database, &keyspace);
     let (sampler, io) = (DirSampler::start(dir.path().join(TABLES)), bytes_to_disk());
@@ -48,25 +49,23 @@ pub fn overwrite(bench: &mut Bench) {
     };
     done.report(bench, "fjall: ", false);
     let all = io as f64 / (entries * PASSES * USER_BYTES) as f64;
-    bench.report.row("fjall: written a user byte, with its log", Target::None, all, "bytes");
+    bench.report.row("fjall: written per user byte, with journal", Target::None, all, "bytes");
     bench
         .report
-        .note("fjall: no compression, its log left to the system, jobs on threads of its own; bytes are the greatest");
-    bench.report.note(
-        "  lengths of all files below its tables' folder, looked at every 10 ms; with its log: what the kernel says",
-    );
-    bench.report.note("  this process wrote (write_bytes in /proc/self/io)");
+        .note("fjall: no compression, no journal fsync, background work on its own threads. Bytes written are the");
+    bench.report.note("  maximum sizes of its table files, sampled every 10 ms. The figure with the journal is the");
+    bench.report.note("  kernel's count for this process (write_bytes in /proc/self/io).");
 }
 
 fn put_all(keyspace: &Keyspace, entries: u64, values: &Values, pass: u64) {
     for number in shuffled(entries, pass).into_iter().map(u64::from) {
-        keyspace.insert(present(number), &values.for_key(number, pass)[..]).expect("a sound disk");
+        keyspace.insert(present(number), &values.for_key(number, pass)[..]).expect("insert failed");
     }
 }
 
-/// Flushes, and waits until it compacts no more.
+/// Flushes the memtable and waits until compaction is idle.
 fn wait_for_compaction(database: &Database, keyspace: &Keyspace) {
-    keyspace.rotate_memtable_and_wait().expect("a sound disk");
+    keyspace.rotate_memtable_and_wait().expect("flush failed");
     let mut quiet = Instant::now();
     while quiet.elapsed() < IDLE_PERIOD {
         thread::sleep(POLL_INTERVAL);
@@ -76,23 +75,23 @@ fn wait_for_compaction(database: &Database, keyspace: &Keyspace) {
     }
 }
 
-/// Bytes that this process caused to be written.
+/// Returns the bytes that this process has written to storage, according to the kernel.
 fn bytes_to_disk() -> u64 {
     let text = fs::read_to_string("/proc/self/io").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     line.and_then(|bytes| bytes.trim().parse().ok()).unwrap_or_default()
 }
 
-/// What was seen of a folder.
+/// Sampled space use of a directory, in bytes.
 #[derive(Default)]
 struct DirUsage {
-    /// Bytes that were not there at the start.
+    /// Bytes added since sampling started, including files that were deleted later.
     written: u64,
     peak: u64,
     now: u64,
 }
 
-/// A thread that looks at a folder.
+/// A thread that periodically samples the file sizes in a directory.
 struct DirSampler {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<DirUsage>,
@@ -108,7 +107,7 @@ impl DirSampler {
         let thread = thread::spawn(move || {
             let mut usage = DirUsage::default();
             loop {
-                // One look is taken after the stop, so that the end is seen.
+                // Take one more sample after the stop request, to capture the final state.
                 let last = stopped.load(Ordering::Relaxed);
                 usage.now = 0;
                 sample_dir(&folder, &mut lengths, &mut usage.now);
@@ -125,11 +124,12 @@ impl DirSampler {
 
     fn stop(self) -> DirUsage {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the watch does not panic")
+        self.thread.join().expect("the sampler thread panicked")
     }
 }
 
-/// Notes the greatest length of each file, and adds up those of now. Files may go meanwhile.
+/// Updates each file's maximum size in `lengths` and adds the current sizes to `now`. Skips files that disappear during
+/// the scan.
 fn sample_dir(folder: &Path, lengths: &mut BTreeMap<PathBuf, u64>, now: &mut u64) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };

@@ -1,4 +1,6 @@
-//! A shard's tree with the jobs that its store would run beside it. Every call of flush and merge is in this file.
+//! Drives one shard's tree with the flush, compaction and write throttling that a store would run.
+//!
+//! Every flush and compaction of the engine benchmarks is started from this file.
 
 use crate::counting::{CountingDisk, FileKind};
 use crate::data::{Key, Values, present, shuffled};
@@ -19,44 +21,44 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// What a store takes for its memtables when nobody says otherwise.
+/// A store's default memtable budget.
 pub const MEMTABLE_BYTES: usize = 64 << 20;
-/// And for its block cache.
+/// A store's default block cache size.
 pub const CACHE_BYTES: usize = 64 << 20;
-/// A memtable that is never flushed for its size.
+/// A memtable budget that never triggers a flush.
 pub const MEMTABLE_NO_LIMIT: usize = usize::MAX / 2;
-/// The store's folder, and that of its tables.
+/// The store's directory.
 const STORE_DIR: &str = "store-0000";
 pub const TABLES_DIR: &str = "store-0000/tables";
-/// Puts between two turns of the jobs: the keys of one call.
+/// Puts between two polls of the background jobs, equal to the keys of one batch call.
 pub const PUTS_PER_POLL: u64 = 64;
 
-/// The disk of these benches.
+/// The disk that the engine benchmarks use.
 pub type BenchDisk = CountingDisk<UringDisk>;
 
-/// A tree, its disk, and the jobs beside it.
+/// A tree with its disk, executor and background jobs.
 pub struct Harness {
     pub disk: BenchDisk,
     pub executor: Executor,
     pub engine: Engine<BenchDisk>,
     pub tree: Tree<BenchDisk>,
-    /// A memtable above this is flushed.
+    /// Memtable size that triggers a flush.
     memtable_bytes: usize,
-    /// Index of the last write.
+    /// Log index of the last write.
     index: u64,
     flush: Job,
     compaction: Job,
-    /// How long writes waited for room in memory.
+    /// Total time that writes stalled because the memtables were full.
     stall_time: Cell<Duration>,
-    /// And for their pace.
+    /// Total time that writes were delayed by the throttle.
     throttle_time: Cell<Duration>,
     limiter: Cell<WriteLimiter>,
     started: Instant,
-    /// Bytes written since the last turn.
+    /// Bytes written since the throttle last ran.
     unthrottled_bytes: Cell<usize>,
 }
 
-/// A kind of job, of which one runs at a time.
+/// One kind of background job. At most one job of a kind runs at a time.
 #[derive(Default)]
 struct Job {
     running: Rc<Cell<bool>>,
@@ -68,25 +70,26 @@ impl Job {
         let running = self.running.clone();
         running.set(true);
         executor.spawn_metered(&self.cpu, async move {
-            work.await.expect("a job on a sound disk succeeds");
+            work.await.expect("a background job failed");
             running.set(false);
         });
     }
 }
 
 impl Harness {
-    /// The tree of a new store in `dir`.
+    /// Creates a new store in `dir` and opens its tree.
     pub fn open(dir: &Path, cache_bytes: usize, memtable_bytes: usize) -> Harness {
         Harness::open_with(dir, memtable_bytes, EngineOptions { cache_bytes, seed: 1, ..EngineOptions::default() })
     }
 
-    /// The tree of a new store in `dir`, whose engine is set up so.
+    /// Like [`Harness::open`], with explicit engine options.
     pub fn open_with(dir: &Path, memtable_bytes: usize, options: EngineOptions) -> Harness {
-        let uring = Uring::new(UringOptions::default()).expect("this system has io_uring");
-        let root = Root::open(dir).expect("the folder can be written to");
+        let uring = Uring::new(UringOptions::default()).expect("io_uring is unavailable");
+        let root = Root::open(dir).expect("failed to open the benchmark directory");
         let disk = CountingDisk::new(UringDisk::with_root(root, uring.clone()));
         let executor = Executor::new(uring);
-        let engine = executor.block_on(Engine::open(disk.clone(), STORE_DIR, options)).expect("an empty folder opens");
+        let engine =
+            executor.block_on(Engine::open(disk.clone(), STORE_DIR, options)).expect("failed to open the engine");
         let tree = engine.tree(ShardId(1));
         let (flush, compaction) = (Job::default(), Job::default());
         let (stall_time, throttle_time, limiter, unthrottled_bytes) = Default::default();
@@ -108,7 +111,7 @@ impl Harness {
         }
     }
 
-    /// Writes a key, and takes a turn now and then. Waits while two memtables are full.
+    /// Writes a key and polls the background jobs every [`PUTS_PER_POLL`] writes. Blocks while two memtables are full.
     pub fn put(&mut self, key: &Key, value: Bytes) {
         self.write(key, value);
         if self.index.is_multiple_of(PUTS_PER_POLL) {
@@ -116,14 +119,14 @@ impl Harness {
         }
     }
 
-    /// Writes a key and does nothing else.
+    /// Writes a key without polling the background jobs.
     pub fn write(&mut self, key: &Key, value: Bytes) {
         self.index += 1;
         self.unthrottled_bytes.set(self.unthrottled_bytes.get() + key.len() + value.len());
         self.tree.put(self.index, KEYSPACE, key, value);
     }
 
-    /// Starts the jobs that are due and gives each a slice; goes on with them until there is room for a write.
+    /// Starts the jobs that are due, polls each once, and applies the throttle. Blocks while two memtables are full.
     pub fn poll_jobs(&self) {
         self.start_jobs();
         self.executor.poll();
@@ -138,7 +141,7 @@ impl Harness {
         }
     }
 
-    /// Leaves the jobs the time that the engine asks for, as a store does that answers later.
+    /// Runs the background jobs for the write delay that the engine requests. A store delays its replies instead.
     fn throttle(&self) {
         let (ns_per_byte, now) = (self.engine.write_delay_ns_per_byte(self.memtable_bytes), self.started.elapsed());
         let mut limiter = self.limiter.get();
@@ -153,13 +156,13 @@ impl Harness {
         }
     }
 
-    /// As [`Drive::tend`] when no write is due before `limit` has passed: sleeps when the jobs do.
+    /// Starts and polls the jobs when no write is due. Sleeps for up to `limit` if the jobs are idle or wait for I/O.
     pub fn poll_jobs_timeout(&self, limit: Duration) {
         self.start_jobs();
         self.executor.poll_timeout(limit);
     }
 
-    /// Whether one memtable is being flushed and the next is full too.
+    /// Returns whether one memtable is being flushed and the next is also full.
     fn is_full(&self) -> bool {
         self.flush.running.get() && self.engine.memtable_bytes() >= 2 * self.memtable_bytes
     }
@@ -178,7 +181,7 @@ impl Harness {
         self.flush.start(&self.executor, self.tree.flush(at, Vec::new()));
     }
 
-    /// Flushes what is in memory and merges until nothing wants to be merged.
+    /// Flushes the memtable, runs a full compaction, and deletes obsolete files.
     pub fn compact_fully(&self) {
         self.executor.run();
         self.start_flush();
@@ -188,12 +191,12 @@ impl Harness {
         self.executor.block_on(self.engine.purge_obsolete_files());
     }
 
-    /// Puts entries 0..`count`, in an order without a pattern.
+    /// Puts entries `0..count` in pseudorandom order.
     pub fn load(&mut self, count: u64, values: &Values, pass: u64, progress: &ProgressBar) {
         self.load_with_keys(count, values, pass, present, progress);
     }
 
-    /// As [`Drive::load`], with keys of another kind.
+    /// Like [`Harness::load`], with keys from `key_fn`.
     pub fn load_with_keys(
         &mut self,
         count: u64,
@@ -210,39 +213,39 @@ impl Harness {
         }
     }
 
-    /// How many tables may have to be asked for one key.
+    /// Returns the number of sorted runs, which is the most tables that a lookup may check.
     pub fn sorted_runs(&self) -> usize {
         self.tree.run_count()
     }
 
-    /// CPU time of flushes and of merges, without what the kernel does for them.
+    /// Returns the CPU time of flushes and of compactions, excluding the kernel's I/O work for them.
     pub fn jobs_cpu(&self) -> (Duration, Duration) {
         (self.flush.cpu.get(), self.compaction.cpu.get())
     }
 
-    /// How long writes waited to leave the jobs their time.
+    /// Returns the total time that writes were delayed by the throttle.
     pub fn throttle_time(&self) -> Duration {
         self.throttle_time.get()
     }
 
-    /// How long writes waited because two memtables were full.
+    /// Returns the total time that writes stalled because two memtables were full.
     pub fn stall_time(&self) -> Duration {
         self.stall_time.get()
     }
 
-    /// Bytes written to tables and manifests.
+    /// Returns the bytes written to tables and manifests.
     pub fn bytes_written(&self) -> u64 {
         self.disk.counts(FileKind::Table).bytes_written + self.disk.counts(FileKind::Manifest).bytes_written
     }
 }
 
-/// Flushes a tree whose disk answers at once; `index` is that of its last write.
+/// Flushes a tree on an in-memory disk. `index` is the log index of the tree's last write.
 pub fn flush_to_memory(tree: &Tree<FaultDisk>, index: u64) {
-    block_on(tree.flush(FlushPoint { index, ..FlushPoint::default() }, Vec::new())).expect("the disk is sound");
+    block_on(tree.flush(FlushPoint { index, ..FlushPoint::default() }, Vec::new())).expect("flush failed");
 }
 
-/// All table files below a store's folder.
+/// Returns the paths of all table files of the store in `dir`.
 pub fn tables(dir: &Path) -> Vec<PathBuf> {
-    let listed = std::fs::read_dir(dir.join(TABLES_DIR)).expect("the store is there");
-    listed.map(|entry| entry.expect("it can be listed").path()).collect()
+    let listed = std::fs::read_dir(dir.join(TABLES_DIR)).expect("failed to list the tables");
+    listed.map(|entry| entry.expect("failed to read a directory entry").path()).collect()
 }

@@ -1,6 +1,8 @@
-//! What the machine does beside the soak, so that its stalls are not mistaken for the engine's: on each CPU a pinned
-//! thread that sleeps 1 ms and records how late it woke, and a probe that writes 4 KiB and calls fdatasync. Both by
-//! windows of time, to be laid beside the waits of puts. The pinned threads also tell how much the processor's speed changed.
+//! Host noise monitor for the `soak` scenario, which separates host stalls from engine stalls.
+//!
+//! One pinned thread per CPU sleeps for 1 ms and records how late it wakes. A probe writes 4 KiB and calls fdatasync.
+//! Both keep their maximum per time window, for comparison with the put latencies of that window. The pinned threads
+//! also measure how much the CPU's speed varies.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::fs::File;
@@ -13,20 +15,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// How long a window is.
+/// Length of a time window.
 pub const WINDOW: Duration = Duration::from_millis(50);
 const METER_INTERVAL: Duration = Duration::from_millis(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_BYTES: usize = 4096;
-/// Multiplications that wait for each other: some microseconds.
+/// Number of dependent multiplications in one CPU speed sample, which takes a few microseconds.
 const SPEED_PROBE_STEPS: u64 = 2000;
 
-/// The longest of something in each window since the start.
+/// The maximum duration seen in each time window since the start.
 #[derive(Default)]
 pub struct WindowMaxima(Vec<Duration>);
 
 impl WindowMaxima {
-    /// Something took `took` and touched all windows between two times.
+    /// Records `elapsed` in every window that overlaps the period `from` to `to`.
     pub fn record(&mut self, from: Duration, to: Duration, elapsed: Duration) {
         let last = window(to);
         if self.0.len() <= last {
@@ -35,7 +37,7 @@ impl WindowMaxima {
         self.0[window(from)..=last].iter_mut().for_each(|longest| *longest = elapsed.max(*longest));
     }
 
-    /// The longest in all windows that two times touch.
+    /// Returns the maximum over all windows that overlap the period `from` to `to`.
     pub fn longest(&self, from: Duration, to: Duration) -> Duration {
         let (from, to) = (window(from), window(to).min(self.0.len().saturating_sub(1)));
         self.0.get(from..=to).unwrap_or_default().iter().copied().max().unwrap_or_default()
@@ -51,7 +53,7 @@ fn window(at: Duration) -> usize {
     (at.as_nanos() / WINDOW.as_nanos()) as usize
 }
 
-/// The shortest time that the same small work took in each second: others who run between do not count.
+/// The shortest time of a fixed computation in each second. Taking the minimum excludes preemption.
 #[derive(Default)]
 struct CpuSpeed(Vec<Duration>);
 
@@ -63,7 +65,7 @@ impl CpuSpeed {
         self.0[second] = elapsed.min(self.0[second]);
     }
 
-    /// The speed in the slowest second, as a share of that in the fastest.
+    /// Returns the speed in the slowest second divided by the speed in the fastest.
     fn min_ratio(&self) -> f64 {
         let known = self.0.iter().filter(|elapsed| **elapsed < Duration::MAX);
         let (fastest, slowest) = (known.clone().min(), known.max());
@@ -71,17 +73,17 @@ impl CpuSpeed {
     }
 }
 
-/// What the threads beside the soak saw.
+/// Host noise measured during the soak.
 pub struct NoiseReport {
-    /// How late threads woke.
+    /// Wake-up delays.
     pub hiccups: WindowMaxima,
-    /// How long flushes took.
+    /// Durations of the probe's write and fdatasync.
     pub syncs: WindowMaxima,
-    /// The speed of a processor in its slowest second, as a share of its fastest.
+    /// A CPU's speed in its slowest second divided by that in its fastest, for the worst CPU.
     pub min_cpu_speed: f64,
 }
 
-/// The threads beside the soak.
+/// The meter and probe threads.
 pub struct NoiseMonitor {
     stop: Arc<AtomicBool>,
     hiccups: Vec<JoinHandle<(WindowMaxima, CpuSpeed)>>,
@@ -89,7 +91,7 @@ pub struct NoiseMonitor {
 }
 
 impl NoiseMonitor {
-    /// Starts them; times count from `begun`.
+    /// Starts the threads. Times are relative to `started`, and the probe's file is created in `dir`.
     pub fn start(started: Instant, dir: &Path) -> NoiseMonitor {
         let stop = Arc::new(AtomicBool::new(false));
         let hiccups = allowed_cpus().into_iter().map(|cpu| {
@@ -102,17 +104,17 @@ impl NoiseMonitor {
         NoiseMonitor { stop, hiccups, probe }
     }
 
-    /// Ends them.
+    /// Stops the threads and returns their measurements.
     pub fn stop(self) -> NoiseReport {
         self.stop.store(true, Ordering::Relaxed);
         let (mut hiccups, mut min_cpu_speed) = (WindowMaxima::default(), 1.0_f64);
         for meter in self.hiccups {
-            let (late, speed) = meter.join().expect("a meter does not panic");
+            let (late, speed) = meter.join().expect("a meter thread panicked");
             hiccups.merge(&late);
             min_cpu_speed = min_cpu_speed.min(speed.min_ratio());
         }
-        let probe = self.probe.join().expect("the probe does not panic");
-        NoiseReport { hiccups, syncs: probe.expect("the folder can be written to"), min_cpu_speed }
+        let probe = self.probe.join().expect("the probe thread panicked");
+        NoiseReport { hiccups, syncs: probe.expect("the fdatasync probe failed"), min_cpu_speed }
     }
 }
 
@@ -124,7 +126,7 @@ fn allowed_cpus() -> Vec<usize> {
 fn hiccups(cpu: usize, started: Instant, stop: &AtomicBool) -> (WindowMaxima, CpuSpeed) {
     let mut cpu_set = CpuSet::new();
     cpu_set.set(cpu);
-    sched_setaffinity(None, &cpu_set).expect("a thread may run where it is allowed to");
+    sched_setaffinity(None, &cpu_set).expect("failed to pin the meter thread");
     let (mut late, mut speed) = (WindowMaxima::default(), CpuSpeed::default());
     while !stop.load(Ordering::Relaxed) {
         let from = started.elapsed();

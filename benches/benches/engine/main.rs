@@ -1,5 +1,7 @@
-//! The storage engine through one shard's tree, without a server: lookups, amplification, stalls, restarts, and what tables cost
-//! in memory, each beside what is asked of it; why blocks are as large as they are, and values stand with their keys.
+//! Storage engine benchmarks on one shard's tree, without a server.
+//!
+//! The scenarios measure lookups, amplification, write stalls, recovery time, table metadata size, and the effect of
+//! block and value sizes. Each result is printed with its target, if it has one.
 //!
 //! `cargo bench -p ringkv-benches --bench engine -- [SCENARIO..] [--dir PATH] [--json FILE] [--scale F]`
 
@@ -30,52 +32,52 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Fewest entries of anything, however small the scale.
+/// Minimum entry count at any scale.
 const ENTRIES_MIN: u64 = 1000;
 
 #[derive(Parser)]
-#[command(name = "engine", about = "Measures the storage engine through one shard's tree.")]
+#[command(name = "engine", about = "Benchmarks the storage engine on one shard's tree.")]
 struct Args {
-    /// What to run; all but the soak when nothing is named.
+    /// Scenarios to run [default: all except sizes and soak].
     scenarios: Vec<Scenario>,
-    /// Where files go: a folder of its own is made there, and removed in the end.
+    /// Directory for data files. Each scenario creates a temporary subdirectory and removes it afterward.
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     dir: PathBuf,
-    /// Appends one JSON line a row to this file.
+    /// Appends one JSON line per result row to this file.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Multiplies all counts of entries: 0.01 for a first look. Figures asked for are those of scale 1.
+    /// Scales entry counts and memory budgets, such as 0.01 for a quick run. The targets apply to scale 1.
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
-    /// How long the soak takes.
+    /// Duration of the soak scenario, in seconds.
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Said by cargo.
+    /// Passed by `cargo bench` and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// Lookups of a million entries that memory knows: memtable, block cache, default budgets.
+    /// Lookups in 1 million entries: from the memtable, from the block cache, and with default budgets.
     Memory,
-    /// Lookups of ten million entries beside a small cache, and the same disk read by fio.
+    /// Lookups in 10 million entries with a small cache, compared with fio on the same disk.
     Disk,
-    /// Ten overwrites of two million entries: bytes written, space taken, puts a second.
+    /// 10 overwrite passes over 2 million entries: write amplification, space amplification and put rate.
     Overwrite,
-    /// What a table costs in memory for a key, and how often its filter is wrong.
+    /// Filter and index size per key, and the filter's false-positive rate.
     Budgets,
-    /// The memtable beside maps in order: put, get, walk, seek.
+    /// The memtable compared with ordered maps: put, get, scan and seek.
     Memtables,
-    /// Blocks and values of several sizes: what reads and merges cost. Runs only when it is named.
+    /// Read and compaction cost at several block and value sizes. Runs only when named.
     Sizes,
-    /// Opening after a kill with a full memtable budget to redo.
+    /// Recovery after a crash, with a full memtable budget to replay.
     Restart,
-    /// Overwrites at 70% of the highest rate, for minutes: how long a put waits. Runs only when it is named.
+    /// Put latency during minutes of overwrites at 70% of the peak rate. Runs only when named.
     Soak,
 }
 
-/// What every scenario needs.
+/// Settings and the report, shared by all scenarios.
 struct Bench {
     dir: PathBuf,
     scale: f64,
@@ -83,29 +85,29 @@ struct Bench {
 }
 
 impl Bench {
-    /// A count of entries at this run's scale.
+    /// Scales an entry count.
     fn scaled(&self, entries: u64) -> u64 {
         ((entries as f64 * self.scale) as u64).max(ENTRIES_MIN)
     }
 
-    /// The memtable's budget at this run's scale: how often an entry is merged hangs on how many memtables there are.
+    /// Returns the scaled memtable budget. Scaling it preserves the number of flushes, and so the write amplification.
     fn memtable_bytes(&self) -> usize {
         (harness::MEMTABLE_BYTES as f64 * self.scale) as usize
     }
 
-    /// The cache's budget at this run's scale.
+    /// Returns the scaled cache budget.
     fn cache_bytes(&self) -> usize {
         (harness::CACHE_BYTES as f64 * self.scale) as usize
     }
 
-    /// An empty folder, gone when dropped.
+    /// Creates an empty directory that is removed on drop.
     fn temp_dir(&self) -> TempDir {
-        TempDir::with_prefix_in("engine-", &self.dir).expect("the folder can be written to")
+        TempDir::with_prefix_in("engine-", &self.dir).expect("failed to create a directory under --dir")
     }
 
-    /// Shows how far a long phase is; draws only on a terminal.
+    /// Returns a progress bar, which draws only on a terminal.
     fn progress(&self, label: &str, steps: u64) -> ProgressBar {
-        let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}% {eta}").expect("the template is sound");
+        let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}% {eta}").expect("the template is valid");
         let bar = ProgressBar::with_draw_target(Some(steps), ProgressDrawTarget::stderr_with_hz(4));
         bar.with_style(style).with_message(label.to_owned())
     }
@@ -113,8 +115,12 @@ impl Bench {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    anyhow::ensure!(args.scale > 0.0 && args.scale.is_finite(), "--scale {} is no scale", args.scale);
-    std::fs::create_dir_all(&args.dir).with_context(|| format!("making {}", args.dir.display()))?;
+    anyhow::ensure!(
+        args.scale > 0.0 && args.scale.is_finite(),
+        "--scale must be positive and finite, got {}",
+        args.scale
+    );
+    std::fs::create_dir_all(&args.dir).with_context(|| format!("creating {}", args.dir.display()))?;
     let environment = environment::describe(&args.dir, args.scale);
     let mut bench = Bench { dir: args.dir, scale: args.scale, report: Report::new(args.json.as_deref(), environment)? };
     let all = Scenario::value_variants()

@@ -1,5 +1,5 @@
-//! Lookups of a million entries that memory knows: in the memtable, in tables whose blocks are all in the cache, and
-//! with the budgets that a store has by default.
+//! The `memory` scenario: lookups in 1 million entries from the memtable, from fully cached tables, and with a store's
+//! default memory budgets.
 
 use crate::Bench;
 use crate::data::{Key, VALUE_BYTES, Values, absent, keys, present, shuffled};
@@ -13,11 +13,11 @@ use std::rc::Rc;
 use std::time::Instant;
 
 const ENTRIES: u64 = 1_000_000;
-/// A cache that holds a block of each key, though a block takes whole pages.
+/// A cache size that holds every block, even though cached blocks occupy whole pages.
 pub const FULL_CACHE_BYTES: usize = 256 << 20;
-/// Keys of one call.
+/// Keys per batch.
 pub const BATCH: usize = 64;
-/// Measurements of one figure, of which the median counts.
+/// Repetitions of each measurement. The median is reported.
 const ROUNDS: usize = 5;
 
 const BATCHED_TARGET: f64 = 5e6;
@@ -44,13 +44,13 @@ fn in_the_cache(bench: &mut Bench) {
     harness.compact_fully();
     for number in 0..bench.scaled(ENTRIES) {
         let got = harness.executor.block_on(harness.tree.get(KEYSPACE, &present(number)));
-        assert!(got.expect("a sound disk").is_some(), "key {number} was put");
+        assert!(got.expect("get failed").is_some(), "key {number} must exist");
     }
     measure(bench, "cache", &harness);
     bench.report.row("cache: sorted runs", Target::None, harness.sorted_runs() as f64, "runs");
 }
 
-/// What the cache does not know is asked from the disk, all keys of a call side by side.
+/// Measures batched lookups in which the cache misses of a batch are read from disk concurrently.
 fn with_default_budgets(bench: &mut Bench) {
     let dir = bench.temp_dir();
     let harness = loaded(bench, Harness::open(dir.path(), bench.cache_bytes(), bench.memtable_bytes()));
@@ -64,7 +64,7 @@ fn with_default_budgets(bench: &mut Bench) {
         harness.tree.multi_get_cached(batch.iter().map(|key| LookupKey::new(KEYSPACE, key)), |lookup| {
             match lookup {
                 Lookup::NeedsIo => misses.push(at),
-                found => assert!(found != Lookup::Absent, "every key was put"),
+                found => assert!(found != Lookup::Absent, "every key must exist"),
             }
             at += 1;
         });
@@ -73,14 +73,14 @@ fn with_default_budgets(bench: &mut Bench) {
             let get = harness.tree.get(KEYSPACE, &batch[at]);
             harness
                 .executor
-                .spawn(async move { assert!(get.await.expect("a sound disk").is_some(), "every key was put") });
+                .spawn(async move { assert!(get.await.expect("get failed").is_some(), "every key must exist") });
         }
         harness.executor.run();
     }
     let rate = lookup_keys.len() as f64 / started.elapsed().as_secs_f64();
     bench.report.row("default budgets: batches of 64", Target::None, rate, "keys/s");
     let share = disk_lookups as f64 / lookup_keys.len() as f64 * 100.0;
-    bench.report.row("default budgets: asked from the disk", Target::None, share, "% of keys");
+    bench.report.row("default budgets: read from disk", Target::None, share, "% of keys");
 }
 
 fn loaded(bench: &Bench, mut harness: Harness) -> Harness {
@@ -91,7 +91,7 @@ fn loaded(bench: &Bench, mut harness: Harness) -> Harness {
     harness
 }
 
-/// The four figures of lookups that never wait.
+/// Measures in-memory lookups of present and absent keys, batched and one by one.
 fn measure(bench: &mut Bench, source: &str, harness: &Harness) {
     let order = shuffled(bench.scaled(ENTRIES), 2);
     let misses = Rc::new(Cell::new(0));
@@ -115,11 +115,11 @@ fn measure(bench: &mut Bench, source: &str, harness: &Harness) {
         bench.report.row(format!("{source}: {label}, {batch}"), Target::AtLeast(target), rate, "keys/s");
     }
     let share = misses.get() as f64 / order.len() as f64 * 100.0;
-    bench.report.row(format!("{source}: not known to memory, at most"), Target::None, share, "% of keys");
+    bench.report.row(format!("{source}: cache misses, max"), Target::None, share, "% of keys");
 }
 
-/// Looks keys up, `batch` at once, and copies their values as an answer would. How many were found, and how many only
-/// the disk knows.
+/// Looks up keys in batches of `batch` without I/O, and copies the values as a reply would. Returns the number of keys
+/// found and the number that need a disk read.
 pub fn lookup_cached(harness: &Harness, lookup_keys: &[Key], batch: usize) -> (usize, usize) {
     let (mut found, mut disk) = (0, 0);
     let mut reply = Vec::with_capacity(batch * VALUE_BYTES);
@@ -138,7 +138,7 @@ pub fn lookup_cached(harness: &Harness, lookup_keys: &[Key], batch: usize) -> (u
     (found, disk)
 }
 
-/// The middle one of an odd number of figures.
+/// Returns the median of an odd number of samples.
 pub fn median(samples: impl Iterator<Item = f64>) -> f64 {
     let mut samples: Vec<f64> = samples.collect();
     samples.sort_by(f64::total_cmp);

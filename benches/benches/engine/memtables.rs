@@ -1,5 +1,6 @@
-//! The measurement behind the choice of the memtable: what maps in order take for a put, a get, a walk as a flush makes
-//! it and a seek for a scan, beside the product's hash index, which makes the order when somebody asks for it.
+//! The `memtables` scenario: compares ringkv's hash-indexed memtable with ordered maps.
+//!
+//! It measures put, get, an ordered scan as in a flush, and seek. The ringkv memtable sorts its keys only on demand.
 
 mod maps;
 mod ringkv;
@@ -14,23 +15,23 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 const ENTRIES: u64 = 1_000_000;
-/// Keys of one call.
+/// Keys per batch.
 const BATCH: usize = 64;
 
-/// Something that may be a memtable. Each writes what it copies over what is in `out`.
+/// A candidate memtable structure. Read methods overwrite `out` with the bytes that they copy.
 trait Candidate {
-    /// How many seeks give a figure: few where one makes the whole order.
+    /// Number of seeks to measure. A candidate that sorts all keys for a seek uses fewer.
     const SEEKS: usize = 10_000;
     fn put(&mut self, version: u64, key: &Key, value: Bytes);
-    /// Copies the value of a key that is there.
+    /// Copies the value of an existing key.
     fn get(&self, key: &Key, out: &mut Vec<u8>);
-    /// As [`Candidate::get`] for many keys.
+    /// Like [`Candidate::get`], for a batch of keys.
     fn get_batch(&self, keys: &[Key], out: &mut Vec<u8>) {
         keys.iter().for_each(|key| self.get(key, out));
     }
-    /// Copies all entries, in order, one after the other. How many there were.
+    /// Copies each entry in key order and returns the number of entries.
     fn scan(&self, out: &mut Vec<u8>) -> usize;
-    /// Copies the first entry from `key` on.
+    /// Copies the first entry at or after `key`.
     fn seek(&self, key: &Key, out: &mut Vec<u8>);
 }
 
@@ -43,7 +44,7 @@ pub fn run(bench: &mut Bench) {
     measure(bench, "radix tree (blart), keys of 16 bytes", blart::TreeMap::<Key, maps::Entry>::new());
     let ringkv_memtable = measure(bench, "ringkv", RingkvMemtable::new());
     ringkv_memtable.flush(bench);
-    bench.report.note("ringkv: a seek is the first step of a walk, and that step makes the order of all keys");
+    bench.report.note("ringkv: a seek is the first step of an iterator, which sorts all keys");
 }
 
 fn measure<C: Candidate>(bench: &mut Bench, name: &str, mut candidate: C) -> C {
@@ -58,27 +59,27 @@ fn measure<C: Candidate>(bench: &mut Bench, name: &str, mut candidate: C) -> C {
     let wanted = keys(&shuffled(entries, 2), present);
     let get = time_per_op(entries, || wanted.iter().for_each(|key| candidate.get(key, &mut out)));
     let batch = time_per_op(entries, || wanted.chunks(BATCH).for_each(|batch| candidate.get_batch(batch, &mut out)));
-    // From here on it is frozen, where that makes a difference.
+    // Nothing is written from here on, so a candidate may freeze its contents.
     let scan = time_per_op(entries, || assert_eq!(candidate.scan(&mut out) as u64, entries));
     let lookup_keys = &wanted[..C::SEEKS.min(wanted.len())];
     let seek =
         time_per_op(lookup_keys.len() as u64, || lookup_keys.iter().for_each(|key| candidate.seek(key, &mut out)));
     let results =
-        [("put", put), ("get", get), ("get, 64 at once", batch), ("walk in order, a key", scan), ("seek", seek)];
+        [("put", put), ("get", get), ("get, batches of 64", batch), ("ordered scan, per key", scan), ("seek", seek)];
     for (label, elapsed) in results {
         bench.report.row(format!("{name}: {label}"), Target::None, elapsed.as_nanos() as f64, "ns");
     }
     candidate
 }
 
-/// What one of `count` takes.
+/// Runs `work` and returns its duration divided by `count`.
 fn time_per_op(count: u64, work: impl FnOnce()) -> Duration {
     let started = Instant::now();
     work();
     Duration::from_nanos((started.elapsed().as_nanos() / u128::from(count)) as u64)
 }
 
-/// Copies an entry over what is in `out`.
+/// Replaces the contents of `out` with an entry.
 fn copy(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(key);

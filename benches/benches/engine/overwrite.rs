@@ -1,4 +1,4 @@
-//! Ten overwrites of two million entries: what is written for a byte of the user's, and how much room that takes.
+//! The `overwrite` scenario: write and space amplification over 10 overwrite passes of 2 million entries.
 
 use crate::Bench;
 use crate::counting::FileKind;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 pub const ENTRIES: u64 = 2_000_000;
 pub const PASSES: u64 = 10;
-/// Keys that are looked at in the end: that the last pass is what is there.
+/// Number of keys that are read back to verify the last pass.
 const CHECKED_KEYS: usize = 1000;
 
 const WRITE_AMP_TARGET: f64 = 3.2;
@@ -27,40 +27,40 @@ pub fn run(bench: &mut Bench) {
     crate::fjall::overwrite(bench);
 }
 
-/// What ten overwrites took.
+/// The measurements of the overwrite passes.
 pub struct OverwriteResult {
     pub live_bytes: u64,
-    /// Files that hold data, without any log.
+    /// Bytes written to data files, excluding any WAL or journal.
     pub bytes_written: u64,
     pub bytes_peak: u64,
     pub bytes_compacted: u64,
-    /// Until the last put was taken, and until all was settled.
+    /// Time until the last put, and time until compaction finished.
     pub elapsed: [Duration; 2],
-    /// How long puts waited for room in memory, and for their pace, where it is known.
+    /// Time that puts stalled on full memtables, and time that they were throttled, if known.
     pub waited: Option<[Duration; 2]>,
-    /// The jobs' CPU time where it is known: flushes, merges.
+    /// CPU time of flushes and of compactions, if known.
     pub cpu: Option<[Duration; 2]>,
 }
 
 impl OverwriteResult {
-    /// Adds the rows, each name behind `prefix`.
+    /// Adds the result rows, with `prefix` before each name. `target` selects whether the rows have targets.
     pub fn report(&self, bench: &mut Bench, prefix: &str, target: bool) {
         let target = |max: f64| if target { Target::AtMost(max) } else { Target::None };
         let (live, user) = (self.live_bytes as f64, (self.live_bytes * PASSES) as f64);
         let mut row = |name: &str, target, got, unit| bench.report.row(format!("{prefix}{name}"), target, got, unit);
-        row("written a user byte", target(WRITE_AMP_TARGET), self.bytes_written as f64 / user, "bytes");
-        row("peak space a live byte", target(PEAK_SPACE_TARGET), self.bytes_peak as f64 / live, "bytes");
-        row("settled space a live byte", target(FINAL_SPACE_TARGET), self.bytes_compacted as f64 / live, "bytes");
+        row("written per user byte", target(WRITE_AMP_TARGET), self.bytes_written as f64 / user, "bytes");
+        row("peak space per live byte", target(PEAK_SPACE_TARGET), self.bytes_peak as f64 / live, "bytes");
+        row("compacted space per live byte", target(FINAL_SPACE_TARGET), self.bytes_compacted as f64 / live, "bytes");
         let puts = user / USER_BYTES as f64;
         row("puts", Target::None, puts / self.elapsed[0].as_secs_f64(), "1/s");
-        row("puts, with settling", Target::None, puts / self.elapsed[1].as_secs_f64(), "1/s");
+        row("puts, including full compaction", Target::None, puts / self.elapsed[1].as_secs_f64(), "1/s");
         if let Some([waited, throttled]) = self.waited {
-            row("puts waited for their pace", Target::None, throttled.as_secs_f64(), "s");
-            row("puts waited for room in memory", Target::None, waited.as_secs_f64(), "s");
+            row("puts throttled", Target::None, throttled.as_secs_f64(), "s");
+            row("puts stalled on full memtables", Target::None, waited.as_secs_f64(), "s");
         }
         if let Some([flushes, compactions]) = self.cpu {
-            row("CPU of flushes, without the kernel's", Target::None, flushes.as_secs_f64(), "s");
-            row("CPU of merges, without the kernel's", Target::None, compactions.as_secs_f64(), "s");
+            row("flush CPU, excluding kernel I/O", Target::None, flushes.as_secs_f64(), "s");
+            row("compaction CPU, excluding kernel I/O", Target::None, compactions.as_secs_f64(), "s");
         }
     }
 }
@@ -71,7 +71,7 @@ fn overwrite(bench: &Bench) -> OverwriteResult {
     let progress = bench.progress("overwriting", entries * (PASSES + 1));
     harness.load(entries, &values, 0, &progress);
     harness.compact_fully();
-    // From here it counts: the first load has nothing to merge with.
+    // Start measuring here: the initial load has no older data to compact with.
     harness.disk.reset_peaks();
     let (written, (flushes, compactions)) = (harness.bytes_written(), harness.jobs_cpu());
     let (started, waited, throttled) = (Instant::now(), harness.stall_time(), harness.throttle_time());
@@ -94,12 +94,13 @@ fn overwrite(bench: &Bench) -> OverwriteResult {
     }
 }
 
-/// A bench of a store that loses writes measures nothing, nor does one that counts wrong.
+/// Verifies the counted space against the file sizes, and a sample of keys against the last pass.
 fn check(harness: &Harness, dir: &Path, entries: u64, values: &Values) {
-    let on_disk: u64 = tables(dir).iter().map(|path| path.metadata().expect("it was listed").len()).sum();
-    assert_eq!(harness.disk.counts(FileKind::Table).bytes_now, on_disk, "the tables' space is counted as it is");
+    let on_disk: u64 =
+        tables(dir).iter().map(|path| path.metadata().expect("failed to get a table's size").len()).sum();
+    assert_eq!(harness.disk.counts(FileKind::Table).bytes_now, on_disk, "the counted space must match the file sizes");
     for number in shuffled(entries, 99).into_iter().take(CHECKED_KEYS).map(u64::from) {
-        let got = harness.executor.block_on(harness.tree.get(KEYSPACE, &present(number))).expect("a sound disk");
-        assert_eq!(got.expect("it was put").value, values.for_key(number, PASSES), "key {number}");
+        let got = harness.executor.block_on(harness.tree.get(KEYSPACE, &present(number))).expect("get failed");
+        assert_eq!(got.expect("the key must exist").value, values.for_key(number, PASSES), "key {number}");
     }
 }

@@ -1,4 +1,4 @@
-//! Rows of what was asked and what was got, as a table and as JSON lines.
+//! Reports results and their targets as a table and as JSON lines.
 
 use anyhow::Context;
 use comfy_table::{CellAlignment, Table, TableStyle};
@@ -8,10 +8,10 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-/// What is asked of a figure.
+/// The target for a result.
 #[derive(Clone, Copy)]
 pub enum Target {
-    /// Nothing: it is there to explain the others.
+    /// No target: the row is informational.
     None,
     AtLeast(f64),
     AtMost(f64),
@@ -44,7 +44,7 @@ struct Row {
     unit: &'static str,
 }
 
-/// The rows of the scenario that runs, and where all of them are kept.
+/// Collects the rows of the current scenario and writes them out.
 pub struct Report {
     json: Option<File>,
     environment: Map<String, Value>,
@@ -54,7 +54,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Appends to `json` when it is given; `host` goes into each line.
+    /// Creates a report that also appends to the file `json`, if given. `environment` is added to each JSON line.
     pub fn new(json: Option<&Path>, environment: Map<String, Value>) -> anyhow::Result<Report> {
         let open = |path: &Path| {
             let file = File::options().create(true).append(true).open(path);
@@ -64,27 +64,27 @@ impl Report {
         Ok(Report { json, environment, scenario: "", rows: Vec::new(), notes: Vec::new() })
     }
 
-    /// The next rows are of this scenario.
+    /// Starts the rows of `scenario`.
     pub fn begin(&mut self, scenario: &'static str) {
-        assert!(self.rows.is_empty(), "what {} told was not printed", self.scenario);
+        assert!(self.rows.is_empty(), "the rows of scenario {} were not printed", self.scenario);
         self.scenario = scenario;
     }
 
-    /// Adds a figure.
+    /// Adds a result row.
     pub fn row(&mut self, name: impl Into<String>, target: Target, actual: f64, unit: &'static str) {
-        assert!(actual.is_finite(), "a figure is a number");
+        assert!(actual.is_finite(), "a result must be finite");
         self.rows.push(Row { name: name.into(), target, actual, unit });
     }
 
-    /// Adds words below the table: how something was counted, or why it was not.
+    /// Adds a note below the table, such as how a result was measured or why it is missing.
     pub fn note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
 
-    /// Prints what was added since the last time, and appends it to the file.
+    /// Prints the pending rows and notes, and appends the rows to the JSON file.
     pub fn print(&mut self) -> anyhow::Result<()> {
         let mut table = Table::new();
-        table.load_style(TableStyle::new()).set_header([self.scenario, "asked", "got", "unit", ""]);
+        table.load_style(TableStyle::new()).set_header([self.scenario, "target", "result", "unit", ""]);
         for row in &self.rows {
             let met = row.target.is_met(row.actual).map_or("", |met| if met { "met" } else { "MISSED" });
             table.add_row([&row.name, &row.target.to_string(), &format_number(row.actual), row.unit, met]);
@@ -99,7 +99,7 @@ impl Report {
                 Target::AtLeast(min) => line["asked"] = json!({ "at_least": min }),
                 Target::AtMost(max) => line["asked"] = json!({ "at_most": max }),
             }
-            line.as_object_mut().expect("it was made as one").extend(self.environment.clone());
+            line.as_object_mut().expect("the line is a JSON object").extend(self.environment.clone());
             if let Some(file) = &mut self.json {
                 writeln!(file, "{line}").context("writing the JSON lines")?;
             }
@@ -108,7 +108,7 @@ impl Report {
     }
 }
 
-/// Large numbers whole and with commas, small ones with three digits that count.
+/// Formats a number below 100 with 3 significant digits, and a larger one as an integer with thousands separators.
 fn format_number(number: f64) -> String {
     if number.abs() < 100.0 {
         let decimals = if number == 0.0 { 0 } else { 2 - number.abs().log10().floor() as i32 };

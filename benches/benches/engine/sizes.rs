@@ -1,4 +1,6 @@
-//! Why a block has the size it has, and why values stand with their keys: the same work at several sizes.
+//! The `sizes` scenario: the same workloads at several block and value sizes.
+//!
+//! Its results justify the default block size and the decision not to separate values from keys.
 
 use crate::Bench;
 use crate::counting::FileKind;
@@ -13,10 +15,10 @@ use std::time::{Duration, Instant};
 
 const ENTRIES: u64 = 2_000_000;
 const BLOCK_SIZES: [usize; 4] = [4096, 8192, 16_384, 32_768];
-/// Keys that are looked for on the disk.
+/// Number of lookups in the disk measurement.
 const LOOKUPS: usize = 200_000;
 
-/// Bytes of what is overwritten, and how often.
+/// Logical size of the data that each pass overwrites.
 const LIVE_BYTES: u64 = 232 << 20;
 const PASSES: u64 = 5;
 const VALUE_SIZES: [usize; 5] = [100, 1024, 4096, 16_384, 65_536];
@@ -26,15 +28,13 @@ pub fn run(bench: &mut Bench) {
     bench.report.begin("sizes");
     BLOCK_SIZES.into_iter().for_each(|bytes| measure_block_size(bench, bytes));
     VALUE_SIZES.into_iter().for_each(|bytes| measure_value_size(bench, bytes));
-    bench.report.note(
-        "written a user byte: by flushes and merges, without the log. Values apart from their keys would be written",
-    );
     bench
         .report
-        .note("  once, and once more for each time that their garbage is collected: twice in all at twice the space.");
+        .note("written per user byte: flushes and compactions, excluding the WAL. Key-value separation would write");
+    bench.report.note("  each value once, plus once per garbage collection: about 2x in total at 2x the space.");
 }
 
-/// Reads from the disk beside a cache of a twentieth, and from a cache of all.
+/// Measures lookups from disk with a cache of 5% of the data, then with all data cached.
 fn measure_block_size(bench: &mut Bench, block_bytes: usize) {
     let entries = bench.scaled(ENTRIES);
     let order = shuffled(entries, 2);
@@ -51,26 +51,26 @@ fn measure_block_size(bench: &mut Bench, block_bytes: usize) {
         };
         if cache_bytes < FULL_CACHE_BYTES {
             let gets = get_all(&harness, keys(&order[..LOOKUPS.min(order.len())], present), true, Duration::ZERO);
-            row("disk reads a key", gets.reads_per_key(), "reads");
-            row("rate from the disk", gets.rate(), "keys/s");
-            row("CPU a key", gets.cpu_us_per_key(), "us");
-            row("index and filter a key", harness.engine.stats().mapped_bytes as f64 / entries as f64, "bytes");
+            row("disk reads per key", gets.reads_per_key(), "reads");
+            row("rate from disk", gets.rate(), "keys/s");
+            row("CPU per key", gets.cpu_us_per_key(), "us");
+            row("index and filter per key", harness.engine.stats().mapped_bytes as f64 / entries as f64, "bytes");
             continue;
         }
-        // Each key once: then every block is in the cache.
+        // Read each key once to load every block into the cache.
         for number in 0..entries {
             let got = harness.executor.block_on(harness.tree.get(KEYSPACE, &present(number)));
-            assert!(got.expect("a sound disk").is_some(), "key {number} was put");
+            assert!(got.expect("get failed").is_some(), "key {number} must exist");
         }
         let wanted = keys(&order, present);
         let started = Instant::now();
         let (found, disk) = lookup_cached(&harness, &wanted, BATCH);
-        assert_eq!((found, disk), (wanted.len(), 0), "all keys are in the cache");
-        row("rate from the cache, batches of 64", wanted.len() as f64 / started.elapsed().as_secs_f64(), "keys/s");
+        assert_eq!((found, disk), (wanted.len(), 0), "all keys must be cached");
+        row("rate from cache, batches of 64", wanted.len() as f64 / started.elapsed().as_secs_f64(), "keys/s");
     }
 }
 
-/// The same bytes overwritten, in values of another size.
+/// Overwrites a fixed amount of data with `value_bytes`-byte values.
 fn measure_value_size(bench: &mut Bench, value_bytes: usize) {
     let user_bytes = (KEY_BYTES + value_bytes) as u64;
     let (dir, entries, values) =
@@ -89,7 +89,7 @@ fn measure_value_size(bench: &mut Bench, value_bytes: usize) {
     let mut row = |label: &str, got, unit| {
         bench.report.row(format!("values of {value_bytes}: {label}"), Target::None, got, unit);
     };
-    row("written a user byte", (harness.bytes_written() - written) as f64 / user, "bytes");
-    row("peak space a live byte", harness.disk.counts(FileKind::Table).bytes_peak as f64 / live, "bytes");
+    row("written per user byte", (harness.bytes_written() - written) as f64 / user, "bytes");
+    row("peak space per live byte", harness.disk.counts(FileKind::Table).bytes_peak as f64 / live, "bytes");
     row("puts", user / 1e6 / elapsed.as_secs_f64(), "MB/s");
 }

@@ -1,5 +1,6 @@
-//! Overwrites at a fixed rate for minutes, an open loop: how long puts wait for the jobs beside them, and how much of
-//! that the machine did.
+//! The `soak` scenario: minutes of open-loop overwrites at a fixed rate.
+//!
+//! It measures how long flushes and compactions delay puts, and how much of that delay is host noise.
 
 use crate::Bench;
 use crate::data::{Values, present};
@@ -11,16 +12,16 @@ use ringkv_benches::scattered;
 use std::time::{Duration, Instant};
 
 const ENTRIES: u64 = 2_000_000;
-/// How long the highest rate is looked for.
+/// Duration of the peak-rate measurement.
 const PEAK_DURATION: Duration = Duration::from_secs(20);
 const SHARE_OF_PEAK: f64 = 0.7;
-/// Puts between two turns of the jobs when many are due: a store takes what calls have come, not one call a turn.
+/// Maximum puts between two polls of the jobs. A store also handles all pending calls in one event-loop iteration.
 const PUTS_PER_POLL_MAX: u64 = 1024;
-/// Longest sleep when no put is due.
+/// Maximum sleep when no put is due.
 const IDLE_SLEEP: Duration = Duration::from_micros(100);
-/// Waits below this need no explanation.
+/// Minimum put latency that counts as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(1);
-/// More than the machine's own stall, ms.
+/// Target for the longest stall after subtracting host noise.
 const EXCESS_STALL_TARGET_MS: f64 = 20.0;
 
 /// Runs the scenario.
@@ -40,12 +41,12 @@ pub fn run(bench: &mut Bench, duration: Duration) {
     let puts = soak.run_at_rate(peak * SHARE_OF_PEAK, duration, |second| progress.set_position(second));
     progress.finish_and_clear();
     let noise = monitor.stop();
-    bench.report.row("highest rate, flushes and merges included", Target::None, peak, "puts/s");
-    bench.report.row("rate of the soak", Target::None, puts as f64 / duration.as_secs_f64(), "puts/s");
+    bench.report.row("peak rate, with flushes and compactions", Target::None, peak, "puts/s");
+    bench.report.row("soak rate", Target::None, puts as f64 / duration.as_secs_f64(), "puts/s");
     soak.report(bench, &noise);
 }
 
-/// Puts a second as fast as they are taken.
+/// Returns the closed-loop put rate, in puts/s.
 fn measure_peak_rate(harness: &mut Harness, entries: u64, values: &Values, duration: Duration) -> f64 {
     let (started, mut puts, mut numbers) = (Instant::now(), 0, scattered(entries));
     while started.elapsed() < duration {
@@ -57,7 +58,7 @@ fn measure_peak_rate(harness: &mut Harness, entries: u64, values: &Values, durat
     puts as f64 / started.elapsed().as_secs_f64()
 }
 
-/// A wait that needs an explanation: when the put was due, and when it was done.
+/// A delayed put: its scheduled time and its completion time.
 struct Stall {
     due: Duration,
     done: Duration,
@@ -74,16 +75,16 @@ struct Soak {
     values: Values,
     entries: u64,
     started: Instant,
-    /// What [`Drive::waited`] said then.
+    /// The value of [`Harness::stall_time`] at `started`.
     initial_stall_time: Duration,
-    /// Nanoseconds.
+    /// Put latencies in nanoseconds.
     waits: Histogram<u64>,
-    /// The first put of each turn that came late: those behind it in the turn waited for the same, and less.
+    /// The first put of each delayed batch. The later puts of a batch have the same cause and a shorter delay.
     stalls: Vec<Stall>,
 }
 
 impl Soak {
-    /// Puts at `rate` for `length`. How many.
+    /// Puts at `rate` per second for `duration`, and returns the number of puts.
     fn run_at_rate(&mut self, rate: f64, duration: Duration, mut on_second: impl FnMut(u64)) -> u64 {
         let (mut puts, mut numbers, mut second) = (0, scattered(self.entries), 0);
         loop {
@@ -110,7 +111,7 @@ impl Soak {
         }
     }
 
-    /// The puts with these numbers are done now.
+    /// Records the latencies of the puts with these sequence numbers, which have just completed.
     fn record(&mut self, puts: std::ops::Range<u64>, rate: f64) {
         let done = self.started.elapsed();
         let due = |put: u64| Duration::from_secs_f64(put as f64 / rate).min(done);
@@ -128,32 +129,32 @@ impl Soak {
         let report = &mut bench.report;
         for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("longest", 1.0)] {
             let wait = Duration::from_nanos(self.waits.value_at_quantile(quantile));
-            report.row(format!("wait of a put: {name}"), Target::None, ms(wait), "ms");
+            report.row(format!("put latency: {name}"), Target::None, ms(wait), "ms");
         }
         let noise = |stall: &Stall, meter: &WindowMaxima| meter.longest(stall.due, stall.done);
         let excess = |stall: &Stall| stall.wait().saturating_sub(noise(stall, hiccups).max(noise(stall, syncs)));
         if let Some(longest) = self.stalls.iter().max_by_key(|stall| stall.wait()) {
-            report.row("meanwhile: a thread woke late by", Target::None, ms(noise(longest, hiccups)), "ms");
-            report.row("meanwhile: 4 KiB flushed in", Target::None, ms(noise(longest, syncs)), "ms");
+            report.row("during the slowest put: wake-up delay", Target::None, ms(noise(longest, hiccups)), "ms");
+            report.row("during the slowest put: 4 KiB fdatasync", Target::None, ms(noise(longest, syncs)), "ms");
         }
         let worst = self.stalls.iter().map(excess).max().unwrap_or_default();
         let target = Target::AtMost(EXCESS_STALL_TARGET_MS);
-        report.row("longest wait beyond what either meter saw", target, ms(worst), "ms");
+        report.row("max latency beyond host noise", target, ms(worst), "ms");
         report.row(
-            "two memtables were full for",
+            "stalled on full memtables",
             Target::None,
             ms(self.harness.stall_time() - self.initial_stall_time),
             "ms",
         );
         let all = self.started.elapsed();
-        report.row("all along: a thread woke late by", Target::None, ms(hiccups.longest(Duration::ZERO, all)), "ms");
-        report.row("all along: 4 KiB flushed in", Target::None, ms(syncs.longest(Duration::ZERO, all)), "ms");
-        report.row("processor's speed in its slowest second, of its fastest", Target::None, min_cpu_speed * 100.0, "%");
+        report.row("whole run: max wake-up delay", Target::None, ms(hiccups.longest(Duration::ZERO, all)), "ms");
+        report.row("whole run: max 4 KiB fdatasync", Target::None, ms(syncs.longest(Duration::ZERO, all)), "ms");
+        report.row("CPU speed, slowest / fastest second", Target::None, min_cpu_speed * 100.0, "%");
         self.report_histogram(bench);
     }
 
     fn report_histogram(&self, bench: &mut Bench) {
-        bench.report.note("puts that waited, by milliseconds:");
+        bench.report.note("put latency histogram, in ms:");
         let mut below = 0;
         let bounds = std::iter::once(0).chain((0..).map(|power| 1 << power));
         for (from, to) in bounds.clone().zip(bounds.skip(1)) {
@@ -167,7 +168,7 @@ impl Soak {
     }
 }
 
-/// Up to ten minutes.
+/// Returns a histogram for 1 ns to 10 minutes.
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 600_000_000_000, 3).expect("these bounds are valid")
+    Histogram::new_with_bounds(1, 600_000_000_000, 3).expect("the histogram bounds are valid")
 }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments, and the trial parameters derived from them.
 
 use crate::data::USER_BYTES;
 use crate::engine::Engine;
@@ -8,91 +8,97 @@ use crate::workload::Workload;
 use clap::{Parser, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 
-/// Does the same work on several embedded key-value stores in turn, and tells medians and ratios.
+/// Runs the same workloads on several embedded key-value stores and reports medians and ratios.
 ///
-/// Each engine does each row in a process of its own, so that CPU time, memory and bytes are its own.
+/// Each trial (one workload on one engine) runs in its own process, so that CPU time, memory and I/O are attributed to
+/// that engine alone.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
 pub struct Args {
-    /// Whose work [default: all that are built in]. The first in the order of this list is compared with each of the others.
+    /// Engines to compare [default: all that are compiled in, except null]. The first, in the order of the possible
+    /// values, is compared with each of the others.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub engines: Vec<Engine>,
-    /// Which work [default: all].
+    /// Workloads to run [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub rows: Vec<Workload>,
-    /// Distinct keys, 16 bytes each, with values of 100 bytes.
+    pub workloads: Vec<Workload>,
+    /// Number of distinct keys. Keys are 16 bytes and values 100 bytes.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..1 << 32))]
     pub entries: u64,
-    /// Distinct keys of the rows that overwrite.
+    /// Number of distinct keys in the `overwrite` and `steady` workloads.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1_000..1 << 32))]
     pub overwrite_entries: u64,
-    /// How often `overwrite` does so with each of them.
+    /// Number of times that the `overwrite` workload overwrites each key.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub overwrites: u64,
-    /// Calls of the rows that get [default: as many as entries, at most a million]; scans are a twentieth of it.
+    /// Number of calls in the get and mixed workloads [default: the number of entries, at most 1,000,000]. The `scan`
+    /// workload makes 5% as many.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub gets: Option<u64>,
-    /// How often all is done; engines take turns within a run.
+    /// Number of times to repeat every trial. Engines are interleaved within each run.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     pub runs: u64,
-    /// Of tables, on all sides. With LZ4 half of each value is zeros.
+    /// Table compression, for all engines that have it. With LZ4, half of each value is zeros.
     #[arg(long, value_enum, default_value_t = Compression::None)]
     pub compression: Compression,
-    /// Memory of each engine for entries that are not in tables yet.
+    /// Write buffer (memtable) size of each engine.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub write_buffer_mib: u64,
-    /// Memory of each engine for what it read from tables, where the row does not say otherwise.
+    /// Block cache size of each engine. The `get-cached` and `get-disk` workloads choose their own size.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub cache_mib: u64,
-    /// Where files go: a folder of its own is made there, and removed in the end.
+    /// Parent directory for the data. A temporary subdirectory is created there and removed on exit.
     #[arg(long, default_value = ".")]
     pub dir: PathBuf,
-    /// Appends one JSON line a turn to this file.
+    /// Append one JSON line per trial to this file.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Draws a chart of each figure into this folder.
+    /// Write one SVG chart per metric to this directory.
     #[arg(long, value_name = "DIR")]
     pub svg: Option<PathBuf>,
-    /// What the program says to itself.
+    /// The hidden subcommand, if this is a child process.
     #[command(subcommand)]
-    pub inner: Option<InternalCommand>,
+    pub command: Option<InternalCommand>,
 }
 
-/// What the program starts itself for.
+/// Hidden subcommands that the program uses to start its child processes.
 #[derive(Debug, Subcommand)]
 pub enum InternalCommand {
-    /// One engine does one row's work.
+    /// Runs one workload on one engine.
     #[command(hide = true)]
-    Turn {
-        /// A [`Turn`] as JSON.
-        turn: String,
+    Trial {
+        /// A [`Trial`] as JSON.
+        json: String,
     },
-    /// Removes a folder when standard input ends.
+    /// Removes a directory when standard input closes.
     #[command(hide = true)]
-    Sweep {
-        /// Which.
+    Cleanup {
+        /// The directory to remove.
         dir: PathBuf,
     },
 }
 
-/// Of the data, the cache of the row that reads from disk.
+/// Cache size of the `get-disk` workload, as a percentage of the data size.
 const SMALL_CACHE_PERCENT: u64 = 5;
-/// A cache that holds all, with what an engine keeps beside an entry.
+/// Cache size of the `get-cached` workload, as a multiple of the data size. It allows for per-entry overhead.
 const LARGE_CACHE_FACTOR: u64 = 4;
 const GETS_MAX: u64 = 1_000_000;
-/// The smallest cache: an engine needs some to work at all.
+/// Lower bound on the cache size: an engine needs some cache to work at all.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 
 impl Args {
-    /// The engines that were asked for, in the order of the list; those that were not named must be there.
+    /// Returns the selected engines, sorted and deduplicated. The default is every compiled-in engine except `null`.
+    ///
+    /// # Errors
+    /// [`Error::NotBuilt`] if a selected engine is not compiled in.
     pub fn engines(&self) -> Result<Vec<Engine>, Error> {
         let built = || Engine::value_variants().iter().filter(|engine| engine.is_built() && **engine != Engine::Null);
         let mut engines = if self.engines.is_empty() { built().copied().collect() } else { self.engines.clone() };
         engines.sort_unstable();
         engines.dedup();
         if engines.is_empty() {
-            let how = "cargo run --release -p ringkv-compare --features peers; RocksDB needs more, see README.md";
-            return Err(Error::InvalidArgs(format!("no engine is built in: {how}")));
+            let how = "cargo run --profile dist -p ringkv-compare --features peers (for RocksDB, see README.md)";
+            return Err(Error::InvalidArgs(format!("no engine is compiled in; use {how}")));
         }
         match engines.iter().find(|engine| !engine.is_built()).map(|engine| (*engine, engine.feature())) {
             Some((engine, feature)) => Err(Error::NotBuilt { engine, feature: feature.unwrap_or_default() }),
@@ -100,29 +106,30 @@ impl Args {
         }
     }
 
-    /// The rows that were asked for, in the order in which they run.
+    /// Returns the selected workloads in execution order.
     pub fn workloads(&self) -> Vec<Workload> {
-        let mut workloads = if self.rows.is_empty() { Workload::value_variants().to_vec() } else { self.rows.clone() };
+        let mut workloads =
+            if self.workloads.is_empty() { Workload::value_variants().to_vec() } else { self.workloads.clone() };
         workloads.sort_unstable();
         workloads.dedup();
         workloads
     }
 
-    /// A turn of these arguments.
-    pub fn trial(&self, engine: Engine, row: Workload, dir: &Path) -> Trial {
-        let entries = if row.overwrites() { self.overwrite_entries } else { self.entries };
+    /// Returns the parameters for running `workload` on `engine` with its data in `dir`.
+    pub fn trial(&self, engine: Engine, workload: Workload, dir: &Path) -> Trial {
+        let entries = if workload.overwrites() { self.overwrite_entries } else { self.entries };
         let data = entries * USER_BYTES;
-        let cache_bytes = match row {
+        let cache_bytes = match workload {
             Workload::GetCached => data * LARGE_CACHE_FACTOR,
             Workload::GetDisk => data * SMALL_CACHE_PERCENT / 100,
             _ => self.cache_mib << 20,
         };
         Trial {
             engine,
-            row,
+            workload,
             dir: dir.to_owned(),
             entries,
-            passes: if row == Workload::Steady { 1 } else { self.overwrites },
+            passes: if workload == Workload::Steady { 1 } else { self.overwrites },
             gets: self.gets.unwrap_or(entries.min(GETS_MAX)),
             compression: self.compression,
             write_buffer_bytes: self.write_buffer_mib << 20,
@@ -141,7 +148,7 @@ mod tests {
 
     #[test]
     fn workloads_and_engines_are_sorted_and_deduplicated() {
-        let args = parsed(&["--rows", "mixed,load-random,mixed", "--engines", "null"]);
+        let args = parsed(&["--workloads", "mixed,load-random,mixed", "--engines", "null"]);
         assert_eq!(args.workloads(), [Workload::LoadRandom, Workload::Mixed]);
         assert_eq!(args.engines().unwrap(), [Engine::Null]);
     }
@@ -149,7 +156,7 @@ mod tests {
     #[test]
     fn cache_size_depends_on_the_workload() {
         let args = parsed(&["--entries", "1000000", "--cache-mib", "32"]);
-        let cache = |row| args.trial(Engine::Null, row, Path::new("/x")).cache_bytes;
+        let cache = |workload| args.trial(Engine::Null, workload, Path::new("/x")).cache_bytes;
         assert_eq!(cache(Workload::Scan), 32 << 20);
         assert_eq!(cache(Workload::GetDisk), 5_800_000);
         assert_eq!(cache(Workload::GetCached), 464_000_000);

@@ -1,4 +1,4 @@
-//! Engines take turns, and what they show is told.
+//! The parent process: runs every trial in a child process, interleaving the engines, and reports the results.
 
 use crate::args::Args;
 use crate::cleanup::ScratchDir;
@@ -15,10 +15,10 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Runs all turns and tells their figures; those that there are when one failed.
+/// Runs all trials and prints the report. If a trial fails, the results collected before it are still printed.
 ///
 /// # Errors
-/// Those of the first turn that failed.
+/// The error of the first failed trial, or an error from writing the output files.
 pub fn run(args: &Args) -> Result<(), Error> {
     let (engines, workloads) = (args.engines()?, args.workloads());
     let mut report = Report::default();
@@ -56,7 +56,8 @@ fn run_trials(args: &Args, engines: &[Engine], workloads: &[Workload], report: &
     Ok(())
 }
 
-/// Row by row, in each all engines; in every run another is the first.
+/// Returns the trials of one run, grouped by workload. The engine order rotates from run to run to cancel order
+/// effects.
 fn trial_order(workloads: &[Workload], engines: &[Engine], run: u64) -> Vec<(Workload, Engine)> {
     let mut engines = engines.to_vec();
     let first = run as usize % engines.len();
@@ -64,23 +65,23 @@ fn trial_order(workloads: &[Workload], engines: &[Engine], run: u64) -> Vec<(Wor
     workloads.iter().flat_map(|workload| engines.iter().map(|engine| (*workload, *engine))).collect()
 }
 
-/// Rows that need data find it where the first row has left it.
+/// Returns the data directory of a trial. Workloads that need existing data share the directory of `load-random`.
 fn data_dir(scratch: &ScratchDir, engine: Engine, workload: Workload) -> PathBuf {
     let workload = if workload.needs_data() { Workload::LoadRandom } else { workload };
     scratch.join(&format!("{engine}-{workload}"))
 }
 
-/// Whether no later row works on what this one leaves.
+/// Returns whether the data directory can be removed after `workload`, because no later workload uses it.
 fn is_last_user_of_dir(workload: Workload, workloads: &[Workload]) -> bool {
     let shares = |workload: Workload| workload == Workload::LoadRandom || workload.needs_data();
     !shares(workload) || !workloads.iter().any(|later| *later > workload && shares(*later))
 }
 
-/// Takes a turn, and before it the one that writes what it needs where nobody has.
+/// Runs a trial. If it needs data that no earlier trial has written, an unreported `load-random` trial runs first.
 fn prepare_and_run(args: &Args, trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
     if !trial.dir.exists() {
-        fs::create_dir(&trial.dir).map_err(Error::file("make", &trial.dir))?;
-        if trial.row.needs_data() {
+        fs::create_dir(&trial.dir).map_err(Error::file("create", &trial.dir))?;
+        if trial.workload.needs_data() {
             let load = args.trial(trial.engine, Workload::LoadRandom, &trial.dir);
             run_in_child(&load, &format!("{label}: loading"))?;
         }
@@ -88,13 +89,13 @@ fn prepare_and_run(args: &Args, trial: &Trial, label: &str) -> Result<TrialMetri
     run_in_child(trial, label)
 }
 
-/// Takes a turn in a process of its own. What it leaves unwritten is on the disk before the next begins.
+/// Runs a trial in a child process, then syncs the file system so that its dirty pages do not slow the next trial.
 fn run_in_child(trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
-    let program = std::env::current_exe().map_err(Error::file("find", Path::new("this program")))?;
-    let text = serde_json::to_string(trial).expect("it is made of what JSON has");
+    let program = std::env::current_exe().map_err(Error::file("locate", Path::new("the current executable")))?;
+    let text = serde_json::to_string(trial).expect("a trial serializes to JSON");
     let mut command = Command::new(&program);
     let mut child = command
-        .args(["turn", &text])
+        .args(["trial", &text])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -102,10 +103,10 @@ fn run_in_child(trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
     let progress = progress(label, trial.calls());
     let mut last = Ok(None);
     for line in child.stdout.take().into_iter().flat_map(|stdout| BufReader::new(stdout).lines()) {
-        let text = line.map_err(Error::file("hear", &program))?;
+        let text = line.map_err(Error::file("read the output of", &program))?;
         match serde_json::from_str(&text) {
-            Ok(ChildMessage::Done(calls)) => progress.set_position(calls),
-            Ok(ChildMessage::Figures(metrics)) => last = Ok(Some(*metrics)),
+            Ok(ChildMessage::Progress(calls)) => progress.set_position(calls),
+            Ok(ChildMessage::Finished(metrics)) => last = Ok(Some(*metrics)),
             Ok(ChildMessage::Failed(reason)) => last = Err(Error::ChildFailed(reason)),
             Err(_) => last = Err(Error::InvalidMessage { text }),
         }
@@ -113,13 +114,13 @@ fn run_in_child(trial: &Trial, label: &str) -> Result<TrialMetrics, Error> {
     progress.finish_and_clear();
     let status = child.wait().map_err(Error::file("wait for", &program))?;
     sync(&trial.dir)?;
-    let no_result = Error::ChildExited { engine: trial.engine, row: trial.row, status };
+    let no_result = Error::ChildExited { engine: trial.engine, workload: trial.workload, status };
     last?.filter(|_| status.success()).ok_or(no_result)
 }
 
-/// Writes all of a file system that is not on the disk.
+/// Writes all dirty data of the file system that contains `dir` to disk (`syncfs`).
 fn sync(dir: &Path) -> Result<(), Error> {
-    let synced = File::open(dir).and_then(|scratch| Ok(rustix::fs::syncfs(&scratch)?));
+    let synced = File::open(dir).and_then(|file| Ok(rustix::fs::syncfs(&file)?));
     synced.map_err(Error::file("sync", dir))
 }
 
@@ -129,14 +130,15 @@ fn remove(dir: &Path) -> Result<(), Error> {
     sync(&parent)
 }
 
-/// Shows how far a turn is; draws only on a terminal.
+/// Creates the progress bar of a trial. It is drawn only if stderr is a terminal.
 fn progress(label: &str, calls: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}% {eta}").expect("the template is sound");
+    let style =
+        ProgressStyle::with_template("{msg} {wide_bar} {percent}% {eta}").expect("the progress bar template is valid");
     let bar = ProgressBar::with_draw_target(Some(calls), ProgressDrawTarget::stderr_with_hz(4));
     bar.with_style(style).with_message(label.to_owned())
 }
 
-/// What all figures stand under.
+/// Describes the benchmark parameters in one line, for the tables and charts.
 fn conditions(args: &Args) -> String {
     let compression = match args.compression {
         Compression::None => "no compression",
@@ -145,7 +147,8 @@ fn conditions(args: &Args) -> String {
     let runs = if args.runs == 1 { "1 run".to_owned() } else { format!("{} runs", args.runs) };
     let [entries, overwritten] = [args.entries, args.overwrite_entries].map(|count| format_short(count as f64));
     format!(
-        "{entries} entries ({overwritten} overwritten {} times), 16 + 100 bytes, write buffer {} MiB, cache {} MiB, {compression}, {runs}",
+        "{entries} entries ({overwritten} overwritten {} times), 16 + 100 bytes, write buffer {} MiB, \
+         cache {} MiB, {compression}, {runs}",
         args.overwrites, args.write_buffer_mib, args.cache_mib
     )
 }

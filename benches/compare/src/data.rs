@@ -1,26 +1,30 @@
-//! Keys, values and the order in which they come: computed, not stored, so that they weigh nothing in a process whose
-//! memory is measured.
+//! Deterministic generators for keys, values and key order.
+//!
+//! Keys and their order are computed on demand, and values come from a 256 KiB pool, so the data set does not inflate
+//! the measured memory use.
 
-/// Bytes of a key.
+/// Length of every key.
 pub const KEY_BYTES: usize = 16;
-/// Bytes of a value.
+/// Length of every value.
 pub const VALUE_BYTES: usize = 100;
-/// What a user calls the size of an entry.
+/// Logical size of an entry: key plus value, without engine overhead.
 pub const USER_BYTES: u64 = (KEY_BYTES + VALUE_BYTES) as u64;
-/// Bytes that values are cut from: more than LZ4 looks back, little of the processor's cache.
+/// Size of the pool that values are sliced from. It exceeds LZ4's 64 KiB window but uses little of the CPU cache.
 const POOL_BYTES: usize = 1 << POOL_BITS;
 const POOL_BITS: u32 = 18;
 const PREFIX: [u8; 8] = *b"compare:";
 
-/// A key.
+/// A key: an 8-byte prefix and a big-endian `u64`.
 pub type Key = [u8; KEY_BYTES];
 
-/// Key number `n` of those that are there: even numbers in the order of bytes.
+/// Returns the `n`th stored key. Stored keys encode even numbers and sort by `n`.
 pub fn present_key(n: u64) -> Key {
     encode_key(2 * n)
 }
 
-/// Key number `n` of those that are not: each lies between two that are, so that no range of a table leaves it out.
+/// Returns the `n`th key that is never stored.
+///
+/// It sorts directly after the `n`th stored key, so an engine cannot rule it out by a table's key range.
 pub fn absent_key(n: u64) -> Key {
     encode_key(2 * n + 1)
 }
@@ -33,14 +37,14 @@ fn encode_key(number: u64) -> Key {
     key
 }
 
-/// Which of the present keys this is.
+/// Inverts [`present_key`]. Returns `None` for any other key.
 pub fn key_number(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(&PREFIX)?.try_into().ok()?;
     let number = u64::from_be_bytes(digits);
     number.is_multiple_of(2).then_some(number / 2)
 }
 
-/// A number without a pattern for each number (Steele et al. 2014, SplitMix64).
+/// Hashes `number` with the SplitMix64 function (Steele et al. 2014).
 fn mix64(number: u64) -> u64 {
     let mut x = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -48,31 +52,31 @@ fn mix64(number: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// Random numbers, the same for everyone who gives the same seed.
+/// A deterministic pseudorandom number generator.
 pub struct Rng(u64);
 
 impl Rng {
-    /// Starts anew.
+    /// Creates a generator. Equal seeds give equal sequences.
     pub fn new(seed: u64) -> Rng {
         Rng(mix64(seed))
     }
 
-    /// The next of 64 bits.
+    /// Returns the next 64 random bits.
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix64(self.0)
     }
 
-    /// The next below `bound`, all as likely (but for one part in 2^32 or less).
+    /// Returns a uniform number in `0..bound`. The bias is at most 2^-32 for bounds up to 2^32.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 }
 
-/// All numbers below a count, each once, in an order without a pattern.
+/// A pseudorandom permutation of `0..count` that needs no table.
 ///
-/// Invertible steps (add, multiply by an odd number, xor with the upper half) permute the numbers below a power of two;
-/// those that are not below the count are sent round again until they are.
+/// Invertible steps (add, multiply by an odd number, xor with the upper half) permute the numbers below a power of two.
+/// A result that is not below `count` is permuted again until it is (cycle walking).
 #[derive(Debug, Clone, Copy)]
 pub struct Permutation {
     count: u64,
@@ -84,14 +88,17 @@ pub struct Permutation {
 const MULTIPLIERS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
 impl Permutation {
-    /// An order of the numbers below `count`, at least one, below 2^40.
+    /// Creates the permutation of `0..count` that `seed` selects.
+    ///
+    /// # Panics
+    /// If `count` is 0, or 2^40 or more.
     pub fn new(count: u64, seed: u64) -> Permutation {
-        assert!((1..1 << 40).contains(&count), "{count} numbers cannot be permuted");
+        assert!((1..1 << 40).contains(&count), "cannot permute {count} numbers: the count must be in 1..2^40");
         let bits = (64 - (count - 1).leading_zeros()).max(1);
         Permutation { count, mask: u64::MAX >> (64 - bits), shift: bits.div_ceil(2), add: mix64(seed) }
     }
 
-    /// The number at `place`.
+    /// Returns the element at `index`, which must be less than the count.
     pub fn at(&self, index: u64) -> u64 {
         debug_assert!(index < self.count);
         let mut x = index;
@@ -108,13 +115,13 @@ impl Permutation {
     }
 }
 
-/// Values: random bytes, or half of them when there is a compressor to be given something to do.
+/// A generator of values, which are slices of a pool of random bytes.
 pub struct Values {
     pool: Vec<u8>,
 }
 
 impl Values {
-    /// Values of [`VALUE_BYTES`]; of `compressible` ones every other half is zeros.
+    /// Creates a generator of [`VALUE_BYTES`]-byte values. If `compressible`, half of each value is zeros.
     pub fn new(compressible: bool) -> Values {
         let mut rng = Rng::new(1);
         let byte = |at: usize| {
@@ -124,7 +131,7 @@ impl Values {
         Values { pool: (0..POOL_BYTES + VALUE_BYTES).map(byte).collect() }
     }
 
-    /// The value that key number `number` gets in pass number `pass`.
+    /// Returns the value that write pass `pass` stores under key `number`.
     pub fn get(&self, number: u64, pass: u64) -> &[u8] {
         let at = ((number ^ pass << 40).wrapping_mul(MULTIPLIERS[0]) >> (64 - POOL_BITS)) as usize;
         &self.pool[at..at + VALUE_BYTES]
@@ -152,9 +159,9 @@ mod tests {
         let count = 100_000;
         let [one, other] = [1, 2].map(|seed| Permutation::new(count, seed));
         let rising = (1..count).filter(|index| one.at(*index) > one.at(index - 1)).count();
-        assert!((48_000..52_000).contains(&rising), "{rising} of {count} are greater than the one before");
+        assert!((48_000..52_000).contains(&rising), "{rising} of {count} elements exceed their predecessor");
         let near = (1..count).filter(|index| one.at(*index).abs_diff(one.at(index - 1)) < 100).count();
-        assert!(near < 400, "{near} of {count} lie near the one before");
+        assert!(near < 400, "{near} of {count} elements are close to their predecessor");
         assert!((0..count).filter(|index| one.at(*index) == other.at(*index)).count() < 20);
     }
 

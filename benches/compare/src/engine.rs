@@ -1,4 +1,4 @@
-//! The engines, behind one face.
+//! The [`KvEngine`] trait, which every engine adapter implements, and the list of engines.
 
 #[cfg(feature = "fjall")]
 mod fjall;
@@ -18,92 +18,94 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-/// What is done with every engine. One thread calls; what an engine does besides is its own matter.
+/// The operations that workloads run. One thread makes all calls; an engine may use background threads.
 pub trait KvEngine {
-    /// Puts an entry: in memory that the kernel owns when this returns, so that it outlives the process, not the machine.
+    /// Writes an entry without fsync. On return it is in the page cache: it survives a process crash, but not a power
+    /// failure.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
 
-    /// Puts entries together: on the disk when this returns.
+    /// Writes `entries` as one batch, which is on stable storage when the call returns.
     fn put_synced(&mut self, entries: &[(Key, &[u8])]) -> Result<(), EngineError>;
 
-    /// Shows `found` the value of a key, if there is one.
+    /// Calls `on_value` with the value of `key`, if the key exists.
     fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError>;
 
-    /// Shows `seen` up to `most` entries from `from` on, in order.
+    /// Calls `on_entry` for up to `limit` entries in key order, starting at `from` (inclusive).
     fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError>;
 
-    /// Brings what is in memory into the engine's files.
+    /// Writes buffered entries to the engine's data files.
     fn flush(&mut self) -> Result<(), EngineError>;
 
-    /// Whether something is flushed or compacted, or waits to be.
+    /// Returns whether a flush or compaction is running or pending.
     fn is_busy(&mut self) -> Result<bool, EngineError> {
         Ok(false)
     }
 
-    /// How long it must not be busy until it is settled.
+    /// Returns how long [`KvEngine::is_busy`] must stay false before the engine counts as idle.
     fn quiet_period(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Counts what is written from here on.
+    /// Restarts the counters that [`KvEngine::close`] returns.
     fn reset_counters(&mut self) {}
 
-    /// Closes the engine, and tells what it counted since the mark.
+    /// Closes the engine and returns the bytes that it wrote since [`KvEngine::reset_counters`].
     fn close(self: Box<Self>) -> Result<WriteCounters, EngineError>;
 
-    /// Whether it gives back what it was given: only then is that looked at.
+    /// Returns whether reads return the data that was written. Results are verified only if they do.
     fn stores_data(&self) -> bool {
         true
     }
 }
 
-/// Bytes that an engine wrote by its own count, where it has one.
+/// Bytes written according to the engine's own counters. A field is `None` if the engine does not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteCounters {
-    /// Tables from memory.
+    /// Table bytes written by memtable flushes.
     pub flushed_bytes: Option<u64>,
-    /// Tables from tables.
+    /// Table bytes written by compactions.
     pub compacted_bytes: Option<u64>,
-    /// Its log.
-    pub log_bytes: Option<u64>,
+    /// Bytes written to the WAL.
+    #[serde(rename = "log_bytes")]
+    pub wal_bytes: Option<u64>,
 }
 
 impl WriteCounters {
-    /// Tables from memory and from tables.
+    /// Returns the total table bytes written, if both counters are known.
     pub fn tables(&self) -> Option<u64> {
         Some(self.flushed_bytes? + self.compacted_bytes?)
     }
 }
 
-/// Whose work it is.
+/// An engine under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Engine {
-    /// The engine of ringkv.
+    /// The embedded database of ringkv.
     Ringkv,
-    /// A log-structured store in Rust.
+    /// An LSM tree written in Rust.
     Fjall,
-    /// A copy-on-write B-tree in a mapped file.
+    /// A copy-on-write B-tree in a memory-mapped file.
     Lmdb,
-    /// The log-structured store that others are measured by.
+    /// The reference LSM tree, written in C++.
     Rocksdb,
-    /// Nothing at all: what measuring costs.
+    /// An engine that does no work, to measure the overhead of the harness.
     Null,
 }
 
-/// What a file of an engine holds.
+/// The role of a file in an engine's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// Sorted entries; never changed, but deleted.
+    /// An SSTable: written once and later deleted.
     Table,
-    /// Entries as they came.
+    /// A write-ahead log.
     Wal,
-    /// Anything else.
+    /// Any other file. Its growth is not tracked.
     Other,
 }
 
 impl Engine {
-    /// Its name.
+    /// Returns the display name.
     pub fn name(self) -> &'static str {
         match self {
             Engine::Ringkv => "ringkv",
@@ -114,7 +116,7 @@ impl Engine {
         }
     }
 
-    /// The cargo feature that it is behind.
+    /// Returns the Cargo feature that enables this engine, or `None` if it is always compiled in.
     pub fn feature(self) -> Option<&'static str> {
         match self {
             Engine::Fjall => Some("fjall"),
@@ -124,7 +126,7 @@ impl Engine {
         }
     }
 
-    /// Whether this program has it.
+    /// Returns whether this engine is compiled in.
     pub fn is_built(self) -> bool {
         match self {
             Engine::Fjall => cfg!(feature = "fjall"),
@@ -134,7 +136,9 @@ impl Engine {
         }
     }
 
-    /// What a file of its is, by its path.
+    /// Classifies a file by its path, to estimate the bytes written from file lengths.
+    ///
+    /// Only RocksDB's tables and WAL and fjall's tables are recognized.
     pub fn file_kind(self, path: &Path) -> FileKind {
         let ends = |with: &str| path.extension().is_some_and(|extension| extension == with);
         match self {
@@ -145,7 +149,8 @@ impl Engine {
         }
     }
 
-    /// Whether a file is a log, kept ahead or in use: room that does not grow with what is stored.
+    /// Returns whether `path` is a WAL file, active or preallocated. WAL space does not grow with the stored data, so
+    /// it is reported separately.
     pub fn is_wal(self, path: &Path) -> bool {
         let ends = |with: &str| path.extension().is_some_and(|extension| extension == with);
         match self {
@@ -156,7 +161,7 @@ impl Engine {
         }
     }
 
-    /// Opens it in the folder of this turn, which may hold what an earlier turn wrote.
+    /// Opens the engine in the trial's directory, which may hold the data of an earlier trial.
     pub fn open(self, trial: &Trial) -> Result<Box<dyn KvEngine>, Error> {
         if let Some(feature) = self.feature().filter(|_| !self.is_built()) {
             return Err(Error::NotBuilt { engine: self, feature });
@@ -171,7 +176,7 @@ impl Engine {
             Engine::Rocksdb => rocksdb::open(trial),
             _ => Ok(null::open(trial)),
         };
-        opened.map_err(Error::engine(self, "being opened"))
+        opened.map_err(Error::engine(self, "opening the database"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! What can go wrong, and what to do about it.
+//! The error type. Messages suggest a remedy where there is one.
 
 use crate::engine::Engine;
 use crate::workload::Workload;
@@ -6,93 +6,95 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
-/// An engine's own error, whatever its type.
+/// A type-erased error from an engine.
 pub type EngineError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why there are no figures.
+/// The reason that a comparison failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A peer that is behind a cargo feature.
+    /// A selected engine is not compiled in.
     #[error(
-        "this ringkv-compare was built without {engine}: cargo run --release -p ringkv-compare --features {feature} (see its README.md)"
+        "this binary was built without {engine}; use cargo run --profile dist -p ringkv-compare \
+         --features {feature} (see benches/compare/README.md)"
     )]
     NotBuilt {
-        /// Which.
+        /// The missing engine.
         engine: Engine,
-        /// What builds it in.
+        /// The Cargo feature that enables it.
         feature: &'static str,
     },
-    /// An engine refused.
-    #[error(
-        "{engine} failed while {doing}: {source}. Is the disk full? --dir takes another folder, --entries fewer entries"
-    )]
+    /// An engine returned an error.
+    #[error("{engine} failed while {action}: {source}; if the disk is full, choose another --dir or fewer --entries")]
     Engine {
-        /// Which.
+        /// The engine that failed.
         engine: Engine,
-        /// What was asked of it.
-        doing: &'static str,
-        /// What it says.
+        /// The operation, as a phrase that follows "while".
+        action: &'static str,
+        /// The engine's error.
         source: EngineError,
     },
-    /// An engine answered what is not so.
+    /// An engine returned incorrect data.
     #[error(
-        "{engine} answered wrongly in {row}: {what}. Figures of wrong answers are not told; leave it out with --engines, or mend its adapter"
+        "{engine} returned a wrong result in {workload}: {details}; the trial is discarded. \
+         Exclude the engine with --engines, or fix its adapter"
     )]
     WrongResult {
-        /// Which.
+        /// The engine that returned the result.
         engine: Engine,
-        /// Where.
-        row: Workload,
-        /// What it answered.
-        what: String,
+        /// The workload that was running.
+        workload: Workload,
+        /// A description of the mismatch.
+        details: String,
     },
-    /// A file or folder.
-    #[error("cannot {doing} {path}: {source}. --dir, --json and --svg take other places")]
+    /// An operation on a file, directory or child process failed.
+    #[error("cannot {action} {path}: {source}; check the paths given to --dir, --json and --svg")]
     File {
-        /// What was tried.
-        doing: &'static str,
-        /// Where.
+        /// The operation, as a phrase that follows "cannot".
+        action: &'static str,
+        /// The path that the operation used.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A process that measures ended without a word.
+    /// A trial process exited abnormally or without a result.
     #[error(
-        "the process that measured {engine} in {row} ended without figures ({status}). Was it killed for want of memory? Try fewer --entries"
+        "the trial process for {workload} on {engine} exited without a result ({status}); \
+         if it ran out of memory, use fewer --entries"
     )]
     ChildExited {
-        /// Which.
+        /// The engine of the trial.
         engine: Engine,
-        /// Where.
-        row: Workload,
-        /// How.
+        /// The workload of the trial.
+        workload: Workload,
+        /// The exit status of the process.
         status: ExitStatus,
     },
-    /// A process that measures said why it could not.
+    /// A trial process reported this error message.
     #[error("{0}")]
     ChildFailed(String),
-    /// What a process said is not understood.
+    /// A message between the parent and a trial process could not be parsed.
     #[error(
-        "a process that measures said what is not understood: {text}. Was the program replaced while it ran? Run it again"
+        "cannot parse a message to or from a trial process: {text}; \
+         if the executable was replaced during the run, run it again"
     )]
     InvalidMessage {
-        /// Its words.
+        /// The message as received.
         text: String,
     },
-    /// Arguments that cannot be.
+    /// The command-line arguments are invalid.
     #[error("{0}")]
     InvalidArgs(String),
 }
 
 impl Error {
-    /// For `map_err` on files.
-    pub fn file(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    /// Returns a `map_err` closure that builds an [`Error::File`].
+    pub fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
         let path = path.to_owned();
-        move |source| Error::File { doing, path, source }
+        move |source| Error::File { action, path, source }
     }
 
-    /// For `map_err` on what an engine does.
-    pub fn engine(engine: Engine, doing: &'static str) -> impl FnOnce(EngineError) -> Error {
-        move |source| Error::Engine { engine, doing, source }
+    /// Returns a `map_err` closure that builds an [`Error::Engine`].
+    pub fn engine(engine: Engine, action: &'static str) -> impl FnOnce(EngineError) -> Error {
+        move |source| Error::Engine { engine, action, source }
     }
 }

@@ -1,6 +1,9 @@
-//! The same work on ringkv's engine and on other embedded engines, in turn.
+//! A benchmark that runs the same workloads on ringkv's embedded database and on other embedded engines.
 //!
-//! `cargo run --release -p ringkv-compare --features peers -- [--entries N] [--engines ..] [--rows ..]`
+//! A *trial* is one workload on one engine, in a child process. A *run* is one pass over all trials. The report shows
+//! the median over all runs. `benches/compare/README.md` describes the method.
+//!
+//! `cargo run --profile dist -p ringkv-compare --features peers -- [--entries N] [--engines ..] [--workloads ..]`
 
 mod args;
 mod cleanup;
@@ -23,11 +26,11 @@ use trial::ChildMessage;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let result = match &args.inner {
+    let result = match &args.command {
         None => compare::run(&args),
-        Some(InternalCommand::Sweep { dir }) => cleanup::wait_and_remove(dir),
-        Some(InternalCommand::Turn { turn: trial }) => {
-            run_trial(trial).unwrap_or_else(|error| ChildMessage::Failed(error.to_string()).send());
+        Some(InternalCommand::Cleanup { dir }) => cleanup::wait_and_remove(dir),
+        Some(InternalCommand::Trial { json }) => {
+            run_trial(json).unwrap_or_else(|error| ChildMessage::Failed(error.to_string()).send());
             Ok(())
         }
     };
@@ -40,11 +43,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Takes a turn and says its figures. Who started it may be killed: then nobody wants them.
+/// Runs the trial that the JSON in `text` describes and sends its metrics to the parent process.
 fn run_trial(text: &str) -> Result<(), Error> {
+    // Exit if the parent is killed, because the result would have no reader.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
     let trial = serde_json::from_str(text).map_err(|_| Error::InvalidMessage { text: text.to_owned() })?;
     let metrics = trial::run(&trial)?;
-    ChildMessage::Figures(Box::new(metrics)).send();
+    ChildMessage::Finished(Box::new(metrics)).send();
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! What is measured of a process from outside its engine: CPU, memory, bytes, files, and how late threads wake.
+//! Engine-independent measurements of a trial process: CPU time, memory, I/O, disk space and scheduling delays.
+//!
+//! Two background threads run during a trial. The sampler polls the data directory and memory use. The hiccup meter,
+//! modeled on jHiccup, records how late it wakes from short sleeps.
 
 mod dir_size;
 mod proc;
@@ -16,21 +19,21 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const HICCUP_SLEEP: Duration = Duration::from_millis(1);
-/// How often files and memory are looked at: a table lives for longer.
+/// Interval between samples of files and memory. It is shorter than the lifetime of a table, so every table is seen.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
-/// Looks between two words about progress.
+/// Number of samples between progress reports.
 const SAMPLES_PER_REPORT: u64 = 10;
 
-/// How late a thread woke that slept 1 ms.
+/// Wake-up delays of a thread that repeatedly sleeps for 1 ms.
 #[derive(Debug, Clone, Copy)]
 pub struct Hiccups {
-    /// 99 of 100 were no later.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The latest.
+    /// The maximum.
     pub max: Duration,
 }
 
-/// The threads beside a row.
+/// The sampler and hiccup threads of a running trial.
 pub struct Meters {
     stop: Arc<AtomicBool>,
     hiccups: JoinHandle<(Hiccups, Duration)>,
@@ -38,7 +41,7 @@ pub struct Meters {
 }
 
 impl Meters {
-    /// Starts them: `say` is told now and then how many calls are `done`.
+    /// Starts both threads. The sampler calls `on_progress` about every 250 ms with the call count in `done`.
     pub fn start(engine: Engine, dir: &Path, done: Arc<AtomicU64>, on_progress: fn(u64)) -> Meters {
         let stop = Arc::new(AtomicBool::new(false));
         let (sampler_stop, hiccup_stop) = (stop.clone(), stop.clone());
@@ -48,11 +51,11 @@ impl Meters {
         Meters { stop, hiccups, sampler }
     }
 
-    /// Ends them; the last is the CPU time that they took themselves.
+    /// Stops both threads. Returns their measurements and the CPU time that they used themselves.
     pub fn stop(self) -> (Hiccups, DirUsage, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        let (hiccups, hiccup_cpu) = self.hiccups.join().expect("a meter does not panic");
-        let (usage, sampler_cpu) = self.sampler.join().expect("a meter does not panic");
+        let (hiccups, hiccup_cpu) = self.hiccups.join().expect("the hiccup thread does not panic");
+        let (usage, sampler_cpu) = self.sampler.join().expect("the sampler thread does not panic");
         (hiccups, usage, hiccup_cpu + sampler_cpu)
     }
 }
@@ -75,7 +78,7 @@ fn hiccups(stop: &AtomicBool) -> Hiccups {
 fn sample_dir(engine: Engine, dir: PathBuf, stop: &AtomicBool, done: &AtomicU64, on_progress: fn(u64)) -> DirUsage {
     let mut usage = DirUsage::baseline(engine, &dir);
     for sample in 0.. {
-        // One look is taken after the stop, so that the end is seen.
+        // Read the flag first, so that one sample is taken after the stop and captures the final state.
         let last = stop.load(Ordering::Relaxed);
         usage.sample();
         if sample % SAMPLES_PER_REPORT == 0 {
@@ -89,7 +92,7 @@ fn sample_dir(engine: Engine, dir: PathBuf, stop: &AtomicBool, done: &AtomicU64,
     usage
 }
 
-/// Nanoseconds, up to a minute, three digits that count.
+/// Creates a histogram for durations from 1 ns to 60 s, in nanoseconds, with 3 significant digits.
 pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the bounds are sound")
+    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("the histogram bounds are valid")
 }

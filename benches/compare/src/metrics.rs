@@ -1,4 +1,4 @@
-//! What a turn has shown, and what is told of it.
+//! The raw measurements of a trial, and the metrics that the report derives from them.
 
 mod median;
 
@@ -8,91 +8,100 @@ use crate::engine::{Engine, WriteCounters};
 use crate::workload::Workload;
 use serde::{Deserialize, Serialize};
 
-/// How long calls took, microseconds.
+/// Call latency percentiles, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Latencies {
-    /// Half were no slower.
+    /// The median.
     pub p50: f64,
-    /// 99 of 100.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 999 of 1,000.
+    /// The 99.9th percentile.
     pub p999: f64,
-    /// 9,999 of 10,000.
+    /// The 99.99th percentile.
     pub p9999: f64,
-    /// All.
+    /// The maximum.
     pub max: f64,
 }
 
-/// What one turn has shown.
+/// The raw measurements of one trial. The serialized names are the keys of the JSON result files and must not change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TrialMetrics {
-    /// Whose.
+    /// The engine under test.
     pub engine: Engine,
-    /// Of which work.
-    pub row: Workload,
-    /// Calls that were timed.
+    /// The workload that ran.
+    #[serde(rename = "row")]
+    pub workload: Workload,
+    /// Number of timed calls.
     pub calls: u64,
-    /// Entries of a call that the rate counts, on average.
-    pub entries_each: f64,
-    /// Until the last call was answered, seconds.
+    /// Mean number of entries that one call contributes to the rate: the batch size for `synced`, otherwise 1.
+    #[serde(rename = "entries_each")]
+    pub entries_per_call: f64,
+    /// Seconds until the last call returned.
     pub acked_s: f64,
-    /// Until nothing was left to flush or compact.
-    pub settled_s: f64,
-    /// Of calls.
+    /// Seconds until the engine was idle, with no flush or compaction left.
+    #[serde(rename = "settled_s")]
+    pub until_idle_s: f64,
+    /// Latency of the timed calls.
     pub latency_us: Latencies,
-    /// CPU time of all its threads until it was settled, without the harness's meters.
+    /// CPU seconds of all threads until the engine was idle, excluding the meter threads.
     pub cpu_s: f64,
-    /// Most that was resident at once, mapped files with it.
+    /// Peak resident set size, including mapped files.
     pub peak_rss_bytes: u64,
-    /// Most that was resident and no file's.
+    /// Peak resident anonymous memory.
     pub peak_anonymous_bytes: u64,
-    /// Bytes that the puts brought.
+    /// Key and value bytes passed to the timed puts.
     pub user_bytes: u64,
-    /// Bytes of all entries that are there.
+    /// Key and value bytes of all live entries.
     pub live_bytes: u64,
-    /// Bytes that were written, log and all, by the kernel's count.
+    /// Bytes written to all files, including the WAL, as counted by the kernel.
     pub kernel_written_bytes: u64,
-    /// Bytes read from the disk, by the kernel's count.
+    /// Bytes read from the disk, as counted by the kernel.
     pub kernel_read_bytes: u64,
-    /// Bytes written by the engine's count.
-    pub counted: WriteCounters,
-    /// Lengths of tables that came, as they were seen in its folder.
-    pub tables_seen_bytes: u64,
-    /// By how much its logs became longer.
-    pub logs_seen_bytes: u64,
-    /// Most room that its files took at once.
+    /// Bytes written, as counted by the engine.
+    #[serde(rename = "counted")]
+    pub engine_counters: WriteCounters,
+    /// Total length of the new tables observed in the data directory.
+    #[serde(rename = "tables_seen_bytes")]
+    pub observed_table_bytes: u64,
+    /// Observed growth of the WAL files.
+    #[serde(rename = "logs_seen_bytes")]
+    pub observed_wal_bytes: u64,
+    /// Peak disk space of all files.
     pub space_peak_bytes: u64,
-    /// The same without logs.
-    pub space_peak_but_logs_bytes: u64,
-    /// Room that they took when it was settled.
-    pub space_settled_bytes: u64,
-    /// Of that, the logs'.
-    pub space_settled_logs_bytes: u64,
-    /// How late a thread woke that slept 1 ms: the machine's hiccups, not the engine's.
+    /// Peak disk space, excluding the WAL.
+    #[serde(rename = "space_peak_but_logs_bytes")]
+    pub space_peak_without_wal_bytes: u64,
+    /// Disk space of all files once the engine was idle.
+    #[serde(rename = "space_settled_bytes")]
+    pub space_final_bytes: u64,
+    /// The WAL's share of `space_final_bytes`.
+    #[serde(rename = "space_settled_logs_bytes")]
+    pub space_final_wal_bytes: u64,
+    /// The 99th percentile of the wake-up delay after a 1 ms sleep. It indicates host noise, not engine latency.
     pub hiccup_p99_us: f64,
-    /// The latest.
+    /// The maximum wake-up delay.
     pub hiccup_max_us: f64,
 }
 
 impl TrialMetrics {
     fn entries(&self) -> f64 {
-        self.calls as f64 * self.entries_each
+        self.calls as f64 * self.entries_per_call
     }
 
     fn if_writes(&self) -> Option<&TrialMetrics> {
-        self.row.writes().then_some(self)
+        self.workload.writes().then_some(self)
     }
 }
 
-/// A figure that is told.
+/// A reported metric, derived from [`TrialMetrics`].
 pub struct Metric {
-    /// Its name, with its unit.
+    /// Display name, including the unit.
     pub name: &'static str,
-    /// Its name in files.
+    /// Short identifier, which is also the file stem of the metric's chart.
     pub key: &'static str,
-    /// Whether more of it is better.
+    /// Whether a larger value is better.
     pub higher_is_better: bool,
-    /// Its value, where a row has it.
+    /// Computes the value. Returns `None` if the metric does not apply to the trial.
     pub extract: fn(&TrialMetrics) -> Option<f64>,
 }
 
@@ -106,57 +115,59 @@ const fn lower_better(name: &'static str, key: &'static str, extract: fn(&TrialM
     Metric { name, key, higher_is_better: false, extract }
 }
 
-/// All of them, in the order in which they are told.
+/// All metrics, in report order.
 pub const METRICS: [Metric; 19] = [
-    higher_better("rate, 1/s", "rate", |f| Some(f.entries() / f.acked_s)),
-    higher_better("rate until settled, 1/s", "rate-settled", |f| Some(f.if_writes()?.entries() / f.settled_s)),
-    lower_better("p50, us", "p50", |f| Some(f.latency_us.p50)),
-    lower_better("p99, us", "p99", |f| Some(f.latency_us.p99)),
-    lower_better("p99.9, us", "p99.9", |f| Some(f.latency_us.p999)),
-    lower_better("p99.99, us", "p99.99", |f| Some(f.latency_us.p9999)),
-    lower_better("max, us", "max", |f| Some(f.latency_us.max)),
-    lower_better("CPU of each, us", "cpu", |f| Some(f.cpu_s * 1e6 / f.entries())),
-    lower_better("peak memory, MiB", "anonymous", |f| Some(f.peak_anonymous_bytes as f64 / MIB)),
-    lower_better("peak memory with mapped files, MiB", "rss", |f| Some(f.peak_rss_bytes as f64 / MIB)),
-    lower_better("written a user byte, all", "written", |f| {
-        Some(f.if_writes()?.kernel_written_bytes as f64 / f.user_bytes as f64)
+    higher_better("rate, 1/s", "rate", |m| Some(m.entries() / m.acked_s)),
+    higher_better("rate including compaction, 1/s", "rate-settled", |m| {
+        Some(m.if_writes()?.entries() / m.until_idle_s)
     }),
-    lower_better("written a user byte, tables", "written-tables", |f| {
-        let tables = f.counted.tables().unwrap_or(f.if_writes()?.tables_seen_bytes);
-        (tables > 0).then(|| tables as f64 / f.user_bytes as f64)
+    lower_better("p50, us", "p50", |m| Some(m.latency_us.p50)),
+    lower_better("p99, us", "p99", |m| Some(m.latency_us.p99)),
+    lower_better("p99.9, us", "p99.9", |m| Some(m.latency_us.p999)),
+    lower_better("p99.99, us", "p99.99", |m| Some(m.latency_us.p9999)),
+    lower_better("max, us", "max", |m| Some(m.latency_us.max)),
+    lower_better("CPU per operation, us", "cpu", |m| Some(m.cpu_s * 1e6 / m.entries())),
+    lower_better("peak memory, MiB", "anonymous", |m| Some(m.peak_anonymous_bytes as f64 / MIB)),
+    lower_better("peak memory with mapped files, MiB", "rss", |m| Some(m.peak_rss_bytes as f64 / MIB)),
+    lower_better("write amplification, total", "written", |m| {
+        Some(m.if_writes()?.kernel_written_bytes as f64 / m.user_bytes as f64)
     }),
-    lower_better("peak space a live byte", "space-peak", |f| {
-        Some(f.if_writes()?.space_peak_bytes as f64 / f.live_bytes as f64)
+    lower_better("write amplification, tables", "written-tables", |m| {
+        let tables = m.engine_counters.tables().unwrap_or(m.if_writes()?.observed_table_bytes);
+        (tables > 0).then(|| tables as f64 / m.user_bytes as f64)
     }),
-    lower_better("the same, logs apart", "space-peak-tables", |f| {
-        Some(f.if_writes()?.space_peak_but_logs_bytes as f64 / f.live_bytes as f64)
+    lower_better("peak space amplification", "space-peak", |m| {
+        Some(m.if_writes()?.space_peak_bytes as f64 / m.live_bytes as f64)
     }),
-    lower_better("settled space a live byte", "space-settled", |f| {
-        Some(f.if_writes()?.space_settled_bytes as f64 / f.live_bytes as f64)
+    lower_better("peak space amplification without WAL", "space-peak-tables", |m| {
+        Some(m.if_writes()?.space_peak_without_wal_bytes as f64 / m.live_bytes as f64)
     }),
-    lower_better("the same, logs apart", "space-settled-tables", |f| {
-        Some(f.if_writes()?.space_settled_bytes.saturating_sub(f.space_settled_logs_bytes) as f64 / f.live_bytes as f64)
+    lower_better("final space amplification", "space-settled", |m| {
+        Some(m.if_writes()?.space_final_bytes as f64 / m.live_bytes as f64)
     }),
-    lower_better("read from disk a call, bytes", "read", |f| {
-        (f.row == Workload::GetDisk).then(|| f.kernel_read_bytes as f64 / f.calls as f64)
+    lower_better("final space amplification without WAL", "space-settled-tables", |m| {
+        Some(m.if_writes()?.space_final_bytes.saturating_sub(m.space_final_wal_bytes) as f64 / m.live_bytes as f64)
     }),
-    lower_better("machine's hiccups, p99, us", "hiccup-p99", |f| Some(f.hiccup_p99_us)),
-    lower_better("machine's hiccups, max, us", "hiccup-max", |f| Some(f.hiccup_max_us)),
+    lower_better("disk reads per call, bytes", "read", |m| {
+        (m.workload == Workload::GetDisk).then(|| m.kernel_read_bytes as f64 / m.calls as f64)
+    }),
+    lower_better("host hiccups, p99, us", "hiccup-p99", |m| Some(m.hiccup_p99_us)),
+    lower_better("host hiccups, max, us", "hiccup-max", |m| Some(m.hiccup_max_us)),
 ];
 
 #[cfg(test)]
 pub mod tests {
     use super::*;
 
-    /// Figures with round numbers.
-    pub fn sample_metrics(engine: Engine, row: Workload, acked_s: f64) -> TrialMetrics {
+    /// Returns trial measurements with round numbers.
+    pub fn sample_metrics(engine: Engine, workload: Workload, acked_s: f64) -> TrialMetrics {
         TrialMetrics {
             engine,
-            row,
+            workload,
             calls: 1000,
-            entries_each: 1.0,
+            entries_per_call: 1.0,
             acked_s,
-            settled_s: 2.0 * acked_s,
+            until_idle_s: 2.0 * acked_s,
             latency_us: Latencies { p50: 1.0, p99: 2.0, p999: 3.0, p9999: 4.0, max: 5000.0 },
             cpu_s: 0.1,
             peak_rss_bytes: 100 << 20,
@@ -165,13 +176,13 @@ pub mod tests {
             live_bytes: 116_000,
             kernel_written_bytes: 232_000,
             kernel_read_bytes: 4_096_000,
-            counted: WriteCounters::default(),
-            tables_seen_bytes: 116_000,
-            logs_seen_bytes: 116_000,
+            engine_counters: WriteCounters::default(),
+            observed_table_bytes: 116_000,
+            observed_wal_bytes: 116_000,
             space_peak_bytes: 232_000,
-            space_peak_but_logs_bytes: 200_000,
-            space_settled_bytes: 116_000,
-            space_settled_logs_bytes: 16_000,
+            space_peak_without_wal_bytes: 200_000,
+            space_final_bytes: 116_000,
+            space_final_wal_bytes: 16_000,
             hiccup_p99_us: 60.0,
             hiccup_max_us: 900.0,
         }
@@ -196,7 +207,8 @@ pub mod tests {
     #[test]
     fn engine_counters_take_precedence() {
         let mut wrote = sample_metrics(Engine::Rocksdb, Workload::Overwrite, 1.0);
-        wrote.counted = WriteCounters { flushed_bytes: Some(116_000), compacted_bytes: Some(232_000), log_bytes: None };
+        wrote.engine_counters =
+            WriteCounters { flushed_bytes: Some(116_000), compacted_bytes: Some(232_000), wal_bytes: None };
         assert_eq!(of(&wrote, "written-tables"), Some(3.0));
     }
 }

@@ -1,4 +1,4 @@
-//! All figures of a comparison: medians, ratios, tables, lines of JSON, charts.
+//! Aggregation of trial results, and their output as tables, JSON lines and charts.
 
 pub mod bars;
 pub mod json;
@@ -9,35 +9,35 @@ use crate::engine::Engine;
 use crate::metrics::{METRICS, Metric, Spread, TrialMetrics};
 use crate::workload::Workload;
 
-/// What all turns have shown.
+/// The results of all finished trials.
 #[derive(Default)]
 pub struct Report {
     trials: Vec<TrialMetrics>,
 }
 
 impl Report {
-    /// Adds a turn.
+    /// Adds the result of one trial.
     pub fn add(&mut self, metrics: TrialMetrics) {
         self.trials.push(metrics);
     }
 
-    /// The rows that there are figures of, in the order in which they ran.
+    /// Returns the workloads that have results, in execution order.
     pub fn workloads(&self) -> Vec<Workload> {
-        distinct(self.trials.iter().map(|trial| trial.row))
+        distinct(self.trials.iter().map(|trial| trial.workload))
     }
 
-    /// The engines, the one that is compared with each other first.
+    /// Returns the engines that have results, sorted. The first is compared with each of the others.
     pub fn engines(&self) -> Vec<Engine> {
         distinct(self.trials.iter().map(|trial| trial.engine))
     }
 
-    /// A figure of an engine in a row, over all runs.
+    /// Summarizes `metric` over all runs of `workload` on `engine`. Returns `None` if there are no values.
     pub fn spread(&self, workload: Workload, engine: Engine, metric: &Metric) -> Option<Spread> {
-        let matching = self.trials.iter().filter(|trial| trial.row == workload && trial.engine == engine);
+        let matching = self.trials.iter().filter(|trial| trial.workload == workload && trial.engine == engine);
         Spread::of(matching.filter_map(metric.extract).collect())
     }
 
-    /// The figures that a row has, with those of each engine.
+    /// Yields each metric that applies to `workload`, with one entry per engine in the order of [`Report::engines`].
     fn metrics(&self, workload: Workload) -> impl Iterator<Item = (&'static Metric, Vec<Option<Spread>>)> {
         let engines = self.engines();
         let with_spreads = move |metric: &'static Metric| {
@@ -52,7 +52,7 @@ fn distinct<T: Ord + Copy>(all: impl Iterator<Item = T>) -> Vec<T> {
     all.collect::<std::collections::BTreeSet<T>>().into_iter().collect()
 }
 
-/// The first engine's figure over another's.
+/// Divides the median of `first` by that of `other`. Returns `None` if either is missing or the divisor is zero.
 fn ratio(first: Option<Spread>, other: Option<Spread>) -> Option<f64> {
     let (first, other) = (first?.median, other?.median);
     (other != 0.0).then(|| first / other)

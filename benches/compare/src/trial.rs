@@ -1,4 +1,4 @@
-//! A turn: one engine does one row's work in a process of its own, which tells its figures and ends.
+//! A trial: one workload on one engine, in a child process that reports its measurements on standard output.
 
 mod work;
 
@@ -15,123 +15,132 @@ use std::thread;
 use std::time::{Duration, Instant};
 use work::Runner;
 
-/// An engine that has read nothing for so long has opened what it wants open.
+/// An engine that has read nothing from the disk for this long is assumed to have finished opening.
 const OPEN_QUIET_PERIOD: Duration = Duration::from_millis(100);
 
-/// How tables are compressed.
+/// Table compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
-    /// Not at all; values are random bytes.
+    /// No compression. Values are random bytes.
     None,
-    /// By LZ4; half of each value is random bytes, half is zeros.
+    /// LZ4. Half of each value is random bytes and half is zeros.
     Lz4,
 }
 
-/// What is to be done.
+/// The parameters of a trial. The parent passes them to the child process as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trial {
-    /// By whom.
+    /// The engine under test.
     pub engine: Engine,
-    /// Which work.
-    pub row: Workload,
-    /// Its folder: empty, or with what [`Row::LoadRandom`] left.
+    /// The workload to run.
+    pub workload: Workload,
+    /// The data directory. It is empty or holds the data written by [`Workload::LoadRandom`].
     pub dir: PathBuf,
-    /// Keys that there are.
+    /// Number of distinct keys.
     pub entries: u64,
-    /// Passes of the rows that overwrite.
+    /// Number of timed passes over all keys in the overwrite workloads.
     pub passes: u64,
-    /// Gets of the rows that get; scans are a twentieth of it.
+    /// Number of calls in the get and mixed workloads. [`Trial::calls`] derives the count for each workload.
     pub gets: u64,
-    /// On all sides.
+    /// Table compression.
     pub compression: Compression,
-    /// Memory for entries that are not in tables.
+    /// Write buffer (memtable) size.
     pub write_buffer_bytes: u64,
-    /// Memory for what was read from tables.
+    /// Block cache size.
     pub cache_bytes: u64,
 }
 
 impl Trial {
-    /// What the user has stored when each key is there once.
+    /// Returns the key and value bytes of the full data set, counting each key once.
     pub fn live_bytes(&self) -> u64 {
         self.entries * USER_BYTES
     }
 
-    /// The values of this turn.
+    /// Returns the value generator for this trial.
     pub fn values(&self) -> Values {
         Values::new(self.compression == Compression::Lz4)
     }
 
-    /// Calls that are timed.
+    /// Returns the number of timed calls.
     pub fn calls(&self) -> u64 {
-        match self.row {
+        match self.workload {
             Workload::LoadRandom | Workload::LoadSequential => self.entries,
             Workload::Synced => self.entries.div_ceil(work::BATCH_ENTRIES),
             Workload::GetCached | Workload::GetMissing | Workload::Mixed => self.gets,
             Workload::Scan => (self.gets / 20).max(1),
-            // Few enough that hardly one meets what another has brought.
+            // Read at most 2% of the keys, so that a get rarely hits a block that an earlier get has cached.
             Workload::GetDisk => (self.entries / 50).min(self.gets).max(1),
             Workload::Overwrite | Workload::Steady => self.entries * self.passes,
         }
     }
 }
 
-/// What such a process says, one line each.
+/// A message from a trial process to its parent, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ChildMessage {
-    /// So many calls are done.
-    Done(u64),
-    /// All are.
-    Figures(Box<TrialMetrics>),
-    /// It could not be.
+    /// The number of calls completed so far.
+    Progress(u64),
+    /// The trial succeeded with these measurements.
+    Finished(Box<TrialMetrics>),
+    /// The trial failed with this error message.
     Failed(String),
 }
 
 impl ChildMessage {
-    /// Says it.
+    /// Writes the message to standard output.
     pub fn send(&self) {
-        println!("{}", serde_json::to_string(self).expect("it is made of what JSON has"));
+        println!("{}", serde_json::to_string(self).expect("a child message serializes to JSON"));
     }
 }
 
-/// Does the work.
+/// Runs the trial in this process and returns its measurements.
+///
+/// The steps are: untimed preparation, the timed calls, a wait for flushes and compactions (write workloads only), and
+/// verification. CPU time and I/O cover the timed calls and the wait.
 ///
 /// # Errors
-/// What the engine says, or what it answered wrongly.
+/// [`Error::Engine`] if the engine fails, [`Error::WrongResult`] if it returns incorrect data, and [`Error::File`] if
+/// page cache eviction fails.
 pub fn run(trial: &Trial) -> Result<TrialMetrics, Error> {
     let engine = trial.engine;
     let values = trial.values();
     let mut runner = Runner::new(trial, &values, engine.open(trial)?);
     runner.prepare()?;
-    if trial.row == Workload::GetDisk {
+    if trial.workload == Workload::GetDisk {
         wait_until_reads_stop();
         evict_page_cache(&trial.dir)?;
     }
-    let meters = Meters::start(engine, &trial.dir, runner.timer.done.clone(), |done| ChildMessage::Done(done).send());
+    let meters =
+        Meters::start(engine, &trial.dir, runner.timer.done.clone(), |done| ChildMessage::Progress(done).send());
     runner.db.reset_counters();
     let before = Usage::now();
     runner.timer.start();
     runner.run_timed()?;
     let acked_s = runner.timer.elapsed().as_secs_f64();
     let acked_at = Instant::now();
-    let idle_at = if trial.row.writes() { runner.wait_for_compaction()? } else { acked_at };
-    let settled_s = acked_s + idle_at.saturating_duration_since(acked_at).as_secs_f64();
+    let idle_at = if trial.workload.writes() { runner.wait_for_compaction()? } else { acked_at };
+    let until_idle_s = acked_s + idle_at.saturating_duration_since(acked_at).as_secs_f64();
     let usage = Usage::now() - before;
     let (hiccups, dir_usage, meters_cpu) = meters.stop();
-    let settled_bytes = space_bytes(&trial.dir, |_| true);
-    let settled_logs_bytes = space_bytes(&trial.dir, |path| engine.is_wal(path));
+    let final_bytes = space_bytes(&trial.dir, |_| true);
+    let final_wal_bytes = space_bytes(&trial.dir, |path| engine.is_wal(path));
     runner.verify()?;
     let peak_rss = peak_rss_bytes();
     let Runner { db, timer, .. } = runner;
-    let counted = db.close().map_err(Error::engine(engine, "being closed"))?;
+    let engine_counters = db.close().map_err(Error::engine(engine, "closing the database"))?;
     Ok(TrialMetrics {
         engine,
-        row: trial.row,
+        workload: trial.workload,
         calls: timer.calls(),
-        entries_each: if trial.row == Workload::Synced { trial.entries as f64 / trial.calls() as f64 } else { 1.0 },
+        entries_per_call: if trial.workload == Workload::Synced {
+            trial.entries as f64 / trial.calls() as f64
+        } else {
+            1.0
+        },
         acked_s,
-        settled_s,
+        until_idle_s,
         latency_us: timer.latencies(),
         cpu_s: usage.cpu.saturating_sub(meters_cpu).as_secs_f64(),
         peak_rss_bytes: peak_rss,
@@ -140,20 +149,22 @@ pub fn run(trial: &Trial) -> Result<TrialMetrics, Error> {
         live_bytes: trial.live_bytes(),
         kernel_written_bytes: usage.write_bytes,
         kernel_read_bytes: usage.read_bytes,
-        counted,
-        tables_seen_bytes: dir_usage.tables_written(),
-        logs_seen_bytes: dir_usage.wal_written(),
+        engine_counters,
+        observed_table_bytes: dir_usage.tables_written(),
+        observed_wal_bytes: dir_usage.wal_written(),
         space_peak_bytes: dir_usage.peak_bytes,
-        space_peak_but_logs_bytes: dir_usage.peak_without_wal_bytes,
-        space_settled_bytes: settled_bytes,
-        space_settled_logs_bytes: settled_logs_bytes,
+        space_peak_without_wal_bytes: dir_usage.peak_without_wal_bytes,
+        space_final_bytes: final_bytes,
+        space_final_wal_bytes: final_wal_bytes,
         hiccup_p99_us: hiccups.p99.as_secs_f64() * 1e6,
         hiccup_max_us: hiccups.max.as_secs_f64() * 1e6,
     })
 }
 
-/// Until this process has read nothing for a while: what an engine still brings into memory after its opening, a segment of its log
-/// for instance, is no part of what gets read.
+/// Blocks until this process has read nothing from the disk for [`OPEN_QUIET_PERIOD`].
+///
+/// An engine may keep reading after it has opened, for example a WAL segment. Those reads must not be attributed to the
+/// timed gets.
 fn wait_until_reads_stop() {
     let (mut before, mut now) = (None, Usage::now().read_bytes);
     while before != Some(now) {

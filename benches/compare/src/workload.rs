@@ -1,41 +1,41 @@
-//! What is measured: one kind of work each.
+//! The list of workloads and their properties.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// One kind of work. In this order they run, so that those that read find what the first has written.
+/// A benchmark workload. Workloads run in declaration order, so that reads find the data that the first one wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Workload {
-    /// A put each, in random order, each key once; not synced.
+    /// Unsynced puts of every key once, in random order.
     LoadRandom,
-    /// Gets of keys that are there, the engine's cache large enough for all of them.
+    /// Random gets of existing keys, with a cache that holds all the data.
     GetCached,
-    /// Gets of keys that are not there.
+    /// Random gets of keys that do not exist.
     GetMissing,
     /// Scans of 100 entries from random keys.
     Scan,
-    /// Gets of keys that are there beside a cache of 5% of the data; all else comes from the disk.
+    /// Random gets of existing keys, with a cache of 5% of the data. Cache misses go to the disk.
     GetDisk,
-    /// Gets and puts of random keys, half of each.
+    /// 50% gets and 50% unsynced puts, of random keys.
     Mixed,
-    /// A put each, in the order of keys; not synced.
+    /// Unsynced puts of every key once, in key order.
     LoadSequential,
-    /// Batches of 128 puts in random order, each batch synced.
+    /// Synced batches of 128 puts, in random order.
     Synced,
-    /// Puts of keys that are there, each pass over all of them in an order of its own; not synced.
+    /// Unsynced overwrites of all keys, in a different random order in each pass.
     Overwrite,
-    /// One such pass as no engine finds hard: so many puts a second and no more, [`STEADY_PER_MS`] of them due each millisecond. Latencies
-    /// are from when a put was due.
+    /// One overwrite pass at a fixed rate of 25,000 puts per second. Latency is measured from each put's scheduled
+    /// time.
     Steady,
 }
 
-/// Puts of [`Row::Steady`] in a millisecond.
+/// Number of puts that [`Workload::Steady`] schedules per millisecond.
 pub const STEADY_PER_MS: u64 = 25;
 
 impl Workload {
-    /// Its name on the command line and in files.
+    /// Returns the name used on the command line and in result files.
     pub fn name(self) -> &'static str {
         match self {
             Workload::LoadRandom => "load-random",
@@ -51,43 +51,43 @@ impl Workload {
         }
     }
 
-    /// Its name for people.
+    /// Returns the title used in tables and charts.
     pub fn title(self) -> &'static str {
         match self {
             Workload::LoadRandom => "put, random order, buffered",
             Workload::GetCached => "get, present, cached",
             Workload::GetMissing => "get, missing",
             Workload::Scan => "scan of 100",
-            Workload::GetDisk => "get, present, cache of 5%, from disk",
-            Workload::Mixed => "get and put, half of each, buffered",
+            Workload::GetDisk => "get, present, 5% cache, from disk",
+            Workload::Mixed => "50% get, 50% put, buffered",
             Workload::LoadSequential => "put, sequential order, buffered",
             Workload::Synced => "put, batches of 128, synced",
             Workload::Overwrite => "overwrite, random order, buffered",
-            Workload::Steady => "overwrite, 25,000 a second, buffered",
+            Workload::Steady => "overwrite, 25,000 per second, buffered",
         }
     }
 
-    /// Whether something is written that must settle.
+    /// Returns whether the workload writes, so that the trial must wait for flushes and compactions.
     pub fn writes(self) -> bool {
         !self.is_read_only()
     }
 
-    /// Whether nothing is written.
+    /// Returns whether the workload only reads.
     pub fn is_read_only(self) -> bool {
         matches!(self, Workload::GetCached | Workload::GetMissing | Workload::Scan | Workload::GetDisk)
     }
 
-    /// Whether it works on what [`Row::LoadRandom`] has written.
+    /// Returns whether the workload uses the data that [`Workload::LoadRandom`] wrote.
     pub fn needs_data(self) -> bool {
         self.is_read_only() || self == Workload::Mixed
     }
 
-    /// Whether it writes over what is there.
+    /// Returns whether the workload loads its own keys and then overwrites them.
     pub fn overwrites(self) -> bool {
         matches!(self, Workload::Overwrite | Workload::Steady)
     }
 
-    /// What its rate counts.
+    /// Returns the unit of the workload's rate.
     pub fn rate_unit(self) -> &'static str {
         match self {
             Workload::Scan => "scans/s",
@@ -97,14 +97,14 @@ impl Workload {
         }
     }
 
-    /// What its latencies are of.
+    /// Returns the label of the workload's latency metrics, which names the timed call.
     pub fn call_label(self) -> &'static str {
         match self {
-            Workload::Scan => "a scan",
-            Workload::Synced => "a batch",
-            Workload::Mixed => "a call",
-            workload if workload.is_read_only() => "a get",
-            _ => "a put",
+            Workload::Scan => "scan latency",
+            Workload::Synced => "batch latency",
+            Workload::Mixed => "call latency",
+            workload if workload.is_read_only() => "get latency",
+            _ => "put latency",
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Maps that are always in order.
+//! Ordered maps as memtable candidates: `BTreeMap` and, with the `peers` feature, an adaptive radix tree.
 
 use super::{Candidate, copy};
 use crate::data::Key;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// A version, and a value in its own memory.
+/// A version and a separately allocated value.
 pub type Entry = (u64, Box<[u8]>);
 
 fn entry(version: u64, value: Bytes) -> Entry {
@@ -17,14 +17,14 @@ impl Candidate for BTreeMap<Vec<u8>, Entry> {
         self.insert(key.to_vec(), entry(version, value));
     }
     fn get(&self, key: &Key, out: &mut Vec<u8>) {
-        let (_, value) = BTreeMap::get(self, &key[..]).expect("it was put");
+        let (_, value) = BTreeMap::get(self, &key[..]).expect("the key must exist");
         copy(&[], value, out);
     }
     fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {
-        let (key, (_, value)) = self.range(key.to_vec()..).next().expect("it was put");
+        let (key, (_, value)) = self.range(key.to_vec()..).next().expect("the key must exist");
         copy(key, value, out);
     }
 }
@@ -34,14 +34,14 @@ impl Candidate for BTreeMap<Key, Entry> {
         self.insert(*key, entry(version, value));
     }
     fn get(&self, key: &Key, out: &mut Vec<u8>) {
-        let (_, value) = BTreeMap::get(self, key).expect("it was put");
+        let (_, value) = BTreeMap::get(self, key).expect("the key must exist");
         copy(&[], value, out);
     }
     fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {
-        let (key, (_, value)) = self.range(*key..).next().expect("it was put");
+        let (key, (_, value)) = self.range(*key..).next().expect("the key must exist");
         copy(key, value, out);
     }
 }
@@ -52,14 +52,14 @@ impl Candidate for blart::TreeMap<Key, Entry> {
         self.insert(*key, entry(version, value));
     }
     fn get(&self, key: &Key, out: &mut Vec<u8>) {
-        let (_, value) = blart::TreeMap::get(self, key).expect("it was put");
+        let (_, value) = blart::TreeMap::get(self, key).expect("the key must exist");
         copy(&[], value, out);
     }
     fn scan(&self, out: &mut Vec<u8>) -> usize {
         self.iter().map(|(key, (_, value))| copy(key, value, out)).count()
     }
     fn seek(&self, key: &Key, out: &mut Vec<u8>) {
-        let (key, (_, value)) = self.range(*key..).next().expect("it was put");
+        let (key, (_, value)) = self.range(*key..).next().expect("the key must exist");
         copy(key, value, out);
     }
 }

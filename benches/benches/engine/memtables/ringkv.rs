@@ -1,4 +1,4 @@
-//! The product's memtable, through a tree over a disk in memory.
+//! The ringkv memtable as a candidate, accessed through a tree on an in-memory disk.
 
 use super::{Candidate, copy, time_per_op};
 use crate::Bench;
@@ -12,27 +12,27 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::ShardId;
 
-/// A tree with nothing but its memtable.
+/// A tree whose data is all in its memtable.
 pub struct RingkvMemtable(Tree<FaultDisk>);
 
 impl RingkvMemtable {
     pub fn new() -> RingkvMemtable {
         let options = EngineOptions { seed: 1, ..EngineOptions::default() };
         let engine = block_on(Engine::open(FaultDisk::new(1), "store-0000", options));
-        RingkvMemtable(engine.expect("an empty disk opens").tree(ShardId(1)))
+        RingkvMemtable(engine.expect("failed to open the engine").tree(ShardId(1)))
     }
 
-    /// Writes it as a table.
+    /// Measures a flush of the memtable to an SSTable.
     pub fn flush(self, bench: &mut Bench) {
         let entries = bench.scaled(super::ENTRIES);
         let elapsed = time_per_op(entries, || flush_to_memory(&self.0, entries));
-        bench.report.row("ringkv: flush to a disk in memory, a key", Target::None, elapsed.as_nanos() as f64, "ns");
+        bench.report.row("ringkv: flush to an in-memory disk, per key", Target::None, elapsed.as_nanos() as f64, "ns");
     }
 
     fn multi_get(&self, keys: &[Key], out: &mut Vec<u8>) {
         self.0.multi_get_cached(keys.iter().map(|key| LookupKey::new(KEYSPACE, key)), |lookup| match lookup {
             Lookup::Found { value, .. } => copy(&[], value, out),
-            _ => panic!("it was put"),
+            _ => panic!("the key must exist"),
         });
     }
 }
@@ -52,17 +52,18 @@ impl Candidate for RingkvMemtable {
     fn scan(&self, out: &mut Vec<u8>) -> usize {
         block_on(async {
             let (mut iter, mut count) = (self.0.iter(), 0);
-            while let Some((_, key, value)) = iter.next().await.expect("nothing is read") {
+            while let Some((_, key, value)) = iter.next().await.expect("a memtable scan needs no I/O") {
                 copy(&key, &value.value, out);
                 count += 1;
             }
             count
         })
     }
-    /// A tree is walked from its first key only.
+    /// Ignores the key and measures the first step of an iterator from the start of the tree.
     fn seek(&self, _: &Key, out: &mut Vec<u8>) {
         let mut iter = self.0.iter();
-        let (_, key, value) = block_on(iter.next()).expect("nothing is read").expect("there are keys");
+        let (_, key, value) =
+            block_on(iter.next()).expect("a memtable scan needs no I/O").expect("the tree is not empty");
         copy(&key, &value.value, out);
     }
 }

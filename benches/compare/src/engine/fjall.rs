@@ -1,5 +1,7 @@
-//! fjall. A put goes to its journal with a write call (its `PersistMode::Buffer`, the default of every insert), a batch
-//! of the synced row with `SyncAll`. It counts no bytes: what it writes is seen in its folder.
+//! Adapter for fjall.
+//!
+//! A put reaches the journal with one `write` call (`PersistMode::Buffer`, the default). A synced batch uses
+//! `PersistMode::SyncAll`. fjall has no write counters, so table bytes are estimated from the files in its directory.
 
 use super::{KvEngine, WriteCounters};
 use crate::data::Key;
@@ -9,7 +11,7 @@ use fjall::config::CompressionPolicy;
 use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::time::Duration;
 
-/// A worker takes its next task from a queue: without a task for so long, there is none.
+/// fjall's workers take tasks from a queue. If none has run for this long, the queue is assumed to be empty.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 struct Fjall {
@@ -17,7 +19,8 @@ struct Fjall {
     keyspace: Keyspace,
 }
 
-/// Opens it: the memory of this turn, all else as it comes (filters of 10 bits or more, blocks of 4 KiB, leveled).
+/// Opens fjall with the trial's memory sizes and compression. Other options keep their defaults: filters of at least 10
+/// bits per key, 4 KiB blocks and leveled compaction.
 pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>, EngineError> {
     let database = Database::builder(&trial.dir).cache_size(trial.cache_bytes).open()?;
     let compression = match trial.compression {

@@ -1,7 +1,9 @@
-//! LMDB, by heed. It has no log: a put that is not synced is a transaction of its own with `MDB_NOSYNC` and
-//! `MDB_WRITEMAP`, which leaves it in pages that the kernel owns, as a log's write call does: the process may be killed,
-//! the machine may not (and where it dies, LMDB may lose all, a log only its end). A batch of the synced row is a
-//! transaction with LMDB's own settings, flushed when it is committed.
+//! Adapter for LMDB, through the `heed` crate.
+//!
+//! LMDB has no WAL. An unsynced put is its own transaction with `MDB_NOSYNC` and `MDB_WRITEMAP`. This leaves the data
+//! in the page cache, like an unsynced WAL write, so it survives a process crash. After a power failure LMDB may lose
+//! the whole database, whereas a WAL loses only its tail. A synced batch is one transaction with the default flags, so
+//! LMDB syncs it before returning.
 
 use super::{KvEngine, WriteCounters};
 use crate::data::Key;
@@ -15,22 +17,23 @@ use std::ops::Bound;
 struct Lmdb {
     env: Env<WithoutTls>,
     entries: Database<'static, Bytes, Bytes>,
-    /// What reads see: begun by the first after a write, so that each sees what was written before it.
+    /// The cached read transaction. A write drops it and the next read starts a new one, so reads see all earlier
+    /// writes.
     read_txn: Option<RoTxn<'static, WithoutTls>>,
 }
 
-/// Opens it; its cache is the page cache, and cannot be bounded.
+/// Opens LMDB. The trial's cache size does not apply, because LMDB uses the page cache and cannot limit it.
 pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>, EngineError> {
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(map_bytes(trial.live_bytes()));
-    let flags = match trial.row {
+    let flags = match trial.workload {
         Workload::Synced => EnvFlags::empty(),
-        // What its manual says of random reads of more than there is memory for.
+        // The LMDB manual recommends this flag for random reads of a database that is larger than memory.
         Workload::GetDisk => EnvFlags::NO_READ_AHEAD,
         _ => EnvFlags::NO_SYNC | EnvFlags::WRITE_MAP,
     };
-    // SAFETY: the flags give up durability and what protects the file from stray writes of this process; the file is
-    // made, used and deleted by this program alone, and nobody else opens it while it is mapped.
+    // SAFETY: The flags only give up durability and the protection of the file from stray writes by this process. This
+    // program alone creates, uses and deletes the file, and no other process opens it while it is mapped.
     let env = unsafe { options.flags(flags).open(&trial.dir) }?;
     let entries = env.create_databases_and_commit(env.write_txn()?, |creator, txn| {
         creator.create_database(txn, None).map(CommitOrAbort::<_, ()>::Commit)
@@ -39,12 +42,13 @@ pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>, EngineError> {
     Ok(Box::new(Lmdb { env, entries, read_txn: None }))
 }
 
-/// Room enough, in whole pages: pages half full, old ones beside new ones.
+/// Returns a page-aligned map size that allows for half-full pages and for old copy-on-write versions.
 fn map_bytes(live_bytes: u64) -> usize {
     ((live_bytes * 6 + (1 << 30)) as usize).next_multiple_of(1 << 20)
 }
 
-fn reading<'a>(
+/// Returns the read transaction cached in `slot`, starting one if there is none.
+fn cached_read_txn<'a>(
     env: &Env<WithoutTls>,
     slot: &'a mut Option<RoTxn<'static, WithoutTls>>,
 ) -> Result<&'a RoTxn<'static, WithoutTls>, EngineError> {
@@ -73,17 +77,17 @@ impl KvEngine for Lmdb {
     }
 
     fn get(&mut self, key: &[u8], on_value: &mut dyn FnMut(&[u8])) -> Result<(), EngineError> {
-        let reading = reading(&self.env, &mut self.read_txn)?;
-        if let Some(value) = self.entries.get(reading, key)? {
+        let txn = cached_read_txn(&self.env, &mut self.read_txn)?;
+        if let Some(value) = self.entries.get(txn, key)? {
             on_value(value);
         }
         Ok(())
     }
 
     fn scan(&mut self, from: &[u8], limit: usize, on_entry: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), EngineError> {
-        let reading = reading(&self.env, &mut self.read_txn)?;
+        let txn = cached_read_txn(&self.env, &mut self.read_txn)?;
         let range = (Bound::Included(from), Bound::Unbounded);
-        for entry in self.entries.range(reading, &range)?.take(limit) {
+        for entry in self.entries.range(txn, &range)?.take(limit) {
             let (key, value) = entry?;
             on_entry(key, value);
         }

@@ -1,4 +1,6 @@
-//! No engine: what the harness itself costs a call. It takes nothing and has one entry, which it shows for every key.
+//! An engine that does no work, to measure the per-call overhead of the harness.
+//!
+//! It discards writes and returns the same entry for every read.
 
 use super::{KvEngine, WriteCounters};
 use crate::data::{Key, present_key};
@@ -11,7 +13,7 @@ struct Null {
     value: Vec<u8>,
 }
 
-/// Opens nothing.
+/// Creates the null engine. It uses no files.
 pub fn open(trial: &Trial) -> Box<dyn KvEngine> {
     Box::new(Null { key: present_key(0), value: trial.values().get(0, 0).to_vec() })
 }

@@ -1,4 +1,4 @@
-//! The engine of ringkv. As with RocksDB, tables bypass the page cache only in the row that reads from disk.
+//! Adapter for the embedded database of ringkv. As with RocksDB, direct I/O is enabled only in the `get-disk` workload.
 
 use super::{KvEngine, WriteCounters};
 use crate::data::Key;
@@ -10,21 +10,23 @@ use ringkv_storage::db::{Compression, Db, Durability, Tree};
 struct Ringkv {
     db: Db,
     tree: Tree,
-    /// Flushed and merged bytes at the mark.
+    /// Flushed and compacted bytes at the last `reset_counters` call.
     baseline: [u64; 2],
 }
 
-/// Opens it with the memory of this turn; all else as it comes.
+/// Opens the database with the trial's memory sizes and compression. Other options keep their defaults.
 pub fn open(trial: &Trial) -> Result<Box<dyn KvEngine>, EngineError> {
     let compression = match trial.compression {
         trial::Compression::None => Compression::None,
         trial::Compression::Lz4 => Compression::Lz4,
     };
+    // `memtable_bytes` also covers memtables that are being flushed. Twice the write buffer size matches RocksDB, which
+    // keeps up to two write buffers.
     let builder = Db::builder()
         .memtable_bytes(2 * trial.write_buffer_bytes as usize)
         .cache_bytes(trial.cache_bytes as usize)
         .compression(compression)
-        .direct_io(trial.row == Workload::GetDisk);
+        .direct_io(trial.workload == Workload::GetDisk);
     let db = builder.open(&trial.dir)?;
     let tree = db.tree("default")?;
     Ok(Box::new(Ringkv { db, tree, baseline: [0; 2] }))
@@ -76,6 +78,6 @@ impl KvEngine for Ringkv {
     fn close(self: Box<Self>) -> Result<WriteCounters, EngineError> {
         let ([flushed, compacted], before) = (self.written(), self.baseline);
         let [flushed_bytes, compacted_bytes] = [flushed - before[0], compacted - before[1]].map(Some);
-        Ok(WriteCounters { flushed_bytes, compacted_bytes, log_bytes: None })
+        Ok(WriteCounters { flushed_bytes, compacted_bytes, wal_bytes: None })
     }
 }

@@ -1,4 +1,4 @@
-//! A folder of an engine, looked at from outside; and how its pages leave memory.
+//! Disk usage sampling for an engine's data directory, and eviction of its files from the page cache.
 
 use super::proc::anonymous_bytes;
 use crate::engine::{Engine, FileKind};
@@ -10,24 +10,24 @@ use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// What was seen of a folder and of this process while a row ran.
+/// Peak disk and memory use during a trial, and the bytes written as estimated from file lengths.
 pub struct DirUsage {
     engine: Engine,
     dir: PathBuf,
-    /// Greatest lengths of tables and logs.
+    /// The largest observed length of each table and WAL file, including files deleted since.
     lengths: BTreeMap<PathBuf, (FileKind, u64)>,
     tables_before: u64,
     wal_before: u64,
-    /// Most room that files took at once.
+    /// Peak disk space allocated to all files.
     pub peak_bytes: u64,
-    /// The same without logs.
+    /// Peak disk space allocated to files other than the WAL.
     pub peak_without_wal_bytes: u64,
-    /// Most memory that was no file's.
+    /// Peak resident anonymous memory of this process.
     pub anonymous_bytes: u64,
 }
 
 impl DirUsage {
-    /// What is there already does not count as written.
+    /// Takes the first sample. Bytes that already exist do not count as written.
     pub fn baseline(engine: Engine, dir: &Path) -> DirUsage {
         let dir = dir.to_owned();
         let mut usage = DirUsage {
@@ -46,7 +46,7 @@ impl DirUsage {
         usage
     }
 
-    /// Looks now.
+    /// Samples the directory and the memory use, and updates the peaks.
     pub fn sample(&mut self) {
         let (mut total, mut without_wal, lengths, engine) = (0, 0, &mut self.lengths, self.engine);
         for_each_file(&self.dir, &mut |path, metadata| {
@@ -64,12 +64,12 @@ impl DirUsage {
         self.anonymous_bytes = self.anonymous_bytes.max(anonymous_bytes());
     }
 
-    /// Bytes of all tables that have come since.
+    /// Returns the table bytes written since the baseline.
     pub fn tables_written(&self) -> u64 {
         self.total_bytes(FileKind::Table) - self.tables_before
     }
 
-    /// Bytes that logs have become longer since.
+    /// Returns the growth of the WAL files since the baseline, in bytes.
     pub fn wal_written(&self) -> u64 {
         self.total_bytes(FileKind::Wal) - self.wal_before
     }
@@ -79,14 +79,14 @@ impl DirUsage {
     }
 }
 
-/// Room that those files of a folder take on the disk that are wanted.
+/// Returns the disk space allocated to the files under `dir` that `filter` accepts.
 pub fn space_bytes(dir: &Path, filter: impl Fn(&Path) -> bool) -> u64 {
     let mut bytes = 0;
     for_each_file(dir, &mut |path, metadata| bytes += if filter(path) { metadata.blocks() * 512 } else { 0 });
     bytes
 }
 
-/// All files below a folder. Some may go meanwhile.
+/// Visits every file under `folder`, recursively. Errors are ignored, because the engine deletes files concurrently.
 fn for_each_file(folder: &Path, visit: &mut dyn FnMut(&Path, &Metadata)) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
@@ -98,37 +98,38 @@ fn for_each_file(folder: &Path, visit: &mut dyn FnMut(&Path, &Metadata)) {
     }
 }
 
-/// Sends the clean pages of all files of a folder out of the page cache, those that this process has mapped first: the next
-/// read of each comes from the disk.
+/// Evicts the clean pages of all files under `dir` from the page cache, so that the next reads go to the disk.
+///
+/// Pages that this process has mapped are paged out first, because `POSIX_FADV_DONTNEED` skips mapped pages.
 ///
 /// # Errors
-/// When a file cannot be opened.
+/// [`Error::File`] if a file cannot be opened or `fadvise` fails.
 pub fn evict_page_cache(dir: &Path) -> Result<(), Error> {
     unmap_pages(dir);
     let mut result = Ok(());
     for_each_file(dir, &mut |path, _| {
         let done = File::open(path).and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?));
         if let Err(source) = done {
-            result = Err(Error::File { doing: "drop from the page cache", path: path.to_owned(), source });
+            result = Err(Error::File { action: "evict the cached pages of", path: path.to_owned(), source });
         }
     });
     result
 }
 
-/// Takes the pages of mapped files out of this process; those that stay only cost a read less.
+/// Pages out this process's mappings of files under `dir`. This is best effort: a page that stays only saves one read.
 fn unmap_pages(dir: &Path) {
     let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
     for line in fs::read_to_string("/proc/self/maps").unwrap_or_default().lines() {
         let in_dir = line.split_once('/').is_some_and(|(_, path)| Path::new("/").join(path).starts_with(&dir));
         if let Some((from, to)) = address_range(line).filter(|_| in_dir) {
-            // SAFETY: to page out is a hint that changes nothing that a program can see, whatever is mapped there by now:
-            // a page that is touched again comes back from its file.
+            // SAFETY: `MADV_PAGEOUT` does not change memory contents, even if the range has been remapped in the
+            // meantime. The kernel reloads a page on its next access.
             let _ = unsafe { mm::madvise(from as *mut _, to - from, mm::Advice::LinuxPageOut) };
         }
     }
 }
 
-/// The addresses at the head of a line of `/proc/self/maps`.
+/// Parses the address range at the start of a line of `/proc/self/maps`.
 fn address_range(line: &str) -> Option<(usize, usize)> {
     let (from, to) = line.split(' ').next()?.split_once('-')?;
     Some((usize::from_str_radix(from, 16).ok()?, usize::from_str_radix(to, 16).ok()?))

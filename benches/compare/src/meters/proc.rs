@@ -1,23 +1,23 @@
-//! What the kernel says of this process.
+//! Resource usage of this process, from `/proc/self` and the process CPU clock.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::fs;
 use std::ops::Sub;
 use std::time::Duration;
 
-/// What this process has used up so far.
+/// Cumulative resource usage of this process.
 #[derive(Debug, Clone, Copy)]
 pub struct Usage {
-    /// CPU time of all its threads, in user and kernel mode.
+    /// User and system CPU time of all threads.
     pub cpu: Duration,
-    /// Bytes of pages that it made dirty: those of a file that is deleted before they are written count too.
+    /// Bytes of pages dirtied, including pages of files that were deleted before writeback.
     pub write_bytes: u64,
-    /// Bytes that were read from the disk for it.
+    /// Bytes read from the disk. Page cache hits do not count.
     pub read_bytes: u64,
 }
 
 impl Usage {
-    /// Until now.
+    /// Returns the usage since the process started.
     pub fn now() -> Usage {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         let io = fs::read_to_string("/proc/self/io").unwrap_or_default();
@@ -41,12 +41,12 @@ impl Sub for Usage {
     }
 }
 
-/// The most memory that was resident at once, pages of mapped files with it.
+/// Returns the peak resident set size, which includes mapped file pages.
 pub fn peak_rss_bytes() -> u64 {
     status_bytes("VmHWM:")
 }
 
-/// Resident memory that is no file's.
+/// Returns the current resident anonymous memory, which excludes mapped file pages.
 pub fn anonymous_bytes() -> u64 {
     status_bytes("RssAnon:")
 }

@@ -1,18 +1,18 @@
-//! The middle of several runs, and how far they lie apart.
+//! The median and range of a metric over several runs.
 
-/// The median of some numbers, the least and the greatest of them.
+/// The median, minimum and maximum of a set of samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
-    /// The middle one, or the mean of the two in the middle.
+    /// The median. For an even count, it is the mean of the two central samples.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub min: f64,
-    /// The greatest.
+    /// The maximum.
     pub max: f64,
 }
 
 impl Spread {
-    /// Of any numbers; `None` of none.
+    /// Summarizes `numbers`. Returns `None` if it is empty.
     pub fn of(mut numbers: Vec<f64>) -> Option<Spread> {
         numbers.sort_by(f64::total_cmp);
         let (min, max) = (*numbers.first()?, *numbers.last()?);

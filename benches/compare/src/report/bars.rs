@@ -1,4 +1,4 @@
-//! Charts: for each figure a picture, in it for each row a bar an engine.
+//! SVG bar charts: one chart per metric, with a group of bars per workload and one bar per engine.
 
 use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
@@ -11,18 +11,21 @@ use svg::Document;
 use svg::node::element::{Group, Line, Rectangle, Style, Text};
 
 const WIDTH: f64 = 960.0;
-/// Height of the title above all rows.
+/// Height of the chart's title block. All dimensions are in pixels.
 const HEADER_HEIGHT: f64 = 104.0;
-/// Height of a row's own title, of a bar with the gap below it, of the gap below a row.
+/// Height of a group's title.
 const TITLE_HEIGHT: f64 = 26.0;
+/// Height of a bar plus the gap below it.
 const BAR_PITCH: f64 = 24.0;
 const BAR_HEIGHT: f64 = 18.0;
+/// Gap below a group.
 const GAP: f64 = 18.0;
-/// Where bars begin, and how long the longest is: behind it stands what it shows.
+/// The x coordinate at which bars start.
 const LEFT: f64 = 110.0;
+/// Length of the longest bar. The space to its right holds the labels.
 const BAR_WIDTH_MAX: f64 = 560.0;
-/// Colours that are told apart by most eyes (Okabe and Ito 2008): an engine has the same in every chart.
-const COLOURS: [(Engine, &str); 4] =
+/// A fixed color per engine, from a colorblind-safe palette (Okabe and Ito 2008).
+const COLORS: [(Engine, &str); 4] =
     [(Engine::Ringkv, "#0072B2"), (Engine::Fjall, "#D55E00"), (Engine::Lmdb, "#009E73"), (Engine::Rocksdb, "#CC79A7")];
 const STYLE: &str = "
 text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans', sans-serif; fill: #333 }
@@ -31,12 +34,12 @@ text { font: 13px system-ui, 'Segoe UI', 'Helvetica Neue', Arial, 'DejaVu Sans',
 .spread { stroke: #111; stroke-width: 1.2 } .axis { stroke: #9a9a9a; stroke-width: 1 }
 ";
 
-/// Draws every figure into a file of its own in `dir`; `conditions` stand below each title.
+/// Writes `<key>.svg` to `dir` for every metric that has data. `conditions` is the subtitle of each chart.
 ///
 /// # Errors
-/// Those of writing.
+/// [`Error::File`] if the directory or a chart cannot be written.
 pub fn write(report: &Report, conditions: &str, dir: &Path) -> Result<(), Error> {
-    std::fs::create_dir_all(dir).map_err(Error::file("make", dir))?;
+    std::fs::create_dir_all(dir).map_err(Error::file("create", dir))?;
     for metric in &METRICS {
         if let Some(document) = chart(report, metric, conditions) {
             let path = dir.join(format!("{}.svg", metric.key));
@@ -46,7 +49,7 @@ pub fn write(report: &Report, conditions: &str, dir: &Path) -> Result<(), Error>
     Ok(())
 }
 
-/// The bars of one row.
+/// The bars of one workload.
 struct BarGroup {
     workload: Workload,
     bars: Vec<(Engine, Spread)>,
@@ -59,7 +62,7 @@ impl BarGroup {
 }
 
 fn chart(report: &Report, metric: &Metric, conditions: &str) -> Option<Document> {
-    // Beside nothing all bars are short.
+    // Omit the null engine: its rates would dwarf all other bars.
     let mut engines = report.engines();
     engines.retain(|engine| *engine != Engine::Null);
     let group_of = |workload: Workload| {
@@ -67,12 +70,13 @@ fn chart(report: &Report, metric: &Metric, conditions: &str) -> Option<Document>
         BarGroup { workload, bars: engines.iter().filter_map(bar).collect() }
     };
     let groups: Vec<BarGroup> =
-        report.workloads().into_iter().map(group_of).filter(|workload| !workload.bars.is_empty()).collect();
+        report.workloads().into_iter().map(group_of).filter(|group| !group.bars.is_empty()).collect();
     let first = *engines.first().filter(|_| !groups.is_empty())?;
     let height = HEADER_HEIGHT + groups.iter().map(BarGroup::height).sum::<f64>();
     let better = if metric.higher_is_better { "longer is better" } else { "shorter is better" };
     let title = format!("{}: {better}", metric.name);
-    let legend = format!("bars: medians; lines: from the least to the greatest of all runs; ratios: {first} over each");
+    let legend =
+        format!("bars: medians; lines: minimum to maximum of all runs; ratios: {first} divided by each engine");
     let mut document = Document::new()
         .set("viewBox", (0, 0, WIDTH, height))
         .set("width", WIDTH)
@@ -83,13 +87,14 @@ fn chart(report: &Report, metric: &Metric, conditions: &str) -> Option<Document>
         .add(text(24.0, 56.0, conditions).set("class", "sub"))
         .add(text(24.0, 76.0, &legend).set("class", "sub"));
     let mut y = HEADER_HEIGHT;
-    for workload in &groups {
-        document = document.add(draw(workload, first).set("transform", format!("translate(0 {y})")));
-        y += workload.height();
+    for group in &groups {
+        document = document.add(draw(group, first).set("transform", format!("translate(0 {y})")));
+        y += group.height();
     }
     Some(document)
 }
 
+/// Draws one group, scaled to its own maximum. Each bar has a range line, its median and the ratio of `first` to it.
 fn draw(bar_group: &BarGroup, first: Engine) -> Group {
     let longest = bar_group.bars.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
     let x_of = |value: f64| (LEFT + value / longest * BAR_WIDTH_MAX).round();
@@ -103,7 +108,7 @@ fn draw(bar_group: &BarGroup, first: Engine) -> Group {
             Rectangle::new().set("x", LEFT).set("y", top).set("width", (end - LEFT).max(1.0)).set("height", BAR_HEIGHT);
         group = group
             .add(text(LEFT - 10.0, middle + 4.5, engine.name()).set("text-anchor", "end"))
-            .add(bar.set("fill", colour(*engine)).set("rx", 2));
+            .add(bar.set("fill", color(*engine)).set("rx", 2));
         if max - min >= 2.0 {
             group = group.add(line((min, middle), (max, middle)).set("class", "spread"));
         }
@@ -118,8 +123,8 @@ fn draw(bar_group: &BarGroup, first: Engine) -> Group {
     group.add(line((LEFT, TITLE_HEIGHT - 2.0), (LEFT, bottom)).set("class", "axis"))
 }
 
-fn colour(engine: Engine) -> &'static str {
-    COLOURS.iter().find(|(of, _)| *of == engine).map_or("#444444", |(_, colour)| colour)
+fn color(engine: Engine) -> &'static str {
+    COLORS.iter().find(|(of, _)| *of == engine).map_or("#444444", |(_, color)| color)
 }
 
 fn text(x: f64, y: f64, content: &str) -> Text {

@@ -1,4 +1,4 @@
-//! One line of JSON a turn: its figures, its run, and on what it was measured.
+//! JSON Lines output: one object per trial, with its parameters, its measurements and a description of the host.
 
 use crate::error::Error;
 use crate::metrics::TrialMetrics;
@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A file that lines are appended to.
+/// A JSON Lines file that is open for appending.
 pub struct JsonLines {
     path: PathBuf,
     file: File,
@@ -17,13 +17,13 @@ pub struct JsonLines {
 }
 
 impl JsonLines {
-    /// Opens it; `dir` is where engines work.
+    /// Opens or creates `path`. `dir` is the data directory, whose file system type is recorded.
     pub fn open(path: &Path, dir: &Path) -> Result<JsonLines, Error> {
         let file = File::options().create(true).append(true).open(path).map_err(Error::file("open", path))?;
         Ok(JsonLines { path: path.to_owned(), file, host: host(dir) })
     }
 
-    /// Appends a turn.
+    /// Appends the result of one trial. `run` starts at 1.
     pub fn add(&mut self, run: u64, trial: &Trial, metrics: &TrialMetrics) -> Result<(), Error> {
         let mut line = json!({
             "run": run,
@@ -32,7 +32,7 @@ impl JsonLines {
             "write_buffer_bytes": trial.write_buffer_bytes,
             "cache_bytes": trial.cache_bytes,
         });
-        let metrics = serde_json::to_value(metrics).expect("it is made of what JSON has");
+        let metrics = serde_json::to_value(metrics).expect("trial metrics serialize to JSON");
         if let (Value::Object(line), Value::Object(metrics)) = (&mut line, metrics) {
             line.extend(metrics);
             line.extend(self.host.clone());
@@ -41,7 +41,7 @@ impl JsonLines {
     }
 }
 
-/// Date, commit, processor, kernel, file system.
+/// Collects the date, Git revision, CPU, kernel version and the file system type of `dir`.
 fn host(dir: &Path) -> Map<String, Value> {
     let facts = json!({
         "date": command_output("date", &["-u", "+%F"]),
@@ -54,7 +54,7 @@ fn host(dir: &Path) -> Map<String, Value> {
     facts.as_object().cloned().unwrap_or_default()
 }
 
-/// The commit in short, with a plus when files differ from it.
+/// Returns the short Git revision, followed by `+` if the working tree has changes.
 fn git_commit() -> String {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let changed = command_output("git", &["-C", root, "status", "--porcelain"]);
@@ -62,7 +62,7 @@ fn git_commit() -> String {
     command_output("git", &["-C", root, "rev-parse", "--short", "HEAD"]) + plus
 }
 
-/// What a program prints, trimmed; nothing when it cannot be run.
+/// Returns the trimmed standard output of `program`, or an empty string if it cannot be run.
 fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()

@@ -1,6 +1,6 @@
-//! Numbers as people read them.
+//! Human-readable number formatting.
 
-/// With three digits that count, thousands as `k`, millions as `M`.
+/// Formats `number` with 3 significant digits (at most 3 decimals) and a `k` or `M` suffix.
 pub fn format_short(number: f64) -> String {
     match number.abs() {
         n if n >= 999_500.0 => format!("{}M", digits(number / 1e6)),
@@ -9,13 +9,13 @@ pub fn format_short(number: f64) -> String {
     }
 }
 
-/// A ratio: `2.31x`.
+/// Formats a ratio, for example `2.31x`.
 pub fn format_ratio(ratio: f64) -> String {
     format!("{}x", digits(ratio))
 }
 
 fn digits(number: f64) -> String {
-    // Rounded first: 0.9999 has as many places as 1.
+    // Round first, so that 0.9999 gets the same number of decimals as 1.
     let number: f64 = format!("{number:.2e}").parse().unwrap_or(number);
     let decimals = if number == 0.0 { 0 } else { 2 - number.abs().log10().floor() as i32 };
     let decimals = decimals.clamp(0, 3) as usize;

@@ -1,4 +1,6 @@
-//! A table a row: figures down, engines across, beside each the ratio of the first to it.
+//! Text tables: one per workload, with a line per metric and a column per engine.
+//!
+//! Each engine after the first, except `null`, also has a column with the ratio of the first engine to it.
 
 use super::number::{format_ratio, format_short};
 use super::{Report, ratio};
@@ -7,7 +9,7 @@ use crate::metrics::Spread;
 use crate::workload::Workload;
 use comfy_table::{CellAlignment, Table, TableStyle};
 
-/// All rows.
+/// Renders the tables of all workloads.
 pub fn tables(report: &Report) -> String {
     report.workloads().into_iter().map(|workload| format!("{}\n\n", table(report, workload))).collect()
 }
@@ -44,7 +46,7 @@ fn table(report: &Report, workload: Workload) -> Table {
     table
 }
 
-/// The median, and from where to where runs went when that can be seen.
+/// Formats the median, followed by `[min..max]` if the two differ after rounding.
 fn format_spread(spread: Spread) -> String {
     let [median, min, max] = [spread.median, spread.min, spread.max].map(format_short);
     if min == max { median } else { format!("{median} [{min}..{max}]") }
@@ -81,12 +83,12 @@ mod tests {
             line(&text, "rate, entries/s"),
             ["rate, entries/s", "2.00k [1.00k..2.50k]", "1.00k [500..1.25k]", "2.00x", "10.0k"]
         );
-        assert_eq!(line(&text, "a put: p50"), ["a put: p50, us", "1.00", "1.00", "1.00x", "1.00"]);
+        assert_eq!(line(&text, "put latency: p50"), ["put latency: p50, us", "1.00", "1.00", "1.00x", "1.00"]);
     }
 
     #[test]
     fn missing_metrics_are_omitted() {
-        assert!(!tables(&report()).contains("read from disk"));
+        assert!(!tables(&report()).contains("disk reads"));
         assert_eq!(tables(&Report::default()), "");
     }
 }

@@ -1,4 +1,4 @@
-//! The work of each row, call by call, and the look whether its answers were right.
+//! The call loop of each workload, with per-call timing and verification of the results.
 
 use super::Trial;
 use crate::data::{Key, Permutation, Rng, USER_BYTES, VALUE_BYTES, Values, absent_key, key_number, present_key};
@@ -13,20 +13,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Puts in a synced batch.
+/// Number of puts in a synced batch.
 pub const BATCH_ENTRIES: u64 = 128;
-/// Entries of a scan.
+/// Number of entries that one scan reads.
 const SCAN_ENTRIES: u64 = 100;
-/// Keys that are looked at when writes are done.
+/// Number of random keys that are read back after a write workload.
 const VERIFY_KEYS: u64 = 1000;
-/// How often an engine is asked whether it is busy.
+/// Interval between polls of [`KvEngine::is_busy`].
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// From disk, pages that reads have brought are dropped whenever one in so many entries may have been touched.
+/// The `get-disk` workload evicts the page cache after every `entries / EVICT_DIVISOR` gets.
 const EVICT_DIVISOR: u64 = 500;
 
-/// The clock of calls: one reading each, the end of one being the start of the next.
+/// A latency recorder that reads the clock once per call: the end of one call is the start of the next.
 pub struct CallTimer {
-    /// Calls so far, for the progress.
+    /// Number of completed calls, shared with the thread that reports progress.
     pub done: Arc<AtomicU64>,
     histogram: Histogram<u64>,
     started: Instant,
@@ -42,7 +42,7 @@ impl CallTimer {
         CallTimer { done, histogram: histogram(), started: now, last: now, paused: Duration::ZERO, calls: 0 }
     }
 
-    /// From here on it counts.
+    /// Starts the timed phase.
     pub fn start(&mut self) {
         self.started = Instant::now();
         self.last = self.started;
@@ -56,30 +56,32 @@ impl CallTimer {
         self.done.store(self.calls, Ordering::Relaxed);
     }
 
-    /// The next call begins at `due`: now or later, or, when the calls before took too long, in the past.
+    /// Sleeps until `due` and measures the next call from `due`, even if that time has passed.
+    ///
+    /// A slow call therefore adds to the latency of the calls that it delays, which avoids coordinated omission.
     fn wait_for(&mut self, due: Instant) {
         thread::sleep(due.saturating_duration_since(Instant::now()));
         self.last = due;
     }
 
-    /// What was done since the last call does not count.
+    /// Excludes the time since the last call from the measurements.
     fn resume(&mut self) {
         let now = Instant::now();
         self.paused += now - self.last;
         self.last = now;
     }
 
-    /// From the beginning to the end of the last call.
+    /// Returns the time from the start to the end of the last call, without excluded intervals.
     pub fn elapsed(&self) -> Duration {
         self.last - self.started - self.paused
     }
 
-    /// How many.
+    /// Returns the number of timed calls.
     pub fn calls(&self) -> u64 {
         self.calls
     }
 
-    /// How long they took.
+    /// Returns the latency percentiles of the timed calls.
     pub fn latencies(&self) -> Latencies {
         let at = |quantile: f64| self.histogram.value_at_quantile(quantile) as f64 / 1e3;
         let max = self.histogram.max() as f64 / 1e3;
@@ -87,21 +89,21 @@ impl CallTimer {
     }
 }
 
-/// An engine at work.
+/// Runs the workload of a trial on an open engine.
 pub struct Runner<'a> {
     trial: &'a Trial,
     values: &'a Values,
-    /// Who works.
+    /// The engine under test.
     pub db: Box<dyn KvEngine>,
-    /// How fast.
+    /// The timer of the measured calls.
     pub timer: CallTimer,
-    /// The pass that wrote each key last, where that differs from key to key.
+    /// For the mixed workload, the pass (0 or 1) that last wrote each key. Empty for other workloads.
     passes: Vec<u8>,
 }
 
-/// Bytes that a row's puts bring.
+/// Returns the key and value bytes that the timed puts write. For the mixed workload, this is the expected value.
 pub fn user_bytes(trial: &Trial) -> u64 {
-    let puts = match trial.row {
+    let puts = match trial.workload {
         Workload::LoadRandom | Workload::LoadSequential | Workload::Synced => trial.entries,
         Workload::Overwrite | Workload::Steady => trial.entries * trial.passes,
         Workload::Mixed => trial.gets / 2,
@@ -111,15 +113,15 @@ pub fn user_bytes(trial: &Trial) -> u64 {
 }
 
 impl<'a> Runner<'a> {
-    /// Nothing is done yet.
+    /// Creates a runner. It makes no calls to the engine.
     pub fn new(trial: &'a Trial, values: &'a Values, db: Box<dyn KvEngine>) -> Runner<'a> {
         Runner { trial, values, db, timer: CallTimer::new(), passes: Vec::new() }
     }
 
-    /// What comes before the clock starts: what is overwritten is loaded, what is read is in the caches that it may be in.
+    /// Does the untimed setup: loads the keys for the overwrite workloads, or warms the caches for the cached reads.
     pub fn prepare(&mut self) -> Result<(), Error> {
         let entries = self.trial.entries;
-        match self.trial.row {
+        match self.trial.workload {
             Workload::Overwrite | Workload::Steady => {
                 let order = Permutation::new(entries, 0);
                 (0..entries).try_for_each(|index| self.put(order.at(index), 0))?;
@@ -129,24 +131,26 @@ impl<'a> Runner<'a> {
             Workload::GetMissing | Workload::Scan | Workload::Mixed if self.db.stores_data() => self.scan_all()?,
             _ => {}
         }
-        if self.trial.row == Workload::Mixed {
+        if self.trial.workload == Workload::Mixed {
             self.passes = vec![0; entries as usize];
         }
         Ok(())
     }
 
-    /// Reads all entries once, and counts them.
+    /// Scans all entries and checks their count.
     fn scan_all(&mut self) -> Result<(), Error> {
         let mut count = 0;
         let result = self.db.scan(&present_key(0), usize::MAX, &mut |_, _| count += 1);
         self.with_context(result, "scanning all entries")?;
-        self.ensure(count == self.trial.entries, || format!("{count} entries of {}", self.trial.entries))
+        self.ensure(count == self.trial.entries, || {
+            format!("a full scan returned {count} entries, expected {}", self.trial.entries)
+        })
     }
 
-    /// The calls that count.
+    /// Makes the timed calls.
     pub fn run_timed(&mut self) -> Result<(), Error> {
         let (entries, calls) = (self.trial.entries, self.trial.calls());
-        match self.trial.row {
+        match self.trial.workload {
             Workload::LoadRandom => self.load(|order, index| order.at(index)),
             Workload::LoadSequential => self.load(|_, index| index),
             Workload::Synced => self.synced(),
@@ -209,7 +213,7 @@ impl<'a> Runner<'a> {
             batch.clear();
             batch.extend(numbers.map(|number| (present_key(number), self.values.get(number, 0))));
             let result = self.db.put_synced(&batch);
-            self.with_context(result, "putting a synced batch")?;
+            self.with_context(result, "writing a synced batch")?;
             self.timer.lap();
         }
         Ok(())
@@ -244,8 +248,10 @@ impl<'a> Runner<'a> {
                 count += 1;
             });
             self.with_context(result, "scanning")?;
-            let all = in_order && (count, bytes) == (limit, limit * (VALUE_BYTES as u64));
-            self.ensure(all, || format!("a scan from key {first} gave {count} entries, {bytes} bytes"))?;
+            let is_correct = in_order && (count, bytes) == (limit, limit * (VALUE_BYTES as u64));
+            self.ensure(is_correct, || {
+                format!("a scan from key {first} returned wrong entries ({count} entries, {bytes} value bytes)")
+            })?;
             self.timer.lap();
         }
         Ok(())
@@ -268,28 +274,30 @@ impl<'a> Runner<'a> {
 
     fn put(&mut self, number: u64, pass: u64) -> Result<(), Error> {
         let result = self.db.put(&present_key(number), self.values.get(number, pass));
-        self.with_context(result, "putting an entry")
+        self.with_context(result, "writing an entry")
     }
 
-    /// Gets what must be there.
+    /// Reads key `number` and checks that it has the value written in `pass`.
     fn get_and_verify(&mut self, number: u64, pass: u64) -> Result<(), Error> {
         let expected = self.values.get(number, pass);
         let mut is_correct = false;
         let result = self.db.get(&present_key(number), &mut |value| is_correct = value == expected);
-        self.with_context(result, "getting an entry")?;
-        self.ensure(is_correct, || format!("key {number} has not the value of pass {pass}"))
+        self.with_context(result, "reading an entry")?;
+        self.ensure(is_correct, || format!("key {number} does not have the value written in pass {pass}"))
     }
 
     fn get_missing(&mut self, number: u64) -> Result<(), Error> {
         let mut exists = false;
         let result = self.db.get(&absent_key(number), &mut |_| exists = true);
-        self.with_context(result, "getting an entry")?;
-        self.ensure(!exists, || format!("the key behind key {number} is there, and was never put"))?;
+        self.with_context(result, "reading an entry")?;
+        self.ensure(!exists, || format!("the key after key {number} exists but was never written"))?;
         self.timer.lap();
         Ok(())
     }
 
-    /// Flushes, and waits until nothing is compacted any more: tells when that began.
+    /// Flushes the engine and blocks until it has been idle for its quiet period.
+    ///
+    /// Returns the time at which it became idle, so that the quiet period is not measured.
     pub fn wait_for_compaction(&mut self) -> Result<Instant, Error> {
         let result = self.db.flush();
         self.with_context(result, "flushing")?;
@@ -297,22 +305,22 @@ impl<'a> Runner<'a> {
         while idle_since.elapsed() < self.db.quiet_period() {
             thread::sleep(BUSY_POLL_INTERVAL);
             let busy = self.db.is_busy();
-            if self.with_context(busy, "telling whether it compacts")? {
+            if self.with_context(busy, "reporting its compaction status")? {
                 idle_since = Instant::now();
             }
         }
         Ok(idle_since)
     }
 
-    /// Looks whether what was written is there.
+    /// After a write workload, checks the values of [`VERIFY_KEYS`] random keys and the total number of entries.
     pub fn verify(&mut self) -> Result<(), Error> {
-        if self.trial.row.is_read_only() {
+        if self.trial.workload.is_read_only() {
             return Ok(());
         }
         let mut rng = Rng::new(7);
         for _ in 0..VERIFY_KEYS {
             let number = rng.below(self.trial.entries);
-            let pass = match self.trial.row {
+            let pass = match self.trial.workload {
                 Workload::Overwrite | Workload::Steady => self.trial.passes,
                 Workload::Mixed => self.passes[number as usize].into(),
                 _ => 0,
@@ -322,14 +330,14 @@ impl<'a> Runner<'a> {
         if self.db.stores_data() { self.scan_all() } else { Ok(()) }
     }
 
-    fn with_context<T>(&self, result: Result<T, EngineError>, doing: &'static str) -> Result<T, Error> {
-        result.map_err(Error::engine(self.trial.engine, doing))
+    fn with_context<T>(&self, result: Result<T, EngineError>, action: &'static str) -> Result<T, Error> {
+        result.map_err(Error::engine(self.trial.engine, action))
     }
 
     fn ensure(&self, is_correct: bool, describe: impl FnOnce() -> String) -> Result<(), Error> {
         if is_correct || !self.db.stores_data() {
             return Ok(());
         }
-        Err(Error::WrongResult { engine: self.trial.engine, row: self.trial.row, what: describe() })
+        Err(Error::WrongResult { engine: self.trial.engine, workload: self.trial.workload, details: describe() })
     }
 }
