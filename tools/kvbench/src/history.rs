@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lincheck::{Kind, Op, Outcome};
 use serde::{Deserialize, Serialize};
 
-use crate::target::{Failure, ReadResult};
+use crate::targets::{Failure, ReadResult};
 
 /// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
@@ -191,7 +191,7 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::target::VersionedValue;
+    use crate::targets::VersionedValue;
     use std::time::Duration;
 
     #[test]

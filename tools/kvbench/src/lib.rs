@@ -18,7 +18,7 @@ mod history;
 mod measure;
 pub mod report;
 mod runner;
-mod target;
+mod targets;
 mod workload;
 
 pub use history::{HistorySummary, Recorder};
@@ -28,11 +28,11 @@ pub use measure::latency::{Latencies, Percentiles};
 pub use report::environment::Environment;
 pub use report::{PhaseReport, RateStep, Report, SecondReport, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
-pub use target::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue};
+pub use targets::{Connector, Failure, NullConnector, NullTarget, ReadResult, Target, VersionedValue};
 #[cfg(feature = "etcd")]
-pub use target::{Etcd, EtcdConnector};
+pub use targets::{Etcd, EtcdConnector};
 #[cfg(feature = "redis")]
-pub use target::{Redis, RedisConnector};
+pub use targets::{Redis, RedisConnector};
 pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::Key;
 pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::runner::Runner;
 use crate::runner::worker::{Worker, WorkerHandle};
-use crate::target::Connector;
+use crate::targets::Connector;
 use crate::{Environment, Recorder, Report, RunOptions, Workload, WorkloadError};
 
 /// Number of tasks that a thread polls between two checks for I/O events. A high value saves system calls and lets the

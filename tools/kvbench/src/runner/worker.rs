@@ -14,7 +14,7 @@ use crate::history::WorkerHistory;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
 use crate::measure::stalls::Stalls;
-use crate::target::Target;
+use crate::targets::Target;
 use crate::workload::{Phase, Workload};
 
 mod caller;

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::phase_state::PhaseState;
 use super::schedule::ScheduledCall;
 use crate::history::CallSpan;
-use crate::target::{Failure, ReadResult, Target, VersionedValue};
+use crate::targets::{Failure, ReadResult, Target, VersionedValue};
 use crate::workload::WorkloadOp;
 use crate::workload::keys::Key;
 
