@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::{KEYSPACE, key, scattered, value};
-use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
+use ringkv_shard::config::{StoreConfig, StoreLimits};
+use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_shard::store;
 use ringkv_storage::disk::fault::FaultDisk;

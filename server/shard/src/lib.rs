@@ -7,6 +7,7 @@
 pub mod config;
 pub mod counters;
 pub mod digest;
+pub mod handle;
 pub mod host;
 pub mod observer;
 pub mod store;

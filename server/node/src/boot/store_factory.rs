@@ -1,7 +1,8 @@
 //! The production [`StoreFactory`], which runs a `ringkv_shard` store on a host.
 
 use crate::host::core_thread::{RunningStore, StoreFactory};
-use ringkv_shard::config::{StoreConfig, StoreHandle, StoreLimits};
+use ringkv_shard::config::{StoreConfig, StoreLimits};
+use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::Host;
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;

@@ -1,8 +1,60 @@
 //! HEADER NEEDED.
 
-pub(super) mod apply;
-pub(super) mod read;
-pub(crate) mod repair;
-pub(crate) mod replica;
+mod apply;
+mod balance;
+mod effects;
+mod input;
+mod read;
+pub(super) mod recover;
+mod repair;
+pub(super) mod replica;
+mod retention;
+mod session_table;
 pub(super) mod snapshot;
-pub(super) mod write;
+mod write;
+
+use self::snapshot::SnapshotTransfers;
+use ringkv_storage::disk::Disk;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+
+/// The replication state that all Raft replicas of a store share.
+pub(super) struct Consensus<D: Disk> {
+    snapshots: SnapshotTransfers<D>,
+    /// The last token issued.
+    last_token: u64,
+}
+
+impl<D: Disk> Consensus<D> {
+    pub(super) fn new() -> Consensus<D> {
+        Consensus { snapshots: SnapshotTransfers::default(), last_token: 1 }
+    }
+
+    /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
+    fn new_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
+    }
+
+    /// Returns the time of the next snapshot retry or timeout, boot ns.
+    pub(super) fn next_deadline_ns(&self) -> u64 {
+        self.snapshots.next_deadline_ns()
+    }
+
+    /// Handles a new link to `peer`.
+    pub(super) fn on_link_up(&mut self, now: Now, peer: StoreId) {
+        self.snapshots.on_link_up(now, peer);
+    }
+
+    /// Returns the number of snapshots being sent or received.
+    pub(super) fn snapshots_in_flight(&self) -> usize {
+        self.snapshots.len()
+    }
+
+    pub(super) fn is_receiving_snapshot(&self, shard: ShardId) -> bool {
+        self.snapshots.incoming.contains_key(&shard)
+    }
+
+    pub(super) fn is_receiving_any_snapshot(&self) -> bool {
+        !self.snapshots.incoming.is_empty()
+    }
+}

@@ -1,11 +1,12 @@
 //! How the store is, for people and for tests.
 
-use super::Store;
-use crate::config::{ShardView, StoreQueues, StoreView};
 use crate::counters::{self, CounterMap};
-use crate::digest::{self, DigestFuture, DigestMeta};
+use crate::digest::{self, DigestFuture};
+use crate::handle::{ShardView, StoreQueues, StoreView};
 use crate::host::Host;
-use crate::store::consensus::replica::{INTERNAL_KEYSPACE, ReplyTo};
+use crate::store::Store;
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::status::Status;
@@ -43,22 +44,25 @@ struct StoreJson {
 
 impl<H: Host> Store<H> {
     pub(super) fn view(&self) -> StoreView {
-        let shards = self.replicas.iter().map(|r| ShardView {
-            shard: r.shard,
-            generation: r.generation,
-            role: r.raft.role(),
-            term: r.raft.term(),
-            leader: r.raft.leader(),
-            commit: r.raft.commit(),
-            applied: r.max_applied,
-            last_index: r.raft.last_index(),
-            log_time_ms: r.log_time_ms,
-            session_bytes: r.sessions.bytes(),
-            raft_bytes: r.raft.memory_bytes(),
+        let shards = self.shards.iter().map(|state| {
+            let status = state.replica.status();
+            ShardView {
+                shard: state.shard,
+                generation: state.generation,
+                role: status.role,
+                term: status.term,
+                leader: status.leader,
+                commit: status.commit,
+                applied: status.max_applied,
+                last_index: status.last_index,
+                log_time_ms: status.log_time_ms,
+                session_bytes: status.session_bytes,
+                raft_bytes: status.raft_bytes,
+            }
         });
         StoreView {
             id: self.config.id,
-            admitted: self.admitted,
+            admitted: self.admission.is_admitted(),
             failed: self.failed.is_some(),
             memtable_bytes: self.engine.memtable_bytes(),
             queues: self.queue_depths(),
@@ -67,58 +71,56 @@ impl<H: Host> Store<H> {
     }
 
     fn queue_depths(&self) -> StoreQueues {
-        let (in_flight_requests, unsent_bytes) = self.conns.max_queue_depths(&self.host);
+        let (in_flight_requests, unsent_bytes) = self.net.conns.max_queue_depths(&self.host);
         StoreQueues {
             in_flight_requests,
             unsent_bytes,
             disk_reads: self.disk_reads,
-            wal_batches: self.wal_batches.in_flight(),
-            snapshots: self.snapshots.len(),
-            wal_bytes: self.wal.stats().bytes,
+            wal_batches: self.wal.batches_in_flight(),
+            snapshots: self.consensus.snapshots_in_flight(),
+            wal_bytes: self.wal.storage.stats().bytes,
         }
     }
 
     /// Begins a digest of a shard as it is now.
     pub(super) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
-        let replica = &self.replicas[self.slot(shard)?];
-        let meta = DigestMeta {
-            index: replica.applied,
-            log_time_ms: replica.log_time_ms,
-            sessions: ringkv_wire::checksum(&replica.sessions.encode()),
-        };
-        // A store that failed may have replaced a tree and not said so.
-        let consistent = self.failed.is_none() && !replica.installing && !replica.repair.apply_paused;
-        consistent.then(|| digest::digest(&replica.tree, INTERNAL_KEYSPACE, meta))
+        let state = &self.shards[self.shards.slot(shard)?];
+        // A failed store may have replaced a tree without updating the replica's applied index.
+        let meta = state.replica.digest_meta().filter(|_| self.failed.is_none())?;
+        Some(digest::digest(&state.tree, INTERNAL_KEYSPACE, meta))
     }
 
     /// All counters of the store, its log and its replicas.
     pub(super) fn all_counters(&self) -> CounterMap {
-        let rafts = self.replicas.iter().map(|r| r.raft.counters());
-        counters::named(&self.counters, &self.wal.stats(), rafts)
+        let rafts = self.shards.iter().map(|state| state.replica.counters());
+        counters::named(&self.counters, &self.wal.storage.stats(), rafts)
     }
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
-        let shards = self.replicas.iter().map(|r| ShardJson {
-            shard: r.shard.to_string(),
-            role: format!("{:?}", r.raft.role()).to_lowercase(),
-            term: r.raft.term(),
-            leader: r.raft.leader().map(|s| s.to_string()),
-            commit: r.raft.commit(),
-            applied: r.applied,
-            last: r.raft.last_index(),
-            floor: r.raft.compacted().0,
-            damage: r.repair.corruption.as_ref().map(|e| e.to_string()),
+        let shards = self.shards.iter().map(|state| {
+            let status = state.replica.status();
+            ShardJson {
+                shard: state.shard.to_string(),
+                role: format!("{:?}", status.role).to_lowercase(),
+                term: status.term,
+                leader: status.leader.map(|s| s.to_string()),
+                commit: status.commit,
+                applied: status.applied,
+                last: status.last_index,
+                floor: status.compacted_index,
+                damage: status.corruption.map(|e| e.to_string()),
+            }
         });
         let engine = self.engine.stats();
         let json = StoreJson {
             store: self.config.id.to_string(),
             node: self.config.id.node.0,
-            admitted: self.admitted,
+            admitted: self.admission.is_admitted(),
             failed: self.failed.as_ref().map(|e| e.to_string()),
-            connections: self.conns.len(),
+            connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),
-            log: format!("{:?}", self.wal.stats()),
+            log: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),
             shards: shards.collect(),
@@ -126,7 +128,7 @@ impl<H: Host> Store<H> {
         let mut body = Vec::new();
         self.status_header(None, Status::Ok).encode(0, &mut body);
         body.extend_from_slice(serde_json::to_string(&json).unwrap_or_default().as_bytes());
-        if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::StatusReply, reply_to.id, &body, out);
         }
     }

@@ -1,4 +1,68 @@
 //! HEADER NEEDED.
 
 pub(super) mod batch_delay;
-pub(super) mod group_commit;
+mod group_commit;
+mod maintain;
+
+use self::group_commit::WalBatches;
+use crate::config::StoreLimits;
+use crate::counters::StoreCounters;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::wal::Wal;
+use ringkv_wire::ids::Now;
+
+/// The store's WAL, its batches in flight, and its maintenance schedule.
+pub(super) struct WalState<D: Disk> {
+    /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
+    pub(super) storage: Wal<D>,
+    batches: WalBatches,
+    /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
+    unsubmitted_bytes: usize,
+    /// The WAL could not allocate its next segment, so no new entries are accepted.
+    disk_full: bool,
+    /// A maintenance task is running.
+    maintaining: bool,
+    /// Time of the next maintenance round, boot ns.
+    next_maintain_ns: u64,
+    /// Earliest time to which WAL activity may advance the next round, boot ns.
+    maintain_from_ns: u64,
+}
+
+impl<D: Disk> WalState<D> {
+    pub(super) fn new(storage: Wal<D>, now: Now) -> WalState<D> {
+        WalState {
+            storage,
+            batches: WalBatches::new(),
+            unsubmitted_bytes: 0,
+            disk_full: false,
+            maintaining: false,
+            next_maintain_ns: now.boot_ns,
+            maintain_from_ns: now.boot_ns,
+        }
+    }
+
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.disk_full
+    }
+
+    /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled
+    /// up must fit into the rest of the current segment.
+    pub(super) fn update_disk_full(&mut self, counters: &mut StoreCounters) {
+        let full = self.storage.is_full();
+        counters.disk_full += u64::from(full && !self.disk_full);
+        counters.disk_full_cleared += u64::from(!full && self.disk_full);
+        self.disk_full = full;
+    }
+
+    /// Counts accepted entries toward the backlog until this iteration's batch is submitted.
+    pub(super) fn add_unsubmitted(&mut self, bytes: usize) {
+        self.unsubmitted_bytes += bytes;
+    }
+
+    /// Returns whether more than 25% of a segment is waiting to be written, in which case no entries are accepted.
+    ///
+    /// The backlog must stay below half a segment, which is the space that remains when the disk turns out to be full.
+    pub(super) fn is_backlogged(&self, limits: &StoreLimits) -> bool {
+        (self.storage.queued_bytes() + self.unsubmitted_bytes) as u64 > limits.segment_bytes / 4
+    }
+}

@@ -1,7 +1,8 @@
 //! Checks that the memory use, WAL size and queue lengths of stores and clients stay bounded under all faults.
 
 use ringkv_session::{QueueDepths, SessionConfig};
-use ringkv_shard::config::{StoreLimits, StoreQueues, StoreView};
+use ringkv_shard::config::StoreLimits;
+use ringkv_shard::handle::{StoreQueues, StoreView};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 
 /// Bound on one replica's Raft entries in memory. It is the sum of the uncommitted entries (8 MiB, plus the one entry
@@ -81,7 +82,7 @@ pub fn check_store_bounds(view: &StoreView, limits: &StoreLimits) -> Vec<String>
 mod tests {
     use super::*;
     use ringkv_core::raft::Role;
-    use ringkv_shard::config::ShardView;
+    use ringkv_shard::handle::ShardView;
     use ringkv_wire::ids::{Generation, ShardId, StoreId};
 
     fn view() -> StoreView {

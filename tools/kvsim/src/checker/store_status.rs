@@ -3,7 +3,7 @@
 use super::group::RaftGroup;
 use super::{State, StoreRun};
 use ringkv_core::raft::Role;
-use ringkv_shard::config::StoreView;
+use ringkv_shard::handle::StoreView;
 
 impl State {
     pub(super) fn check_store(&mut self, run: StoreRun, view: &StoreView) -> Vec<String> {

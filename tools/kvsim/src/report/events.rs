@@ -108,7 +108,7 @@ impl Events {
     }
 
     /// Records a WAL failure the first time that a store's status shows it.
-    pub fn check_failed(&self, view: &ringkv_shard::config::StoreView) {
+    pub fn check_failed(&self, view: &ringkv_shard::handle::StoreView) {
         if view.failed && self.failed.borrow_mut().insert(view.id) {
             self.record(Some(node_of(view.id)), Event::Failed(view.id));
         }

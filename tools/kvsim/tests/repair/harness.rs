@@ -167,7 +167,7 @@ impl Harness {
     }
 
     pub fn leader(&self) -> usize {
-        let leads = |node: &ringkv_shard::config::StoreView| node.shards.iter().any(|s| s.role == Role::Leader);
+        let leads = |node: &ringkv_shard::handle::StoreView| node.shards.iter().any(|s| s.role == Role::Leader);
         let found = || self.cluster.views().into_iter().find(leads);
         assert!(self.run_until(TIMEOUT_MS, || found().is_some()), "no leader was elected");
         found().expect("a leader was just found").id.node.0 as usize - 1

@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,12 +25,16 @@ const IDLE_NS: u64 = 100_000_000;
 
 /// When the jobs of a store may work. They go on without sleep when it is dropped.
 #[derive(Default)]
-pub(crate) struct CpuThrottle {
+pub(super) struct CpuThrottle {
     shared: Rc<Shared>,
     /// Jobs do not sleep before this, boot ns.
     boosted_until_ns: u64,
     /// How far flushes were behind the log when it was last cared for: see [`super::flush_schedule`].
-    pub(crate) flush_lag: f64,
+    flush_lag: f64,
+    /// Start of the last iteration that served a read or wrote to the WAL, boot ns.
+    last_active_ns: u64,
+    /// The store's `reads` counter at the end of the last iteration.
+    reads_seen: u64,
 }
 
 #[derive(Default)]
@@ -42,8 +47,22 @@ struct Shared {
 
 impl CpuThrottle {
     /// When the next job is to be woken, boot ns.
-    pub(crate) fn next_deadline_ns(&self) -> u64 {
+    pub(super) fn next_deadline_ns(&self) -> u64 {
         self.shared.sleepers.borrow().iter().map(|(until_ns, _)| *until_ns).min().unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn set_flush_lag(&mut self, flush_lag: f64) {
+        self.flush_lag = flush_lag;
+    }
+
+    /// Lifts the throttle for [`BOOST_NS`], because the WAL or a peer is waiting for a flush.
+    pub(super) fn boost(&mut self, now: Now) {
+        self.boosted_until_ns = now.boot_ns + BOOST_NS;
+    }
+
+    /// Records foreground work at `now`.
+    pub(super) fn mark_active(&mut self, now: Now) {
+        self.last_active_ns = now.boot_ns;
     }
 
     /// Each job has such a `part` of the time from now on, above 0 and at most 1. Wakes those whose time has come.
@@ -91,29 +110,25 @@ impl Drop for CpuThrottle {
 
 impl<H: Host> Store<H> {
     /// `job`, at the pace that this store allows.
-    pub(crate) fn throttled<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
+    pub(super) fn throttled<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
         let (clock, host) = (self.host.clone(), self.host.clone());
-        self.cpu_throttle.wrap(job, move || clock.now().boot_ns, move || host.wake())
+        self.background.cpu_throttle.wrap(job, move || clock.now().boot_ns, move || host.wake())
     }
 
-    /// The log or a peer waits for a flush.
-    pub(crate) fn boost_background(&mut self) {
-        self.cpu_throttle.boosted_until_ns = self.iteration_start.boot_ns + BOOST_NS;
-    }
-
-    /// Ends a turn: jobs have all the time there is when they are waited for, or nobody else needs it.
-    pub(crate) fn update_cpu_share(&self) {
-        let now_ns = self.iteration_start.boot_ns;
-        // A snapshot is not installed before the old tree's jobs have ended, and its sender does not wait for long.
-        let is_urgent = !self.snapshots.incoming.is_empty()
-            || now_ns < self.cpu_throttle.boosted_until_ns
-            || self.disk_full
+    /// Sets the CPU share at the end of an iteration. Jobs run unthrottled if they are urgent or the store is idle.
+    pub(crate) fn update_cpu_share(&mut self) {
+        let (now, throttle) = (self.timing.iteration_start(), &mut self.background.cpu_throttle);
+        if std::mem::replace(&mut throttle.reads_seen, self.counters.reads) != self.counters.reads {
+            throttle.mark_active(now);
+        }
+        // A snapshot is installed only after the old tree's jobs have finished, and its sender soon times out.
+        let is_urgent = self.consensus.is_receiving_any_snapshot()
+            || now.boot_ns < throttle.boosted_until_ns
+            || self.wal.is_disk_full()
             || self.stop_by_ns.is_some();
-        let is_idle = now_ns > self.batch_delay.last_active_ns + IDLE_NS;
-        self.cpu_throttle.set_share(
-            now_ns,
-            if is_urgent || is_idle { 1.0 } else { self.engine.background_cpu_share(self.cpu_throttle.flush_lag) },
-        );
+        let is_idle = now.boot_ns > throttle.last_active_ns + IDLE_NS;
+        let share = if is_urgent || is_idle { 1.0 } else { self.engine.background_cpu_share(throttle.flush_lag) };
+        throttle.set_share(now.boot_ns, share);
     }
 }
 

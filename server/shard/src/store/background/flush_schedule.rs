@@ -5,9 +5,9 @@
 
 /// When trees are to be flushed. A tree's age is how much the log has grown since its oldest entry that is in no table, bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FlushSchedule {
+pub(super) struct FlushSchedule {
     /// No younger tree is flushed for the log: its memtable may not have had its share of memory.
-    pub(crate) min_age_bytes: u64,
+    pub(super) min_age_bytes: u64,
     /// The age at which a flush is to begin at the latest.
     target_age_bytes: u64,
     /// The age from which a tree may keep a segment that is wanted.
@@ -18,7 +18,7 @@ pub(crate) struct FlushSchedule {
 impl FlushSchedule {
     /// For a log that may keep so much, in segments of that length. None when that is less than one: the segment in use stays, however
     /// often its trees are flushed.
-    pub(crate) fn new(retention_bytes: u64, segment_bytes: u64, trees: usize) -> Option<FlushSchedule> {
+    pub(super) fn new(retention_bytes: u64, segment_bytes: u64, trees: usize) -> Option<FlushSchedule> {
         // Only whole segments are kept.
         let max_age_bytes = retention_bytes - retention_bytes % segment_bytes.max(1);
         let (min_age_bytes, target_age_bytes) = (max_age_bytes / 2, max_age_bytes / 8 * 7);
@@ -32,13 +32,13 @@ impl FlushSchedule {
 
     /// Whether the next flush is to begin, `since_bytes` after the last one did: at any wider distance some tree would come too late.
     /// `ages`: oldest first.
-    pub(crate) fn is_due(&self, ages: &[u64], since_bytes: u64) -> bool {
+    pub(super) fn is_due(&self, ages: &[u64], since_bytes: u64) -> bool {
         let spacing_bytes = since_bytes.min(self.target_age_bytes / self.trees).max(self.min_spacing_bytes());
         max_age_at_flush(ages, spacing_bytes) >= self.target_age_bytes
     }
 
     /// How far flushes are behind: 0 while all can begin in time, 1 and more when some tree is going to keep a segment.
-    pub(crate) fn flush_lag(&self, ages: &[u64]) -> f64 {
+    pub(super) fn flush_lag(&self, ages: &[u64]) -> f64 {
         let late_bytes = max_age_at_flush(ages, self.min_spacing_bytes()).saturating_sub(self.target_age_bytes);
         late_bytes as f64 / (self.max_age_bytes - self.target_age_bytes).max(1) as f64
     }

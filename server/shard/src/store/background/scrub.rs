@@ -1,6 +1,7 @@
 //! The walk over all tables that finds rot before a reader does: a piece every half second, tree after tree.
 
 use crate::host::Host;
+use crate::store::slot::Slot;
 use crate::store::{Store, TaskResult};
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::ids::Now;
@@ -10,8 +11,8 @@ const SCRUB_INTERVAL_NS: u64 = 60_000_000_000;
 
 /// Where the walk is.
 #[derive(Default)]
-pub(crate) struct Scrub {
-    slot: usize,
+pub(super) struct Scrub {
+    slot: Slot,
     position: ScrubCursor,
     /// A job reads.
     running: bool,
@@ -25,13 +26,14 @@ impl<H: Host> Store<H> {
     /// Reads on, as much as half a second allows.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
         let due = self.scrub_step_bytes() as i64;
-        self.scrub.credit_bytes = (self.scrub.credit_bytes + due).min(due);
-        let at_start = self.scrub.slot == 0 && self.scrub.position == ScrubCursor::default();
-        if at_start && now.boot_ns < self.scrub.next_pass_ns {
+        self.background.scrub.credit_bytes = (self.background.scrub.credit_bytes + due).min(due);
+        let at_start =
+            self.background.scrub.slot == Slot::FIRST && self.background.scrub.position == ScrubCursor::default();
+        if at_start && now.boot_ns < self.background.scrub.next_pass_ns {
             return;
         }
         if at_start {
-            self.scrub.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
+            self.background.scrub.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
         }
         self.continue_scrub();
     }
@@ -41,12 +43,12 @@ impl<H: Host> Store<H> {
     }
 
     fn continue_scrub(&mut self) {
-        let Some(replica) = self.replicas.get(self.scrub.slot) else { return };
-        if self.scrub.credit_bytes <= 0 || self.scrub.running {
+        let Some(state) = self.shards.get(self.background.scrub.slot) else { return };
+        if self.background.scrub.credit_bytes <= 0 || self.background.scrub.running {
             return;
         }
-        self.scrub.running = true;
-        let scrub = replica.tree.scrub(self.scrub.position, self.scrub_step_bytes());
+        self.background.scrub.running = true;
+        let scrub = state.tree.scrub(self.background.scrub.position, self.scrub_step_bytes());
         let mailbox = self.mailbox.clone();
         self.host.spawn(self.throttled(async move {
             let (next, bytes) = scrub.await;
@@ -55,14 +57,15 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn on_scrubbed(&mut self, now: Now, next: Option<ScrubCursor>, bytes: u64) {
-        let slot = self.scrub.slot;
-        self.scrub.running = false;
-        self.scrub.credit_bytes = self.scrub.credit_bytes.saturating_sub_unsigned(bytes);
-        self.scrub.position = next.unwrap_or_default();
+        let slot = self.background.scrub.slot;
+        assert!(self.background.scrub.running, "a scrub step finished without being started");
+        self.background.scrub.running = false;
+        self.background.scrub.credit_bytes = self.background.scrub.credit_bytes.saturating_sub_unsigned(bytes);
+        self.background.scrub.position = next.unwrap_or_default();
         self.check_corruption(now, slot);
         if next.is_none() {
-            self.scrub.slot = (slot + 1) % self.replicas.len();
-            if self.scrub.slot == 0 {
+            self.background.scrub.slot = self.shards.slot_after(slot);
+            if self.background.scrub.slot == Slot::FIRST {
                 return; // All were walked: a rest.
             }
         }

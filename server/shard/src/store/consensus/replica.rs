@@ -1,229 +1,166 @@
-//! One replica of one shard: its Raft state, its tree, its session table, and who waits for what.
+//! HEADER NEEDED.
 
+use crate::digest::DigestMeta;
+use crate::host::Host;
+use crate::observer::StoreObserver;
+use crate::store::Store;
+use crate::store::consensus::session_table::session_records;
+use crate::store::lookup::PendingRead;
+use crate::store::net::ReplyTo;
+use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::Effects;
-use ringkv_core::raft::Raft;
+use ringkv_core::raft::{Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{FlushPoint, LookupKey, Tree};
-use ringkv_wire::ids::{Generation, KeyspaceId, Now, Position, ShardId, StoreId};
-use ringkv_wire::msg::client::ReadKeys;
-use ringkv_wire::ring::hash::{key_hash, position};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-use crate::host::ConnId;
-use crate::store::consensus::repair::Repair;
+/// A replica that cannot tick when it is due is looked at again after this, ns.
+const TICK_RETRY_NS: u64 = 20_000_000;
+/// A damaged replica stands for election this much later than others, ns.
+const ELECTION_DELAY_NS: u64 = 1_000_000_000;
 
-/// The key under which the tree's own keyspace says how many pieces the session table has; its pieces follow as
-/// `sessions/` and their number.
-pub(crate) const SESSIONS_KEY: &str = "sessions";
-/// The same once more, in front of that.
-pub(crate) const SESSIONS_COPY_KEY: &str = "again";
-/// Between the two, and longer than a block, however it is stored: no bad sector takes both.
-static SESSIONS_PADDING: (&[u8], [u8; 4 << 10]) = (b"between", incompressible_bytes());
-/// A piece is one record: well below the longest value.
-const SESSIONS_CHUNK_BYTES: usize = 4 << 20;
-/// The tree's own keyspace.
-pub(crate) const INTERNAL_KEYSPACE: KeyspaceId = KeyspaceId(0);
-
-/// The key of one piece of the session table of this name.
-pub(crate) fn sessions_chunk_key(name: &str, chunk: u32) -> Bytes {
-    Bytes::from(format!("{name}/{chunk:08}"))
-}
-
-/// The session table as records to be sealed into the tree; twice when nobody else has it.
-pub(crate) fn session_records(sessions: &Sessions, is_sole_replica: bool) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-    let bytes = Bytes::from(sessions.encode());
-    let mut records = chunk_records(SESSIONS_KEY, &bytes);
-    if is_sole_replica {
-        records.extend(chunk_records(SESSIONS_COPY_KEY, &bytes));
-        records.push((
-            INTERNAL_KEYSPACE,
-            Bytes::from_static(SESSIONS_PADDING.0),
-            Bytes::from_static(&SESSIONS_PADDING.1),
-        ));
-    }
-    records
-}
-
-/// Bytes that nothing makes smaller (the generator of Numerical Recipes).
-const fn incompressible_bytes<const N: usize>() -> [u8; N] {
-    let (mut bytes, mut state, mut at) = ([0; N], 1u32, 0);
-    while at < N {
-        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        bytes[at] = (state >> 24) as u8;
-        at += 1;
-    }
-    bytes
-}
-
-fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-    let chunks = bytes.len().div_ceil(SESSIONS_CHUNK_BYTES);
-    let count = Bytes::copy_from_slice(&(chunks as u32).to_le_bytes());
-    let mut records = vec![(INTERNAL_KEYSPACE, Bytes::from(name), count)];
-    for chunk in 0..chunks {
-        let (from, to) = (chunk * SESSIONS_CHUNK_BYTES, bytes.len().min((chunk + 1) * SESSIONS_CHUNK_BYTES));
-        records.push((INTERNAL_KEYSPACE, sessions_chunk_key(name, chunk as u32), bytes.slice(from..to)));
-    }
-    records
-}
-
-/// Where an answer goes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplyTo {
-    /// The connection.
-    pub conn: ConnId,
-    /// The message id to echo.
-    pub id: u64,
-    /// The shard whose part of a read is to be answered.
-    pub part: Option<ShardId>,
-    /// When the turn began that took the request in, boot ns.
-    pub received_ns: u64,
-}
-
-impl ReplyTo {
-    /// How long the store has had the request, us.
-    pub fn elapsed_us(&self, now: Now) -> u32 {
-        u32::try_from(now.boot_ns.saturating_sub(self.received_ns) / 1_000).unwrap_or(u32::MAX)
-    }
-}
-
-/// A read request that waits for its grant or its index.
-pub(crate) struct PendingRead {
-    pub reply_to: ReplyTo,
-    pub keys: ReadKeys,
-    pub lease: bool,
-}
-
-pub(crate) struct Replica<D: Disk> {
-    pub shard: ShardId,
-    pub generation: Generation,
-    /// First and last position of its arc.
-    pub hash_range: (Position, Position),
-    /// The first of the shard's replicas: it leads when it can.
-    pub preferred_leader: StoreId,
-    pub raft: Raft,
-    pub tree: Tree<D>,
-    pub sessions: Sessions,
-    /// Everything up to here is in the tree.
-    pub applied: u64,
-    /// The highest index ever applied in this life: above `applied` only while a repaired tree is redone.
-    pub max_applied: u64,
-    /// The last committed entry that Raft handed out: above `applied` only while the tree is repaired.
-    pub last_delivered: u64,
-    /// The flushed index that the log was told.
-    pub wal_flushed_index: u64,
-    /// Whether the tree is damaged, and what is done about it.
-    pub repair: Repair,
-    pub applied_term: u64,
-    /// Log time at `applied`, ms.
-    pub log_time_ms: u64,
+/// The Raft replica of one shard, with its session table and its pending requests.
+pub(crate) struct RaftReplica {
+    pub(super) raft: Raft,
     /// What this turn's steps want done.
-    pub effects: Effects,
-    /// In the list of replicas to look at in this turn.
-    pub dirty: bool,
-    /// Proposals that wait to be applied, by token, each with its number of operations.
-    pub pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
-    /// Operations of these proposals: they will grow the session table.
-    pub pending_write_ops: usize,
-    /// Reads of this turn: by lease when there is one, and by a round always.
-    pub reads_new: [Vec<PendingRead>; 2],
-    /// Reads that wait for their grant, by token.
-    pub reads_awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
-    /// Granted reads that wait for an applied index.
-    pub reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
-    /// A flush runs or waits.
-    pub flushing: bool,
-    /// No flush before this, boot ns: the last one failed.
-    pub flush_from_ns: u64,
-    /// No merge before this, boot ns: the last one failed.
-    pub compact_from_ns: u64,
-    /// A merge runs.
-    pub compacting: bool,
-    /// It is being merged wholly, one merge after the other.
-    pub compacting_fully: bool,
-    /// When it was last flushed, or opened, boot ns.
-    pub last_flush_ns: u64,
+    pub(super) effects: Effects,
+    pub(super) sessions: Sessions,
+    /// Everything up to here is in the tree.
+    pub(super) applied: u64,
+    pub(super) applied_term: u64,
+    /// Log time at `applied`, ms.
+    pub(super) log_time_ms: u64,
+    /// The highest index ever applied in this life: above `applied` only while a repaired tree is redone.
+    pub(super) max_applied: u64,
+    /// The last committed entry that Raft handed out: above `applied` only while the tree is repaired.
+    pub(super) last_delivered: u64,
+    /// The flushed index that the log was told.
+    pub(super) wal_flushed_index: u64,
     /// A snapshot is being installed: the group's steps wait.
-    pub installing: bool,
+    pub(super) installing: bool,
+    /// Whether the tree is damaged, and what is done about it.
+    pub(super) repair: Repair,
+    /// The first of the shard's replicas: it leads when it can.
+    pub(super) preferred_leader: StoreId,
+    /// Proposals that wait to be applied, by token, each with its number of operations.
+    pub(super) pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
+    /// Operations of these proposals: they will grow the session table.
+    pub(super) pending_write_ops: usize,
+    /// Reads of this turn: by lease when there is one, and by a round always.
+    pub(super) reads_new: [Vec<PendingRead>; 2],
+    /// Reads that wait for their grant, by token.
+    pub(super) reads_awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
+    /// Granted reads that wait for an applied index.
+    pub(super) reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
     /// When leadership was last handed on, boot ns.
-    pub last_transfer_ns: u64,
+    pub(super) last_transfer_ns: u64,
     /// How often in a row it came back at once.
-    pub failed_transfers: u32,
+    pub(super) failed_transfers: u32,
     /// When a tick was last proposed, boot ns.
-    pub last_time_advance_ns: u64,
+    pub(super) last_time_advance_ns: u64,
 }
 
-impl<D: Disk> Replica<D> {
-    /// Why a key does not belong to this shard, when it does not.
-    pub fn check_ownership(&self, map: &ClusterMap, key: LookupKey<'_>) -> Option<Status> {
-        let Some(info) = map.keyspaces.iter().find(|info| info.id == key.keyspace && key.keyspace.0 != 0) else {
-            return Some(Status::UnknownKeyspace);
-        };
-        let part = info.routing.routing_key(key.key);
-        // Mostly the whole key decides, and its hash is known.
-        let hash = if part.len() == key.key.len() { key.hash } else { key_hash(key.keyspace, part) };
-        let owned = info.pool == self.shard.pool() && (self.hash_range.0..=self.hash_range.1).contains(&position(hash));
-        (!owned).then_some(Status::Moved)
-    }
+/// A copy of a replica's state, for status reports.
+pub(crate) struct ReplicaStatus {
+    pub(crate) role: Role,
+    pub(crate) term: u64,
+    pub(crate) leader: Option<StoreId>,
+    pub(crate) commit: u64,
+    pub(crate) applied: u64,
+    pub(crate) max_applied: u64,
+    pub(crate) last_index: u64,
+    pub(crate) compacted_index: u64,
+    pub(crate) log_time_ms: u64,
+    pub(crate) session_bytes: usize,
+    pub(crate) raft_bytes: usize,
+    pub(crate) corruption: Option<StorageError>,
+}
 
-    /// A replica as it begins: its tree and what that reflects, its session table or else why there is none.
-    pub fn new(
-        shard: ShardId,
-        generation: Generation,
-        hash_range: (Position, Position),
-        preferred_leader: StoreId,
+impl RaftReplica {
+    /// Creates a replica whose tree is flushed up to `at`. `sessions_error` is set if the session table is corrupt.
+    pub(super) fn new(
         raft: Raft,
-        (tree, at): (Tree<D>, &FlushPoint),
-        (sessions, sessions_error): (Sessions, Option<StorageError>),
-    ) -> Replica<D> {
-        Replica {
-            shard,
-            generation,
-            hash_range,
-            preferred_leader,
+        preferred_leader: StoreId,
+        at: &FlushPoint,
+        sessions: Sessions,
+        sessions_error: Option<StorageError>,
+    ) -> RaftReplica {
+        RaftReplica {
             raft,
-            tree,
+            effects: Effects::default(),
             sessions,
             applied: at.index,
+            applied_term: at.term,
+            log_time_ms: at.log_time_ms,
             max_applied: at.index,
             last_delivered: at.index,
             wal_flushed_index: at.index,
+            installing: false,
             repair: Repair::new(sessions_error),
-            applied_term: at.term,
-            log_time_ms: at.log_time_ms,
-            effects: Effects::default(),
-            dirty: false,
+            preferred_leader,
             pending_writes: BTreeMap::new(),
             pending_write_ops: 0,
             reads_new: [Vec::new(), Vec::new()],
             reads_awaiting_quorum: BTreeMap::new(),
             reads_awaiting_apply: Vec::new(),
-            flushing: false,
-            flush_from_ns: 0,
-            compact_from_ns: 0,
-            last_flush_ns: 0,
-            compacting: false,
-            compacting_fully: false,
-            installing: false,
             last_transfer_ns: 0,
             failed_transfers: 0,
             last_time_advance_ns: 0,
         }
     }
 
-    /// Takes a proposal that is answered now.
-    pub fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
-        let (reply_to, ops) = self.pending_writes.remove(&token)?;
-        self.pending_write_ops -= ops;
-        Some(reply_to)
+    pub(crate) fn is_leader(&self) -> bool {
+        self.raft.role() == Role::Leader
+    }
+
+    /// Returns the leader as far as this replica knows.
+    pub(crate) fn leader_hint(&self) -> Option<StoreId> {
+        self.raft.leader()
+    }
+
+    /// Returns whether the Raft group has other voters.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.raft.config().1.voters.len() > 1
+    }
+
+    /// Returns the index of the last entry applied to the tree.
+    pub(crate) fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// Returns the number of log entries after the applied index, committed or not.
+    pub(crate) fn unapplied_entries(&self) -> u64 {
+        self.raft.last_index() - self.applied
+    }
+
+    /// Returns the log time that a leader would give a new entry at `now`, ms.
+    pub(crate) fn log_time_now(&self, now: Now) -> u64 {
+        self.raft.log_time_now(now)
+    }
+
+    /// Returns whether a task is installing a snapshot or repairing the tree.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.installing || self.repair.task_running
+    }
+
+    /// Returns whether the tree may be flushed, which it may not while it is being replaced.
+    pub(crate) fn allows_flush(&self) -> bool {
+        // A replica that only replays entries into a repaired tree may flush, because the replay needs the memory.
+        let is_being_replaced = self.repair.apply_paused && (self.repair.state_lost || self.repair.is_corrupt());
+        !self.installing && !is_being_replaced
+    }
+
+    /// Returns whether the tree may be compacted. A corrupt tree is replaced instead, unless the replica has no peers.
+    pub(crate) fn allows_compaction(&self) -> bool {
+        !self.installing && !self.repair.apply_paused && (!self.repair.is_corrupt() || !self.has_peers())
     }
 
     /// What a flush now would reflect.
-    pub fn flush_point(&self) -> FlushPoint {
+    pub(crate) fn flush_point(&self) -> FlushPoint {
         let (config_index, config) = self.raft.config();
         let mut bytes = Vec::new();
         config.encode(&mut bytes);
@@ -234,5 +171,157 @@ impl<D: Disk> Replica<D> {
             config_index: *config_index,
             config: Bytes::from(bytes),
         }
+    }
+
+    /// Returns the session table as records, to be written by the same flush as [`RaftReplica::flush_point`].
+    pub(crate) fn session_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+        session_records(&self.sessions, !self.has_peers())
+    }
+
+    /// Returns Raft's next deadline, boot ns. [`RaftReplica::tick_deadline_ns`] is never earlier.
+    pub(crate) fn next_deadline_ns(&self) -> u64 {
+        self.raft.next_deadline_ns()
+    }
+
+    /// Returns the time of the next tick, boot ns: Raft's deadline, postponed in three cases.
+    ///
+    /// - A replica that is installing a snapshot does not tick.
+    /// - With a full disk, only a leader ticks. A candidate could not append the first entry of its term.
+    /// - A replica with a corrupt tree campaigns late, so that a healthy peer wins the election.
+    pub(crate) fn tick_deadline_ns(&self, now_ns: u64, disk_full: bool) -> u64 {
+        let leads = self.is_leader();
+        let delay_election = !leads && self.repair.is_corrupt() && self.has_peers();
+        let election_delay_ns = if delay_election { ELECTION_DELAY_NS } else { 0 };
+        let deadline_ns = self.raft.next_deadline_ns().saturating_add(election_delay_ns);
+        if self.installing || (disk_full && !leads) {
+            return deadline_ns.max(now_ns + TICK_RETRY_NS);
+        }
+        deadline_ns
+    }
+
+    pub(crate) fn set_loop_lag(&mut self, lag_ns: u64) {
+        self.raft.set_loop_lag(lag_ns);
+    }
+
+    pub(crate) fn notify_opened(&self, observer: &dyn StoreObserver) {
+        observer.on_open(&self.raft);
+    }
+
+    pub(crate) fn status(&self) -> ReplicaStatus {
+        ReplicaStatus {
+            role: self.raft.role(),
+            term: self.raft.term(),
+            leader: self.raft.leader(),
+            commit: self.raft.commit(),
+            applied: self.applied,
+            max_applied: self.max_applied,
+            last_index: self.raft.last_index(),
+            compacted_index: self.raft.compacted().0,
+            log_time_ms: self.log_time_ms,
+            session_bytes: self.sessions.bytes(),
+            raft_bytes: self.raft.memory_bytes(),
+            corruption: self.repair.corruption.clone(),
+        }
+    }
+
+    pub(crate) fn counters(&self) -> RaftCounters {
+        self.raft.counters()
+    }
+
+    /// Returns the replica's part of a digest, or `None` while the tree may not match the applied index.
+    pub(crate) fn digest_meta(&self) -> Option<DigestMeta> {
+        (!self.installing && !self.repair.apply_paused).then(|| DigestMeta {
+            index: self.applied,
+            log_time_ms: self.log_time_ms,
+            sessions: ringkv_wire::checksum(&self.sessions.encode()),
+        })
+    }
+
+    /// Returns the status for rejecting requests while applying is paused. Without peers, the pause never ends.
+    pub(super) fn unavailable_status(&self) -> Option<Status> {
+        self.repair.apply_paused.then(|| if self.has_peers() { Status::Starting } else { Status::Unreadable })
+    }
+
+    /// Takes a proposal that is answered now.
+    pub(super) fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
+        let (reply_to, ops) = self.pending_writes.remove(&token)?;
+        self.pending_write_ops -= ops;
+        Some(reply_to)
+    }
+
+    /// Checks the order of the indexes in debug builds: applied <= delivered <= commit <= last.
+    pub(super) fn debug_assert_index_order(&self) {
+        debug_assert!(self.applied <= self.max_applied, "the applied index exceeds its recorded maximum");
+        debug_assert!(self.applied <= self.last_delivered, "an entry was applied before Raft delivered it");
+        debug_assert!(self.last_delivered <= self.raft.commit(), "an uncommitted entry was delivered");
+        debug_assert!(self.raft.commit() <= self.raft.last_index(), "the commit index is past the end of the log");
+    }
+}
+
+/// Where the repair of a replica stands.
+#[derive(Default)]
+pub(super) struct Repair {
+    /// What is wrong with the tree.
+    pub(super) corruption: Option<StorageError>,
+    /// Committed entries are not applied: the tree is being replaced, or lags behind what was applied before.
+    pub(super) apply_paused: bool,
+    /// The session table is not known: the tree does not give it.
+    pub(super) state_lost: bool,
+    /// A job replaces the tree or reads entries for the redo.
+    pub(super) task_running: bool,
+    /// It was counted and logged.
+    pub(super) reported: bool,
+    /// The last question, when it was asked and when the next one is due, boot ns.
+    pub(super) request_id: u64,
+    pub(super) requested_ns: u64,
+    pub(super) next_request_ns: u64,
+    pub(super) attempts: u32,
+    pub(super) next_transfer_ns: u64,
+}
+
+impl Repair {
+    /// Of a replica that begins; `unknown` is why its session table cannot be read.
+    pub(super) fn new(sessions_error: Option<StorageError>) -> Repair {
+        let lost = sessions_error.is_some();
+        Repair { corruption: sessions_error, apply_paused: lost, state_lost: lost, ..Repair::default() }
+    }
+
+    /// Of a replica whose tree was replaced: what was held back is to be redone.
+    pub(super) fn replaying() -> Repair {
+        Repair { apply_paused: true, ..Repair::default() }
+    }
+
+    /// What the log lost leaves the state unknown: only tables that reach further help.
+    pub(super) fn mark_state_lost(&mut self, damage: StorageError) {
+        self.state_lost = true;
+        (self.corruption, self.reported) = (Some(damage), false);
+    }
+
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.corruption.is_some()
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// The slot of a shard that this replica leads, or why the request is refused.
+    pub(super) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
+        if self.failed.is_some() {
+            return Err((None, Status::StoreFailed));
+        }
+        if !self.admission.is_admitted() {
+            return Err((None, Status::Starting));
+        }
+        let Some(slot) = self.shards.slot(shard) else { return Err((None, Status::Moved)) };
+        let state = &self.shards[slot];
+        if state.generation != generation {
+            return Err((Some(slot), Status::Moved));
+        }
+        if !state.replica.is_leader() {
+            return Err((Some(slot), Status::NotLeader));
+        }
+        if let Some(status) = self.shards[slot].replica.unavailable_status() {
+            return Err((Some(slot), status));
+        }
+        Ok(slot)
     }
 }

@@ -1,15 +1,19 @@
 //! Snapshots: a leader pins its tables, a follower that the log no longer reaches pulls and installs them (Raft §7).
 
-use super::repair::{CORRUPT_PEER_TTL_NS, CorruptPeers, Repair};
 use crate::host::{ConnId, Host};
-use crate::store::{DiskOf, Store, TaskResult, open};
+use crate::store::consensus::repair::{CORRUPT_PEER_TTL_NS, CorruptPeers};
+use crate::store::consensus::replica::Repair;
+use crate::store::consensus::session_table::load_sessions;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use crate::store::{DiskOf, Store, TaskResult};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, SnapshotReceiver, TableSet};
-use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState};
+use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState as ShardRecord};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
@@ -39,15 +43,15 @@ struct OutgoingSnapshot<D: Disk> {
     last_active_ns: u64,
 }
 
-pub(crate) struct IncomingSnapshot<D: Disk> {
-    pub(crate) from: StoreId,
-    pub(crate) snapshot: u64,
-    pub(crate) flush_point: FlushPoint,
-    pub(crate) tables: Vec<OfferedTable>,
+pub(super) struct IncomingSnapshot<D: Disk> {
+    pub(super) from: StoreId,
+    pub(super) snapshot: u64,
+    pub(super) flush_point: FlushPoint,
+    pub(super) tables: Vec<OfferedTable>,
     /// Table and offset wanted next.
     table: usize,
     offset: u64,
-    pub(crate) receiver: Rc<SnapshotReceiver<D>>,
+    pub(super) receiver: Rc<SnapshotReceiver<D>>,
     requested_ns: u64,
     attempts: u32,
     /// A piece is being written.
@@ -55,13 +59,13 @@ pub(crate) struct IncomingSnapshot<D: Disk> {
 }
 
 /// Snapshots on their way out and in.
-pub(crate) struct SnapshotTransfers<D: Disk> {
+pub(super) struct SnapshotTransfers<D: Disk> {
     outgoing: BTreeMap<u64, OutgoingSnapshot<D>>,
-    pub(crate) incoming: BTreeMap<ShardId, IncomingSnapshot<D>>,
+    pub(super) incoming: BTreeMap<ShardId, IncomingSnapshot<D>>,
     /// Followers that were offered tables and do not yet follow, and how many bytes those have.
     lagging: BTreeMap<(ShardId, StoreId), u64>,
     /// Peers' replicas that wait for a repair.
-    pub(crate) corrupt_peers: CorruptPeers,
+    pub(super) corrupt_peers: CorruptPeers,
 }
 
 impl<D: Disk> Default for SnapshotTransfers<D> {
@@ -76,11 +80,11 @@ impl<D: Disk> Default for SnapshotTransfers<D> {
 }
 
 impl<D: Disk> SnapshotTransfers<D> {
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.outgoing.len() + self.incoming.len()
     }
 
-    pub(crate) fn next_deadline_ns(&self) -> u64 {
+    pub(super) fn next_deadline_ns(&self) -> u64 {
         let out = self
             .outgoing
             .values()
@@ -90,7 +94,7 @@ impl<D: Disk> SnapshotTransfers<D> {
     }
 
     /// The link to a store is new: it may have started again, and know of no offer.
-    pub(crate) fn on_link_up(&mut self, now: Now, to: StoreId) {
+    pub(super) fn on_link_up(&mut self, now: Now, to: StoreId) {
         for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to == to) {
             (outgoing.fetch_started, outgoing.offered_ns) = (false, now.boot_ns);
         }
@@ -126,43 +130,46 @@ pub(crate) enum SnapshotTaskResult {
 }
 
 impl<H: Host> Store<H> {
-    pub(crate) fn send_snapshot_message(&mut self, to: StoreId, message: &SnapshotMessage) -> bool {
+    pub(super) fn send_snapshot_message(&mut self, to: StoreId, message: &SnapshotMessage) -> bool {
         let mut body = Vec::new();
         message.encode(&mut body);
-        self.links.send_bulk(to, Kind::Snapshot, &body)
+        self.net.links.send_bulk(to, Kind::Snapshot, &body)
     }
 
     /// Pins the tree's tables for a follower. Everything that the log lacks is in them: it was reclaimed only up to their
     /// flushed index.
-    pub(crate) fn offer_snapshot(&mut self, now: Now, slot: usize, to: StoreId) {
+    pub(super) fn offer_snapshot(&mut self, now: Now, slot: Slot, to: StoreId) {
         self.check_corruption(now, slot);
-        let replica = &self.replicas[slot];
-        let (shard, generation) = (replica.shard, replica.generation);
+        let state = &self.shards[slot];
+        let (shard, generation) = (state.shard, state.generation);
         let running = |o: &OutgoingSnapshot<DiskOf<H>>| (o.shard, o.to) == (shard, to) && o.fetch_started;
-        if self.snapshots.outgoing.values().any(|o| running(o) && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS) {
+        if self
+            .consensus
+            .snapshots
+            .outgoing
+            .values()
+            .any(|o| running(o) && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS)
+        {
             return; // Raft lost patience, the follower did not: what it has fetched stays good.
         }
-        let tables = replica.tree.tables();
+        let tables = state.tree.tables();
         let at = tables.flush_point();
         let config = Configuration::decode(at.config.clone());
-        let usable = !replica.repair.is_corrupt() && at.index >= replica.raft.compacted().0 && at.index > 0;
+        let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (config, usable) else {
             tracing::error!(%shard, index = at.index, "no tables to offer");
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         };
         // For Raft, that is, and not for a tree that is to be repaired.
         let waits = |peer: &&PeerStatus| peer.store == to && peer.state == ProgressState::Snapshot;
-        if replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
+        if state.replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
             // The log reaches the follower and is damaged there: what it needs must come into tables first.
-            self.boost_background();
-            if self.is_flushable(now, slot) && self.has_flush_slot() {
-                self.flush(slot);
-            }
+            self.flush_for_peer(now, slot);
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         }
         let snapshot = self.host.random();
         let body = SnapshotBody::Offer {
-            term: replica.raft.term(),
+            term: state.replica.raft.term(),
             index: at.index,
             index_term: at.term,
             log_time_ms: at.log_time_ms,
@@ -172,11 +179,11 @@ impl<H: Host> Store<H> {
         };
         let mut offer = Vec::new();
         SnapshotMessage { shard, generation, snapshot, body }.encode(&mut offer);
-        self.links.send_bulk(to, Kind::Snapshot, &offer);
-        self.snapshots.outgoing.retain(|_, o| (o.shard, o.to) != (shard, to));
-        self.snapshots.lagging.insert((shard, to), tables.list().iter().map(|table| table.bytes).sum());
+        self.net.links.send_bulk(to, Kind::Snapshot, &offer);
+        self.consensus.snapshots.outgoing.retain(|_, o| (o.shard, o.to) != (shard, to));
+        self.consensus.snapshots.lagging.insert((shard, to), tables.list().iter().map(|table| table.bytes).sum());
         let (offered_ns, last_active_ns) = (now.boot_ns, now.boot_ns);
-        self.snapshots.outgoing.insert(
+        self.consensus.snapshots.outgoing.insert(
             snapshot,
             OutgoingSnapshot { shard, to, tables, offer, fetch_started: false, offered_ns, last_active_ns },
         );
@@ -187,9 +194,10 @@ impl<H: Host> Store<H> {
     /// What is written while a follower fetches tables it needs next: as many bytes more of the log are kept as those have. Else it finds the
     /// log gone once more, and again, for as long as writes go on.
     pub(crate) fn retain_wal_for_followers(&mut self, now: Now) {
-        let mut lagging = std::mem::take(&mut self.snapshots.lagging);
+        let mut lagging = std::mem::take(&mut self.consensus.snapshots.lagging);
         lagging.retain(|&(shard, to), _| {
-            let peers = self.slot(shard).map(|slot| self.replicas[slot].raft.status().peers).unwrap_or_default();
+            let peers =
+                self.shards.slot(shard).map(|slot| self.shards[slot].replica.raft.status().peers).unwrap_or_default();
             let lagging = |peer: &PeerStatus| {
                 peer.store == to
                     && peer.state != ProgressState::Replicate
@@ -198,8 +206,8 @@ impl<H: Host> Store<H> {
             peers.iter().any(lagging)
         });
         let extra_bytes = lagging.values().sum::<u64>().min(EXTRA_RETENTION_BYTES_MAX);
-        self.wal.set_retention(self.config.limits.wal_retention_bytes.saturating_add(extra_bytes));
-        self.snapshots.lagging = lagging;
+        self.wal.storage.set_retention(self.config.limits.wal_retention_bytes.saturating_add(extra_bytes));
+        self.consensus.snapshots.lagging = lagging;
     }
 
     pub(crate) fn on_snapshot_message(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
@@ -208,8 +216,9 @@ impl<H: Host> Store<H> {
             self.host.close(conn);
             return;
         };
-        let Some(slot) = self.slot(message.shard) else { return };
-        if !self.admitted || self.failed.is_some() || self.replicas[slot].generation != message.generation {
+        let Some(slot) = self.shards.slot(message.shard) else { return };
+        if !self.admission.is_admitted() || self.failed.is_some() || self.shards[slot].generation != message.generation
+        {
             return;
         }
         match &message.body {
@@ -225,45 +234,46 @@ impl<H: Host> Store<H> {
             SnapshotBody::RepairRequest { index } => self.on_repair_request(now, slot, from, &message, *index),
             SnapshotBody::Unavailable => {
                 self.on_snapshot_unavailable(now, slot, message.snapshot);
-                if self.snapshots.incoming.get(&message.shard).is_some_and(|i| i.snapshot == message.snapshot) {
+                if self.consensus.snapshots.incoming.get(&message.shard).is_some_and(|i| i.snapshot == message.snapshot)
+                {
                     self.abort_snapshot(message.shard);
                 }
             }
             SnapshotBody::Installed { index } => {
                 let index = *index;
-                if self.snapshots.outgoing.get(&message.snapshot).is_some_and(|o| o.to == from) {
-                    self.snapshots.outgoing.remove(&message.snapshot);
+                if self.consensus.snapshots.outgoing.get(&message.snapshot).is_some_and(|o| o.to == from) {
+                    self.consensus.snapshots.outgoing.remove(&message.snapshot);
                     self.step(slot, now, Input::SnapshotDone { to: from, index });
                 }
             }
         }
     }
 
-    fn on_snapshot_offer(&mut self, now: Now, slot: usize, from: StoreId, message: SnapshotMessage) {
+    fn on_snapshot_offer(&mut self, now: Now, slot: Slot, from: StoreId, message: SnapshotMessage) {
         let SnapshotMessage { shard, generation, snapshot, body } = message;
         let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
             return;
         };
-        let replica = &self.replicas[slot];
-        if replica.installing || replica.repair.task_running {
+        let replica = &self.shards[slot].replica;
+        if replica.is_busy() {
             return;
         }
         let needed = replica.raft.needs_snapshot(index, index_term) || self.can_repair_from(slot, index, index_term);
-        let replica = &self.replicas[slot];
+        let state = &self.shards[slot];
         if !needed {
             // The log holds the snapshot's last entry, though it may not be applied yet: go on behind it.
-            let body = SnapshotBody::Installed { index: replica.applied.max(index) };
+            let body = SnapshotBody::Installed { index: state.replica.applied.max(index) };
             self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
             return;
         }
-        let running = self.snapshots.incoming.get(&shard);
+        let running = self.consensus.snapshots.incoming.get(&shard);
         if running.is_some_and(|i| i.snapshot == snapshot || now.boot_ns < i.requested_ns + 2 * RESEND_NS) {
             return;
         }
         let mut bytes = Vec::new();
         config.encode(&mut bytes);
         let flush_point = FlushPoint { index, term: index_term, log_time_ms, config_index, config: Bytes::from(bytes) };
-        let receiver = Rc::new(replica.tree.receive());
+        let receiver = Rc::new(state.tree.receive());
         let incoming = IncomingSnapshot {
             from,
             snapshot,
@@ -277,7 +287,7 @@ impl<H: Host> Store<H> {
             writing: false,
         };
         tracing::info!(store = %self.config.id, %shard, %from, index, "snapshot wanted");
-        if self.snapshots.incoming.insert(shard, incoming).is_some() {
+        if self.consensus.snapshots.incoming.insert(shard, incoming).is_some() {
             self.counters.snapshots_interrupted += 1;
         }
         self.fetch_next_chunk(now, shard);
@@ -285,25 +295,25 @@ impl<H: Host> Store<H> {
 
     /// A wanted snapshot will not come to its end.
     fn abort_snapshot(&mut self, shard: ShardId) {
-        if let Some(incoming) = self.snapshots.incoming.remove(&shard) {
+        if let Some(incoming) = self.consensus.snapshots.incoming.remove(&shard) {
             self.counters.snapshots_interrupted += 1;
             self.send_snapshot_aborted(shard, incoming.from, incoming.snapshot);
         }
     }
 
     /// Who offered it would wait for long: now it offers what it then has.
-    pub(crate) fn send_snapshot_aborted(&mut self, shard: ShardId, from: StoreId, snapshot: u64) {
-        if let Some(slot) = self.slot(shard) {
-            let (generation, body) = (self.replicas[slot].generation, SnapshotBody::Installed { index: 0 });
+    pub(super) fn send_snapshot_aborted(&mut self, shard: ShardId, from: StoreId, snapshot: u64) {
+        if let Some(slot) = self.shards.slot(shard) {
+            let (generation, body) = (self.shards[slot].generation, SnapshotBody::Installed { index: 0 });
             self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
         }
     }
 
     /// Asks for the next piece, or installs when there is none left.
     fn fetch_next_chunk(&mut self, now: Now, shard: ShardId) {
-        let Some(slot) = self.slot(shard) else { return };
-        let (generation, compacting) = (self.replicas[slot].generation, self.replicas[slot].compacting);
-        let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+        let Some(slot) = self.shards.slot(shard) else { return };
+        let (generation, compacting) = (self.shards[slot].generation, self.shards[slot].maintenance.is_compacting());
+        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
         incoming.requested_ns = now.boot_ns;
         let is_complete = |i: &IncomingSnapshot<_>| {
             let received = |t: &OfferedTable| i.offset.max(i.receiver.received(t.id)) >= t.bytes;
@@ -337,7 +347,8 @@ impl<H: Host> Store<H> {
         offset: u64,
         bytes: u32,
     ) {
-        let known = self.snapshots.outgoing.get_mut(&m.snapshot).filter(|o| o.to == from && o.shard == m.shard);
+        let known =
+            self.consensus.snapshots.outgoing.get_mut(&m.snapshot).filter(|o| o.to == from && o.shard == m.shard);
         let Some(outgoing) = known else {
             self.send_snapshot_message(from, &SnapshotMessage { body: SnapshotBody::Unavailable, ..m });
             return;
@@ -346,7 +357,7 @@ impl<H: Host> Store<H> {
         outgoing.fetch_started = true;
         let tables = outgoing.tables.clone();
         // It cannot lead while its own are on their way.
-        self.snapshots.corrupt_peers.insert((m.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
+        self.consensus.snapshots.corrupt_peers.insert((m.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
         let bytes = (bytes as usize).min(CHUNK_BYTES_MAX);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
@@ -356,7 +367,7 @@ impl<H: Host> Store<H> {
     }
 
     fn on_chunk(&mut self, shard: ShardId, snapshot: u64, table: [u8; 16], offset: u64, bytes: Bytes) {
-        let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
         let expected = incoming.tables.get(incoming.table).copied();
         let fits = expected.is_some_and(|t| t.id == table && offset + bytes.len() as u64 <= t.bytes);
         if incoming.snapshot != snapshot || incoming.writing || !fits || offset != incoming.offset || bytes.is_empty() {
@@ -376,39 +387,39 @@ impl<H: Host> Store<H> {
     }
 
     /// All is here: replaces the tree. The group's steps wait meanwhile.
-    fn install_snapshot(&mut self, slot: usize, shard: ShardId) {
-        let replica = &mut self.replicas[slot];
-        if replica.flushing || replica.compacting || replica.installing || replica.repair.task_running {
+    fn install_snapshot(&mut self, slot: Slot, shard: ShardId) {
+        let ShardState { maintenance, replica, .. } = &self.shards[slot];
+        if maintenance.is_busy() || replica.is_busy() {
             return;
         }
-        let Some(incoming) = self.snapshots.incoming.remove(&shard) else { return };
+        let Some(incoming) = self.consensus.snapshots.incoming.remove(&shard) else { return };
         let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
         let needed = replica.raft.needs_snapshot(index, term);
         if !needed && self.can_repair_from(slot, index, term) {
             if let Some(pending) = self.replace_tree(slot, incoming) {
-                self.snapshots.incoming.insert(shard, pending);
+                self.consensus.snapshots.incoming.insert(shard, pending);
             }
             return;
         }
         // The log may have caught up meanwhile: what follows may be acknowledged, and installing would void it.
-        let replica = &mut self.replicas[slot];
+        let state = &mut self.shards[slot];
         if !needed {
-            let index = replica.applied.max(incoming.flush_point.index);
-            let (generation, body) = (replica.generation, SnapshotBody::Installed { index });
+            let index = state.replica.applied.max(incoming.flush_point.index);
+            let (generation, body) = (state.generation, SnapshotBody::Installed { index });
             let snapshot = incoming.snapshot;
             self.send_snapshot_message(incoming.from, &SnapshotMessage { shard, generation, snapshot, body });
             return;
         }
-        let tree = replica.tree.clone();
+        let tree = state.tree.clone();
         let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
-        replica.installing = true;
+        state.replica.installing = true;
         let budget = self.config.limits.session_bytes;
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
             let result = match receiver.install(at.clone(), &ids).await {
-                Ok(()) => open::load_sessions(&tree, budget).await,
+                Ok(()) => load_sessions(&tree, budget).await,
                 Err(error) => Err(error),
             };
             mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { shard, at, from, snapshot, result }));
@@ -423,7 +434,7 @@ impl<H: Host> Store<H> {
                     Ok(bytes) => SnapshotBody::Chunk { table, offset, bytes },
                     Err(error) => {
                         tracing::error!(shard = %message.shard, %error, "a pinned table cannot be read");
-                        if let Some(slot) = self.slot(message.shard) {
+                        if let Some(slot) = self.shards.slot(message.shard) {
                             self.check_corruption(now, slot);
                         }
                         SnapshotBody::Unavailable
@@ -432,7 +443,7 @@ impl<H: Host> Store<H> {
                 self.send_snapshot_message(to, &SnapshotMessage { body, ..message });
             }
             SnapshotTaskResult::ChunkWritten { shard, snapshot, result } => {
-                let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { return };
+                let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
                 if incoming.snapshot != snapshot {
                     return;
                 }
@@ -445,7 +456,7 @@ impl<H: Host> Store<H> {
                 self.fetch_next_chunk(now, shard);
             }
             SnapshotTaskResult::Replaced { shard, at, source, new, result } => {
-                if let Some(slot) = self.slot(shard) {
+                if let Some(slot) = self.shards.slot(shard) {
                     self.on_tree_replaced(slot, &at, source, new, result);
                 }
             }
@@ -464,15 +475,16 @@ impl<H: Host> Store<H> {
         snapshot: u64,
         result: Result<Sessions, StorageError>,
     ) {
-        let Some(slot) = self.slot(shard) else { return };
-        let replica = &mut self.replicas[slot];
-        replica.installing = false;
+        let Some(slot) = self.shards.slot(shard) else { return };
+        let state = &mut self.shards[slot];
+        assert!(state.replica.installing, "a snapshot installation finished without being started");
+        state.replica.installing = false;
         if self.failed.is_some() {
             return; // Nothing is acknowledged any more; a restart finds the tables ahead of the log.
         }
         let sessions = match result {
             Ok(sessions) => sessions,
-            Err(error) if replica.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
+            Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
                 tracing::warn!(%shard, %error, "snapshot not installed");
@@ -480,16 +492,18 @@ impl<H: Host> Store<H> {
             }
         };
         let Ok(config) = Configuration::decode(at.config.clone()) else { return };
-        let (term, vote) = replica.raft.hard_state();
-        replica.sessions = sessions;
-        (replica.applied, replica.last_delivered, replica.wal_flushed_index) = (at.index, at.index, at.index);
-        replica.max_applied = replica.max_applied.max(at.index);
-        self.counters.corruptions_repaired += u64::from(replica.repair.is_corrupt());
-        replica.repair = Repair::default();
-        replica.applied_term = at.term;
-        replica.log_time_ms = at.log_time_ms;
-        let generation = replica.generation;
-        let state = ShardState {
+        debug_assert!(at.index > state.replica.applied, "a snapshot must advance the applied index");
+        let (term, vote) = state.replica.raft.hard_state();
+        state.replica.sessions = sessions;
+        (state.replica.applied, state.replica.last_delivered, state.replica.wal_flushed_index) =
+            (at.index, at.index, at.index);
+        state.replica.max_applied = state.replica.max_applied.max(at.index);
+        self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
+        state.replica.repair = Repair::default();
+        state.replica.applied_term = at.term;
+        state.replica.log_time_ms = at.log_time_ms;
+        let generation = state.generation;
+        let record = ShardRecord {
             shard,
             generation,
             state: ReplicaState::Voter,
@@ -502,11 +516,11 @@ impl<H: Host> Store<H> {
             config: at.config.clone(),
         };
         // The tables are durable and the manifest names them; a crash before this record finds them ahead of the log.
-        self.queue_wal_record(Record::ShardState(state));
+        self.wal.queue_records([Record::ShardState(record)]);
         let (index, config) = (at.index, (at.config_index, config));
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
         self.step(slot, now, input);
-        self.wal.set_flushed_index(shard, index);
+        self.wal.storage.set_flushed_index(shard, index);
         if let Some(observer) = &self.observer {
             observer.on_flush(shard, index);
         }
@@ -518,6 +532,7 @@ impl<H: Host> Store<H> {
 
     pub(crate) fn snapshot_tick(&mut self, now: Now) {
         let due: Vec<ShardId> = self
+            .consensus
             .snapshots
             .incoming
             .iter()
@@ -525,8 +540,8 @@ impl<H: Host> Store<H> {
             .map(|(&s, _)| s)
             .collect();
         for shard in due {
-            let compacting = self.slot(shard).is_some_and(|slot| self.replicas[slot].compacting);
-            let Some(incoming) = self.snapshots.incoming.get_mut(&shard) else { continue };
+            let compacting = self.shards.slot(shard).is_some_and(|slot| self.shards[slot].maintenance.is_compacting());
+            let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { continue };
             // When all is here it waits for the end of a merge, however long that takes.
             incoming.attempts += u32::from(!compacting || incoming.table < incoming.tables.len());
             if incoming.attempts > FETCH_ATTEMPTS_MAX {
@@ -539,7 +554,7 @@ impl<H: Host> Store<H> {
         }
         let mut resend = Vec::new();
         let mut expired = Vec::new();
-        for (&snapshot, outgoing) in &mut self.snapshots.outgoing {
+        for (&snapshot, outgoing) in &mut self.consensus.snapshots.outgoing {
             if now.boot_ns >= outgoing.last_active_ns + IDLE_TIMEOUT_NS {
                 expired.push((snapshot, outgoing.shard, outgoing.to));
             } else if !outgoing.fetch_started && now.boot_ns >= outgoing.offered_ns + RESEND_NS {
@@ -548,11 +563,11 @@ impl<H: Host> Store<H> {
             }
         }
         for (to, offer) in resend {
-            self.links.send_bulk(to, Kind::Snapshot, &offer);
+            self.net.links.send_bulk(to, Kind::Snapshot, &offer);
         }
         for (snapshot, shard, to) in expired {
-            self.snapshots.outgoing.remove(&snapshot);
-            if let Some(slot) = self.slot(shard) {
+            self.consensus.snapshots.outgoing.remove(&snapshot);
+            if let Some(slot) = self.shards.slot(shard) {
                 self.step(slot, now, Input::SnapshotDone { to, index: 0 });
             }
         }

@@ -1,16 +1,15 @@
 //! Connections: hello, frames in, answers out.
 
 use crate::host::{ConnId, Host, NetEvent};
-use crate::store::consensus::replica::ReplyTo;
-use crate::store::{Store, TaskResult};
+use crate::store::Store;
+use crate::store::net::ReplyTo;
+use crate::store::slot::Slot;
 use bytes::Bytes;
-use ringkv_core::raft;
-use ringkv_storage::wal::Record;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{Incarnation, Now, StoreId};
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader};
+use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
@@ -30,7 +29,7 @@ const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
 const COALESCED_REPLY_BYTES: usize = 64 << 10;
 
 /// One connection that said a proper hello.
-pub(crate) struct Conn {
+struct Conn {
     role: Role,
     /// The store at the other end (stores only).
     peer: StoreId,
@@ -43,7 +42,7 @@ pub(crate) struct Conn {
     /// How long it was in the last turn that sent something: the next one will be like it.
     last_out_bytes: usize,
     /// Requests, or parts of reads, not yet answered.
-    pub(crate) in_flight: usize,
+    in_flight: usize,
     /// Waits until the peer's incarnation is durable; frames before that break the protocol.
     handshaking: bool,
 }
@@ -112,7 +111,7 @@ impl Conns {
     }
 
     /// Sends what the turn gathered. The host closes connections whose other side does not read.
-    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
+    pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
         self.iteration_reply_bytes = 0;
         for conn in self.unsent.drain(..) {
             let Some(open) = self.open.get_mut(&conn) else { continue };
@@ -166,7 +165,7 @@ impl Conns {
     }
 
     /// Whether a store is at the other end.
-    pub(crate) fn is_peer(&self, conn: ConnId) -> bool {
+    pub(super) fn is_peer(&self, conn: ConnId) -> bool {
         self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
     }
 
@@ -183,14 +182,14 @@ impl Conns {
 }
 
 impl<H: Host> Store<H> {
-    pub(crate) fn on_net_event(&mut self, now: Now, event: NetEvent) {
+    pub(super) fn on_net_event(&mut self, now: Now, event: NetEvent) {
         match event {
             NetEvent::Opened { conn, hello, inbound: true } => self.on_handshake(conn, &hello),
             NetEvent::Opened { conn, hello, inbound: false } => self.on_link_opened(now, conn, &hello),
             NetEvent::Received { conn, bytes } => self.on_received(now, conn, bytes),
             NetEvent::Closed { conn } => {
-                self.conns.remove(conn);
-                self.links.on_closed(now, conn, self.host.random());
+                self.net.conns.remove(conn);
+                self.net.links.on_closed(now, conn, self.host.random());
             }
         }
     }
@@ -212,16 +211,16 @@ impl<H: Host> Store<H> {
         let status = self.validate_handshake(hello);
         if status != HandshakeStatus::Accepted {
             // Who comes again and again is not to fill the disk with it.
-            self.conns.rejected_handshakes += 1;
-            if self.conns.rejected_handshakes.is_power_of_two() {
-                let so_far = self.conns.rejected_handshakes;
+            self.net.conns.rejected_handshakes += 1;
+            if self.net.conns.rejected_handshakes.is_power_of_two() {
+                let so_far = self.net.conns.rejected_handshakes;
                 tracing::warn!(?conn, ?status, from = %hello.from, role = ?hello.role, so_far, "connection refused");
             }
             self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
             self.host.close(conn);
             return;
         }
-        let is_new_peer = hello.role == Role::Store && !self.persisted_peers.contains(&hello.from);
+        let is_new_peer = hello.role == Role::Store && !self.admission.is_persisted(hello.from);
         let decoder = Decoder::new(PARTIAL_BYTES_MAX);
         let peer = hello.from;
         let open = Conn {
@@ -235,7 +234,7 @@ impl<H: Host> Store<H> {
             in_flight: 0,
             handshaking: is_new_peer,
         };
-        self.conns.open.insert(conn, open);
+        self.net.conns.open.insert(conn, open);
         if is_new_peer {
             // Welcome only when a wiped copy of that store could no longer pass for it.
             self.persist_peer(hello.from, hello.incarnation, conn);
@@ -262,55 +261,30 @@ impl<H: Host> Store<H> {
             if hello.settings != self.config.map.settings_digest() {
                 return HandshakeStatus::SettingsMismatch;
             }
-            if !self.links.has_peer(hello.from) || hello.incarnation == Incarnation(0) {
+            if !self.net.links.has_peer(hello.from) || hello.incarnation == Incarnation(0) {
                 return HandshakeStatus::UnknownIncarnation;
             }
-            if self.peer_incarnations.get(&hello.from).is_some_and(|&known| known != hello.incarnation) {
+            if !self.admission.accepts(hello.from, hello.incarnation) {
                 return HandshakeStatus::UnknownIncarnation;
             }
         }
         HandshakeStatus::Accepted
     }
 
-    fn accept_handshake(&mut self, conn: ConnId) {
-        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(HandshakeStatus::Accepted).encode()));
-    }
-
-    /// Records under which incarnation a store is known; answers on `conn` once that is durable.
-    pub(crate) fn persist_peer(&mut self, store: StoreId, incarnation: Incarnation, conn: ConnId) {
-        self.peer_incarnations.insert(store, incarnation);
-        let append = self.wal.append(vec![Record::Peer { store, incarnation }]);
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(async move {
-            let result = append.await;
-            mailbox.post(TaskResult::PeerPersisted { conn, store, result });
-        });
-    }
-
-    pub(crate) fn on_peer_persisted(
-        &mut self,
-        conn: ConnId,
-        store: StoreId,
-        result: Result<(), ringkv_storage::error::StorageError>,
-    ) {
-        if let Err(error) = result {
-            let now = self.host.now();
-            self.fail(now, error);
-            self.host.close(conn);
-            return;
-        }
-        self.persisted_peers.insert(store);
-        if self.mark_link_up(conn) {
-            return;
-        }
-        if let Some(open) = self.conns.open.get_mut(&conn) {
+    /// Completes a handshake that waited for the peer's incarnation to become durable.
+    pub(super) fn finish_handshake(&mut self, conn: ConnId) {
+        if let Some(open) = self.net.conns.open.get_mut(&conn) {
             open.handshaking = false;
             self.accept_handshake(conn);
         }
     }
 
+    fn accept_handshake(&mut self, conn: ConnId) {
+        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(HandshakeStatus::Accepted).encode()));
+    }
+
     fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
-        let Some(open) = self.conns.open.get_mut(&conn) else {
+        let Some(open) = self.net.conns.open.get_mut(&conn) else {
             self.counters.received_after_close += 1;
             return;
         };
@@ -320,12 +294,12 @@ impl<H: Host> Store<H> {
         }
         open.decoder.feed_shared(bytes);
         loop {
-            let Some(open) = self.conns.open.get_mut(&conn) else { return };
+            let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
             match open.decoder.next() {
-                Ok(None) if self.conns.update_partial_bytes(conn) => return,
+                Ok(None) if self.net.conns.update_partial_bytes(conn) => return,
                 Ok(None) => {
                     tracing::warn!(?conn, "closed: clients together send more at once than there is room for");
-                    self.conns.remove(conn);
+                    self.net.conns.remove(conn);
                     self.host.close(conn);
                     return;
                 }
@@ -333,7 +307,7 @@ impl<H: Host> Store<H> {
                 Err(error) => {
                     tracing::warn!(?conn, %error, "closed: it breaks the protocol");
                     self.counters.bad_frames += 1;
-                    self.conns.remove(conn);
+                    self.net.conns.remove(conn);
                     self.host.close(conn);
                     return;
                 }
@@ -342,7 +316,7 @@ impl<H: Host> Store<H> {
     }
 
     fn on_message(&mut self, now: Now, conn: ConnId, message: Message) {
-        let Some(open) = self.conns.open.get_mut(&conn) else { return };
+        let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
         let (role, peer) = (open.role, open.peer);
         let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns };
         match (message.kind, role) {
@@ -362,9 +336,18 @@ impl<H: Host> Store<H> {
             }
             _ => {
                 tracing::warn!(?conn, kind = ?message.kind, "closed: not a message for this store from such a peer");
-                self.conns.remove(conn);
+                self.net.conns.remove(conn);
                 self.host.close(conn);
             }
+        }
+    }
+
+    pub(crate) fn send_write_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult]) {
+        self.counters.writes += results.len() as u64;
+        let mut header = self.status_header(Some(slot), Status::Ok);
+        header.store_us = reply_to.elapsed_us(self.host.now());
+        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
+            frame::encode_with(Kind::WriteReply, reply_to.id, out, |body| encode_write_reply(&header, results, body));
         }
     }
 
@@ -385,38 +368,38 @@ impl<H: Host> Store<H> {
         // A read may be refused as late as at its answer.
         let header = StatusHeader { store_us: 0, ..header };
         if let Some(shard) = reply_to.part {
-            if let Some(out) = self.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
+            if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
                 StatusHeader { shard, ..header }.encode(0, out);
             }
-        } else if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+        } else if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode_with(Kind::Refused, reply_to.id, out, |out| header.encode(0, out));
         }
     }
 
     /// A status header of this store, about one of its shards.
-    pub(crate) fn status_header(&self, slot: Option<usize>, status: Status) -> StatusHeader {
+    pub(crate) fn status_header(&self, slot: Option<Slot>, status: Status) -> StatusHeader {
         let mut header = StatusHeader { epoch: self.config.map.epoch, ..StatusHeader::new(status) };
-        if let Some(replica) = slot.and_then(|slot| self.replicas.get(slot)) {
-            header.shard = replica.shard;
-            header.generation = replica.generation;
-            header.leader = replica.raft.leader();
+        if let Some(state) = slot.and_then(|slot| self.shards.get(slot)) {
+            header.shard = state.shard;
+            header.generation = state.generation;
+            header.leader = state.replica.leader_hint();
             // A follower does not know what the leader would stamp now.
-            if replica.raft.role() == raft::Role::Leader {
-                header.log_time_ms = replica.raft.log_time_now(self.iteration_start);
+            if state.replica.is_leader() {
+                header.log_time_ms = state.replica.log_time_now(self.timing.iteration_start());
             }
-            header.index = replica.applied;
+            header.index = state.replica.applied();
         }
         header
     }
 
     fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
-        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.map_bytes.len());
+        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes.len());
         self.status_header(None, Status::Ok).encode(0, &mut reply);
         if epoch < self.config.map.epoch {
-            reply.extend_from_slice(&self.map_bytes);
+            reply.extend_from_slice(&self.net.map_bytes);
         }
-        if let Some(out) = self.conns.reply_buffer(reply_to.conn) {
+        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::MapReply, reply_to.id, &reply, out);
         }
     }

@@ -3,6 +3,7 @@
 
 use crate::host::{Host, NetEvent};
 use crate::store::Store;
+use crate::store::net::Net;
 use ringkv_wire::hello::Role;
 use ringkv_wire::ids::Now;
 use std::collections::VecDeque;
@@ -12,20 +13,15 @@ const BACKLOG_ITERATIONS_MAX: usize = 256;
 
 /// What clients sent and the store has not looked at yet.
 #[derive(Default)]
-pub(crate) struct Ingress {
+pub(super) struct Ingress {
     /// Empty between turns: its memory is used again.
-    pub(crate) scratch: Vec<NetEvent>,
+    scratch: Vec<NetEvent>,
     /// Oldest first.
     deferred: VecDeque<NetEvent>,
     bytes: usize,
 }
 
 impl Ingress {
-    /// Whether the next turn is due at once.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.deferred.is_empty()
-    }
-
     fn push(&mut self, event: NetEvent) {
         self.bytes += event_cost(&event);
         self.deferred.push_back(event);
@@ -43,26 +39,17 @@ fn event_cost(event: &NetEvent) -> usize {
     if let NetEvent::Received { bytes, .. } = event { bytes.len().max(1) } else { 1 }
 }
 
-impl<H: Host> Store<H> {
-    /// Looks at these events, or leaves some of them to the next turns.
-    pub(crate) fn process_net_events(&mut self, now: Now, events: &mut Vec<NetEvent>) {
-        let budget_bytes = self.config.limits.ingress_bytes;
-        if self.ingress.is_empty() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes {
-            return events.drain(..).for_each(|event| self.on_net_event(now, event));
-        }
-        for event in events.drain(..) {
-            if self.is_peer_event(&event) {
-                self.on_net_event(now, event);
-            } else {
-                self.ingress.push(event);
-            }
-        }
-        let left = self.ingress.bytes.saturating_sub(budget_bytes).min(budget_bytes * BACKLOG_ITERATIONS_MAX);
-        while self.ingress.bytes > left {
-            let Some(event) = self.ingress.pop() else { return };
-            self.on_net_event(now, event);
-        }
-        self.counters.ingress_deferred += u64::from(!self.ingress.is_empty());
+impl Net {
+    /// Takes all pending events from the host. Pass them to `process_net_events`, which reuses the vector.
+    pub(crate) fn take_events<H: Host>(&mut self, host: &H) -> Vec<NetEvent> {
+        let mut events = std::mem::take(&mut self.ingress.scratch);
+        host.take_events(&mut events);
+        events
+    }
+
+    /// Returns whether client input is deferred. The next iteration must then run without waiting.
+    pub(crate) fn has_deferred_input(&self) -> bool {
+        !self.ingress.deferred.is_empty()
     }
 
     /// Of a connection that is not known yet the first event is still waiting, or it is the one that tells of it.
@@ -73,5 +60,34 @@ impl<H: Host> Store<H> {
                 self.conns.is_peer(*conn) || self.links.is_link(*conn)
             }
         }
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Processes all peer events, and as many client events as the ingress budget allows.
+    pub(crate) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) {
+        self.dispatch_or_defer(now, &mut events);
+        self.net.ingress.scratch = events;
+    }
+
+    /// Looks at these events, or leaves some of them to the next turns.
+    fn dispatch_or_defer(&mut self, now: Now, events: &mut Vec<NetEvent>) {
+        let budget_bytes = self.config.limits.ingress_bytes;
+        if self.net.ingress.deferred.is_empty() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes {
+            return events.drain(..).for_each(|event| self.on_net_event(now, event));
+        }
+        for event in events.drain(..) {
+            if self.net.is_peer_event(&event) {
+                self.on_net_event(now, event);
+            } else {
+                self.net.ingress.push(event);
+            }
+        }
+        let left = self.net.ingress.bytes.saturating_sub(budget_bytes).min(budget_bytes * BACKLOG_ITERATIONS_MAX);
+        while self.net.ingress.bytes > left {
+            let Some(event) = self.net.ingress.pop() else { return };
+            self.on_net_event(now, event);
+        }
+        self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
     }
 }

@@ -2,16 +2,14 @@
 
 use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
-use crate::store::{Store, TaskResult};
+use crate::store::Store;
+use crate::store::net::has_entries;
 use bytes::Bytes;
-use ringkv_core::raft::Input;
-use ringkv_storage::error::StorageError;
-use ringkv_storage::wal::Record;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
-use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::BTreeMap;
 
 /// First wait after a failed connection, ns; doubled up to the longest.
@@ -52,7 +50,7 @@ pub(crate) struct PeerLinks {
 }
 
 impl PeerLinks {
-    pub(crate) fn new(peers: &[StoreId], now: Now) -> PeerLinks {
+    pub(super) fn new(peers: &[StoreId], now: Now) -> PeerLinks {
         let peer_link = || PeerLink {
             state: LinkState::Down { retry_ns: now.boot_ns },
             failures: 0,
@@ -66,10 +64,16 @@ impl PeerLinks {
         PeerLinks { by_peer, next_connect_ns: now.boot_ns, accepted_by: Vec::new(), peers: peers.to_vec() }
     }
 
-    pub(crate) fn has_peer(&self, peer: StoreId) -> bool {
+    pub(super) fn has_peer(&self, peer: StoreId) -> bool {
         self.peers.contains(&peer)
     }
 
+    /// Returns whether every peer has accepted a link from this store since it was opened.
+    pub(super) fn is_accepted_by_all(&self) -> bool {
+        self.peers.iter().all(|peer| self.accepted_by.contains(peer))
+    }
+
+    /// Returns whether the control link to `peer` is established.
     pub(crate) fn is_up(&self, peer: StoreId) -> bool {
         self.by_peer
             .get(&(peer, Link::Control))
@@ -109,7 +113,7 @@ impl PeerLinks {
     }
 
     /// Whether a connection is one of them.
-    pub(crate) fn is_link(&mut self, conn: ConnId) -> bool {
+    pub(super) fn is_link(&mut self, conn: ConnId) -> bool {
         self.find_by_conn(conn).is_some()
     }
 
@@ -125,7 +129,7 @@ impl PeerLinks {
     }
 
     /// A connection is gone; when it was a link it is tried again later.
-    pub(crate) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
+    pub(super) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
@@ -172,7 +176,7 @@ impl PeerLinks {
     }
 
     /// Sends what the turn gathered.
-    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
+    pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
         for (&(_, link), peer_link) in &mut self.by_peer {
             peer_link.close_frame();
             let LinkState::Up { conn } = peer_link.state else { continue };
@@ -188,10 +192,6 @@ impl PeerLinks {
     }
 }
 
-fn has_entries(body: &PeerBody) -> bool {
-    matches!(body, PeerBody::Append { entries, .. } if !entries.is_empty())
-}
-
 impl PeerLink {
     fn close_frame(&mut self) {
         if let Some(start) = self.open_frame.take() {
@@ -202,100 +202,36 @@ impl PeerLink {
 
 impl<H: Host> Store<H> {
     /// The other side answered our hello.
-    pub(crate) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
-        let Some((peer, _)) = self.links.find_by_conn(conn) else {
+    pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
+        let Some((peer, _)) = self.net.links.find_by_conn(conn) else {
             self.host.close(conn);
             return;
         };
-        let known = self.peer_incarnations.get(&peer).copied();
-        let same = known.is_none_or(|known| known == hello.incarnation);
+        let same = self.admission.accepts(peer, hello.incarnation);
         if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same {
             let status = hello.status;
             tracing::warn!(store = %self.config.id, %peer, ?status, same, "link refused");
             self.host.close(conn);
-            self.links.on_closed(now, conn, self.host.random());
+            self.net.links.on_closed(now, conn, self.host.random());
             return;
         }
-        if !self.persisted_peers.contains(&peer) {
+        if !self.admission.is_persisted(peer) {
             self.persist_peer(peer, hello.incarnation, conn);
         } else {
             self.mark_link_up(conn);
-            self.snapshots.on_link_up(now, peer);
+            self.consensus.on_link_up(now, peer);
         }
     }
 
     /// The link's other side is known and durable here. `false` when `conn` is no link.
-    pub(crate) fn mark_link_up(&mut self, conn: ConnId) -> bool {
-        let Some((peer, peer_link)) = self.links.find_by_conn(conn) else { return false };
+    pub(super) fn mark_link_up(&mut self, conn: ConnId) -> bool {
+        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return false };
         peer_link.state = LinkState::Up { conn };
         peer_link.failures = 0;
-        if !self.links.accepted_by.contains(&peer) {
-            self.links.accepted_by.push(peer);
+        if !self.net.links.accepted_by.contains(&peer) {
+            self.net.links.accepted_by.push(peer);
         }
         self.maybe_admit();
         true
-    }
-
-    /// Once every peer has recorded this store's incarnation it may vote; that is recorded first.
-    fn maybe_admit(&mut self) {
-        let all = self.links.peers.iter().all(|p| self.links.accepted_by.contains(p));
-        if self.admitted || self.admitting || !all {
-            return;
-        }
-        self.admitting = true;
-        let append = self.wal.append(vec![Record::Admitted]);
-        let mailbox = self.mailbox.clone();
-        self.host.spawn(async move {
-            let result = append.await;
-            mailbox.post(TaskResult::Admitted { result });
-        });
-    }
-
-    pub(crate) fn on_admission_persisted(&mut self, now: Now, result: Result<(), StorageError>) {
-        match result {
-            Ok(()) => {
-                tracing::info!(store = %self.config.id, "every peer knows this store: it takes part");
-                self.admitted = true;
-                self.counters.admitted += 1;
-            }
-            Err(error) => self.fail(now, error),
-        }
-    }
-
-    /// Raft messages of one frame.
-    pub(crate) fn on_peer_messages(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
-        let messages = match PeerMessage::decode_all(body) {
-            Ok(messages) => messages,
-            Err(error) => {
-                tracing::warn!(%from, %error, "closed: a peer's message cannot be read");
-                self.counters.bad_frames += 1;
-                self.host.close(conn);
-                return;
-            }
-        };
-        if !self.admitted || self.failed.is_some() {
-            return;
-        }
-        let full = self.disk_full || self.is_memory_full();
-        for message in messages {
-            let Some(slot) = self.slot(message.shard) else { continue };
-            let with_entries = has_entries(&message.body);
-            let repair = &self.replicas[slot].repair;
-            let cannot_lead = self.disk_full || ((repair.is_corrupt() || repair.apply_paused) && self.has_peers(slot));
-            if cannot_lead && message.body == PeerBody::TimeoutNow {
-                continue; // It could not append a leader's first entry, or not answer reads.
-            }
-            if with_entries && (full || self.is_wal_backlogged()) {
-                continue; // The leader sends it again.
-            }
-            let replica = &self.replicas[slot];
-            if replica.generation != message.generation || replica.installing {
-                continue;
-            }
-            if let PeerBody::Append { entries, .. } = &message.body {
-                self.unsubmitted_bytes += entries.iter().map(|entry| entry.encoded_bytes()).sum::<usize>();
-            }
-            self.step(slot, now, Input::Message { from, term: message.term, body: message.body });
-        }
     }
 }

@@ -23,13 +23,11 @@ pub(crate) struct BatchDelay {
     /// Keys ever read, then, and when there was one more, boot ns.
     reads: u64,
     last_read_ns: u64,
-    /// When something was last read or logged, boot ns.
-    pub(crate) last_active_ns: u64,
 }
 
 impl BatchDelay {
     /// These go to the log.
-    pub(crate) fn on_wal_append(&mut self, records: &[Record]) {
+    pub(super) fn on_wal_append(&mut self, records: &[Record]) {
         for record in records {
             self.add_credit(if let Record::Entry(entry) = record { entry.body.len() } else { 0 });
         }
@@ -45,7 +43,6 @@ impl BatchDelay {
         if std::mem::replace(&mut self.reads, reads) != reads {
             self.last_read_ns = now_ns;
         }
-        self.last_active_ns = if credit_ns > 0 { now_ns } else { self.last_active_ns.max(self.last_read_ns) };
         let recently_read = self.reads > 0 && now_ns < self.last_read_ns + RECENT_READ_NS;
         (!recently_read).then_some(credit_ns.saturating_sub(CREDIT_THRESHOLD_NS))
     }
@@ -54,9 +51,10 @@ impl BatchDelay {
 impl<H: Host> Store<H> {
     /// Ends a turn.
     pub(crate) fn apply_batch_delay(&mut self) {
-        let delay_ns = self.batch_delay.take_delay_ns(self.iteration_start.boot_ns, self.counters.reads);
+        let delay_ns =
+            self.timing.batch_delay.take_delay_ns(self.timing.iteration_start().boot_ns, self.counters.reads);
         // Who has put off some of what came is in a hurry: the host then has clients take turns in small shares.
-        self.host.delay_next_poll(delay_ns.filter(|_| self.ingress.is_empty()));
+        self.host.delay_next_poll(delay_ns.filter(|_| !self.net.has_deferred_input()));
     }
 }
 

@@ -1,10 +1,11 @@
 //! The tables of a peer take the place of damaged ones, and what they lack is redone from the own log.
 
-use super::Repair;
 use crate::host::Host;
+use crate::store::consensus::replica::Repair;
+use crate::store::consensus::session_table::load_sessions;
 use crate::store::consensus::snapshot::{IncomingSnapshot, SnapshotTaskResult};
-use crate::store::{DiskOf, Store, TaskResult, open};
-use ringkv_core::raft::Role;
+use crate::store::slot::Slot;
+use crate::store::{DiskOf, Store, TaskResult};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
@@ -18,44 +19,44 @@ const REPLAY_BATCH_BYTES: usize = 1 << 20;
 
 impl<H: Host> Store<H> {
     /// Whether tables that reflect `index` can take the place of the damaged ones: the log holds all that follows.
-    pub(crate) fn can_repair_from(&self, slot: usize, index: u64, term: u64) -> bool {
-        let replica = &self.replicas[slot];
-        let local_term = replica.raft.term_at(index);
+    pub(in crate::store::consensus) fn can_repair_from(&self, slot: Slot, index: u64, term: u64) -> bool {
+        let state = &self.shards[slot];
+        let local_term = state.replica.raft.term_at(index);
         if local_term.is_some_and(|local_term| local_term != term) {
-            tracing::error!(shard = %replica.shard, index, term, ?local_term, "a peer's tables contradict the log");
+            tracing::error!(shard = %state.shard, index, term, ?local_term, "a peer's tables contradict the log");
             return false;
         }
-        replica.repair.is_corrupt() && index >= replica.wal_flushed_index && local_term.is_some()
+        state.replica.repair.is_corrupt() && index >= state.replica.wal_flushed_index && local_term.is_some()
     }
 
     /// All is here: replaces the tree and leaves the log alone. Committed entries are held back from now on until the new
     /// tree has caught up. `None`: done; else it must wait.
-    pub(crate) fn replace_tree(
+    pub(in crate::store::consensus) fn replace_tree(
         &mut self,
-        slot: usize,
+        slot: Slot,
         incoming: IncomingSnapshot<DiskOf<H>>,
     ) -> Option<IncomingSnapshot<DiskOf<H>>> {
-        let replica = &mut self.replicas[slot];
+        let state = &mut self.shards[slot];
         if self.failed.is_some() {
             return None; // What the tables reflect may never be durable in the log.
         }
-        let replaying = replica.repair.apply_paused && !replica.repair.state_lost;
-        if replica.raft.role() == Role::Leader || replica.last_delivered < incoming.flush_point.index || replaying {
+        let replaying = state.replica.repair.apply_paused && !state.replica.repair.state_lost;
+        if state.replica.is_leader() || state.replica.last_delivered < incoming.flush_point.index || replaying {
             return Some(incoming);
         }
         let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let receiver = Rc::into_inner(incoming.receiver)?;
-        (replica.repair.apply_paused, replica.repair.task_running) = (true, true);
-        let (shard, tree) = (replica.shard, replica.tree.clone());
+        (state.replica.repair.apply_paused, state.replica.repair.task_running) = (true, true);
+        let (shard, tree) = (state.shard, state.tree.clone());
         let budget = self.config.limits.session_bytes;
         let mailbox = self.mailbox.clone();
         // Not before the log holds durably what the tables reflect: they would look like an installed snapshot.
-        self.after_wal_sync(async move {
+        self.wal.spawn_after_sync(&self.host, async move {
             let installed = receiver.install(at.clone(), &ids).await;
             let installed_new = installed.is_ok();
             let result = match installed {
-                Ok(()) => open::load_sessions(&tree, budget).await,
+                Ok(()) => load_sessions(&tree, budget).await,
                 Err(error) => Err(error),
             };
             mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Replaced {
@@ -71,27 +72,31 @@ impl<H: Host> Store<H> {
     }
 
     /// The tree was replaced, or was not. `new`: its tables are others now.
-    pub(crate) fn on_tree_replaced(
+    pub(in crate::store::consensus) fn on_tree_replaced(
         &mut self,
-        slot: usize,
+        slot: Slot,
         at: &FlushPoint,
         (from, snapshot): (StoreId, u64),
         installed_new: bool,
         result: Result<Sessions, StorageError>,
     ) {
-        let replica = &mut self.replicas[slot];
-        let (shard, generation) = (replica.shard, replica.generation);
-        replica.repair.task_running = false;
+        let state = &mut self.shards[slot];
+        let (shard, generation) = (state.shard, state.generation);
+        state.replica.repair.task_running = false;
         if self.failed.is_some() {
             return; // Nothing is acknowledged any more; a restart redoes what is missing.
         }
         match result {
             Ok(sessions) => {
-                replica.sessions = sessions;
-                (replica.applied, replica.applied_term) = (at.index, at.term);
-                replica.max_applied = replica.max_applied.max(at.index);
-                replica.log_time_ms = at.log_time_ms;
-                replica.repair = Repair::replaying();
+                debug_assert!(
+                    at.index <= state.replica.last_delivered,
+                    "repair installed tables with undelivered entries"
+                );
+                state.replica.sessions = sessions;
+                (state.replica.applied, state.replica.applied_term) = (at.index, at.term);
+                state.replica.max_applied = state.replica.max_applied.max(at.index);
+                state.replica.log_time_ms = at.log_time_ms;
+                state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
                 let (id, index) = (self.config.id, at.index);
                 tracing::info!(store = %id, %shard, %from, index, "a damaged tree is replaced by a peer's tables");
@@ -102,7 +107,7 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "a damaged tree is not repaired");
                 // Memory does not fit tables that are new: only others help.
-                replica.repair.state_lost |= installed_new;
+                state.replica.repair.state_lost |= installed_new;
                 self.send_snapshot_aborted(shard, from, snapshot);
             }
         }
@@ -110,27 +115,27 @@ impl<H: Host> Store<H> {
     }
 
     /// Applies what was held back: from memory, or else from the log on disk, a piece at a time.
-    pub(crate) fn catch_up(&mut self, slot: usize) {
-        if self.replicas[slot].repair.state_lost {
+    pub(in crate::store::consensus) fn catch_up(&mut self, slot: Slot) {
+        if self.shards[slot].replica.repair.state_lost {
             return;
         }
         while let Some(entry) = self.next_replay_entry(slot) {
             self.apply_entry(slot, &entry, 0);
         }
-        let replica = &mut self.replicas[slot];
-        replica.repair.task_running = replica.applied < replica.last_delivered;
-        replica.repair.apply_paused = replica.repair.task_running;
-        if !replica.repair.task_running {
-            return self.mark_dirty(slot);
+        let state = &mut self.shards[slot];
+        state.replica.repair.task_running = state.replica.applied < state.replica.last_delivered;
+        state.replica.repair.apply_paused = state.replica.repair.task_running;
+        if !state.replica.repair.task_running {
+            return self.shards.mark_dirty(slot);
         }
-        let (shard, is_corrupt) = (replica.shard, replica.repair.is_corrupt());
+        let (shard, is_corrupt) = (state.shard, state.replica.repair.is_corrupt());
         if self.is_memory_full() && !is_corrupt {
             // Goes on when some of it was flushed.
-            self.replicas[slot].repair.task_running = false;
+            self.shards[slot].replica.repair.task_running = false;
             return;
         }
-        let replica = &self.replicas[slot];
-        let entries = self.wal.read_entries(shard, replica.applied + 1, REPLAY_BATCH_BYTES);
+        let replica = &self.shards[slot].replica;
+        let entries = self.wal.storage.read_entries(shard, replica.applied + 1, REPLAY_BATCH_BYTES);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
             let result = entries.await;
@@ -139,17 +144,17 @@ impl<H: Host> Store<H> {
     }
 
     /// The next entry to redo, when memory holds it.
-    fn next_replay_entry(&self, slot: usize) -> Option<Entry> {
-        let replica = &self.replicas[slot];
+    fn next_replay_entry(&self, slot: Slot) -> Option<Entry> {
+        let replica = &self.shards[slot].replica;
         let next = replica.applied + 1;
         replica.raft.entry(next).filter(|_| next <= replica.last_delivered).cloned()
     }
 
     /// Entries for the redo came from the log.
-    pub(crate) fn on_replay_read(&mut self, slot: usize, result: Result<Vec<Entry>, StorageError>) {
-        let replica = &mut self.replicas[slot];
-        replica.repair.task_running = false;
-        let (shard, next) = (replica.shard, replica.applied + 1);
+    pub(crate) fn on_replay_read(&mut self, slot: Slot, result: Result<Vec<Entry>, StorageError>) {
+        let state = &mut self.shards[slot];
+        state.replica.repair.task_running = false;
+        let (shard, next) = (state.shard, state.replica.applied + 1);
         if self.failed.is_some() {
             return;
         }
@@ -162,12 +167,14 @@ impl<H: Host> Store<H> {
         match result.and_then(|entries| if entries.is_empty() { Err(lost()) } else { Ok(entries) }) {
             Ok(entries) => {
                 for entry in entries {
-                    if (self.replicas[slot].applied + 1..=self.replicas[slot].last_delivered).contains(&entry.index) {
+                    if (self.shards[slot].replica.applied + 1..=self.shards[slot].replica.last_delivered)
+                        .contains(&entry.index)
+                    {
                         self.apply_entry(slot, &entry, 0);
                     }
                 }
             }
-            Err(error) => self.replicas[slot].repair.mark_state_lost(error),
+            Err(error) => self.shards[slot].replica.repair.mark_state_lost(error),
         }
         self.catch_up(slot);
     }

@@ -1,0 +1,78 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use crate::store::{Store, TaskResult};
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::{Now, ShardId};
+use std::cmp::Reverse;
+
+/// A failed merge is tried again after this, ns.
+const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
+/// A tree that was not flushed for so long is merged wholly, ns: space that nobody needs.
+const FULL_COMPACTION_IDLE_NS: u64 = 30_000_000_000;
+
+impl<H: Host> Store<H> {
+    /// Starts the most urgent compaction, unless one is running or the disk is full.
+    pub(crate) fn start_compaction(&mut self, now: Now) {
+        if self.shards.iter().any(|state| state.maintenance.compacting) || self.wal.is_disk_full() {
+            return;
+        }
+        let urgent = self.pick_regular_compaction(now);
+        let Some(slot) = urgent.or_else(|| self.pick_full_compaction(now)) else { return };
+        let state = &mut self.shards[slot];
+        (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, urgent.is_none());
+        let (shard, tree, mailbox) = (state.shard, state.tree.clone(), self.mailbox.clone());
+        self.host.spawn(self.throttled(async move {
+            // Run a single step, then pick again: another tree may have become more urgent.
+            let compacted =
+                if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
+            mailbox.post(TaskResult::Compacted { shard, compacted });
+        }));
+    }
+
+    /// Picks the tree with the most sorted runs among those that are due. Always picking the first would starve the
+    /// others under sustained writes.
+    fn pick_regular_compaction(&self, now: Now) -> Option<Slot> {
+        let is_due = |&slot: &Slot| self.may_compact(now, slot) && self.shards[slot].tree.needs_compaction();
+        self.shards.slots().filter(is_due).max_by_key(|&slot| (self.shards[slot].tree.run_count(), Reverse(slot)))
+    }
+
+    /// Picks the first idle tree that needs a full compaction or is in the middle of one.
+    fn pick_full_compaction(&self, now: Now) -> Option<Slot> {
+        self.shards.slots().find(|&slot| {
+            let ShardState { tree, maintenance, .. } = &self.shards[slot];
+            let is_idle = now.boot_ns.saturating_sub(maintenance.last_flush_ns) > FULL_COMPACTION_IDLE_NS;
+            is_idle && self.may_compact(now, slot) && (maintenance.compacting_fully || tree.needs_full_compaction())
+        })
+    }
+
+    fn may_compact(&self, now: Now, slot: Slot) -> bool {
+        let ShardState { shard, maintenance, replica, .. } = &self.shards[slot];
+        // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
+        !self.consensus.is_receiving_snapshot(*shard)
+            && replica.allows_compaction()
+            && now.boot_ns >= maintenance.compact_from_ns
+    }
+
+    /// `merged`: whether anything was.
+    pub(crate) fn on_compacted(&mut self, now: Now, shard: ShardId, compacted: Result<bool, StorageError>) {
+        let Some(slot) = self.shards.slot(shard) else { return };
+        assert!(self.shards[slot].maintenance.compacting, "a compaction finished without being started");
+        self.shards[slot].maintenance.compacting = false;
+        match compacted {
+            Ok(any) => {
+                self.counters.compactions += u64::from(any);
+                self.shards[slot].maintenance.compacting_fully &= any;
+            }
+            Err(error) => {
+                self.shards[slot].maintenance.compacting_fully = false;
+                self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
+                tracing::error!(store = %self.config.id, %shard, %error, "merge failed");
+                self.check_corruption(now, slot);
+            }
+        }
+        self.start_compaction(now);
+    }
+}

@@ -1,0 +1,76 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::Store;
+use bytes::Bytes;
+use ringkv_core::raft::Input;
+use ringkv_wire::entry::EntryKind;
+use ringkv_wire::ids::Now;
+
+/// A leadership is not handed on again before this, ns.
+const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
+/// One that comes back so soon was not taken, ns: it is offered half as often then.
+const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
+/// Ticks of one shard are at least this far apart, ns.
+const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
+
+impl<H: Host> Store<H> {
+    /// Hands a leadership to the shard's preferred store, when that one is there and has all entries.
+    pub(crate) fn balance_leaders(&mut self, now: Now) {
+        let me = self.config.id;
+        for slot in self.shards.slots() {
+            let state = &self.shards[slot];
+            let preferred = state.replica.preferred_leader;
+            let cooled_down = now.boot_ns.saturating_sub(state.replica.last_transfer_ns)
+                > TRANSFER_COOLDOWN_NS << state.replica.failed_transfers.min(6);
+            let corrupt = self.consensus.snapshots.corrupt_peers.contains_key(&(state.shard, preferred));
+            if preferred == me
+                || !state.replica.is_leader()
+                || !cooled_down
+                || corrupt
+                || !self.net.links.is_up(preferred)
+            {
+                continue;
+            }
+            let status = state.replica.raft.status();
+            if status.peers.iter().any(|p| p.store == preferred && p.matched == status.last_index) {
+                let replica = &mut self.shards[slot].replica;
+                let led_ns = replica.raft.leader_since_ns().unwrap_or_default();
+                let came_back =
+                    (1..TRANSFER_FAILED_WINDOW_NS).contains(&led_ns.saturating_sub(replica.last_transfer_ns));
+                let has_failed = replica.last_transfer_ns > 0 && came_back;
+                replica.failed_transfers = if has_failed { replica.failed_transfers + 1 } else { 0 };
+                replica.last_transfer_ns = now.boot_ns;
+                self.step(slot, now, Input::TransferLeader { to: Some(preferred) });
+                return;
+            }
+        }
+    }
+
+    /// Starts a leadership transfer for every shard that this store leads. Raft chooses the targets.
+    pub(crate) fn transfer_all_leaderships(&mut self, now: Now) {
+        for slot in self.shards.slots() {
+            if self.shards[slot].replica.is_leader() {
+                self.step(slot, now, Input::TransferLeader { to: None });
+            }
+        }
+    }
+
+    /// A session table that fills asks for ticks: log time moves on, and what has expired goes.
+    pub(crate) fn propose_time_advances(&mut self, now: Now) {
+        for slot in self.shards.slots() {
+            let replica = &mut self.shards[slot].replica;
+            let due = now.boot_ns >= replica.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
+            if due && !self.wal.is_disk_full() && replica.is_leader() && replica.sessions.needs_time_advance() {
+                replica.last_time_advance_ns = now.boot_ns;
+                let body_crc = ringkv_wire::checksum(&[]);
+                let token = self.consensus.new_token();
+                self.step(
+                    slot,
+                    now,
+                    Input::Propose { kind: EntryKind::AdvanceTime, body: Bytes::new(), body_crc, token },
+                );
+            }
+        }
+    }
+}

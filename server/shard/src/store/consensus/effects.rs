@@ -1,0 +1,103 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::net::ReplyTo;
+use crate::store::slot::Slot;
+use crate::store::{Store, TaskResult};
+use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
+use ringkv_storage::wal::{HardState, Record};
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::status::Status;
+
+impl<H: Host> Store<H> {
+    /// Carries out the effects of all dirty replicas.
+    pub(crate) fn drain_effects(&mut self, now: Now) {
+        let dirty = self.shards.take_dirty();
+        for &slot in &dirty {
+            self.shards.mark_clean(slot);
+            let mut effects = std::mem::take(&mut self.shards[slot].replica.effects);
+            self.drain_replica_effects(now, slot, &mut effects);
+            // Put the emptied vectors back for reuse, unless draining stepped the replica again. Its new effects then
+            // stay in place for the next call.
+            if !self.shards.is_dirty(slot) {
+                self.shards[slot].replica.effects = effects;
+            }
+            self.shards[slot].replica.debug_assert_index_order();
+            self.shards.arm_timer(slot);
+        }
+        self.shards.recycle_dirty(dirty);
+    }
+
+    fn drain_replica_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
+        let (shard, generation) = (self.shards[slot].shard, self.shards[slot].generation);
+        let wrap = |out: Outgoing| PeerMessage { shard, generation, term: out.term, body: out.body };
+        for (to, out) in effects.send.drain(..) {
+            self.net.links.send(to, &wrap(out));
+        }
+        if !effects.persist.is_empty() {
+            self.wal.notify_after_sync(shard, effects.persist_seq);
+        }
+        self.wal.queue_records(effects.persist.drain(..).map(|persist| match persist {
+            Persist::Entry(entry) => Record::Entry(entry),
+            Persist::HardState { term, vote } => {
+                Record::HardState { shard, generation, hard: HardState { term, vote } }
+            }
+        }));
+        self.wal.send_after_sync(effects.after_persist.drain(..).map(|(to, out)| (to, wrap(out))));
+        for (token, rejection) in effects.rejected.drain(..) {
+            let Some(reply_to) = self.shards[slot].replica.take_write(token) else { continue };
+            self.reject_from_raft(slot, reply_to, rejection);
+        }
+        for committed in effects.apply.drain(..) {
+            self.apply(slot, committed);
+        }
+        for token in effects.dropped.drain(..) {
+            self.fail_write(slot, token, Status::Unknown);
+        }
+        for read_state in effects.reads.drain(..) {
+            self.on_read_state(slot, read_state);
+        }
+        self.serve_confirmed_reads(slot);
+        for fetch in effects.fetch.drain(..) {
+            self.fetch_entries(shard, fetch);
+        }
+        for to in effects.snapshot.drain(..) {
+            self.offer_snapshot(now, slot, to);
+        }
+    }
+
+    /// Refuses what Raft refused, with its hint.
+    pub(super) fn reject_from_raft(&mut self, slot: Slot, reply_to: ReplyTo, rejection: Rejection) {
+        let mut header = self.status_header(Some(slot), Status::Busy);
+        if let Rejection::NotLeader { hint } = rejection {
+            header.status = Status::NotLeader;
+            header.leader = hint;
+        }
+        self.reject_with(reply_to, header);
+    }
+
+    fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
+        if let Some(reply_to) = self.shards[slot].replica.take_write(token) {
+            self.reject_with(reply_to, self.status_header(Some(slot), status));
+        }
+    }
+
+    /// Spawns a task that reads entries from the WAL for a follower, because Raft no longer has them in memory.
+    fn fetch_entries(&self, shard: ShardId, fetch: Fetch) {
+        let entries = self.wal.storage.read_entries(shard, fetch.from, fetch.max_bytes);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            match entries.await {
+                Ok(entries) => mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries }),
+                Err(error) => {
+                    tracing::error!(%shard, %error, "the log cannot be read for a follower");
+                    if error.is_corruption() {
+                        // As if they were gone: it gets tables instead. Else Raft asks again after a while.
+                        mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries: Vec::new() });
+                    }
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,92 @@
+//! HEADER NEEDED.
+
+use crate::host::{ConnId, Host};
+use crate::store::Store;
+use crate::store::net::has_entries;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::raft::Input;
+use ringkv_wire::entry::Entry;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+
+impl<H: Host> Store<H> {
+    /// Lets one replica step; what it wants done is looked at once, at the end of the turn.
+    pub(super) fn step(&mut self, slot: Slot, now: Now, input: Input) {
+        let random = self.host.random();
+        let replica = &mut self.shards[slot].replica;
+        replica.raft.set_applied(replica.applied);
+        replica.raft.step(now, random, input, &mut replica.effects);
+        if let Some(observer) = &self.observer {
+            observer.on_step(&replica.raft);
+        }
+        self.shards.mark_dirty(slot);
+    }
+
+    /// Raft messages of one frame.
+    pub(crate) fn on_peer_messages(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
+        let messages = match PeerMessage::decode_all(body) {
+            Ok(messages) => messages,
+            Err(error) => {
+                tracing::warn!(%from, %error, "closed: a peer's message cannot be read");
+                self.counters.bad_frames += 1;
+                self.host.close(conn);
+                return;
+            }
+        };
+        if !self.admission.is_admitted() || self.failed.is_some() {
+            return;
+        }
+        let full = self.wal.is_disk_full() || self.is_memory_full();
+        for message in messages {
+            let Some(slot) = self.shards.slot(message.shard) else { continue };
+            let with_entries = has_entries(&message.body);
+            let replica = &self.shards[slot].replica;
+            let is_impaired = replica.repair.is_corrupt() || replica.repair.apply_paused;
+            let cannot_lead = self.wal.is_disk_full() || (is_impaired && replica.has_peers());
+            if cannot_lead && message.body == PeerBody::TimeoutNow {
+                continue; // It could not append a leader's first entry, or not answer reads.
+            }
+            if with_entries && (full || self.wal.is_backlogged(&self.config.limits)) {
+                continue; // The leader sends it again.
+            }
+            if self.shards[slot].generation != message.generation || replica.installing {
+                continue;
+            }
+            if let PeerBody::Append { entries, .. } = &message.body {
+                self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
+            }
+            self.step(slot, now, Input::Message { from, term: message.term, body: message.body });
+        }
+    }
+
+    /// Ticks every replica whose deadline has passed.
+    pub(crate) fn tick_replicas(&mut self, now: Now) {
+        let disk_full = self.wal.is_disk_full();
+        // `drain_effects` arms each timer again.
+        while let Some(slot) = self.shards.pop_due_tick(now.boot_ns, disk_full) {
+            self.step(slot, now, Input::Tick);
+        }
+    }
+
+    /// Reports to Raft that its records up to `persist_seq` are durable.
+    pub(crate) fn on_persisted(&mut self, now: Now, shard: ShardId, persist_seq: u64) {
+        if let Some(slot) = self.shards.slot(shard) {
+            self.step(slot, now, Input::Persisted { persist_seq });
+        }
+    }
+
+    /// Passes Raft the entries that were read from the WAL for the lagging follower `to`.
+    pub(crate) fn on_entries_fetched(&mut self, now: Now, shard: ShardId, to: StoreId, entries: Vec<Entry>) {
+        if let Some(slot) = self.shards.slot(shard) {
+            self.step(slot, now, Input::Fetched { to, entries });
+        }
+    }
+
+    /// Stops all replicas permanently. They no longer vote, lead or acknowledge entries.
+    pub(crate) fn stop_replicas(&mut self, now: Now) {
+        for slot in self.shards.slots() {
+            self.step(slot, now, Input::Stop);
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! HEADER NEEDED.
+
+use crate::config::StoreConfig;
+use crate::store::consensus::replica::RaftReplica;
+use crate::store::consensus::session_table::{corruption_error, load_sessions};
+use crate::store::shard_state::ShardState;
+use bytes::Bytes;
+use ringkv_core::raft::{InitialState, Raft};
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::{FlushPoint, Tree};
+use ringkv_storage::wal::{HardState, Record, RecoveredShard, ReplicaState, ShardState as ShardRecord, Wal};
+use ringkv_wire::entry::Entry;
+use ringkv_wire::ids::{Now, Position, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::ring::topology::ShardInfo;
+
+/// What a replica begins with.
+pub(crate) struct ReplicaBuilder<'a> {
+    me: StoreId,
+    info: &'a ShardInfo,
+    hash_range: (Position, Position),
+    recovered: Option<RecoveredShard>,
+    session_bytes: usize,
+}
+
+impl<'a> ReplicaBuilder<'a> {
+    /// `at` is the place of the shard in the map.
+    pub(crate) fn new(
+        config: &StoreConfig,
+        at: usize,
+        info: &'a ShardInfo,
+        recovered: Option<RecoveredShard>,
+    ) -> ReplicaBuilder<'a> {
+        let (hash_range, session_bytes) = ((info.start, config.map.range_end(at)), config.limits.session_bytes);
+        ReplicaBuilder { me: config.id, info, hash_range, recovered, session_bytes }
+    }
+
+    pub(crate) async fn build<D: Disk>(
+        self,
+        tree: Tree<D>,
+        wal: &Wal<D>,
+        records: &mut Vec<Record>,
+        now: Now,
+        random: u64,
+    ) -> Result<ShardState<D>, StorageError> {
+        let is_new = self.recovered.is_none();
+        let (mut state, mut entries) = match self.recovered {
+            Some(found) => (found.state, found.entries),
+            None => (initial_shard_state(self.info), Vec::new()),
+        };
+        let at = tree.flushed().unwrap_or_default();
+        check_flushed_index(&state, &at)?;
+        let ahead = tables_ahead_of_wal(&state, &entries, &at);
+        if ahead {
+            // A snapshot was installed and the crash came before the floor was logged: the tables are the truth.
+            entries.clear();
+            (state.compacted_index, state.compacted_term) = (at.index, at.term);
+            (state.config_index, state.config) = (at.config_index, at.config.clone());
+        }
+        state.flushed_index = at.index;
+        if is_new || ahead {
+            records.push(Record::ShardState(state.clone()));
+        }
+        wal.set_flushed_index(self.info.id, at.index);
+        let (sessions, sessions_error) = load_sessions_or_corruption(&tree, self.session_bytes).await?;
+        let config = Configuration::decode(state.config.clone())
+            .map_err(|e| corruption_error(state.shard, "a configuration", e.to_string()))?;
+        let initial = InitialState {
+            me: self.me,
+            shard: self.info.id,
+            generation: self.info.generation,
+            term: state.hard.term,
+            vote: state.hard.vote,
+            compacted_index: state.compacted_index,
+            compacted_term: state.compacted_term,
+            config: (state.config_index, config),
+            applied: at.index,
+            log_time_ms: at.log_time_ms,
+            entries,
+        };
+        let preferred = self.info.replicas.first().copied().unwrap_or(self.me);
+        let raft = Raft::new(initial, now, random);
+        let replica = RaftReplica::new(raft, preferred, &at, sessions, sessions_error);
+        Ok(ShardState::new(self.info, self.hash_range, tree, replica))
+    }
+}
+
+/// Without its session table a replica votes and appends, and applies nothing: its peers have the table.
+async fn load_sessions_or_corruption<D: Disk>(
+    tree: &Tree<D>,
+    budget: usize,
+) -> Result<(Sessions, Option<StorageError>), StorageError> {
+    match load_sessions(tree, budget).await {
+        Ok(sessions) => Ok((sessions, None)),
+        Err(error) if error.is_corruption() => Ok((Sessions::new(budget), Some(error))),
+        Err(error) => Err(error),
+    }
+}
+
+/// The tables must reach at least as far as the log says they do: what is behind its floor is nowhere else.
+fn check_flushed_index(state: &ShardRecord, at: &FlushPoint) -> Result<(), StorageError> {
+    let min_index = state.compacted_index.max(state.flushed_index);
+    if at.index >= min_index {
+        return Ok(());
+    }
+    Err(corruption_error(state.shard, &format!("tables up to index {min_index}"), format!("up to {}", at.index)))
+}
+
+/// Whether the tables reflect something that the log does not hold and does not reach.
+fn tables_ahead_of_wal(state: &ShardRecord, entries: &[Entry], at: &FlushPoint) -> bool {
+    if at.index <= state.compacted_index {
+        return false;
+    }
+    let stored = entries.get((at.index - state.compacted_index - 1) as usize);
+    stored.is_none_or(|entry| entry.term != at.term)
+}
+
+fn initial_shard_state(info: &ShardInfo) -> ShardRecord {
+    let mut config = Vec::new();
+    Configuration::from_voters(&info.replicas).encode(&mut config);
+    ShardRecord {
+        shard: info.id,
+        generation: info.generation,
+        state: ReplicaState::Voter,
+        hard: HardState::default(),
+        compacted_index: 0,
+        compacted_term: 0,
+        flushed_index: 0,
+        acknowledged_index: 0,
+        config_index: 0,
+        config: Bytes::from(config),
+    }
+}

@@ -1,0 +1,51 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::slot::Slot;
+use ringkv_core::raft::Input;
+use ringkv_wire::ids::{Now, ShardId};
+
+impl<H: Host> Store<H> {
+    /// Tells the log how far the tree is durable. Not while tables for a repair are on their way: what they lack must stay in
+    /// the log.
+    pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
+        let state = &mut self.shards[slot];
+        let awaited = state.replica.repair.is_corrupt() && self.consensus.snapshots.incoming.contains_key(&state.shard);
+        let flushed = state.tree.flushed().map_or(0, |at| at.index);
+        if flushed > state.replica.wal_flushed_index && !awaited && !state.replica.is_busy() {
+            state.replica.wal_flushed_index = flushed;
+            self.wal.storage.set_flushed_index(state.shard, flushed);
+            if let Some(observer) = &self.observer {
+                observer.on_flush(state.shard, flushed);
+            }
+            self.wal.request_maintenance();
+        }
+    }
+
+    /// Compacts each Raft log up to the first entry that the WAL still holds.
+    pub(crate) fn compact_raft_logs(&mut self, now: Now) {
+        for slot in self.shards.slots() {
+            let first = self.wal.storage.first_index(self.shards[slot].shard);
+            let (compacted, _) = self.shards[slot].replica.raft.compacted();
+            if first > compacted + 1 {
+                self.step(slot, now, Input::LogCompacted { index: first - 1 });
+            }
+        }
+    }
+
+    /// What is not applied is not flushed either, for as long as a majority is missing: the log takes it along, else it would keep all that
+    /// other shards write meanwhile.
+    pub(crate) fn rewrite_unapplied_entries(&self, shard: ShardId, index: u64) {
+        let Some(replica) = self.shards.slot(shard).map(|slot| &self.shards[slot].replica) else { return };
+        let (last, raft) = (replica.raft.last_index(), &replica.raft);
+        let unapplied = replica.applied + 1..=last;
+        if let Some(term) =
+            raft.term_at(last).filter(|_| unapplied.contains(&index) && raft.entry(*unapplied.start()).is_some())
+        {
+            self.wal.storage.rewrite_entries(shard, (last, term), || {
+                unapplied.filter_map(|index| raft.entry(index).cloned()).collect()
+            });
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::net::ReplyTo;
+use crate::store::slot::Slot;
+use crate::store::{Store, TaskResult};
+use futures_util::stream::{self, StreamExt};
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::{Lookup, LookupKey, Value};
+use ringkv_wire::ids::{KeyspaceId, Now};
+use ringkv_wire::limits;
+use ringkv_wire::msg::client::{
+    RESULT_HEADER_BYTES, ReadKeys, ReadResult, STATUS_HEADER_BYTES, StatusHeader, put_found, put_read_result,
+};
+use ringkv_wire::status::Status;
+use std::ops::Range;
+
+/// Requests of one store that may wait for the disk at once.
+const DISK_READS_MAX: usize = 128;
+/// Keys of one of them that are read side by side, when the first value is small.
+const CONCURRENT_GETS_MAX: usize = 16;
+const SMALL_VALUE_BYTES: usize = 64 << 10;
+/// Values of one reply, bytes: what does not fit is asked again.
+const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
+
+/// A read request that waits for its grant or its index.
+pub(super) struct PendingRead {
+    pub(super) reply_to: ReplyTo,
+    pub(super) keys: ReadKeys,
+    pub(super) lease: bool,
+}
+
+/// What became of a read that was tried without the disk.
+enum CachedRead {
+    Replied,
+    /// A key is not this shard's, or the answer too long for now.
+    Rejected(Status),
+    /// A block must be read.
+    NeedsIo,
+}
+
+impl<H: Host> Store<H> {
+    pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
+        let mut header = self.status_header(Some(slot), Status::Ok);
+        header.level = if read.lease { 1 } else { 2 };
+        header.store_us = store_us;
+        self.counters.reads += read.keys.len() as u64;
+        if self.net.conns.is_backlogged(&self.host, read.reply_to.conn) {
+            header.status = Status::Busy;
+            return self.reject_with(read.reply_to, header);
+        }
+        match self.reply_from_memory(slot, &header, &read) {
+            CachedRead::Replied => return,
+            CachedRead::Rejected(status) => {
+                header.status = status;
+                return self.reject_with(read.reply_to, header);
+            }
+            CachedRead::NeedsIo => {}
+        }
+        if self.disk_reads >= DISK_READS_MAX {
+            header.status = Status::Busy;
+            return self.reject_with(read.reply_to, header);
+        }
+        self.read_from_disk(slot, header, read.reply_to, read.keys);
+    }
+
+    /// Answers straight into the connection's buffer, unless a key needs the disk or belongs elsewhere.
+    fn reply_from_memory(&mut self, slot: Slot, header: &StatusHeader, read: &PendingRead) -> CachedRead {
+        let (state, map, max_bytes) = (&self.shards[slot], &self.config.map, self.net.conns.max_reply_bytes());
+        let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
+            return CachedRead::Replied;
+        };
+        let start = out.len();
+        let mut rejected = None;
+        let mut needs_io = false;
+        header.encode(read.keys.len() as u32, out);
+        let keys = read.keys.iter().map(|(keyspace, key)| {
+            let lookup_key = LookupKey::new(keyspace, key);
+            rejected = rejected.or_else(|| state.check_ownership(map, lookup_key));
+            lookup_key
+        });
+        state.tree.multi_get_cached(keys, |found| match found {
+            Lookup::Found { version, value } if fits_in_reply(out.len() - start, value.len()) => {
+                put_found(version, value, out)
+            }
+            Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
+            Lookup::Absent => put_read_result(&ReadResult::Absent, out),
+            // The other keys are still asked whether they belong here.
+            Lookup::NeedsIo => needs_io = true,
+        });
+        if rejected.is_none() && !needs_io {
+            let bytes = out.len() - start;
+            if bytes <= max_bytes {
+                self.net.conns.count_reply_bytes(bytes);
+                return CachedRead::Replied;
+            }
+            rejected = Some(Status::Busy);
+        }
+        out.truncate(start);
+        self.net.conns.add_in_flight(read.reply_to.conn, 1);
+        rejected.map_or(CachedRead::NeedsIo, CachedRead::Rejected)
+    }
+
+    /// Reads from the tables in a job of its own. What it finds is the state at its start or later: the read was granted
+    /// for that.
+    fn read_from_disk(&mut self, slot: Slot, header: StatusHeader, reply_to: ReplyTo, keys: ReadKeys) {
+        self.disk_reads += 1;
+        let tree = self.shards[slot].tree.clone();
+        let mailbox = self.mailbox.clone();
+        let (id, has_peers) = (self.config.id, self.shards[slot].replica.has_peers());
+        let get = |(position, (keyspace, key))| {
+            let got = tree.get(keyspace, key);
+            async move { (position, got.await) }
+        };
+        let gets: Vec<_> = in_lookup_order(&keys).into_iter().map(get).collect();
+        self.host.spawn(async move {
+            let result = |got: Result<Option<Value>, StorageError>| match got {
+                Ok(Some(found)) => (ReadResult::Found { value: found.value, version: found.version }, true),
+                Ok(None) => (ReadResult::Absent, true),
+                // Somebody else will lead soon, or this tree be repaired: the damage is told once.
+                Err(error) if has_peers && error.is_corruption() => (ReadResult::Retry, false),
+                Err(error) => {
+                    tracing::error!(store = %id, shard = %header.shard, %error, "a read failed");
+                    (ReadResult::Unreadable, false)
+                }
+            };
+            let results = DiskReadResults::read(gets, result).await;
+            mailbox.post(TaskResult::DiskRead { reply_to, header, results });
+        });
+    }
+
+    /// Handles the result of a disk read task.
+    pub(super) fn on_disk_read(
+        &mut self,
+        now: Now,
+        reply_to: ReplyTo,
+        header: StatusHeader,
+        results: &DiskReadResults,
+    ) {
+        self.disk_reads -= 1;
+        self.counters.unreadable += results.unreadable;
+        if let Some(slot) = self.shards.slot(header.shard).filter(|_| results.unreadable > 0) {
+            self.check_corruption(now, slot);
+        }
+        self.reply_from_disk(reply_to, header, results);
+    }
+
+    /// A job has read; its answer goes out unless the asker has stopped reading.
+    fn reply_from_disk(&mut self, reply_to: ReplyTo, mut header: StatusHeader, results: &DiskReadResults) {
+        header.store_us = reply_to.elapsed_us(self.host.now());
+        let bytes = STATUS_HEADER_BYTES + results.encoded_bytes();
+        if self.net.conns.is_backlogged(&self.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {
+            header.status = Status::Busy;
+            return self.reject_with(reply_to, header);
+        }
+        if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
+            header.encode(results.ranges.len() as u32, out);
+            results.encode(out);
+            self.net.conns.count_reply_bytes(bytes);
+        }
+    }
+}
+
+/// Keys as they are read, each with its place in the request: the first one first, which a client may have asked for in vain before, then the
+/// others in their order, so that those of one block are mostly on their way together, and share its read.
+fn in_lookup_order(keys: &ReadKeys) -> Vec<(usize, (KeyspaceId, &[u8]))> {
+    let mut keys: Vec<_> = keys.iter().enumerate().collect();
+    keys[1..].sort_unstable_by_key(|&(_, key)| key);
+    keys
+}
+
+/// What the disk had for one request.
+pub(super) struct DiskReadResults {
+    /// Results, encoded, in the order in which they were read.
+    bytes: Vec<u8>,
+    /// Where each key's stands, in the order of the request; nowhere: it is to be asked again.
+    ranges: Vec<Range<usize>>,
+    /// Keys that could not be read.
+    unreadable: u64,
+}
+
+impl DiskReadResults {
+    /// Awaits gets that know their places in the request; `result` says also whether there was one. What would not fit into the reply is
+    /// not read.
+    async fn read<G>(
+        gets: Vec<impl Future<Output = (usize, G)>>,
+        result: impl Fn(G) -> (ReadResult, bool),
+    ) -> DiskReadResults {
+        let count = gets.len();
+        let mut results =
+            DiskReadResults { bytes: Vec::with_capacity(128 * count), ranges: vec![0..0; count], unreadable: 0 };
+        let mut gets = gets.into_iter();
+        let Some(first) = gets.next() else { return results };
+        let (position, got) = first.await;
+        results.push(position, result(got));
+        let is_small = results.bytes.len() <= SMALL_VALUE_BYTES;
+        let mut others = stream::iter(gets).buffered(if is_small { CONCURRENT_GETS_MAX } else { 1 });
+        while let Some((position, got)) = others.next().await {
+            if !results.push(position, result(got)) {
+                break;
+            }
+        }
+        results
+    }
+
+    /// Keeps one, if it has its place in the reply.
+    fn push(&mut self, position: usize, (result, is_read): (ReadResult, bool)) -> bool {
+        let start = self.bytes.len();
+        let value_bytes = if let ReadResult::Found { value, .. } = &result { value.len() } else { 0 };
+        self.unreadable += u64::from(!is_read);
+        let fits = fits_in_reply(STATUS_HEADER_BYTES + start, value_bytes);
+        if fits {
+            put_read_result(&result, &mut self.bytes);
+            self.ranges[position] = start..self.bytes.len();
+        }
+        fits
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        let missing = self.ranges.iter().filter(|range| range.is_empty()).count();
+        self.bytes.len() + missing * RESULT_HEADER_BYTES
+    }
+
+    /// Appends them in the order of the request.
+    fn encode(&self, out: &mut Vec<u8>) {
+        for range in &self.ranges {
+            match &self.bytes[range.clone()] {
+                [] => put_read_result(&ReadResult::Retry, out),
+                encoded => out.extend_from_slice(encoded),
+            }
+        }
+    }
+}
+
+/// Whether a value of `bytes` has its place in a reply whose body is `so_far` long. The first always has.
+fn fits_in_reply(so_far: usize, bytes: usize) -> bool {
+    so_far == STATUS_HEADER_BYTES || so_far + bytes <= REPLY_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use ringkv_wire::msg::client::decode_read_reply;
+
+    /// What a request is answered whose values, in the order of their keys, stand at these places and are so long.
+    fn reply_for(values: &[(usize, usize)]) -> Vec<Option<(usize, u8)>> {
+        let gets = values.iter().map(|&(position, bytes)| std::future::ready((position, (position, bytes)))).collect();
+        let result = |(position, bytes)| {
+            let value = vec![position as u8; bytes].into();
+            (ReadResult::Found { value, version: 1 }, true)
+        };
+        let answers = DiskReadResults::read(gets, result).now_or_never().expect("nothing is waited for");
+        let mut reply = Vec::new();
+        StatusHeader::new(Status::Ok).encode(values.len() as u32, &mut reply);
+        answers.encode(&mut reply);
+        assert_eq!(reply.len(), STATUS_HEADER_BYTES + answers.encoded_bytes());
+        let (_, results) = decode_read_reply(reply.into()).expect("well formed").remove(0);
+        let summarize = |result| match result {
+            ReadResult::Found { value, .. } => Some((value.len(), value[0])),
+            _ => None,
+        };
+        results.iter().map(summarize).collect()
+    }
+
+    #[test]
+    fn first_key_is_read_first_and_the_rest_in_key_order() {
+        let keys = ["c", "d", "a", "b"].map(|key| (KeyspaceId(16), key.as_bytes()));
+        let positions: Vec<_> =
+            in_lookup_order(&ReadKeys::new(keys.into_iter())).into_iter().map(|(position, _)| position).collect();
+        assert_eq!(positions, [0, 2, 3, 1]);
+    }
+
+    #[test]
+    fn results_are_encoded_in_request_order() {
+        let values: Vec<_> = (0..100).map(|n| (n * 37 % 100, 1 + n)).collect();
+        let found = reply_for(&values);
+        assert!(values.iter().all(|&(position, bytes)| found[position] == Some((bytes, position as u8))));
+        assert_eq!(reply_for(&[]), []);
+    }
+
+    #[test]
+    fn overflowing_values_get_retry_but_the_first_always_fits() {
+        let max = REPLY_BYTES_MAX;
+        assert_eq!(reply_for(&[(2, max / 2), (0, max / 3), (3, max / 3), (1, 1)]).iter().flatten().count(), 2);
+        assert_eq!(reply_for(&[(1, max + 1), (0, 1)]), [None, Some((max + 1, 1))]);
+    }
+}

@@ -1,0 +1,75 @@
+//! Timing of the event loop: the start of the iteration, the loop lag, and the periodic tick.
+//!
+//! The loop lag is how late an iteration starts. Raft lengthens its election timeout when the lag is high, so that an
+//! overloaded core does not start needless elections. The store keeps the largest lag and halves it on each periodic
+//! tick.
+
+use crate::store::wal::batch_delay::BatchDelay;
+use ringkv_wire::ids::Now;
+
+/// Interval of the periodic tick, ns. The tick drives scrubbing, repair, leader balancing and the decay of the lag.
+const PERIODIC_NS: u64 = 500_000_000;
+/// Cap on one lag sample, ns. A process that was suspended for seconds is not running on a slow core.
+const LOOP_LAG_MAX_NS: u64 = 300_000_000;
+
+pub(super) struct LoopTiming {
+    iteration_start: Now,
+    /// The deadline of the last wait, boot ns.
+    scheduled_wake_ns: u64,
+    /// The decaying maximum of the loop lag, ns.
+    loop_lag_ns: u64,
+    next_periodic_ns: u64,
+    pub(super) batch_delay: BatchDelay,
+}
+
+impl LoopTiming {
+    pub(super) fn new(now: Now) -> LoopTiming {
+        LoopTiming {
+            iteration_start: now,
+            scheduled_wake_ns: now.boot_ns,
+            loop_lag_ns: 0,
+            next_periodic_ns: now.boot_ns + PERIODIC_NS,
+            batch_delay: BatchDelay::default(),
+        }
+    }
+
+    pub(super) fn iteration_start(&self) -> Now {
+        self.iteration_start
+    }
+
+    /// Records the deadline of the next wait, against which the next iteration measures its lag.
+    pub(super) fn schedule_wake(&mut self, until_ns: u64) {
+        self.scheduled_wake_ns = until_ns;
+    }
+
+    /// Starts an iteration. Returns the loop lag in ns if it has grown.
+    pub(super) fn begin_iteration(&mut self, now: Now) -> Option<u64> {
+        let due_ns = self.scheduled_wake_ns.max(self.iteration_start.boot_ns);
+        let lag_ns = now.boot_ns.saturating_sub(due_ns).min(LOOP_LAG_MAX_NS);
+        self.iteration_start = now;
+        if lag_ns <= self.loop_lag_ns {
+            return None;
+        }
+        self.loop_lag_ns = lag_ns;
+        Some(lag_ns)
+    }
+
+    /// Halves the loop lag and returns the new value, ns.
+    pub(super) fn decay_lag(&mut self) -> u64 {
+        self.loop_lag_ns /= 2;
+        self.loop_lag_ns
+    }
+
+    pub(super) fn next_periodic_ns(&self) -> u64 {
+        self.next_periodic_ns
+    }
+
+    /// Returns whether the periodic tick is due, and schedules the next one if so.
+    pub(super) fn take_periodic_tick(&mut self, now: Now) -> bool {
+        let is_due = now.boot_ns >= self.next_periodic_ns;
+        if is_due {
+            self.next_periodic_ns = now.boot_ns + PERIODIC_NS;
+        }
+        is_due
+    }
+}

@@ -1,0 +1,176 @@
+//! The state of one shard on this store, and the table of all such shards.
+//!
+//! A [`ShardState`] separates three concerns: the data (`tree`), its flushes and compactions (`maintenance`), and its
+//! replication (`replica`). [`Shards`] indexes the shards by [`Slot`] and by id. It also tracks the shards that need
+//! attention, so that the cost of an iteration does not grow with the number of idle shards.
+
+use crate::store::background::Maintenance;
+use crate::store::consensus::replica::RaftReplica;
+use crate::store::slot::Slot;
+use crate::store::timers::TickTimers;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::{LookupKey, Tree};
+use ringkv_wire::ids::{Generation, KeyspaceId, Position, ShardId};
+use ringkv_wire::ring::hash::{key_hash, position};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+
+/// The keyspace that holds the store's own records, such as the session table. Clients cannot access it.
+pub(super) const INTERNAL_KEYSPACE: KeyspaceId = KeyspaceId(0);
+
+/// One shard on this store.
+pub(super) struct ShardState<D: Disk> {
+    pub(super) shard: ShardId,
+    pub(super) generation: Generation,
+    /// First and last position of the shard on the hash ring, both inclusive.
+    hash_range: (Position, Position),
+    pub(super) tree: Tree<D>,
+    /// Whether the shard is in the dirty list of [`Shards`].
+    dirty: bool,
+    pub(super) maintenance: Maintenance,
+    pub(super) replica: RaftReplica,
+}
+
+impl<D: Disk> ShardState<D> {
+    pub(super) fn new(info: &ShardInfo, hash_range: (Position, Position), tree: Tree<D>, replica: RaftReplica) -> Self {
+        ShardState {
+            shard: info.id,
+            generation: info.generation,
+            hash_range,
+            tree,
+            dirty: false,
+            maintenance: Maintenance::default(),
+            replica,
+        }
+    }
+
+    /// Why a key does not belong to this shard, when it does not.
+    pub(super) fn check_ownership(&self, map: &ClusterMap, key: LookupKey<'_>) -> Option<Status> {
+        let Some(info) = map.keyspaces.iter().find(|info| info.id == key.keyspace && key.keyspace.0 != 0) else {
+            return Some(Status::UnknownKeyspace);
+        };
+        let part = info.routing.routing_key(key.key);
+        // Mostly the whole key decides, and its hash is known.
+        let hash = if part.len() == key.key.len() { key.hash } else { key_hash(key.keyspace, part) };
+        let owned = info.pool == self.shard.pool() && (self.hash_range.0..=self.hash_range.1).contains(&position(hash));
+        (!owned).then_some(Status::Moved)
+    }
+}
+
+/// All shards of a store.
+pub(super) struct Shards<D: Disk> {
+    states: Vec<ShardState<D>>,
+    by_shard: BTreeMap<ShardId, Slot>,
+    timers: TickTimers,
+    /// Shards with effects or new reads to process in this iteration, each listed once.
+    dirty: Vec<Slot>,
+}
+
+impl<D: Disk> Shards<D> {
+    pub(super) fn new(states: Vec<ShardState<D>>) -> Shards<D> {
+        Shards {
+            by_shard: states.iter().enumerate().map(|(index, state)| (state.shard, Slot::new(index))).collect(),
+            timers: TickTimers::new(states.iter().map(|state| state.replica.next_deadline_ns())),
+            states,
+            dirty: Vec::new(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    /// Returns the slot of `shard`, or `None` if this store has no replica of it.
+    pub(super) fn slot(&self, shard: ShardId) -> Option<Slot> {
+        self.by_shard.get(&shard).copied()
+    }
+
+    pub(super) fn get(&self, slot: Slot) -> Option<&ShardState<D>> {
+        self.states.get(slot.index())
+    }
+
+    /// Iterates over all slots in order, without borrowing `self`.
+    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> + use<D> {
+        (0..self.states.len()).map(Slot::new)
+    }
+
+    /// Returns the slot that follows `slot`, wrapping around to [`Slot::FIRST`].
+    pub(super) fn slot_after(&self, slot: Slot) -> Slot {
+        Slot::new((slot.index() + 1) % self.states.len())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &ShardState<D>> {
+        self.states.iter()
+    }
+
+    /// Passes the loop lag to every replica.
+    pub(super) fn set_loop_lag(&mut self, lag_ns: u64) {
+        self.states.iter_mut().for_each(|state| state.replica.set_loop_lag(lag_ns));
+    }
+
+    /// Adds the shard to the dirty list, unless it is already listed.
+    pub(super) fn mark_dirty(&mut self, slot: Slot) {
+        if !self[slot].dirty {
+            self[slot].dirty = true;
+            self.dirty.push(slot);
+        }
+    }
+
+    pub(super) fn is_dirty(&self, slot: Slot) -> bool {
+        self[slot].dirty
+    }
+
+    pub(super) fn dirty_slots(&self) -> &[Slot] {
+        &self.dirty
+    }
+
+    /// Takes the dirty list. The caller must call [`Shards::mark_clean`] on each slot before processing it.
+    pub(super) fn take_dirty(&mut self) -> Vec<Slot> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    pub(super) fn mark_clean(&mut self, slot: Slot) {
+        debug_assert!(self[slot].dirty, "a shard in the dirty list is not marked dirty");
+        self[slot].dirty = false;
+    }
+
+    /// Reuses the allocation of a list from [`Shards::take_dirty`], unless a new list was started in the meantime.
+    pub(super) fn recycle_dirty(&mut self, mut list: Vec<Slot>) {
+        if self.dirty.is_empty() {
+            list.clear();
+            self.dirty = list;
+        }
+    }
+
+    /// Arms the shard's timer for its replica's current deadline.
+    pub(super) fn arm_timer(&mut self, slot: Slot) {
+        self.timers.set(slot, self[slot].replica.next_deadline_ns());
+    }
+
+    /// Returns the time of the earliest tick of any replica, boot ns.
+    pub(super) fn next_tick_ns(&mut self, now_ns: u64, disk_full: bool) -> Option<u64> {
+        let due_ns = |slot: Slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns, disk_full);
+        self.timers.earliest(due_ns).map(|(due_ns, _)| due_ns)
+    }
+
+    /// Returns a shard whose tick is due, and disarms its timer.
+    pub(super) fn pop_due_tick(&mut self, now_ns: u64, disk_full: bool) -> Option<Slot> {
+        self.timers.pop_due(now_ns, |slot| self.states[slot.index()].replica.tick_deadline_ns(now_ns, disk_full))
+    }
+}
+
+impl<D: Disk> Index<Slot> for Shards<D> {
+    type Output = ShardState<D>;
+
+    fn index(&self, slot: Slot) -> &ShardState<D> {
+        &self.states[slot.index()]
+    }
+}
+
+impl<D: Disk> IndexMut<Slot> for Shards<D> {
+    fn index_mut(&mut self, slot: Slot) -> &mut ShardState<D> {
+        &mut self.states[slot.index()]
+    }
+}

@@ -1,0 +1,77 @@
+//! HEADER NEEDED.
+
+use crate::host::Host;
+use crate::store::wal::WalState;
+use crate::store::{Store, TaskResult};
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::ids::Now;
+
+/// Between two looks after the log while it grows, ns.
+const WAL_MAINTENANCE_NS: u64 = 10_000_000;
+/// The same while it does not, ns.
+const WAL_MAINTENANCE_IDLE_NS: u64 = 500_000_000;
+/// Pause after a maintenance round that failed, ns.
+const WAL_MAINTENANCE_RETRY_NS: u64 = 20 * WAL_MAINTENANCE_NS;
+
+impl<D: Disk> WalState<D> {
+    /// Returns the time of the next maintenance round, boot ns.
+    pub(crate) fn next_maintenance_ns(&self) -> u64 {
+        self.next_maintain_ns
+    }
+
+    /// Advances the next round to its earliest time. Call this when the WAL has grown or a flush has released entries.
+    pub(crate) fn request_maintenance(&mut self) {
+        if !self.maintaining {
+            self.next_maintain_ns = self.next_maintain_ns.min(self.maintain_from_ns);
+        }
+    }
+
+    /// Schedules the next round: after `pause_ns` if there is `more` to do, otherwise after the idle interval.
+    fn schedule_maintenance(&mut self, now: Now, pause_ns: u64, more: bool) {
+        self.maintain_from_ns = now.boot_ns + pause_ns;
+        self.next_maintain_ns = now.boot_ns + if more { pause_ns } else { WAL_MAINTENANCE_IDLE_NS };
+    }
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn maintain_wal(&mut self, now: Now) {
+        if self.wal.maintaining || now.boot_ns < self.wal.next_maintain_ns {
+            return;
+        }
+        if !self.wal.storage.needs_maintenance() {
+            return self.after_wal_maintenance(now, WAL_MAINTENANCE_NS, false);
+        }
+        (self.wal.maintaining, self.wal.next_maintain_ns) = (true, u64::MAX);
+        let maintenance = self.wal.storage.maintain();
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = maintenance.await;
+            mailbox.post(TaskResult::WalMaintained { result });
+        });
+    }
+
+    pub(crate) fn on_wal_maintained(&mut self, now: Now, result: Result<(), StorageError>) {
+        assert!(self.wal.maintaining, "WAL maintenance finished without being started");
+        self.wal.maintaining = false;
+        // By a record of the log's own: a quiet store would seem sound until its next commit.
+        if let Err(error @ StorageError::Poisoned { .. }) = result {
+            return self.fail(now, error);
+        }
+        if let Err(error) = &result {
+            tracing::warn!(store = %self.config.id, %error, "the log's next segment cannot be prepared");
+        }
+        let pause_ns = if result.is_ok() { WAL_MAINTENANCE_NS } else { WAL_MAINTENANCE_RETRY_NS };
+        self.after_wal_maintenance(now, pause_ns, self.wal.storage.needs_maintenance());
+    }
+
+    /// Ends a round: schedules the next one, and starts the work that depends on the state of the WAL.
+    fn after_wal_maintenance(&mut self, now: Now, pause_ns: u64, more: bool) {
+        self.wal.schedule_maintenance(now, pause_ns, more);
+        self.wal.update_disk_full(&mut self.counters);
+        self.retain_wal_for_followers(now);
+        self.flush_for_wal(now);
+        self.start_compaction(now);
+        self.compact_raft_logs(now);
+    }
+}
