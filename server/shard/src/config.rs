@@ -1,4 +1,4 @@
-//! What a store is told at its start, and how it is told to stop and asked how it is.
+//! The configuration of a store, its resource limits, and the errors that prevent it from opening.
 
 use ringkv_storage::error::StorageError;
 use ringkv_storage::sst::block::compression::Compression;
@@ -7,70 +7,75 @@ use ringkv_wire::ids::{Incarnation, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
-/// What a store is told at its start.
+/// The configuration of one store. It does not change while the store runs.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Which store it is.
+    /// The id of this store.
     pub id: StoreId,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory. A wiped directory gets a new one.
     pub incarnation: Incarnation,
-    /// The cluster map.
+    /// The cluster map. The store holds a replica of every shard that lists `id`.
     pub map: Arc<ClusterMap>,
-    /// Its folder below the disk's root, for instance `store-0000`.
+    /// The store's directory, relative to the disk's root, for example `store-0000`.
     pub dir: String,
-    /// The store has had a log before: finding none is damage, not a first boot.
+    /// Whether the store has been opened before. If so, a missing WAL is corruption and not a first boot.
     pub initialized: bool,
-    /// Memory and file sizes.
+    /// Memory, file size and queue limits.
     pub limits: StoreLimits,
 }
 
 impl StoreConfig {
-    /// Binds the log to this directory's life: another cluster's, node's or incarnation's log does not open here.
+    /// Returns the identity that binds the WAL to this store and incarnation. A WAL with another identity is rejected.
     pub fn wal_identity(&self) -> [u8; 16] {
         store_identity(self.id, self.incarnation)
     }
 }
 
-/// Memory and file sizes of one store.
+/// The memory, file size and queue limits of one store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreLimits {
-    /// All memtables together: above it the largest is flushed, and writers wait the longer the more it gets meanwhile. See
-    /// [`Budgets::memory_bytes`].
+    /// Budget for all memtables together. Above it, the store flushes the largest memtable and throttles writes
+    /// increasingly. See [`StoreLimits::memtable_bytes_max`] for the hard limit. Default: 64 MiB.
     pub memtable_bytes: usize,
-    /// Indexes and filters of all tables, and the block cache, which gets what they leave.
+    /// Budget for the indexes and filters of all tables and for the block cache, which gets the remainder. Default: 64
+    /// MiB.
     pub cache_bytes: usize,
-    /// Smallest table that merges aim at.
+    /// Minimum target size of the tables that compaction writes. Default: 8 MiB.
     pub table_bytes: u64,
-    /// How tables of the last level are made smaller.
+    /// Compression of the tables in the last level. Default: LZ4.
     pub compression: Compression,
-    /// One log segment.
+    /// Size of one WAL segment. Default: 32 MiB.
     pub segment_bytes: u64,
-    /// Log that is kept: for followers that come back, and for what memtables hold. Memtables that need older log are flushed.
+    /// Amount of WAL kept for lagging followers and unflushed memtables. A memtable that needs older WAL is flushed.
+    /// Default: 128 MiB.
     pub wal_retention_bytes: u64,
-    /// One shard's session table.
+    /// Budget for the session table of each shard. Default: 8 MiB.
     pub session_bytes: usize,
-    /// Tables are read and checked at this rate, bytes per second; 0: not at all.
+    /// Rate at which the scrubber reads and verifies tables; 0 disables it. Default: 4 MiB/s.
     pub scrub_bytes_per_s: u64,
-    /// Unanswered requests of one connection.
+    /// Maximum number of unanswered requests per connection. Further requests are rejected as busy. Default: 4,096.
     pub in_flight_requests: usize,
-    /// What one turn looks at of what clients sent, bytes; the rest waits for the next one, and peers are heard between them.
+    /// Client input processed per event-loop iteration. The rest is deferred, so that peer messages are handled in
+    /// between. Default: 256 KiB.
     pub ingress_bytes: usize,
 }
 
 impl StoreLimits {
-    /// Most that memtables take, with those being flushed and memory kept for the next ones: beyond it writes are refused.
+    /// Returns the hard limit on memtable memory, 2.5 times the budget. Above it, writes are rejected. The limit
+    /// includes memtables that are being flushed and memory kept for reuse.
     pub fn memtable_bytes_max(&self) -> usize {
         self.memtable_bytes / 2 * 5
     }
 
-    /// What a store takes for its data, in all.
+    /// Returns the total memory budget for data: the hard memtable limit plus the cache.
     pub fn memory_bytes(&self) -> usize {
         self.memtable_bytes_max() + self.cache_bytes
     }
 
-    /// Log that is worth keeping beside memtables of so many bytes: twice as much, since a log that may hold less than they do
-    /// flushes them before they are full. (An entry takes about as much in both; those of the tree that is flushed next are the
-    /// oldest of the log.)
+    /// Returns a suitable WAL retention for a memtable budget: twice the budget.
+    ///
+    /// An entry takes about the same space in the WAL and in a memtable, and the next tree to be flushed holds the
+    /// oldest entries. A smaller retention would force flushes before the memtables are full.
     pub fn wal_retention_for(memtable_bytes: usize) -> u64 {
         2 * memtable_bytes as u64
     }
@@ -93,23 +98,23 @@ impl Default for StoreLimits {
     }
 }
 
-/// Why a store ended.
+/// The reason why a store could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Its files cannot be used.
+    /// The store's files are unreadable, unwritable or corrupt.
     #[error("store {store}: {source}")]
     Storage {
-        /// The store.
+        /// The store that failed to open.
         store: StoreId,
-        /// What is wrong.
+        /// The underlying storage error.
         source: StorageError,
     },
-    /// What its files say does not fit the map.
+    /// The store's files contradict the cluster map.
     #[error("store {store}: {what}")]
     Config {
-        /// The store.
+        /// The store that failed to open.
         store: StoreId,
-        /// What does not fit.
+        /// A description of the mismatch.
         what: String,
     },
 }

@@ -1,22 +1,22 @@
-//! What a store has counted since it was opened: shown by `kvctl status --counters`, added up by the simulator.
+//! Event counters of a store, since it was opened. `kvctl status --counters` shows them and the simulator sums them.
 
 use ringkv_core::raft::RaftCounters;
 use ringkv_storage::wal::{RecoveryReport, WalStats};
 use std::collections::BTreeMap;
 
-/// Counters by name. A name appears once; all values only grow while a store is open.
+/// Counters by name. Names are unique, and values never decrease while the store is open.
 pub type CounterMap = BTreeMap<&'static str, u64>;
 
 macro_rules! counters {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// What the loop of a store counts itself. All only grow.
+        /// The counters that the event loop maintains. They never decrease.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct StoreCounters {
             $($(#[doc = $doc])* pub $name: u64,)*
         }
 
         impl StoreCounters {
-            /// Each with its name.
+            /// Iterates over all counters as (field name, value).
             pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
                 [$((stringify!($name), self.$name),)*].into_iter()
             }
@@ -27,70 +27,72 @@ macro_rules! counters {
 counters! {
     /// Keys read.
     reads,
-    /// Operations written and answered.
+    /// Write operations answered in a write reply, including duplicates.
     writes,
-    /// Answers to writes that waited, because flushes or merges were behind.
+    /// Write replies that the throttle delayed because flushes or compactions were lagging.
     writes_throttled,
-    /// Requests refused as a whole, for whatever reason.
+    /// Requests, or per-shard parts of reads, that were rejected for any reason.
     rejected,
-    /// Of these: sent to a store that does not lead the shard. Some with every change of leaders.
+    /// Rejections because this store does not lead the shard. A few accompany every leader change.
     redirects,
-    /// Of these: refused for want of memory, of room on the connection or in the session table. The store is overloaded.
+    /// Rejections for overload: of the memtables, the WAL, a connection, disk reads or a session table. Single
+    /// operations that the session table rejects as busy also count.
     busy,
-    /// Of these: refused because the disk is full.
+    /// Rejections because the disk is full.
     disk_full_rejected,
-    /// Of these: proposed, and then the leader was lost; the client asks again.
+    /// Writes that were proposed before the leader lost its leadership. The outcome is unknown, and the client retries.
     unknown_outcomes,
-    /// Retried operations that were answered from the session table: they ran once, some time before.
+    /// Retried operations that were answered from the session table instead of being executed again.
     duplicates,
-    /// Operations refused because their expiry had passed, or lay too far ahead: clients' clocks, or late retries.
+    /// Operations rejected because their expiry had passed or was too far ahead, due to a late retry or a wrong client
+    /// clock.
     expired,
-    /// Operations refused because their client has given them up.
+    /// Operations rejected because their client had already abandoned their sequence number.
     stale_sequence,
-    /// Turns that left some of what clients sent to the next one.
+    /// Event-loop iterations that deferred client input to a later iteration.
     ingress_deferred,
-    /// Messages that break the protocol.
+    /// Messages that violate the protocol.
     bad_frames,
-    /// Bytes that came on a connection which the store had given up, by the piece: ignored.
+    /// Chunks of input that were ignored because the store had already closed their connection.
     received_after_close,
-    /// Memtables flushed to a table.
+    /// Memtable flushes completed.
     flushes,
-    /// Merges of a tree's tables.
+    /// Compactions completed.
     compactions,
-    /// Keys that could not be read because the bytes at rest are damaged.
+    /// Keys that could not be read from disk, usually because of corruption.
     unreadable,
-    /// Trees found damaged.
+    /// Trees found to be corrupt.
     corruptions_found,
-    /// Of these: replaced by the tables of a peer.
+    /// Corrupt trees that were replaced with a peer's tables.
     corruptions_repaired,
-    /// Snapshots offered to followers that the log no longer reaches.
+    /// Snapshots offered to lagging followers or to peers under repair.
     snapshots_sent,
     /// Snapshots installed.
     snapshots_installed,
-    /// Snapshots that this store wanted and did not get to the end of.
+    /// Incoming snapshots that were aborted or superseded.
     snapshots_interrupted,
-    /// Times that the log found no space for its next segment.
+    /// Times that the WAL could not allocate its next segment.
     disk_full,
-    /// Times that there was space again.
+    /// Times that a disk-full condition ended.
     disk_full_cleared,
-    /// Times that the log failed and the store stopped serving: 0 or 1.
+    /// 1 if a fatal storage error stopped the store from serving, otherwise 0.
     failed,
-    /// Admissions to the cluster, at the first boot: 0 or 1.
+    /// 1 if the store was admitted to the cluster since it was opened, which happens at its first boot. Otherwise 0.
     admitted,
-    /// Opened behind an unfinished tail of the log, which was cut: 0 or 1. Usual after a crash.
+    /// 1 if recovery truncated an incomplete tail of the WAL, which is normal after a crash. Otherwise 0.
     wal_tails_truncated,
-    /// Entries found in the log at opening that the tables did not hold: applied again.
+    /// Entries that recovery found in the WAL after the flush points of their trees.
     entries_replayed,
 }
 
 impl StoreCounters {
-    /// What opening the log found.
+    /// Creates the initial counters from the report of WAL recovery.
     pub(crate) fn from_recovery(report: &RecoveryReport) -> StoreCounters {
         StoreCounters { wal_tails_truncated: u64::from(report.truncated_at.is_some()), ..StoreCounters::default() }
     }
 }
 
-/// The counters of a store, of its log, and of its replicas together.
+/// Combines the counters of a store, its WAL and its replicas. The replicas' counters are summed.
 pub(crate) fn named(store: &StoreCounters, wal: &WalStats, rafts: impl Iterator<Item = RaftCounters>) -> CounterMap {
     let mut all: CounterMap = store.named().chain(wal.named()).collect();
     for raft in rafts {

@@ -1,4 +1,4 @@
-//! What a replica's state comes to in a few numbers: equal on all replicas at equal index, or one of them is wrong.
+//! State digests, for checking that the replicas of a shard hold the same data at the same applied index.
 
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
@@ -7,36 +7,38 @@ use ringkv_wire::checksum;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use std::pin::Pin;
 
-/// A replica's whole state at one applied index. Two of one shard and index that differ prove a damaged or wrong replica;
-/// that two are equal proves nothing beyond chance.
+/// A hash of a replica's state at one applied index.
+///
+/// If two digests of the same shard and index differ, a replica is corrupt or has diverged. Equal digests are only
+/// probabilistic evidence, because the hashes are not cryptographic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// Everything up to this index was applied.
+    /// The applied index.
     pub index: u64,
-    /// Log time there, ms.
+    /// Log time at `index`, ms.
     pub log_time_ms: u64,
-    /// Keys with a value.
+    /// Number of live keys.
     pub keys: u64,
-    /// Over every (keyspace, key, version, value), in order. The store's own keyspace is left out: what stands there depends
-    /// on when this replica flushed.
+    /// Hash of every (keyspace, key, version, value), in key order. The internal keyspace is excluded, because its
+    /// contents depend on when the replica flushed.
     pub tree: u64,
-    /// Over the session table.
+    /// Checksum of the encoded session table.
     pub sessions: u32,
 }
 
-/// Comes to a digest; reads the whole tree.
+/// A digest computation in progress. It scans the whole tree.
 pub type DigestFuture = Pin<Box<dyn Future<Output = Result<Digest, StorageError>>>>;
-/// Begins a digest of a shard as it is now; `None`: it is not here, or its tree is being replaced.
+/// Starts a digest of a shard's current state. Returns `None` if the store has no consistent replica of the shard.
 pub type DigestFn = std::rc::Rc<dyn Fn(ShardId) -> Option<DigestFuture>>;
 
-/// What is known without reading the tree.
+/// The fields of a [`Digest`] that are known without scanning the tree.
 pub(crate) struct DigestMeta {
     pub index: u64,
     pub log_time_ms: u64,
     pub sessions: u32,
 }
 
-/// Walks the tree as it is when this is called; the future may be polled later.
+/// Computes the digest of `tree` as of this call, even if the future is polled later.
 pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: DigestMeta) -> DigestFuture {
     let mut iter = tree.iter();
     Box::pin(async move {
@@ -57,7 +59,7 @@ pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: Digest
     })
 }
 
-/// Depends on the order of the parts (constants of MurmurHash3's finalizer, by Appleby).
+/// Mixes `part` into `hash`, in an order-dependent way. The constants are from the finalizer of Appleby's MurmurHash3.
 fn mix(hash: u64, part: u64) -> u64 {
     let mixed = (hash.rotate_left(23) ^ part).wrapping_mul(0xff51_afd7_ed55_8ccd);
     (mixed ^ (mixed >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53)
@@ -74,7 +76,7 @@ mod tests {
     const OWN: KeyspaceId = KeyspaceId(0);
     const KEYS: KeyspaceId = KeyspaceId(1);
 
-    /// `flush`: half of it lies in a table, with a record of the store's own.
+    /// Returns the digest after `writes`. With `flush`, the first writes and an internal record are flushed to a table.
     fn digest_of(writes: &[(&str, Option<&str>)], flush: bool) -> Digest {
         block_on(async {
             let engine = Engine::open(FaultDisk::new(1), "store", EngineOptions::default()).await.unwrap();

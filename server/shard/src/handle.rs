@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! The handle for stopping and inspecting a running store, and the views that it returns.
+//!
+//! The owner of a store (the node or the simulator) creates a [`StoreHandle`] and passes a clone to
+//! [`run`](crate::store::run). Once the store is open, it attaches callbacks through which the handle reads its state.
 
 use crate::counters::CounterMap;
 use crate::digest::{DigestFn, DigestFuture};
@@ -8,68 +11,68 @@ use ringkv_wire::ids::{Generation, ShardId, StoreId};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-/// One shard of a store, as seen from outside.
+/// A copy of the state of one shard replica.
 #[derive(Clone, Debug)]
 pub struct ShardView {
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
-    /// Its generation.
+    /// The shard's generation.
     pub generation: Generation,
-    /// This replica's role.
+    /// The replica's Raft role.
     pub role: Role,
-    /// Its term.
+    /// The replica's current term.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The leader, if the replica knows it.
     pub leader: Option<StoreId>,
     /// Commit index.
     pub commit: u64,
-    /// Applied index.
+    /// The highest index applied since the store was opened. It does not decrease during a repair.
     pub applied: u64,
-    /// Last index of its log.
+    /// Index of the last entry in the Raft log.
     pub last_index: u64,
     /// Log time at the applied index, ms.
     pub log_time_ms: u64,
-    /// Bytes of the session table.
+    /// Size of the session table, bytes.
     pub session_bytes: usize,
-    /// Bytes of entries held in memory.
+    /// Size of the Raft log entries held in memory, bytes.
     pub raft_bytes: usize,
 }
 
-/// What waits in a store: each is bounded.
+/// The depths of a store's queues. Each queue is bounded, which the simulator checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreQueues {
-    /// Requests that the busiest connection waits for.
+    /// The largest number of unanswered requests on any connection.
     pub in_flight_requests: usize,
-    /// Bytes of answers that the slowest connection has not taken.
+    /// The largest number of unsent reply bytes on any connection.
     pub unsent_bytes: usize,
-    /// Reads that wait for the disk.
+    /// Disk read tasks in flight.
     pub disk_reads: usize,
-    /// Commits on their way to the log.
+    /// WAL batches that are submitted and not yet durable.
     pub wal_batches: usize,
-    /// Snapshots on their way out and in.
+    /// Snapshots being sent or received.
     pub snapshots: usize,
-    /// Bytes of all segment files of the log.
+    /// Total size of the WAL's segment files, bytes.
     pub wal_bytes: u64,
 }
 
-/// A store as seen from outside.
+/// A copy of the state of a store.
 #[derive(Clone, Debug)]
 pub struct StoreView {
-    /// The store.
+    /// The store's id.
     pub id: StoreId,
-    /// It may vote.
+    /// Whether all peers have recorded the store's incarnation, so that it may vote.
     pub admitted: bool,
-    /// Its log failed.
+    /// Whether a fatal storage error has stopped the store from serving.
     pub failed: bool,
-    /// Bytes of all memtables.
+    /// Memory used by all memtables, bytes.
     pub memtable_bytes: usize,
-    /// What waits in it.
+    /// The depths of the store's queues.
     pub queues: StoreQueues,
-    /// Its shards, by id.
+    /// The store's replicas, in the order of the cluster map.
     pub shards: Vec<ShardView>,
 }
 
-/// Looks at a store.
+/// A callback that returns the current view of a store.
 pub type ViewFn = Rc<dyn Fn() -> StoreView>;
 
 #[derive(Default)]
@@ -84,17 +87,19 @@ struct Shared {
     on_open: RefCell<Option<Box<dyn FnOnce()>>>,
 }
 
-/// The handle by which whoever runs a store stops it and looks at it. On the store's own thread.
+/// Stops and inspects one store. Clones share their state.
+///
+/// Use the handle on the store's thread, and not from inside an event-loop iteration.
 #[derive(Clone, Default)]
 pub struct StoreHandle(Rc<Shared>);
 
 impl StoreHandle {
-    /// A handle, to be given to one store.
+    /// Creates a handle that is not yet attached to a store.
     pub fn new() -> StoreHandle {
         StoreHandle::default()
     }
 
-    /// Asks the store to hand leadership over and end. Its `run` then returns.
+    /// Requests a graceful shutdown. The store transfers its leaderships, and then [`run`](crate::store::run) returns.
     pub fn shutdown(&self) {
         self.0.stop.set(true);
         if let Some(wake) = self.0.wake.borrow().as_ref() {
@@ -102,51 +107,55 @@ impl StoreHandle {
         }
     }
 
-    /// How the store is between two turns; `None` before it has opened or after it ended.
+    /// Returns the store's current state, or `None` if the store has not opened yet or has exited.
     pub fn observe(&self) -> Option<StoreView> {
         let view = self.0.view.borrow().clone();
         view.map(|view| view())
     }
 
-    /// Begins a digest of a shard between two turns, to be compared with those of its other replicas at the same index;
-    /// `None` when it is not here or not whole now. Reading goes on beside the store and holds it up no more than a reader.
+    /// Starts a digest of `shard`, for comparison with the shard's other replicas at the same index.
+    ///
+    /// Returns `None` if the store is not running, has failed, has no replica of the shard, or is replacing its tree.
+    /// The scan runs concurrently with the event loop, like any other read.
     pub fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let digest = self.0.digest.borrow().clone();
         digest.and_then(|digest| digest(shard))
     }
 
-    /// The store's side: how to begin a digest. Until [`Control::detach`].
+    /// Called by the store to register its digest callback, until [`StoreHandle::detach`].
     pub fn attach_digest(&self, digest: DigestFn) {
         *self.0.digest.borrow_mut() = Some(digest);
     }
 
-    /// What the store has counted since it was opened; what it had counted when it ended; empty when it did not open.
+    /// Returns the store's counters. After the store has exited, these are the final values. Before it has opened, the
+    /// map is empty.
     pub fn counters(&self) -> CounterMap {
         let count = self.0.counters.borrow().clone();
         count.map_or_else(|| self.0.final_counters.borrow().clone(), |count| count())
     }
 
-    /// The store's side: how to ask for its counters. Until [`Control::detach`].
+    /// Called by the store to register its counters callback, until [`StoreHandle::detach`].
     pub fn attach_counters(&self, count: Rc<dyn Fn() -> CounterMap>) {
         *self.0.counters.borrow_mut() = Some(count);
     }
 
-    /// Lets someone look on. To be set before the store runs.
+    /// Sets the observer. Call this before running the store.
     pub fn set_observer(&self, observer: Rc<dyn StoreObserver>) {
         *self.0.observer.borrow_mut() = Some(observer);
     }
 
-    /// Calls `then` once the store has opened: its log exists, it begins to serve. To be set before the store runs.
+    /// Registers `callback` to run once the store has opened: its WAL exists and it is about to serve. Call this before
+    /// running the store.
     pub fn on_open(&self, callback: impl FnOnce() + 'static) {
         *self.0.on_open.borrow_mut() = Some(Box::new(callback));
     }
 
-    /// Whether [`Control::shutdown`] was called.
+    /// Returns whether [`StoreHandle::shutdown`] was called.
     pub fn is_stopping(&self) -> bool {
         self.0.stop.get()
     }
 
-    /// The store's side: it has opened; how to wake it, how to look at it.
+    /// Called by the store once it has opened. Registers its callbacks and runs the [`StoreHandle::on_open`] callback.
     pub fn attach(&self, wake: Rc<dyn Fn()>, view: ViewFn) {
         *self.0.wake.borrow_mut() = Some(wake);
         *self.0.view.borrow_mut() = Some(view);
@@ -156,7 +165,7 @@ impl StoreHandle {
         }
     }
 
-    /// The store's side: it ended.
+    /// Called by the store when it exits. Saves the final counters and drops the store's callbacks.
     pub fn detach(&self) {
         *self.0.final_counters.borrow_mut() = self.counters();
         *self.0.counters.borrow_mut() = None;
@@ -165,7 +174,7 @@ impl StoreHandle {
         *self.0.digest.borrow_mut() = None;
     }
 
-    /// The store's side: who looks on.
+    /// Returns the observer, if one is set.
     pub fn observer(&self) -> Option<Rc<dyn StoreObserver>> {
         self.0.observer.borrow().clone()
     }

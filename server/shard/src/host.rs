@@ -1,4 +1,4 @@
-//! What one store sees of the world.
+//! The [`Host`] trait: a store's only access to the network, the disk, the clock, randomness and task scheduling.
 
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
@@ -6,72 +6,77 @@ use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
 use std::net::SocketAddr;
 
-/// A connection, as its host numbers it; never used twice by one host.
+/// The id of a connection. A host never reuses an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
-/// Something the network did.
+/// A network event that the host reports to the store.
 #[derive(Clone, Debug)]
 pub enum NetEvent {
-    /// A connection exists and the other side's hello was read. For an inbound one the store answers with a hello of its
-    /// own (96 bytes by [`Host::send`]) before anything else; for an outbound one this is the answer to the hello given to
-    /// [`Host::connect`].
+    /// A connection is established, and the remote side's hello has been read.
+    ///
+    /// On an inbound connection, the store must first reply with its own hello (96 bytes, through [`Host::send`]). On
+    /// an outbound connection, `hello` is the reply to the hello passed to [`Host::connect`].
     Opened {
-        /// The connection.
+        /// The new connection.
         conn: ConnId,
-        /// What the other side said.
+        /// The remote side's hello.
         hello: Hello,
-        /// Whether the other side connected.
+        /// Whether the remote side initiated the connection.
         inbound: bool,
     },
-    /// Bytes arrived, in order.
+    /// Bytes arrived. They are in stream order and need not end at a frame boundary.
     Received {
-        /// The connection.
+        /// The connection on which the bytes arrived.
         conn: ConnId,
-        /// The bytes.
+        /// The received bytes.
         bytes: Bytes,
     },
-    /// The connection is gone, or never came to be. The last event of a connection; also after [`Host::close`].
+    /// The connection closed or could not be established. This is always a connection's last event, also after
+    /// [`Host::close`].
     Closed {
-        /// The connection.
+        /// The closed connection.
         conn: ConnId,
     },
 }
 
-/// One core's view of the world, for one store: a cheap handle.
+/// The runtime environment of one store on one core. A `Host` is a handle that is cheap to clone.
 ///
-/// Implementations: `host/glommio` and `host/plain` in server/node, the virtual host in tools/kvsim. The host listens on
-/// the store's address, reads each stranger's hello within 2 s, bounds how many have not said it, and only then tells the
-/// store.
-#[expect(async_fn_in_trait, reason = "one core drives one host: its futures never leave the thread")]
+/// `server/node` implements it with glommio (io_uring) and with epoll, and `tools/kvsim` with a simulated world. The
+/// host listens on the store's address and reports a connection only after reading its hello. It allows 2 s for the
+/// hello and limits the number of connections that have not sent one.
+#[expect(async_fn_in_trait, reason = "a host runs on one thread, so its futures need not be Send")]
 pub trait Host: Clone + 'static {
-    /// The disk that holds the store.
+    /// The disk that holds the store's files.
     type Disk: Disk;
 
-    /// The disk, rooted at the data directory.
+    /// Returns the disk, rooted at the data directory.
     fn disk(&self) -> Self::Disk;
-    /// The time. Cheap; take it after the turn's last event was drained.
+    /// Returns the current time. The call is cheap. An iteration reads the time after [`Host::take_events`].
     fn now(&self) -> Now;
-    /// 64 random bits.
+    /// Returns 64 random bits.
     fn random(&self) -> u64;
-    /// Runs a task on this core, interleaved with the store's loop.
+    /// Spawns a task on this core. It runs interleaved with the store's event loop.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
-    /// Opens a connection and says `hello`. Answered by [`NetEvent::Opened`] or [`NetEvent::Closed`], never at once.
+    /// Opens a connection and sends `hello`. The outcome arrives later, as [`NetEvent::Opened`] or
+    /// [`NetEvent::Closed`].
     fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId;
-    /// Queues bytes; they leave in order, coalesced with whatever else the turn sends. Never blocks. On a closed
-    /// connection it does nothing.
+    /// Queues `bytes` without blocking. They are sent in order, coalesced with the iteration's other output. Does
+    /// nothing if the connection is closed.
     fn send(&self, conn: ConnId, bytes: Bytes);
-    /// Bytes queued and not yet taken by the kernel.
+    /// Returns the number of queued bytes that the kernel has not accepted yet.
     fn backlog_bytes(&self, conn: ConnId) -> usize;
-    /// Closes after what is queued has left (or cannot leave). [`NetEvent::Closed`] follows.
+    /// Closes the connection once its queued bytes are sent or cannot be sent. [`NetEvent::Closed`] follows.
     fn close(&self, conn: ConnId);
-    /// Makes a present or the next [`Host::wait`] return.
+    /// Makes the current or the next [`Host::wait`] return.
     fn wake(&self);
-    /// Returns when there are events, on [`Host::wake`], or at `until_boot_ns`.
+    /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`.
     async fn wait(&self, until_boot_ns: u64);
-    /// What comes in may gather for so much longer, at the next wait that finds nothing to do: much was written. `None`: not at all, until
-    /// something else is said. A hint, of use where stores share processors.
+    /// Hints that the host may delay its next poll for input, so that the next WAL batch is larger.
+    ///
+    /// `Some(ns)` adds `ns` to the delay of the next wait that finds nothing to do. `None` forbids any delay until the
+    /// next call. The hint helps where stores share CPUs. The default implementation ignores it.
     fn delay_next_poll(&self, _ns: Option<u64>) {}
-    /// Moves all events into `out`, oldest first.
+    /// Moves all pending events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);
 }

@@ -1,8 +1,14 @@
-//! The loop of one ringkv store, generic over the host it runs on.
+//! The event loop of one ringkv store, generic over the host that it runs on.
 //!
-//! A store is a log and the shard replicas in it. Its loop takes frames in, lets the protocol cores step, writes what they
-//! want persisted in one commit for all shards, releases what waited for it, applies what is committed, and answers. It
-//! sees the world only through [`host::Host`], so the simulator runs this very code.
+//! A *store* is a single-threaded unit with one write-ahead log (WAL), one storage engine, and replicas of many shards.
+//! Each replica is a member of a Raft group and keeps its data in an LSM tree. In each iteration, the event loop passes
+//! network input to the replicas, applies committed entries, writes one WAL batch for all shards, and sends the
+//! replies.
+//!
+//! [`store::run`] runs a store with a [`config::StoreConfig`], and a [`handle::StoreHandle`] stops and inspects it. All
+//! I/O, time and randomness come from a [`host::Host`], so the simulator runs this code unchanged.
+//!
+//! See `docs/design/event-loop.md` and `docs/design/flow-control.md` for the design.
 
 pub mod config;
 pub mod counters;

@@ -1,22 +1,25 @@
-//! Someone who sees what a store does while it does it: the simulator's checks of Raft's invariants.
+//! Hooks for observing a store from inside its event loop. The simulator uses them to check Raft's invariants.
 
 use ringkv_core::raft::Raft;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::client::WriteResult;
 
-/// Looks on, and changes nothing. Called on the store's own thread, from inside its turn: it must not call back into the
-/// store. A store in production has none, and pays one look at an `Option` for each step.
+/// A read-only observer of a store's replicas.
+///
+/// The store calls the observer on its own thread, during an iteration, so the observer must not call back into the
+/// store. A production store has no observer and pays one `Option` check per step.
 pub trait StoreObserver {
-    /// A replica was opened: this is what its files gave back. Nothing has been said or persisted in this life.
+    /// Called with a replica's recovered state, before the replica has taken a step.
     fn on_open(&self, raft: &Raft);
 
-    /// A replica took one step. What the step wants persisted, sent and applied has not been done yet.
+    /// Called after each Raft step, before the step's effects are carried out.
     fn on_step(&self, raft: &Raft);
 
-    /// An entry was applied, with these results of its operations.
+    /// Called after `entry` is applied, with one result per operation. A repair that reapplies an entry does not call
+    /// it again.
     fn on_apply(&self, entry: &Entry, results: &[WriteResult]);
 
-    /// The tables say that they durably hold everything applied up to `index`; a snapshot's too.
+    /// Called when the shard's tables durably contain all entries up to `index`, after a flush or a snapshot.
     fn on_flush(&self, shard: ShardId, index: u64);
 }

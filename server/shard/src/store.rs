@@ -1,7 +1,19 @@
-//! The loop of one store.
+//! The event loop of one store.
 //!
-//! A turn, in this order: take what the network and finished jobs brought; let the protocol cores step; apply what is
-//! committed; answer; write all that is to be persisted in one commit; send. The rooms below each hold one of these.
+//! Each iteration takes network events and task results, steps the replicas, carries out their effects, submits one WAL
+//! batch for all shards, and sends the output. An iteration never blocks. Disk I/O runs in spawned tasks, which report
+//! through a mailbox, so only the loop changes a replica's state.
+//!
+//! The store's state is divided into parts, each with its own module:
+//!
+//! - `net`: client connections, peer links and admission to the cluster.
+//! - `consensus`: Raft replication, snapshot transfer and corruption repair.
+//! - `wal`: group commit and WAL maintenance.
+//! - `background`: flushes, compactions, scrubbing and the throttle.
+//! - `shard_state`: the state of each shard.
+//! - `loop_timing`: the loop's clock, lag and periodic tick.
+//!
+//! `lookup` serves reads from a tree, `open` recovers the store, and `status` reports on it.
 
 mod background;
 mod consensus;
@@ -39,12 +51,12 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// How long a stopping store waits for its leaderships to be taken over, ns.
+/// Maximum duration of a graceful shutdown, ns. The store uses it to transfer leaderships and to finish pending work.
 const HANDOVER_NS: u64 = 1_000_000_000;
 
 type DiskOf<H> = <H as Host>::Disk;
 
-/// Something a job has finished.
+/// The result of a spawned task.
 enum TaskResult {
     WalSynced { batch_seq: u64, result: Result<(), StorageError> },
     DiskRead { reply_to: ReplyTo, header: StatusHeader, results: DiskReadResults },
@@ -59,7 +71,7 @@ enum TaskResult {
     ReplayRead { shard: ShardId, result: Result<Vec<Entry>, StorageError> },
 }
 
-/// Where jobs put what they finished.
+/// The queue through which spawned tasks report to the event loop. Posting a result wakes the loop.
 struct Mailbox<H: Host> {
     host: H,
     queue: Rc<RefCell<VecDeque<TaskResult>>>,
@@ -84,8 +96,8 @@ impl<H: Host> Mailbox<H> {
 
 /// One store: a WAL, a storage engine, and the shard replicas that share them.
 ///
-/// Each part keeps its state private. A method that needs several parts is a method of `Store`, in the module of the
-/// part that it mainly serves.
+/// Each part owns its state. A method that needs several parts is a method of `Store`, in the module of the part that
+/// it mainly serves.
 struct Store<H: Host> {
     host: H,
     config: StoreConfig,
@@ -109,10 +121,14 @@ struct Store<H: Host> {
     stop_by_ns: Option<u64>,
 }
 
-/// Runs a store until it is asked to stop.
+/// Recovers a store from its files and runs its event loop until [`StoreHandle::shutdown`] is called.
 ///
-/// Opens its files through recovery first; an error there means that nothing was served. Returns `Ok` when
-/// [`Control::shutdown`] was called and leaderships were handed over, or could not be within a second.
+/// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. If the disk is full during
+/// recovery, the store retries until there is space. A fatal storage error after recovery does not end this function:
+/// the store keeps running and rejects reads and writes.
+///
+/// # Errors
+/// [`StoreError`] if recovery fails. The store has served nothing in that case.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
     let Some(store) = open::open(&host, config, &handle).await? else { return Ok(()) };
     let store = Rc::new(RefCell::new(store));
@@ -162,7 +178,7 @@ impl<H: Host> Store<H> {
         self.submit_wal_batch();
         self.housekeeping(now);
 
-        // Send the output, and set the pace until the next iteration.
+        // Send the output, and update the delays that apply until the next iteration.
         self.send_due_replies(now);
         self.net.send_buffered(&self.host);
         self.apply_batch_delay();
@@ -248,12 +264,12 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// The log failed: nothing may be acknowledged, led or voted on any more.
+    /// Stops serving after a fatal storage error. The store must no longer acknowledge entries, lead or vote.
     fn fail(&mut self, now: Now, error: StorageError) {
         if self.failed.is_some() {
             return;
         }
-        tracing::error!(store = %self.config.id, %error, "the store stops serving");
+        tracing::error!(store = %self.config.id, %error, "fatal storage error; the store serves nothing until it is restarted");
         self.failed = Some(error);
         self.counters.failed += 1;
         self.stop_replicas(now);

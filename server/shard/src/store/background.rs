@@ -1,4 +1,12 @@
-//! HEADER NEEDED.
+//! Background jobs (flush, compaction and scrubbing), and the throttle that balances them against client requests.
+//!
+//! The jobs share a core with the event loop. The throttle has three inputs: compaction pressure, memtable fill, and
+//! the flush lag behind the WAL. It has two outputs:
+//!
+//! - `write_throttle` delays write replies, so that clients write no faster than the jobs can process the data.
+//! - `cpu_throttle` limits each job's CPU share, so that requests stay fast while there is little background debt.
+//!
+//! The policy is in [`ringkv_storage::throttle`], and this module enforces it. See `docs/design/flow-control.md`.
 
 mod compact;
 mod cpu_throttle;
@@ -41,17 +49,17 @@ impl Background {
 /// The flush and compaction state of one shard.
 #[derive(Default)]
 pub(super) struct Maintenance {
-    /// A flush runs or waits.
+    /// A flush is running or is waiting for a WAL sync.
     flushing: bool,
-    /// No flush before this, boot ns: the last one failed.
+    /// Earliest time to retry after a failed flush, boot ns.
     flush_from_ns: u64,
-    /// When it was last flushed, or opened, boot ns.
+    /// Time of the last flush, or of opening if there was none, boot ns.
     last_flush_ns: u64,
-    /// A merge runs.
+    /// A compaction is running.
     compacting: bool,
-    /// It is being merged wholly, one merge after the other.
+    /// A full compaction is in progress. It consists of several steps, each a separate task.
     compacting_fully: bool,
-    /// No merge before this, boot ns: the last one failed.
+    /// Earliest time to retry after a failed compaction, boot ns.
     compact_from_ns: u64,
 }
 

@@ -1,4 +1,14 @@
-//! HEADER NEEDED.
+//! Raft replication: connects each shard's Raft state machine to the network, the WAL and the shard's tree.
+//!
+//! Only this module touches a replica's Raft state. The rest of the store uses the accessors of
+//! [`replica::RaftReplica`].
+//!
+//! - `input` feeds events to Raft, and `effects` carries out Raft's output.
+//! - `write` proposes client writes, `apply` executes committed entries, and `read` makes reads linearizable.
+//! - `recover` builds a replica from its files, and `session_table` stores its sessions in the tree.
+//! - `retention` coordinates Raft log compaction with the WAL.
+//! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a corrupt tree.
+//! - `balance` moves leadership between stores.
 
 mod apply;
 mod balance;

@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Serves a read from a shard's tree, after the replication layer has decided that the read may proceed.
+//!
+//! The fast path looks up all keys in memory and encodes the results directly into the connection's buffer. If any key
+//! needs a disk read, the partial reply is discarded and a task looks up all keys again.
 
 use crate::host::Host;
 use crate::store::net::ReplyTo;
@@ -15,31 +18,34 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::status::Status;
 use std::ops::Range;
 
-/// Requests of one store that may wait for the disk at once.
+/// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy.
 const DISK_READS_MAX: usize = 128;
-/// Keys of one of them that are read side by side, when the first value is small.
+/// Maximum number of concurrent lookups in one disk read task.
 const CONCURRENT_GETS_MAX: usize = 16;
+/// If the first value is larger than this, the remaining keys are read one at a time.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
-/// Values of one reply, bytes: what does not fit is asked again.
+/// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
 const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
 
-/// A read request that waits for its grant or its index.
+/// One shard's part of a read request.
 pub(super) struct PendingRead {
     pub(super) reply_to: ReplyTo,
     pub(super) keys: ReadKeys,
+    /// Whether the lease confirmed the read, instead of ReadIndex. The reply reports this.
     pub(super) lease: bool,
 }
 
-/// What became of a read that was tried without the disk.
+/// The outcome of trying a read without disk I/O.
 enum CachedRead {
     Replied,
-    /// A key is not this shard's, or the answer too long for now.
+    /// A key does not belong to this shard, or the reply is too large for the current load.
     Rejected(Status),
-    /// A block must be read.
+    /// At least one key needs a block from disk.
     NeedsIo,
 }
 
 impl<H: Host> Store<H> {
+    /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
     pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
         let mut header = self.status_header(Some(slot), Status::Ok);
         header.level = if read.lease { 1 } else { 2 };
@@ -64,7 +70,8 @@ impl<H: Host> Store<H> {
         self.read_from_disk(slot, header, read.reply_to, read.keys);
     }
 
-    /// Answers straight into the connection's buffer, unless a key needs the disk or belongs elsewhere.
+    /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
+    /// `Replied`.
     fn reply_from_memory(&mut self, slot: Slot, header: &StatusHeader, read: &PendingRead) -> CachedRead {
         let (state, map, max_bytes) = (&self.shards[slot], &self.config.map, self.net.conns.max_reply_bytes());
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
@@ -85,7 +92,7 @@ impl<H: Host> Store<H> {
             }
             Lookup::Found { .. } => put_read_result(&ReadResult::Retry, out),
             Lookup::Absent => put_read_result(&ReadResult::Absent, out),
-            // The other keys are still asked whether they belong here.
+            // Continue, so that the ownership of the remaining keys is checked.
             Lookup::NeedsIo => needs_io = true,
         });
         if rejected.is_none() && !needs_io {
@@ -101,8 +108,8 @@ impl<H: Host> Store<H> {
         rejected.map_or(CachedRead::NeedsIo, CachedRead::Rejected)
     }
 
-    /// Reads from the tables in a job of its own. What it finds is the state at its start or later: the read was granted
-    /// for that.
+    /// Spawns a task that reads the keys from the tables. It sees the tree's current state or a later one, and both are
+    /// linearizable for a confirmed read.
     fn read_from_disk(&mut self, slot: Slot, header: StatusHeader, reply_to: ReplyTo, keys: ReadKeys) {
         self.disk_reads += 1;
         let tree = self.shards[slot].tree.clone();
@@ -117,10 +124,10 @@ impl<H: Host> Store<H> {
             let result = |got: Result<Option<Value>, StorageError>| match got {
                 Ok(Some(found)) => (ReadResult::Found { value: found.value, version: found.version }, true),
                 Ok(None) => (ReadResult::Absent, true),
-                // Somebody else will lead soon, or this tree be repaired: the damage is told once.
+                // The client retries at the next leader or after the repair. `check_corruption` logs the error once.
                 Err(error) if has_peers && error.is_corruption() => (ReadResult::Retry, false),
                 Err(error) => {
-                    tracing::error!(store = %id, shard = %header.shard, %error, "a read failed");
+                    tracing::error!(store = %id, shard = %header.shard, %error, "cannot read key from disk");
                     (ReadResult::Unreadable, false)
                 }
             };
@@ -145,7 +152,7 @@ impl<H: Host> Store<H> {
         self.reply_from_disk(reply_to, header, results);
     }
 
-    /// A job has read; its answer goes out unless the asker has stopped reading.
+    /// Sends the reply of a disk read, or rejects the read as busy if too much output is unsent.
     fn reply_from_disk(&mut self, reply_to: ReplyTo, mut header: StatusHeader, results: &DiskReadResults) {
         header.store_us = reply_to.elapsed_us(self.host.now());
         let bytes = STATUS_HEADER_BYTES + results.encoded_bytes();
@@ -161,27 +168,29 @@ impl<H: Host> Store<H> {
     }
 }
 
-/// Keys as they are read, each with its place in the request: the first one first, which a client may have asked for in vain before, then the
-/// others in their order, so that those of one block are mostly on their way together, and share its read.
+/// Returns the keys in lookup order, each with its position in the request.
+///
+/// The first key stays first, so that a retried request always makes progress. The rest are sorted, so that keys in the
+/// same block are read concurrently and share one disk read.
 fn in_lookup_order(keys: &ReadKeys) -> Vec<(usize, (KeyspaceId, &[u8]))> {
     let mut keys: Vec<_> = keys.iter().enumerate().collect();
     keys[1..].sort_unstable_by_key(|&(_, key)| key);
     keys
 }
 
-/// What the disk had for one request.
+/// The results of one disk read task.
 pub(super) struct DiskReadResults {
-    /// Results, encoded, in the order in which they were read.
+    /// The encoded results, in lookup order.
     bytes: Vec<u8>,
-    /// Where each key's stands, in the order of the request; nowhere: it is to be asked again.
+    /// The range of each key's result in `bytes`, in request order. An empty range means `Retry`.
     ranges: Vec<Range<usize>>,
-    /// Keys that could not be read.
+    /// Number of keys whose lookup failed.
     unreadable: u64,
 }
 
 impl DiskReadResults {
-    /// Awaits gets that know their places in the request; `result` says also whether there was one. What would not fit into the reply is
-    /// not read.
+    /// Runs `gets`, each of which yields its position in the request, and stops when the reply is full. `result`
+    /// converts a lookup's output and tells whether the lookup succeeded.
     async fn read<G>(
         gets: Vec<impl Future<Output = (usize, G)>>,
         result: impl Fn(G) -> (ReadResult, bool),
@@ -203,7 +212,7 @@ impl DiskReadResults {
         results
     }
 
-    /// Keeps one, if it has its place in the reply.
+    /// Stores one result if it fits into the reply. Returns whether it fit.
     fn push(&mut self, position: usize, (result, is_read): (ReadResult, bool)) -> bool {
         let start = self.bytes.len();
         let value_bytes = if let ReadResult::Found { value, .. } = &result { value.len() } else { 0 };
@@ -221,7 +230,7 @@ impl DiskReadResults {
         self.bytes.len() + missing * RESULT_HEADER_BYTES
     }
 
-    /// Appends them in the order of the request.
+    /// Appends the results to `out`, in request order.
     fn encode(&self, out: &mut Vec<u8>) {
         for range in &self.ranges {
             match &self.bytes[range.clone()] {
@@ -232,7 +241,7 @@ impl DiskReadResults {
     }
 }
 
-/// Whether a value of `bytes` has its place in a reply whose body is `so_far` long. The first always has.
+/// Returns whether a value of `bytes` fits into a reply that is `so_far` bytes long. The first value always fits.
 fn fits_in_reply(so_far: usize, bytes: usize) -> bool {
     so_far == STATUS_HEADER_BYTES || so_far + bytes <= REPLY_BYTES_MAX
 }
@@ -243,19 +252,20 @@ mod tests {
     use futures_util::FutureExt;
     use ringkv_wire::msg::client::decode_read_reply;
 
-    /// What a request is answered whose values, in the order of their keys, stand at these places and are so long.
+    /// Returns the length and first byte of each value in the reply. `values` lists (position in the request, length)
+    /// in lookup order.
     fn reply_for(values: &[(usize, usize)]) -> Vec<Option<(usize, u8)>> {
         let gets = values.iter().map(|&(position, bytes)| std::future::ready((position, (position, bytes)))).collect();
         let result = |(position, bytes)| {
             let value = vec![position as u8; bytes].into();
             (ReadResult::Found { value, version: 1 }, true)
         };
-        let answers = DiskReadResults::read(gets, result).now_or_never().expect("nothing is waited for");
+        let answers = DiskReadResults::read(gets, result).now_or_never().expect("all lookups are ready");
         let mut reply = Vec::new();
         StatusHeader::new(Status::Ok).encode(values.len() as u32, &mut reply);
         answers.encode(&mut reply);
         assert_eq!(reply.len(), STATUS_HEADER_BYTES + answers.encoded_bytes());
-        let (_, results) = decode_read_reply(reply.into()).expect("well formed").remove(0);
+        let (_, results) = decode_read_reply(reply.into()).expect("the reply is well formed").remove(0);
         let summarize = |result| match result {
             ReadResult::Found { value, .. } => Some((value.len(), value[0])),
             _ => None,

@@ -1,4 +1,11 @@
-//! HEADER NEEDED.
+//! The store's network layer, on top of the byte streams that the host provides.
+//!
+//! - `ingress` limits the client input of each iteration.
+//! - `inbound` handles handshakes, decodes requests and encodes replies.
+//! - `peers` maintains the outbound links to other stores.
+//! - `admission` decides whether a peer, or this store, may take part in the cluster.
+//!
+//! Output is buffered during an iteration and passed to the host at its end, in one send per connection.
 
 pub(super) mod admission;
 mod inbound;
@@ -44,21 +51,20 @@ impl Net {
     }
 }
 
-/// Where an answer goes.
+/// The destination of a reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTo {
-    /// The connection.
     pub(super) conn: ConnId,
-    /// The message id to echo.
+    /// The request's message id, which the reply echoes.
     pub(super) id: u64,
-    /// The shard whose part of a read is to be answered.
+    /// For a part of a read, the shard that the part addresses.
     pub(super) part: Option<ShardId>,
-    /// When the turn began that took the request in, boot ns.
+    /// Start of the iteration that processed the request, boot ns.
     pub(super) received_ns: u64,
 }
 
 impl ReplyTo {
-    /// How long the store has had the request, us.
+    /// Returns the time that the request has spent in the store, microseconds.
     pub(super) fn elapsed_us(&self, now: Now) -> u32 {
         u32::try_from(now.boot_ns.saturating_sub(self.received_ns) / 1_000).unwrap_or(u32::MAX)
     }

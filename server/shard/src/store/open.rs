@@ -1,4 +1,5 @@
-//! Opening a store: recovery of log and tables, and the replicas they hold.
+//! Opens a store: recovers the storage engine and the WAL, checks them against the cluster map, and builds the
+//! replicas.
 
 use crate::config::{StoreConfig, StoreError};
 use crate::counters::StoreCounters;
@@ -22,10 +23,10 @@ use ringkv_wire::ids::{ShardId, StoreId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A store that finds no space to open is opened again after this, ns.
+/// Delay before opening is retried on a full disk, ns.
 const OPEN_RETRY_NS: u64 = 500_000_000;
 
-/// Opens the store; on a full disk as soon as there is room for recovery's own files. `None`: asked to stop before.
+/// Opens the store, retrying while the disk has no space for recovery. Returns `None` if a shutdown is requested first.
 pub(super) async fn open<H: Host>(
     host: &H,
     config: StoreConfig,
@@ -37,12 +38,13 @@ pub(super) async fn open<H: Host>(
                 if handle.is_stopping() {
                     return Ok(None);
                 }
-                tracing::warn!(store = %config.id, path, "no space to open the store: tried again");
+                tracing::warn!(store = %config.id, path, "cannot open store: disk is full; retrying until space is freed");
                 let until_ns = host.now().boot_ns + OPEN_RETRY_NS;
                 let mut events = Vec::new();
                 while host.now().boot_ns < until_ns && !handle.is_stopping() {
                     host.wait(until_ns).await;
-                    // Nobody is served yet. Who came comes again; what is not taken would end every wait at once.
+                    // Drain the events, or every wait would return at once. Close new connections; their initiators
+                    // will reconnect.
                     host.take_events(&mut events);
                     events.drain(..).for_each(|event| {
                         if let NetEvent::Opened { conn, .. } = event {
@@ -56,7 +58,7 @@ pub(super) async fn open<H: Host>(
     }
 }
 
-/// Opens the store's files and makes its replicas. Nothing is served or voted before it returns.
+/// Makes one attempt to open the store. The store neither serves nor votes before this returns.
 async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<Store<H>, StoreError> {
     let id = config.id;
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
@@ -77,6 +79,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         wal.append(records).await.map_err(storage_error)?;
     }
     let (peers, now) = (peers_of(&config), host.now());
+    // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
     Ok(Store {
         observer: notify_observer(&handle, &states),
@@ -99,7 +102,7 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
     })
 }
 
-/// The store's tables and its log, with what that holds.
+/// Opens the storage engine and the WAL, and returns them with the WAL's recovered contents.
 async fn recover<H: Host>(
     host: &H,
     config: &StoreConfig,
@@ -108,18 +111,18 @@ async fn recover<H: Host>(
     disk.create_dir(&config.dir).await?;
     let engine = Engine::open(disk.clone(), &config.dir, engine_options(config, host.random())).await?;
     let (wal, recovered) = Wal::open(disk, &format!("{}/log", config.dir), wal_options(config)).await?;
-    tracing::info!(store = %config.id, report = ?recovered.report, "log recovered");
+    tracing::info!(store = %config.id, report = ?recovered.report, "WAL recovered");
     Ok((engine, wal, recovered))
 }
 
-/// No shard may be left over that the map does not place here.
+/// Fails if the WAL holds a shard that the cluster map does not assign to this store.
 fn check_no_stray_shards(config: &StoreConfig, stray: Option<&ShardId>) -> Result<(), StoreError> {
     let Some(shard) = stray else { return Ok(()) };
-    let what = format!("its log holds shard {shard}, which the map does not place here: were the settings changed?");
+    let what = format!("WAL holds shard {shard}, which the cluster map assigns elsewhere; were the settings changed?");
     Err(StoreError::Config { store: config.id, what })
 }
 
-/// Who looks on, and has now seen what was opened.
+/// Shows the recovered replicas to the observer, if there is one, and returns it.
 fn notify_observer<D: Disk>(handle: &StoreHandle, states: &[ShardState<D>]) -> Option<Rc<dyn StoreObserver>> {
     let observer = handle.observer()?;
     states.iter().for_each(|state| state.replica.notify_opened(&*observer));
@@ -140,19 +143,20 @@ fn wal_options(config: &StoreConfig) -> WalOptions {
     }
 }
 
-/// A store that had a log and finds none must not begin anew: it may have voted and acknowledged.
+/// Fails if an initialized store has lost its WAL. It must not start empty, because it may have voted or acknowledged
+/// entries.
 fn check_wal_exists(config: &StoreConfig, recovered: &Recovered) -> Result<(), StoreError> {
     let has_shards = config.map.shards.iter().any(|s| s.replicas.contains(&config.id));
     if !config.initialized || !recovered.shards.is_empty() || !has_shards {
         return Ok(());
     }
     let path = format!("{}/log", config.dir);
-    let (expected, got) = ("the log that this store had".into(), "none".into());
+    let (expected, got) = ("the WAL of an initialized store".into(), "none".into());
     let source = StorageError::Corruption { path, offset: 0, expected, got };
     Err(StoreError::Storage { store: config.id, source })
 }
 
-/// The stores with which this one shares a shard.
+/// Returns the stores that share a shard with this one, sorted.
 fn peers_of(config: &StoreConfig) -> Vec<StoreId> {
     let mine = config.map.shards.iter().filter(|s| s.replicas.contains(&config.id));
     let mut peers: Vec<StoreId> = mine.flat_map(|s| s.replicas.iter().copied()).filter(|&s| s != config.id).collect();

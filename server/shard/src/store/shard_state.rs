@@ -1,8 +1,8 @@
 //! The state of one shard on this store, and the table of all such shards.
 //!
 //! A [`ShardState`] separates three concerns: the data (`tree`), its flushes and compactions (`maintenance`), and its
-//! replication (`replica`). [`Shards`] indexes the shards by [`Slot`] and by id. It also tracks the shards that need
-//! attention, so that the cost of an iteration does not grow with the number of idle shards.
+//! replication (`replica`). [`Shards`] indexes the shards by [`Slot`] and by id. It also keeps the dirty list and the
+//! tick timers, so that an iteration steps only the shards that have work.
 
 use crate::store::background::Maintenance;
 use crate::store::consensus::replica::RaftReplica;
@@ -46,13 +46,13 @@ impl<D: Disk> ShardState<D> {
         }
     }
 
-    /// Why a key does not belong to this shard, when it does not.
+    /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it.
     pub(super) fn check_ownership(&self, map: &ClusterMap, key: LookupKey<'_>) -> Option<Status> {
         let Some(info) = map.keyspaces.iter().find(|info| info.id == key.keyspace && key.keyspace.0 != 0) else {
             return Some(Status::UnknownKeyspace);
         };
         let part = info.routing.routing_key(key.key);
-        // Mostly the whole key decides, and its hash is known.
+        // The routing key is usually the whole key, whose hash is already computed.
         let hash = if part.len() == key.key.len() { key.hash } else { key_hash(key.keyspace, part) };
         let owned = info.pool == self.shard.pool() && (self.hash_range.0..=self.hash_range.1).contains(&position(hash));
         (!owned).then_some(Status::Moved)

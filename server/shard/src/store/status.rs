@@ -1,4 +1,5 @@
-//! How the store is, for people and for tests.
+//! Status reporting: the JSON reply to a status request, and the views, counters and digests behind
+//! [`StoreHandle`](crate::handle::StoreHandle).
 
 use crate::counters::{self, CounterMap};
 use crate::digest::{self, DigestFuture};
@@ -21,8 +22,9 @@ struct ShardJson {
     commit: u64,
     applied: u64,
     last: u64,
+    /// The compacted index of the Raft log.
     floor: u64,
-    /// What is wrong with its tree.
+    /// The corruption found in the shard's tree, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
 }
@@ -82,7 +84,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Begins a digest of a shard as it is now.
+    /// Starts a digest of the shard's current state.
     pub(super) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let state = &self.shards[self.shards.slot(shard)?];
         // A failed store may have replaced a tree without updating the replica's applied index.
@@ -90,7 +92,7 @@ impl<H: Host> Store<H> {
         Some(digest::digest(&state.tree, INTERNAL_KEYSPACE, meta))
     }
 
-    /// All counters of the store, its log and its replicas.
+    /// Returns the counters of the store, its WAL and its replicas.
     pub(super) fn all_counters(&self) -> CounterMap {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
         counters::named(&self.counters, &self.wal.storage.stats(), rafts)

@@ -1,4 +1,8 @@
-//! HEADER NEEDED.
+//! The store's use of its write-ahead log (WAL), which holds the Raft logs of all of its shards.
+//!
+//! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
+//! - `batch_delay` asks the host for a short pause under write load, so that batches are larger.
+//! - `maintain` prepares and recycles segments.
 
 pub(super) mod batch_delay;
 mod group_commit;
@@ -46,7 +50,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled
-    /// up must fit into the rest of the current segment.
+    /// up must fit into the WAL's remaining space.
     pub(super) fn update_disk_full(&mut self, counters: &mut StoreCounters) {
         let full = self.storage.is_full();
         counters.disk_full += u64::from(full && !self.disk_full);
@@ -61,7 +65,7 @@ impl<D: Disk> WalState<D> {
 
     /// Returns whether more than 25% of a segment is waiting to be written, in which case no entries are accepted.
     ///
-    /// The backlog must stay below half a segment, which is the space that remains when the disk turns out to be full.
+    /// The backlog must stay below half a segment, which the WAL can still write if the disk turns out to be full.
     pub(super) fn is_backlogged(&self, limits: &StoreLimits) -> bool {
         (self.storage.queued_bytes() + self.unsubmitted_bytes) as u64 > limits.segment_bytes / 4
     }

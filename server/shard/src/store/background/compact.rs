@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Compaction scheduling: chooses the next tree to compact.
+//!
+//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, an idle tree
+//! gets a full compaction to reclaim space. The tree itself chooses the input tables.
 
 use crate::host::Host;
 use crate::store::shard_state::ShardState;
@@ -8,9 +11,9 @@ use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId};
 use std::cmp::Reverse;
 
-/// A failed merge is tried again after this, ns.
+/// Delay before a tree's failed compaction is retried, ns.
 const COMPACTION_RETRY_NS: u64 = 60_000_000_000;
-/// A tree that was not flushed for so long is merged wholly, ns: space that nobody needs.
+/// Time without a flush after which a tree is idle and eligible for a full compaction, ns.
 const FULL_COMPACTION_IDLE_NS: u64 = 30_000_000_000;
 
 impl<H: Host> Store<H> {
@@ -56,7 +59,7 @@ impl<H: Host> Store<H> {
             && now.boot_ns >= maintenance.compact_from_ns
     }
 
-    /// `merged`: whether anything was.
+    /// Handles a finished compaction and starts the next one. `Ok(false)` means that there was nothing to compact.
     pub(crate) fn on_compacted(&mut self, now: Now, shard: ShardId, compacted: Result<bool, StorageError>) {
         let Some(slot) = self.shards.slot(shard) else { return };
         assert!(self.shards[slot].maintenance.compacting, "a compaction finished without being started");
@@ -69,7 +72,7 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 self.shards[slot].maintenance.compacting_fully = false;
                 self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
-                tracing::error!(store = %self.config.id, %shard, %error, "merge failed");
+                tracing::error!(store = %self.config.id, %shard, %error, "compaction failed; retrying later");
                 self.check_corruption(now, slot);
             }
         }

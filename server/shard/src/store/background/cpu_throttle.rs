@@ -1,7 +1,10 @@
-//! Flushes, merges and the scrub take their time while nobody waits for them: after a slice of work a job sleeps, the longer the less is owed.
+//! The CPU throttle: limits the CPU share of flushes, compactions and scrubbing.
 //!
-//! To yield is not enough. A job that is always ready takes half of a busy core until it ends, and all replicas of a shard have the same
-//! one to do at the same moment: a store that is more than half busy fell behind for as long as each merge took.
+//! A job sleeps after each slice of work. The smaller its share, the longer it sleeps. The share grows with the
+//! background debt, and is 100% while the store is idle or is waiting for a job.
+//!
+//! Yielding alone is not enough. A job that is always ready takes half of a busy core, and all replicas of a shard run
+//! the same job at about the same time. A store with more than 50% load would fall behind during every compaction.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -12,24 +15,24 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Work between two sleeps, at least, ns.
+/// Minimum work between two sleeps, ns.
 const SLICE_NS: u64 = 200_000;
-/// What a job's step counts for at least, ns: the turn of the core that it causes.
+/// Minimum work charged for one poll of a job, ns. It covers the executor's overhead for that poll.
 const STEP_NS: u64 = 10_000;
-/// No sleep is longer, ns: a step that took long may have lost the processor meanwhile.
+/// Maximum length of one sleep, ns. A poll that appears slow may only have been preempted.
 const SLEEP_MAX_NS: u64 = 5_000_000;
-/// Jobs hurry for so long after somebody waited for one, ns: who still does says so again.
+/// Duration of a boost, during which jobs do not sleep, ns. A caller that is still waiting renews the boost.
 const BOOST_NS: u64 = 500_000_000;
-/// A store that has neither read nor logged for so long has nothing better to do, ns.
+/// Time without a read or a WAL append after which the store is idle and jobs do not sleep, ns.
 const IDLE_NS: u64 = 100_000_000;
 
-/// When the jobs of a store may work. They go on without sleep when it is dropped.
+/// Controls when a store's jobs may run. After the throttle is dropped, the jobs continue without sleeping.
 #[derive(Default)]
 pub(super) struct CpuThrottle {
     shared: Rc<Shared>,
-    /// Jobs do not sleep before this, boot ns.
+    /// End of the current boost, boot ns.
     boosted_until_ns: u64,
-    /// How far flushes were behind the log when it was last cared for: see [`super::flush_schedule`].
+    /// The flush lag at the last WAL maintenance round. See [`super::flush_schedule`].
     flush_lag: f64,
     /// Start of the last iteration that served a read or wrote to the WAL, boot ns.
     last_active_ns: u64,
@@ -39,14 +42,14 @@ pub(super) struct CpuThrottle {
 
 #[derive(Default)]
 struct Shared {
-    /// How long a job sleeps, as a multiple of how long it worked.
+    /// Ratio of a job's sleep time to its work time.
     sleep_factor: Cell<f64>,
-    /// Who sleeps, and until when, boot ns.
+    /// Sleeping jobs, each with its wake-up time in boot ns.
     sleepers: RefCell<Vec<(u64, Waker)>>,
 }
 
 impl CpuThrottle {
-    /// When the next job is to be woken, boot ns.
+    /// Returns the earliest wake-up time of a sleeping job, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
         self.shared.sleepers.borrow().iter().map(|(until_ns, _)| *until_ns).min().unwrap_or(u64::MAX)
     }
@@ -65,14 +68,15 @@ impl CpuThrottle {
         self.last_active_ns = now.boot_ns;
     }
 
-    /// Each job has such a `part` of the time from now on, above 0 and at most 1. Wakes those whose time has come.
+    /// Sets each job's CPU share, above 0 and at most 1, and wakes the jobs that are due. A share of 1 wakes all jobs.
     fn set_share(&self, now_ns: u64, share: f64) {
         self.shared.sleep_factor.set(1.0 / share - 1.0);
         let mut sleepers = self.shared.sleepers.borrow_mut();
         sleepers.extract_if(.., |(until_ns, _)| share >= 1.0 || *until_ns <= now_ns).for_each(|(_, job)| job.wake());
     }
 
-    /// `job`, with sleeps. `sleeps` is told of each: [`Leisure::next_ns`] has changed.
+    /// Wraps `job` so that it sleeps between slices. Each sleep calls `on_sleep`, because
+    /// [`CpuThrottle::next_deadline_ns`] has changed.
     fn wrap<J, N, S>(&self, job: J, now_ns: N, on_sleep: S) -> impl Future<Output = ()> + use<J, N, S>
     where
         J: Future<Output = ()>,
@@ -109,7 +113,7 @@ impl Drop for CpuThrottle {
 }
 
 impl<H: Host> Store<H> {
-    /// `job`, at the pace that this store allows.
+    /// Wraps `job` so that it runs under this store's CPU throttle.
     pub(super) fn throttled<J: Future<Output = ()>>(&self, job: J) -> impl Future<Output = ()> + use<H, J> {
         let (clock, host) = (self.host.clone(), self.host.clone());
         self.background.cpu_throttle.wrap(job, move || clock.now().boot_ns, move || host.wake())
@@ -147,8 +151,10 @@ mod tests {
         }
     }
 
-    /// When a job of 100 steps of `step_us` ends, ms. The store has a turn when the job says that it sleeps and when it is due, and allows
-    /// what `part` says at that time, ms; none: the store is gone.
+    /// Returns the time at which a job of 100 steps of `step_us` finishes, ms.
+    ///
+    /// The simulated store runs an iteration when the job goes to sleep and when it is due. `share` maps the time in ms
+    /// to the CPU share; `None` drops the throttle.
     fn finish_time_ms(step_us: u64, share: impl Fn(u64) -> Option<f64>) -> u64 {
         let (clock, notified, mut steps) = (Cell::new(0), Cell::new(false), 0);
         let job = poll_fn(|cx| {
@@ -167,7 +173,7 @@ mod tests {
                 None => throttle = CpuThrottle::default(),
             }
             if !woken.0.load(Ordering::Relaxed) {
-                assert!(notified.take(), "nobody will wake it");
+                assert!(notified.take(), "the job sleeps without having notified the event loop");
                 clock.set(throttle.next_deadline_ns());
             }
             while woken.0.swap(false, Ordering::Relaxed) {
@@ -181,7 +187,7 @@ mod tests {
     #[test]
     fn job_runs_for_its_cpu_share() {
         assert_eq!([1.0, 0.5, 0.1].map(|share| finish_time_ms(100, |_| Some(share))), [10, 19, 98]);
-        assert_eq!(finish_time_ms(10_000, |_| Some(0.1)), 1_495, "no sleep is long");
+        assert_eq!(finish_time_ms(10_000, |_| Some(0.1)), 1_495, "each sleep is capped");
     }
 
     #[test]

@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Memtable flushes: when to start them, and how they are ordered with the WAL.
+//!
+//! A flush starts for one of three reasons: the memtables exceed their budget, a memtable pins old WAL segments, or a
+//! peer needs newer tables. Each flush also writes the shard's session table, at the same index.
 
 use crate::host::Host;
 use crate::store::background::flush_schedule::FlushSchedule;
@@ -8,18 +11,18 @@ use crate::store::{Store, TaskResult};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId};
 
-/// Flushes of one store that may run at once.
+/// Maximum number of concurrent flushes per store.
 const FLUSHES_MAX: usize = 2;
-/// A failed flush is tried again after this, ns.
+/// Delay before a tree's failed flush is retried, ns.
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 
 impl<H: Host> Store<H> {
-    /// The memtables are far beyond their budget: nothing more is taken in until flushes catch up.
+    /// Returns whether the memtables exceed their hard limit. The store then accepts no entries until flushes catch up.
     pub(crate) fn is_memory_full(&self) -> bool {
         self.engine.memtable_bytes() > self.config.limits.memtable_bytes_max()
     }
 
-    /// Flushes the largest memtable when all of them together are over their budget.
+    /// Flushes the largest memtable if the memtables together exceed their budget.
     pub(crate) fn flush_for_memory(&mut self, now: Now) {
         if self.engine.memtable_bytes() <= self.config.limits.memtable_bytes || !self.can_start_flush() {
             return;
@@ -31,7 +34,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Flushes what keeps old log segments from being reused; before it comes to that, the tree whose turn it is.
+    /// Flushes the trees that pin WAL segments beyond the retention. If there are none, follows the [`FlushSchedule`],
+    /// which aims to prevent that case.
     pub(crate) fn flush_for_wal(&mut self, now: Now) {
         let retention = self.config.limits.wal_retention_bytes;
         let overdue = self.wal.storage.unflushed_beyond(retention);
@@ -46,7 +50,8 @@ impl<H: Host> Store<H> {
             return;
         };
         let (end, mut pins) = (self.wal.storage.position(), self.wal.storage.oldest_unflushed());
-        // No haste, and no flush of another tree, helps one that waits for a majority or for tables.
+        // Ignore trees that wait for a quorum or a snapshot. Neither more CPU nor other flushes would release their
+        // WAL.
         pins.retain(|pin| {
             self.shards.slot(pin.shard).is_some_and(|slot| {
                 self.shards[slot].maintenance.flushing || self.flush_would_release(now, slot, pin.index)
@@ -58,6 +63,7 @@ impl<H: Host> Store<H> {
         if !is_idle || !schedule.is_due(&ages, end.saturating_sub(self.background.flush_position)) {
             return;
         }
+        // Start at most one flush: the oldest tree that can be flushed.
         for (pin, age) in pins.iter().zip(ages) {
             if age < schedule.min_age_bytes || self.flush_up_to(now, pin.shard, pin.index) {
                 return;
@@ -74,7 +80,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Flushes a tree that holds an entry, if it may be; whether it does.
+    /// Flushes `shard` if that is possible now and releases the WAL entry at `index`. Returns whether a flush started.
     fn flush_up_to(&mut self, now: Now, shard: ShardId, index: u64) -> bool {
         let Some(slot) = self.shards.slot(shard) else { return false };
         let allowed = self.flush_would_release(now, slot, index) && self.can_start_flush();
@@ -84,10 +90,10 @@ impl<H: Host> Store<H> {
         allowed
     }
 
-    /// Whether a tree can be flushed now, so that the log needs this entry no more.
+    /// Returns whether the tree can be flushed now, and the flush would release the WAL entry at `index`.
     fn flush_would_release(&self, now: Now, slot: Slot, index: u64) -> bool {
         let state = &self.shards[slot];
-        // Of a tree that awaits tables the log keeps what is flushed: to do it again would give nothing back.
+        // During a repair, the WAL keeps entries that are already flushed. Flushing again would release nothing.
         let holds = state.replica.applied() >= index && state.tree.flushed().is_none_or(|at| at.index < index);
         holds && self.is_flushable(now, slot)
     }
@@ -103,8 +109,8 @@ impl<H: Host> Store<H> {
         !maintenance.flushing && replica.allows_flush() && has_unflushed && now.boot_ns >= maintenance.flush_from_ns
     }
 
-    /// Freezes the memtable now and writes it once the log holds durably what is in it: a tree ahead of its log would look
-    /// like an installed snapshot.
+    /// Freezes the memtable now, and writes it once its entries are durable in the WAL. Otherwise a crash could leave
+    /// the tree ahead of the WAL, which recovery would mistake for an installed snapshot.
     fn flush(&mut self, slot: Slot) {
         self.background.flush_position = self.wal.storage.position();
         let state = &mut self.shards[slot];
@@ -141,7 +147,7 @@ impl<H: Host> Store<H> {
             }
             Err(error) => {
                 self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
-                tracing::warn!(store = %self.config.id, %shard, %error, "flush failed; tried again");
+                tracing::warn!(store = %self.config.id, %shard, %error, "flush failed; retrying later");
             }
         }
     }

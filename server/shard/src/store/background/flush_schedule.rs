@@ -1,25 +1,28 @@
-//! Trees are flushed in turn while the log fills, evenly over its length, so that none keeps a segment when that is wanted again.
+//! Staggered flushes: spreads the flushes of a store's trees evenly over the WAL's retention.
 //!
-//! All of it is counted in bytes of the log, not in time: whatever the rate of writes, each flush has its stretch. A store that has to
-//! flush many trees at once serves little else meanwhile, and their merges then come together too.
+//! The goal is that no tree still pins a segment when the WAL needs to recycle it. Flushing many trees at once would
+//! stall requests, and their compactions would then coincide too. The schedule counts WAL bytes instead of time, so it
+//! works at any write rate.
 
-/// When trees are to be flushed. A tree's age is how much the log has grown since its oldest entry that is in no table, bytes.
+/// Decides when trees are flushed. A tree's *age* is the growth of the WAL since the tree's oldest unflushed entry,
+/// bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlushSchedule {
-    /// No younger tree is flushed for the log: its memtable may not have had its share of memory.
+    /// Younger trees are not flushed for the WAL's sake, because their memtables may still be small. 50% of the maximum
+    /// age.
     pub(super) min_age_bytes: u64,
-    /// The age at which a flush is to begin at the latest.
+    /// The age by which a flush should have started. 87.5% of the maximum age.
     target_age_bytes: u64,
-    /// The age from which a tree may keep a segment that is wanted.
+    /// The age at which a tree may pin a segment that the WAL needs to recycle.
     max_age_bytes: u64,
     trees: u64,
 }
 
 impl FlushSchedule {
-    /// For a log that may keep so much, in segments of that length. None when that is less than one: the segment in use stays, however
-    /// often its trees are flushed.
+    /// Creates the schedule for `trees` trees. Returns `None` if the retention is less than one segment, because no
+    /// flush can release the active segment.
     pub(super) fn new(retention_bytes: u64, segment_bytes: u64, trees: usize) -> Option<FlushSchedule> {
-        // Only whole segments are kept.
+        // The WAL retains whole segments only.
         let max_age_bytes = retention_bytes - retention_bytes % segment_bytes.max(1);
         let (min_age_bytes, target_age_bytes) = (max_age_bytes / 2, max_age_bytes / 8 * 7);
         (max_age_bytes > 0).then_some(FlushSchedule {
@@ -30,26 +33,27 @@ impl FlushSchedule {
         })
     }
 
-    /// Whether the next flush is to begin, `since_bytes` after the last one did: at any wider distance some tree would come too late.
-    /// `ages`: oldest first.
+    /// Returns whether the next flush should start, `since_bytes` after the previous one. It should if, at this
+    /// spacing, some tree would reach the target age before its flush. `ages` is sorted oldest first.
     pub(super) fn is_due(&self, ages: &[u64], since_bytes: u64) -> bool {
         let spacing_bytes = since_bytes.min(self.target_age_bytes / self.trees).max(self.min_spacing_bytes());
         max_age_at_flush(ages, spacing_bytes) >= self.target_age_bytes
     }
 
-    /// How far flushes are behind: 0 while all can begin in time, 1 and more when some tree is going to keep a segment.
+    /// Returns the flush lag: 0 if all flushes can start on time, 1 or more if some tree will reach the maximum age.
     pub(super) fn flush_lag(&self, ages: &[u64]) -> f64 {
         let late_bytes = max_age_at_flush(ages, self.min_spacing_bytes()).saturating_sub(self.target_age_bytes);
         late_bytes as f64 / (self.max_age_bytes - self.target_age_bytes).max(1) as f64
     }
 
-    /// Between the flushes of trees that are all of one age, as in a new store.
+    /// Returns the spacing of flushes when all trees have the same age, as in a new store.
     fn min_spacing_bytes(&self) -> u64 {
         self.target_age_bytes.saturating_sub(self.min_age_bytes) / self.trees
     }
 }
 
-/// The highest age at which one of these trees is flushed, if the first is now and the others follow at such distances.
+/// Returns the highest age of any tree at its flush, if the first flush starts now and the others follow every
+/// `spacing_bytes`.
 fn max_age_at_flush(ages: &[u64], spacing_bytes: u64) -> u64 {
     ages.iter()
         .zip(0..)
@@ -69,15 +73,16 @@ mod tests {
     const TREES: usize = 16;
     const STEP: u64 = MIB / 8;
 
-    /// Where in the log flushes begin, and the largest part of the time that one got. All trees are written to all the time; with all of the
-    /// time a flush takes as long as the log needs for `work_bytes`.
+    /// Returns the WAL positions at which flushes start, and the largest CPU share that a flush received.
+    ///
+    /// All trees receive writes continuously. At a share of 1, the WAL grows by `work_bytes` during one flush.
     fn simulate_flushes(retention: u64, work_bytes: u64) -> (Vec<u64>, f64) {
-        let schedule = FlushSchedule::new(retention, SEGMENT, TREES).expect("whole segments");
+        let schedule = FlushSchedule::new(retention, SEGMENT, TREES).expect("the retention is at least one segment");
         let (mut pins, mut starts, mut left, mut max_share) = (VecDeque::from([0; TREES]), vec![0], 0.0, 0.0_f64);
         for wal_end in (0..10 * retention).step_by(STEP as usize) {
             assert!(
                 pins[0] / SEGMENT + retention / SEGMENT >= wal_end / SEGMENT,
-                "a segment is kept at {wal_end} of {retention}"
+                "a tree pins a segment at WAL position {wal_end} with retention {retention}"
             );
             let (ages, last) = (pins.iter().map(|pin| wal_end - pin).collect::<Vec<_>>(), starts[starts.len() - 1]);
             if left > 0.0 {
@@ -106,7 +111,7 @@ mod tests {
         let spacing: Vec<u64> = starts.windows(2).map(|two| (two[1] - two[0]) / MIB).collect();
         assert!(starts[0] >= 400 * MIB && spacing.iter().all(|mib| *mib >= 18), "{spacing:?}");
         assert!(spacing[4 * TREES..].iter().all(|mib| (38..=50).contains(mib)), "{spacing:?}");
-        assert!(max_share < 0.06, "nobody hurries: {max_share}");
+        assert!(max_share < 0.06, "the CPU share should stay near its minimum: {max_share}");
     }
 
     #[test]
@@ -124,7 +129,7 @@ mod tests {
 
     #[test]
     fn flush_lag_returns_to_zero_when_the_wal_stops_growing() {
-        let schedule = FlushSchedule::new(800 * MIB, SEGMENT, TREES).expect("whole segments");
+        let schedule = FlushSchedule::new(800 * MIB, SEGMENT, TREES).expect("the retention is at least one segment");
         let mut ages = vec![600 * MIB; TREES];
         assert!(schedule.flush_lag(&ages) > 1.0);
         while schedule.is_due(&ages, 0) {

@@ -1,4 +1,6 @@
-//! The walk over all tables that finds rot before a reader does: a piece every half second, tree after tree.
+//! The scrubber: reads and verifies all tables in the background, to find corruption before a client does.
+//!
+//! It scans one tree after another. Each periodic tick (500 ms) grants it half of `scrub_bytes_per_s` as credit.
 
 use crate::host::Host;
 use crate::store::slot::Slot;
@@ -6,24 +8,24 @@ use crate::store::{Store, TaskResult};
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::ids::Now;
 
-/// A walk over all trees begins no sooner than this after the last one began, ns.
+/// Minimum interval between the starts of two passes over all trees, ns.
 const SCRUB_INTERVAL_NS: u64 = 60_000_000_000;
 
-/// Where the walk is.
+/// The scrubber's position and rate limit.
 #[derive(Default)]
 pub(super) struct Scrub {
     slot: Slot,
     position: ScrubCursor,
-    /// A job reads.
+    /// A scrub task is running.
     running: bool,
-    /// When the next walk may begin, boot ns.
+    /// Earliest start of the next pass, boot ns.
     next_pass_ns: u64,
-    /// Bytes that may still be read now; below 0 so many were read too early.
+    /// Bytes that may still be read before the next tick. Negative if the last step read more than its credit.
     credit_bytes: i64,
 }
 
 impl<H: Host> Store<H> {
-    /// Reads on, as much as half a second allows.
+    /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
         let due = self.scrub_step_bytes() as i64;
         self.background.scrub.credit_bytes = (self.background.scrub.credit_bytes + due).min(due);
@@ -66,7 +68,7 @@ impl<H: Host> Store<H> {
         if next.is_none() {
             self.background.scrub.slot = self.shards.slot_after(slot);
             if self.background.scrub.slot == Slot::FIRST {
-                return; // All were walked: a rest.
+                return; // The pass is complete.
             }
         }
         self.continue_scrub();

@@ -1,5 +1,7 @@
-//! Answers to writes wait while flushes and merges are behind: clients, who wait for them, then write no faster than the store can
-//! sort. What a write asks for is long done by then.
+//! The write throttle: delays write replies while flushes or compactions lag.
+//!
+//! Clients limit their requests in flight, so later replies slow them to a rate that the background jobs can sustain.
+//! The write itself is not delayed: it is committed and applied before its reply is held back.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -10,7 +12,7 @@ use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use std::collections::VecDeque;
 
-/// An answer goes at once when it need not wait for longer than this, ns.
+/// A reply that is due within this time is sent immediately, ns.
 const SLACK_NS: u64 = 200_000;
 
 struct DelayedReply {
@@ -20,30 +22,30 @@ struct DelayedReply {
     results: Vec<WriteResult>,
 }
 
-/// Answers that wait; as many at most as clients may have requests in flight.
+/// The delayed replies. Their number is bounded by the limit on requests in flight per connection.
 #[derive(Default)]
 pub(super) struct WriteThrottle {
     delayed: VecDeque<DelayedReply>,
     limiter: WriteLimiter,
-    /// What each byte gets, in this turn.
+    /// The write delay for this iteration.
     ns_per_byte: f64,
 }
 
 impl WriteThrottle {
-    /// The next answer is due, boot ns.
+    /// Returns the time at which the next reply is due, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
         self.delayed.front().map_or(u64::MAX, |reply| reply.due_ns)
     }
 }
 
 impl<H: Host> Store<H> {
-    /// A turn begins: how far behind flushes and merges are is asked once.
+    /// Samples the write delay from the engine. Called once at the start of each iteration.
     pub(crate) fn update_write_delay(&mut self) {
         self.background.write_throttle.ns_per_byte =
             self.engine.write_delay_ns_per_byte(self.config.limits.memtable_bytes);
     }
 
-    /// Answers a write of so many bytes that was applied: now, or when it is due.
+    /// Replies to an applied write of `bytes` bytes, or queues the reply until it is due.
     pub(crate) fn send_or_delay_reply(
         &mut self,
         slot: Slot,
@@ -66,7 +68,7 @@ impl<H: Host> Store<H> {
         });
     }
 
-    /// Sends the answers that are due.
+    /// Sends the delayed replies that are due.
     pub(crate) fn send_due_replies(&mut self, now: Now) {
         while self.background.write_throttle.next_deadline_ns() <= now.boot_ns {
             let Some(reply) = self.background.write_throttle.delayed.pop_front() else { return };

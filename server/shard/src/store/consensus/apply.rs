@@ -1,4 +1,7 @@
-//! Committed entries go into the tree, exactly once.
+//! Applies committed entries to the tree, in index order.
+//!
+//! The session table filters each operation, so that a retried write takes effect once (Raft dissertation §6.3). The
+//! outcome depends only on the log, so all replicas compute the same results.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -11,21 +14,22 @@ use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
 
 impl<H: Host> Store<H> {
-    /// Takes a committed entry: applies it, or leaves it to the redo while the tree is being repaired.
+    /// Applies a committed entry. While a repair has paused applying, the entry is left for the replay.
     pub(super) fn apply(&mut self, slot: Slot, committed: Committed) {
         let Committed { entry, token } = committed;
         let replica = &mut self.shards[slot].replica;
-        assert_eq!(entry.index, replica.last_delivered + 1, "entries are handed out in order");
+        assert_eq!(entry.index, replica.last_delivered + 1, "Raft must deliver entries in order and without gaps");
         replica.last_delivered = entry.index;
         if !replica.repair.apply_paused {
             self.apply_entry(slot, &entry, token);
         }
     }
 
+    /// Applies the next entry. A nonzero `token` identifies a local proposal whose client is waiting for the reply.
     pub(super) fn apply_entry(&mut self, slot: Slot, entry: &Entry, token: u64) {
         let state = &mut self.shards[slot];
-        assert_eq!(entry.index, state.replica.applied + 1, "entries are applied in order");
-        assert!(entry.log_time_ms >= state.replica.log_time_ms, "log time goes back");
+        assert_eq!(entry.index, state.replica.applied + 1, "entries must be applied in order and without gaps");
+        assert!(entry.log_time_ms >= state.replica.log_time_ms, "log time must not decrease");
         state.replica.applied = entry.index;
         state.replica.applied_term = entry.term;
         state.replica.log_time_ms = entry.log_time_ms;
@@ -44,7 +48,7 @@ impl<H: Host> Store<H> {
             return;
         }
         if let Some(reply_to) = self.shards[slot].replica.take_write(token) {
-            // Counted where it is answered: every replica comes to the same verdict.
+            // Every replica computes the same results, so only the replying one counts them.
             for result in results.iter().filter(|r| (r.status, r.version) != (Status::Ok, entry.index)) {
                 self.count_unexecuted(result);
             }
@@ -52,11 +56,12 @@ impl<H: Host> Store<H> {
         }
     }
 
+    /// Executes the entry's operations that the session table accepts, and returns one result per operation.
     fn apply_operations(&mut self, slot: Slot, entry: &Entry) -> Vec<WriteResult> {
         let state = &mut self.shards[slot];
-        // The leader decoded this body before it proposed it, and every copy proved its checksum since.
+        // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
         let Ok(body) = Operations::decode_borrowed(&entry.body) else {
-            tracing::error!(shard = %entry.shard, index = entry.index, "a committed body cannot be read; skipped by all");
+            tracing::error!(shard = %entry.shard, index = entry.index, "skipping undecodable committed entry");
             return Vec::new();
         };
         if entry.generation != state.generation {
@@ -64,6 +69,7 @@ impl<H: Host> Store<H> {
         }
         state.replica.sessions.begin_entry(body.client, body.first_open_seq, entry.log_time_ms);
         let mut results = Vec::with_capacity(body.ops.len());
+        // The iterator is lazy: `write_batch` drives it, which also fills `results`.
         let to_execute = body.ops.iter().filter(|op| {
             let decision =
                 state.replica.sessions.apply_one(body.client, op.seq, op.expiry_ms, entry.log_time_ms, entry.index);

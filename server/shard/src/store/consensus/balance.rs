@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! A leader's periodic duties: leader balancing, leadership transfer at shutdown, and advancing log time.
+//!
+//! The cluster map lists each shard's preferred leader first. Returning leadership to that store keeps the load evenly
+//! spread after a restart or an election.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -7,15 +10,16 @@ use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
 
-/// A leadership is not handed on again before this, ns.
+/// Minimum interval between two balancing transfers of one shard, ns. Each failed transfer doubles it, up to 6 times.
 const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
-/// One that comes back so soon was not taken, ns: it is offered half as often then.
+/// A transfer counts as failed if the leadership returns within this time, ns.
 const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
-/// Ticks of one shard are at least this far apart, ns.
+/// Minimum interval between two `AdvanceTime` proposals of one shard, ns.
 const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 
 impl<H: Host> Store<H> {
-    /// Hands a leadership to the shard's preferred store, when that one is there and has all entries.
+    /// Transfers at most one leadership to its shard's preferred store, if that store is connected, healthy and up to
+    /// date.
     pub(crate) fn balance_leaders(&mut self, now: Now) {
         let me = self.config.id;
         for slot in self.shards.slots() {
@@ -56,7 +60,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// A session table that fills asks for ticks: log time moves on, and what has expired goes.
+    /// Proposes an `AdvanceTime` entry for each shard whose session table is filling up. Sessions expire by log time,
+    /// which advances only with new entries.
     pub(crate) fn propose_time_advances(&mut self, now: Now) {
         for slot in self.shards.slots() {
             let replica = &mut self.shards[slot].replica;

@@ -1,4 +1,8 @@
-//! HEADER NEEDED.
+//! Carries out the [`Effects`] of Raft steps.
+//!
+//! Effects accumulate in each replica during an iteration and are drained together. Messages that promise durability,
+//! such as votes and acknowledgments, wait for the WAL sync. All other messages are sent in the same iteration, so a
+//! leader replicates an entry in parallel with its own WAL write (Raft dissertation §10.2.1).
 
 use crate::host::Host;
 use crate::store::net::ReplyTo;
@@ -45,6 +49,7 @@ impl<H: Host> Store<H> {
             }
         }));
         self.wal.send_after_sync(effects.after_persist.drain(..).map(|(to, out)| (to, wrap(out))));
+        // Answer clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
             let Some(reply_to) = self.shards[slot].replica.take_write(token) else { continue };
             self.reject_from_raft(slot, reply_to, rejection);
@@ -67,7 +72,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Refuses what Raft refused, with its hint.
+    /// Rejects a request that Raft rejected, passing on Raft's leader hint.
     pub(super) fn reject_from_raft(&mut self, slot: Slot, reply_to: ReplyTo, rejection: Rejection) {
         let mut header = self.status_header(Some(slot), Status::Busy);
         if let Rejection::NotLeader { hint } = rejection {
@@ -91,9 +96,10 @@ impl<H: Host> Store<H> {
             match entries.await {
                 Ok(entries) => mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries }),
                 Err(error) => {
-                    tracing::error!(%shard, %error, "the log cannot be read for a follower");
+                    tracing::error!(%shard, %error, "cannot read WAL entries for a follower");
                     if error.is_corruption() {
-                        // As if they were gone: it gets tables instead. Else Raft asks again after a while.
+                        // Report corrupt entries as missing, so that Raft sends a snapshot. After other errors, Raft
+                        // repeats the fetch.
                         mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries: Vec::new() });
                     }
                 }

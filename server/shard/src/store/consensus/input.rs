@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Feeds inputs to the Raft replicas: peer messages, ticks and completed I/O.
+//!
+//! Every input passes through [`Store::step`]. A follower applies backpressure by dropping messages, which is safe
+//! because Raft tolerates message loss.
 
 use crate::host::{ConnId, Host};
 use crate::store::Store;
@@ -11,7 +14,7 @@ use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 
 impl<H: Host> Store<H> {
-    /// Lets one replica step; what it wants done is looked at once, at the end of the turn.
+    /// Steps one replica and marks it dirty. Its effects accumulate until [`Store::drain_effects`].
     pub(super) fn step(&mut self, slot: Slot, now: Now, input: Input) {
         let random = self.host.random();
         let replica = &mut self.shards[slot].replica;
@@ -23,12 +26,12 @@ impl<H: Host> Store<H> {
         self.shards.mark_dirty(slot);
     }
 
-    /// Raft messages of one frame.
+    /// Handles one frame of Raft messages from the peer `from`.
     pub(crate) fn on_peer_messages(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {
         let messages = match PeerMessage::decode_all(body) {
             Ok(messages) => messages,
             Err(error) => {
-                tracing::warn!(%from, %error, "closed: a peer's message cannot be read");
+                tracing::warn!(%from, %error, "closing connection: malformed Raft message from peer");
                 self.counters.bad_frames += 1;
                 self.host.close(conn);
                 return;
@@ -45,10 +48,10 @@ impl<H: Host> Store<H> {
             let is_impaired = replica.repair.is_corrupt() || replica.repair.apply_paused;
             let cannot_lead = self.wal.is_disk_full() || (is_impaired && replica.has_peers());
             if cannot_lead && message.body == PeerBody::TimeoutNow {
-                continue; // It could not append a leader's first entry, or not answer reads.
+                continue; // As leader, this replica could not append its first entry or serve reads.
             }
             if with_entries && (full || self.wal.is_backlogged(&self.config.limits)) {
-                continue; // The leader sends it again.
+                continue; // Backpressure: the leader will resend the entries.
             }
             if self.shards[slot].generation != message.generation || replica.installing {
                 continue;

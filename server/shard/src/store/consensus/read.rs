@@ -1,4 +1,7 @@
-//! Reads: at once by the lease, else by one grant per shard and turn; from memory, or from the disk by a job.
+//! Linearizable reads, by leader lease or by ReadIndex (Raft dissertation §6.4).
+//!
+//! A leader with a valid lease serves a read immediately. Other reads are batched per shard and iteration, and wait
+//! first for Raft's confirmation and then for the applied index. The `lookup` module then reads the keys.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -13,18 +16,19 @@ use ringkv_wire::msg::client::{ReadLevel, ReadRequest};
 use ringkv_wire::status::Status;
 
 impl<H: Host> Store<H> {
-    /// Takes a read of any number of shards.
+    /// Handles a read request, which has one part per shard.
     pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let Ok(parts) = ReadRequest::decode_all(body) else { return self.reject(reply_to, Status::Malformed) };
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
-        // One look at the clock for all of them.
+        // Read the clock once for all parts.
         let store_us = reply_to.elapsed_us(self.host.now());
         for part in parts {
             self.read_part(now, ReplyTo { part: Some(part.header.shard), ..reply_to }, part, store_us);
         }
     }
 
-    /// Answers the keys of one shard at once when the lease allows it, which costs no step of the group; else Raft is asked.
+    /// Serves one shard's part immediately if the lease allows it, without a Raft step. Otherwise queues it for
+    /// [`Store::submit_reads`].
     fn read_part(&mut self, now: Now, reply_to: ReplyTo, request: ReadRequest, store_us: u32) {
         let slot = match self.leader_slot(request.header.shard, request.header.generation) {
             Ok(slot) => slot,
@@ -39,7 +43,7 @@ impl<H: Host> Store<H> {
         self.shards.mark_dirty(slot);
     }
 
-    /// One question to Raft for all reads of a shard that arrived in this turn and wait.
+    /// Submits this iteration's queued reads to Raft, as one request per shard and read level.
     pub(crate) fn submit_reads(&mut self, now: Now) {
         for at in 0..self.shards.dirty_slots().len() {
             let slot = self.shards.dirty_slots()[at];
@@ -55,6 +59,7 @@ impl<H: Host> Store<H> {
         }
     }
 
+    /// Handles Raft's decision on a batch of reads: a read index to wait for, or a rejection.
     pub(super) fn on_read_state(&mut self, slot: Slot, read_state: ReadState) {
         let Some(mut reads) = self.shards[slot].replica.reads_awaiting_quorum.remove(&read_state.token) else { return };
         match read_state.index {
@@ -70,7 +75,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Answers what is granted up to the applied index.
+    /// Serves the confirmed reads whose read index has been applied. While applying is paused, rejects them all
+    /// instead.
     pub(super) fn serve_confirmed_reads(&mut self, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
         if replica.reads_awaiting_apply.is_empty() || replica.installing {

@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Replica recovery: builds a shard's state from its tree and from the records found in the WAL.
+//!
+//! The tree supplies the applied index and the session table. The WAL supplies the term, the vote and the log. Entries
+//! after the tree's flush point are applied again once Raft knows that they are committed.
 
 use crate::config::StoreConfig;
 use crate::store::consensus::replica::RaftReplica;
@@ -16,7 +19,7 @@ use ringkv_wire::ids::{Now, Position, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::ring::topology::ShardInfo;
 
-/// What a replica begins with.
+/// The inputs for recovering one replica.
 pub(crate) struct ReplicaBuilder<'a> {
     me: StoreId,
     info: &'a ShardInfo,
@@ -26,7 +29,7 @@ pub(crate) struct ReplicaBuilder<'a> {
 }
 
 impl<'a> ReplicaBuilder<'a> {
-    /// `at` is the place of the shard in the map.
+    /// `at` is the shard's position in the cluster map. `recovered` is `None` if the WAL has no record of the shard.
     pub(crate) fn new(
         config: &StoreConfig,
         at: usize,
@@ -37,6 +40,7 @@ impl<'a> ReplicaBuilder<'a> {
         ReplicaBuilder { me: config.id, info, hash_range, recovered, session_bytes }
     }
 
+    /// Builds the shard's state. The caller must make the records added to `records` durable before the store serves.
     pub(crate) async fn build<D: Disk>(
         self,
         tree: Tree<D>,
@@ -54,7 +58,7 @@ impl<'a> ReplicaBuilder<'a> {
         check_flushed_index(&state, &at)?;
         let ahead = tables_ahead_of_wal(&state, &entries, &at);
         if ahead {
-            // A snapshot was installed and the crash came before the floor was logged: the tables are the truth.
+            // The store crashed between installing a snapshot and recording it in the WAL. The tables take precedence.
             entries.clear();
             (state.compacted_index, state.compacted_term) = (at.index, at.term);
             (state.config_index, state.config) = (at.config_index, at.config.clone());
@@ -66,7 +70,7 @@ impl<'a> ReplicaBuilder<'a> {
         wal.set_flushed_index(self.info.id, at.index);
         let (sessions, sessions_error) = load_sessions_or_corruption(&tree, self.session_bytes).await?;
         let config = Configuration::decode(state.config.clone())
-            .map_err(|e| corruption_error(state.shard, "a configuration", e.to_string()))?;
+            .map_err(|e| corruption_error(state.shard, "a valid Raft configuration", e.to_string()))?;
         let initial = InitialState {
             me: self.me,
             shard: self.info.id,
@@ -87,7 +91,8 @@ impl<'a> ReplicaBuilder<'a> {
     }
 }
 
-/// Without its session table a replica votes and appends, and applies nothing: its peers have the table.
+/// Loads the session table, or returns an empty one with the corruption error. Without its session table, a replica
+/// still votes and appends, but applies nothing until it is repaired from a peer.
 async fn load_sessions_or_corruption<D: Disk>(
     tree: &Tree<D>,
     budget: usize,
@@ -99,16 +104,20 @@ async fn load_sessions_or_corruption<D: Disk>(
     }
 }
 
-/// The tables must reach at least as far as the log says they do: what is behind its floor is nowhere else.
+/// Checks that the tables reach the flushed and compacted indexes in the WAL. Earlier entries may exist nowhere else.
 fn check_flushed_index(state: &ShardRecord, at: &FlushPoint) -> Result<(), StorageError> {
     let min_index = state.compacted_index.max(state.flushed_index);
     if at.index >= min_index {
         return Ok(());
     }
-    Err(corruption_error(state.shard, &format!("tables up to index {min_index}"), format!("up to {}", at.index)))
+    Err(corruption_error(
+        state.shard,
+        &format!("tables up to index {min_index}"),
+        format!("tables up to index {}", at.index),
+    ))
 }
 
-/// Whether the tables reflect something that the log does not hold and does not reach.
+/// Returns whether the tree's flush point is missing from the recovered log, or has another term there.
 fn tables_ahead_of_wal(state: &ShardRecord, entries: &[Entry], at: &FlushPoint) -> bool {
     if at.index <= state.compacted_index {
         return false;

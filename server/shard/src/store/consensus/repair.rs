@@ -1,8 +1,8 @@
-//! A damaged tree and its repair: a peer's tables take the place of the replica's own while its log stays, and what they lack
-//! is redone from that log.
+//! Corruption repair: replaces a corrupt tree with a peer's tables, and replays the newer entries from the local log.
 //!
-//! The log is what votes and acknowledgements rest on, so a replica with a damaged tree takes part as before. It does not
-//! lead when another one can, asks its peers in turn for their tables, and answers nobody from what it cannot read.
+//! Votes and acknowledgments depend only on the WAL, so a replica with a corrupt tree keeps voting and appending. It
+//! gives up leadership if a peer can lead, and requests tables from its peers round-robin. The tables arrive by
+//! snapshot transfer, and [`replay`] installs them. A replica without peers serves the keys that it can still read.
 
 mod replay;
 
@@ -15,23 +15,25 @@ use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use std::collections::BTreeMap;
 
-/// Trees of one store that are repaired at once.
+/// Maximum number of concurrent repairs per store. Incoming snapshots count toward the limit.
 const REPAIRS_MAX: usize = 2;
-/// A peer that was asked and says nothing is given up after this, ns. When all were asked in vain the wait doubles, once: a question
-/// costs little, and who waits long is still asking when its peers have long had what it wants.
+/// Time to wait for a reply to a repair request before trying the next peer, ns. It doubles once, after all peers have
+/// been tried. Requests are cheap, and a longer backoff would only delay the repair.
 const REQUEST_TIMEOUT_NS: u64 = 1_000_000_000;
-/// A peer that says it has nothing yet is perhaps making it: the next one is asked this soon, ns. The wait doubles three times.
+/// Base delay before the next request after a peer replied `Unavailable`, ns. It is short, because that peer may be
+/// flushing the needed tables. It doubles with each attempt, up to 3 times.
 const REQUEST_RETRY_NS: u64 = 200_000_000;
-/// Leadership is offered again after this, ns.
+/// Interval between a corrupt leader's attempts to transfer its leadership, ns.
 const TRANSFER_RETRY_NS: u64 = 2_000_000_000;
-/// For this long a peer that asked for tables is not given leadership, ns.
+/// Time for which a peer is not offered leadership after it has requested tables, ns.
 pub(super) const CORRUPT_PEER_TTL_NS: u64 = 15_000_000_000;
 
-/// Replicas elsewhere that are known to be damaged, until when, boot ns.
+/// Remote replicas that are corrupt or are fetching tables, each with the expiry of that mark in boot ns.
 pub(super) type CorruptPeers = BTreeMap<(ShardId, StoreId), u64>;
 
 impl<H: Host> Store<H> {
-    /// Looks whether damage was found, counts it and says it to the operator. To be asked when something could not be read.
+    /// Checks whether the tree has found corruption. If the corruption is new, logs and counts it, and gives up
+    /// leadership. Call this after a failed read.
     pub(crate) fn check_corruption(&mut self, now: Now, slot: Slot) {
         let state = &mut self.shards[slot];
         if state.replica.repair.corruption.is_none() {
@@ -42,14 +44,14 @@ impl<H: Host> Store<H> {
         };
         state.replica.repair.reported = true;
         let (shard, has_peers) = (state.shard, self.shards[slot].replica.has_peers());
-        tracing::error!(store = %self.config.id, %shard, %error, has_peers, "a tree is damaged");
+        tracing::error!(store = %self.config.id, %shard, %error, has_peers, "tree is corrupt");
         self.counters.corruptions_found += 1;
         if has_peers {
             self.transfer_to_healthy_peer(now, slot);
         }
     }
 
-    /// Asks for tables where they are needed, a few at a time.
+    /// Advances all repairs: detects corruption, resumes paused replays, and requests tables from peers.
     pub(crate) fn repair_tick(&mut self, now: Now) {
         self.consensus.snapshots.corrupt_peers.retain(|_, until_ns| now.boot_ns < *until_ns);
         let awaits_reply =
@@ -73,7 +75,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Asks the next peer, the leader first. `false`: not now.
+    /// Sends a repair request to the next peer, starting with the leader. Returns `false` if no request is due.
     fn request_repair(&mut self, now: Now, slot: Slot) -> bool {
         let me = self.config.id;
         let state = &self.shards[slot];
@@ -99,7 +101,7 @@ impl<H: Host> Store<H> {
         true
     }
 
-    /// The peer that was asked has nothing.
+    /// Handles an `Unavailable` reply to a repair request, by moving the next request forward.
     pub(super) fn on_snapshot_unavailable(&mut self, now: Now, slot: Slot, snapshot: u64) {
         let repair = &mut self.shards[slot].replica.repair;
         if repair.request_id == snapshot {
@@ -109,7 +111,10 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// A peer's tree is damaged: it wants tables that reach at least to `index`. Any sound replica has them.
+    /// Handles a peer's request for tables that reach at least `index`.
+    ///
+    /// Any healthy replica may supply them, because flushed data is committed. A replica that has applied `index` but
+    /// not flushed it starts a flush, so that a later request succeeds.
     pub(super) fn on_repair_request(
         &mut self,
         now: Now,
@@ -136,7 +141,7 @@ impl<H: Host> Store<H> {
         );
     }
 
-    /// Hands leadership to a sound peer that is there.
+    /// If this replica leads, transfers leadership to the most up-to-date peer that is healthy and connected.
     fn transfer_to_healthy_peer(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         if !state.replica.is_leader() || now.boot_ns < state.replica.repair.next_transfer_ns {

@@ -1,4 +1,6 @@
-//! HEADER NEEDED.
+//! The Raft replica of one shard: its Raft state, session table, pending requests and repair state.
+//!
+//! The fields are visible only inside `consensus`. The rest of the store uses the accessors.
 
 use crate::digest::DigestMeta;
 use crate::host::Host;
@@ -18,49 +20,49 @@ use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// A replica that cannot tick when it is due is looked at again after this, ns.
+/// Delay before rechecking a replica that is due for a tick but may not tick now, ns.
 const TICK_RETRY_NS: u64 = 20_000_000;
-/// A damaged replica stands for election this much later than others, ns.
+/// Extra election timeout of a replica with a corrupt tree, ns.
 const ELECTION_DELAY_NS: u64 = 1_000_000_000;
 
 /// The Raft replica of one shard, with its session table and its pending requests.
 pub(crate) struct RaftReplica {
     pub(super) raft: Raft,
-    /// What this turn's steps want done.
+    /// Effects of this iteration's steps, not yet carried out.
     pub(super) effects: Effects,
     pub(super) sessions: Sessions,
-    /// Everything up to here is in the tree.
+    /// Index of the last entry applied to the tree.
     pub(super) applied: u64,
     pub(super) applied_term: u64,
     /// Log time at `applied`, ms.
     pub(super) log_time_ms: u64,
-    /// The highest index ever applied in this life: above `applied` only while a repaired tree is redone.
+    /// The highest index applied since the store was opened. It exceeds `applied` only during the replay after a
+    /// repair.
     pub(super) max_applied: u64,
-    /// The last committed entry that Raft handed out: above `applied` only while the tree is repaired.
+    /// Index of the last committed entry that Raft delivered. It exceeds `applied` only while applying is paused.
     pub(super) last_delivered: u64,
-    /// The flushed index that the log was told.
+    /// The flushed index last reported to the WAL, which may discard the entries up to it.
     pub(super) wal_flushed_index: u64,
-    /// A snapshot is being installed: the group's steps wait.
+    /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
     pub(super) installing: bool,
-    /// Whether the tree is damaged, and what is done about it.
     pub(super) repair: Repair,
-    /// The first of the shard's replicas: it leads when it can.
+    /// The shard's first replica in the cluster map, which should lead when it can.
     pub(super) preferred_leader: StoreId,
-    /// Proposals that wait to be applied, by token, each with its number of operations.
+    /// Proposals waiting to be applied, by token, each with its number of operations.
     pub(super) pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
-    /// Operations of these proposals: they will grow the session table.
+    /// Total operations in `pending_writes`. Applying them will grow the session table.
     pub(super) pending_write_ops: usize,
-    /// Reads of this turn: by lease when there is one, and by a round always.
+    /// Reads queued in this iteration: at 0 those that may use the lease, at 1 those that require ReadIndex.
     pub(super) reads_new: [Vec<PendingRead>; 2],
-    /// Reads that wait for their grant, by token.
+    /// Reads waiting for Raft's confirmation, by token.
     pub(super) reads_awaiting_quorum: BTreeMap<u64, Vec<PendingRead>>,
-    /// Granted reads that wait for an applied index.
+    /// Confirmed reads, each batch with the index that must be applied first.
     pub(super) reads_awaiting_apply: Vec<(u64, Vec<PendingRead>)>,
-    /// When leadership was last handed on, boot ns.
+    /// Time of the last balancing transfer, boot ns.
     pub(super) last_transfer_ns: u64,
-    /// How often in a row it came back at once.
+    /// Number of consecutive balancing transfers after which the leadership soon returned.
     pub(super) failed_transfers: u32,
-    /// When a tick was last proposed, boot ns.
+    /// Time of the last `AdvanceTime` proposal, boot ns.
     pub(super) last_time_advance_ns: u64,
 }
 
@@ -159,7 +161,7 @@ impl RaftReplica {
         !self.installing && !self.repair.apply_paused && (!self.repair.is_corrupt() || !self.has_peers())
     }
 
-    /// What a flush now would reflect.
+    /// Returns the flush point for a flush that starts now.
     pub(crate) fn flush_point(&self) -> FlushPoint {
         let (config_index, config) = self.raft.config();
         let mut bytes = Vec::new();
@@ -242,7 +244,7 @@ impl RaftReplica {
         self.repair.apply_paused.then(|| if self.has_peers() { Status::Starting } else { Status::Unreadable })
     }
 
-    /// Takes a proposal that is answered now.
+    /// Removes a pending write and returns the destination of its reply.
     pub(super) fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
         let (reply_to, ops) = self.pending_writes.remove(&token)?;
         self.pending_write_ops -= ops;
@@ -258,43 +260,48 @@ impl RaftReplica {
     }
 }
 
-/// Where the repair of a replica stands.
+/// The state of a replica's corruption repair.
 #[derive(Default)]
 pub(super) struct Repair {
-    /// What is wrong with the tree.
+    /// The corruption found in the tree, if any.
     pub(super) corruption: Option<StorageError>,
-    /// Committed entries are not applied: the tree is being replaced, or lags behind what was applied before.
+    /// Committed entries are held back, because the tree is being replaced, the replay is behind, or the state is lost.
     pub(super) apply_paused: bool,
-    /// The session table is not known: the tree does not give it.
+    /// The state in memory cannot be rebuilt locally: the session table or an entry needed for the replay is
+    /// unreadable.
     pub(super) state_lost: bool,
-    /// A job replaces the tree or reads entries for the redo.
+    /// A task is replacing the tree or reading entries for the replay.
     pub(super) task_running: bool,
-    /// It was counted and logged.
+    /// The corruption has been counted and logged.
     pub(super) reported: bool,
-    /// The last question, when it was asked and when the next one is due, boot ns.
+    /// Id of the outstanding repair request, or 0.
     pub(super) request_id: u64,
+    /// Time of the last repair request, boot ns.
     pub(super) requested_ns: u64,
+    /// Earliest time of the next repair request, boot ns.
     pub(super) next_request_ns: u64,
+    /// Number of repair requests sent. It selects the next peer and the backoff.
     pub(super) attempts: u32,
+    /// Earliest time of the next attempt to transfer leadership, boot ns.
     pub(super) next_transfer_ns: u64,
 }
 
 impl Repair {
-    /// Of a replica that begins; `unknown` is why its session table cannot be read.
+    /// Returns the state of a newly opened replica. `sessions_error` is set if its session table is corrupt.
     pub(super) fn new(sessions_error: Option<StorageError>) -> Repair {
         let lost = sessions_error.is_some();
         Repair { corruption: sessions_error, apply_paused: lost, state_lost: lost, ..Repair::default() }
     }
 
-    /// Of a replica whose tree was replaced: what was held back is to be redone.
+    /// Returns the state after a tree replacement, with the replay still to run.
     pub(super) fn replaying() -> Repair {
         Repair { apply_paused: true, ..Repair::default() }
     }
 
-    /// What the log lost leaves the state unknown: only tables that reach further help.
-    pub(super) fn mark_state_lost(&mut self, damage: StorageError) {
+    /// Records that the replay cannot read an entry. Only tables that include the entry can restore the replica.
+    pub(super) fn mark_state_lost(&mut self, error: StorageError) {
         self.state_lost = true;
-        (self.corruption, self.reported) = (Some(damage), false);
+        (self.corruption, self.reported) = (Some(error), false);
     }
 
     pub(super) fn is_corrupt(&self) -> bool {
@@ -303,7 +310,8 @@ impl Repair {
 }
 
 impl<H: Host> Store<H> {
-    /// The slot of a shard that this replica leads, or why the request is refused.
+    /// Returns the slot of `shard` if this store leads it and can serve it. Otherwise returns the status for the
+    /// rejection, with the slot if there is one.
     pub(super) fn leader_slot(&self, shard: ShardId, generation: Generation) -> Result<Slot, (Option<Slot>, Status)> {
         if self.failed.is_some() {
             return Err((None, Status::StoreFailed));

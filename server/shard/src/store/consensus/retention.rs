@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Raft log compaction, driven by the WAL that all shards share.
+//!
+//! A flush lets the WAL discard a shard's entries. The WAL recycles whole segments later, and each Raft log is then
+//! compacted to match. Until then, the entries remain available to lagging followers.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -7,8 +10,8 @@ use ringkv_core::raft::Input;
 use ringkv_wire::ids::{Now, ShardId};
 
 impl<H: Host> Store<H> {
-    /// Tells the log how far the tree is durable. Not while tables for a repair are on their way: what they lack must stay in
-    /// the log.
+    /// Reports the tree's flushed index to the WAL. The report is deferred while tables for a repair are being fetched
+    /// or installed, because the replay needs the entries after those tables.
     pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
         let state = &mut self.shards[slot];
         let awaited = state.replica.repair.is_corrupt() && self.consensus.snapshots.incoming.contains_key(&state.shard);
@@ -34,8 +37,11 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// What is not applied is not flushed either, for as long as a majority is missing: the log takes it along, else it would keep all that
-    /// other shards write meanwhile.
+    /// Asks the WAL to copy the shard's unapplied entries into a new segment, if the pinned entry `index` is one of
+    /// them.
+    ///
+    /// Without a quorum, these entries can be neither applied nor flushed. They would otherwise pin everything that
+    /// other shards write in the meantime.
     pub(crate) fn rewrite_unapplied_entries(&self, shard: ShardId, index: u64) {
         let Some(replica) = self.shards.slot(shard).map(|slot| &self.shards[slot].replica) else { return };
         let (last, raft) = (replica.raft.last_index(), &replica.raft);

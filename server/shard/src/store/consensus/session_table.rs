@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! Stores a shard's session table in the internal keyspace of its tree.
+//!
+//! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
+//! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
@@ -8,17 +11,17 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 
-/// The key under which the tree's own keyspace says how many pieces the session table has; its pieces follow as
-/// `sessions/` and their number.
+/// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
 const SESSIONS_KEY: &str = "sessions";
-/// The same once more, in front of that.
+/// The same for the second copy, which sorts before the first.
 const SESSIONS_COPY_KEY: &str = "again";
-/// Between the two, and longer than a block, however it is stored: no bad sector takes both.
+/// A record that sorts between the two copies and is longer than a block even when compressed. One bad sector therefore
+/// cannot corrupt both copies.
 static SESSIONS_PADDING: (&[u8], [u8; 4 << 10]) = (b"between", incompressible_bytes());
-/// A piece is one record: well below the longest value.
+/// Size of one chunk. Each chunk is one record, well below the maximum value size.
 const SESSIONS_CHUNK_BYTES: usize = 4 << 20;
 
-/// The session table as records to be sealed into the tree; twice when nobody else has it.
+/// Encodes the session table as records for a flush, twice for a sole replica.
 pub(super) fn session_records(sessions: &Sessions, is_sole_replica: bool) -> Vec<(KeyspaceId, Bytes, Bytes)> {
     let bytes = Bytes::from(sessions.encode());
     let mut records = chunk_records(SESSIONS_KEY, &bytes);
@@ -44,12 +47,12 @@ fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, B
     records
 }
 
-/// The key of one piece of the session table of this name.
+/// Returns the key of one chunk of the copy `name`.
 fn sessions_chunk_key(name: &str, chunk: u32) -> Bytes {
     Bytes::from(format!("{name}/{chunk:08}"))
 }
 
-/// Bytes that nothing makes smaller (the generator of Numerical Recipes).
+/// Returns pseudorandom bytes, from the linear congruential generator in Numerical Recipes.
 const fn incompressible_bytes<const N: usize>() -> [u8; N] {
     let (mut bytes, mut state, mut at) = ([0; N], 1u32, 0);
     while at < N {
@@ -60,7 +63,8 @@ const fn incompressible_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// The session table that was sealed into the tree with its last flush; where that is damaged, its copy if there is one.
+/// Loads the session table of the tree's last flush, or its second copy if the first is corrupt. A tree without one
+/// yields an empty table.
 pub(super) async fn load_sessions<D: Disk>(tree: &Tree<D>, budget: usize) -> Result<Sessions, StorageError> {
     let mut corruption = None;
     for name in [SESSIONS_KEY, SESSIONS_COPY_KEY] {
@@ -74,7 +78,7 @@ pub(super) async fn load_sessions<D: Disk>(tree: &Tree<D>, budget: usize) -> Res
     corruption.map_or_else(|| Ok(Sessions::new(budget)), Err)
 }
 
-/// The session table of this name; none: the tree never had one.
+/// Loads the copy `name`. Returns `None` if the tree has no such copy.
 async fn load_sessions_at_key<D: Disk>(
     tree: &Tree<D>,
     name: &str,
@@ -82,17 +86,18 @@ async fn load_sessions_at_key<D: Disk>(
 ) -> Result<Option<Sessions>, StorageError> {
     let corrupt = |got: String| corruption_error(tree.shard(), "a session table", got);
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
-    // An earlier one shows where a repair left out what was rotten, and a copy from before there were peers.
+    // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
+    // from before the replica had peers.
     let (last, written_at) = (tree.flushed().map_or(0, |at| at.index), count.version);
     if written_at != last {
-        return Err(corrupt(format!("that of index {written_at}, not of {last}")));
+        return Err(corrupt(format!("a table from index {written_at} instead of {last}")));
     }
     let count = <[u8; 4]>::try_from(&count.value[..]).map_err(|e| corrupt(e.to_string()))?;
     let mut bytes = Vec::new();
     for chunk in 0..u32::from_le_bytes(count) {
         let stored =
             tree.get(INTERNAL_KEYSPACE, &sessions_chunk_key(name, chunk)).await?.filter(|it| it.version == last);
-        let stored = stored.ok_or_else(|| corrupt(format!("no piece {chunk}")))?;
+        let stored = stored.ok_or_else(|| corrupt(format!("no chunk {chunk}")))?;
         bytes.extend_from_slice(&stored.value);
     }
     Sessions::decode(&bytes, budget).map(Some).map_err(|e| corrupt(e.to_string()))

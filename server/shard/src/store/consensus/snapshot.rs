@@ -1,4 +1,8 @@
-//! Snapshots: a leader pins its tables, a follower that the log no longer reaches pulls and installs them (Raft §7).
+//! Snapshot transfer, for a follower that needs compacted entries (Raft §7) and for corruption repair.
+//!
+//! A snapshot is the set of a tree's tables. The sender pins its tables and sends an `Offer`. The receiver pulls the
+//! tables that it lacks, one `Fetch` and `Chunk` at a time, installs them, and replies `Installed`. Offers and fetches
+//! are resent after a timeout, so a lost message costs only a retry.
 
 use crate::host::{ConnId, Host};
 use crate::store::consensus::repair::{CORRUPT_PEER_TTL_NS, CorruptPeers};
@@ -21,22 +25,23 @@ use ringkv_wire::msg::snapshot::{CHUNK_BYTES_MAX, OfferedTable, SnapshotBody, Sn
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// An offer or a fetch without an answer is said again after this, ns.
+/// Delay before an unanswered offer or fetch is resent, ns.
 const RESEND_NS: u64 = 500_000_000;
-/// A snapshot that nobody asks about is let go after this, ns.
+/// Time without a fetch after which the sender releases a snapshot, ns.
 const IDLE_TIMEOUT_NS: u64 = 10_000_000_000;
-/// Fetches said again in a row before a snapshot is given up.
+/// Number of consecutive fetch retries after which the receiver aborts.
 const FETCH_ATTEMPTS_MAX: u32 = 20;
-/// A follower that was not heard for so long is no longer waited for, ns.
+/// Time without contact after which a follower no longer extends the WAL retention, ns.
 const FOLLOWER_TIMEOUT_NS: u64 = 30_000_000_000;
-/// The log keeps no more bytes than these for followers that fetch tables: a recovery reads all of it into memory.
+/// Maximum extra WAL retention for followers that fetch snapshots. It is capped because recovery reads the whole WAL
+/// into memory.
 const EXTRA_RETENTION_BYTES_MAX: u64 = 256 << 20;
 
 struct OutgoingSnapshot<D: Disk> {
     shard: ShardId,
     to: StoreId,
     tables: TableSet<D>,
-    /// Said again until the follower fetches.
+    /// The encoded offer, which is resent until the first fetch arrives.
     offer: Vec<u8>,
     fetch_started: bool,
     offered_ns: u64,
@@ -48,23 +53,24 @@ pub(super) struct IncomingSnapshot<D: Disk> {
     pub(super) snapshot: u64,
     pub(super) flush_point: FlushPoint,
     pub(super) tables: Vec<OfferedTable>,
-    /// Table and offset wanted next.
+    /// Position in `tables` of the table to fetch next, and the offset within it.
     table: usize,
     offset: u64,
     pub(super) receiver: Rc<SnapshotReceiver<D>>,
     requested_ns: u64,
     attempts: u32,
-    /// A piece is being written.
+    /// A chunk is being written.
     writing: bool,
 }
 
-/// Snapshots on their way out and in.
+/// A store's outgoing snapshots, by snapshot id, and its incoming snapshots, by shard.
 pub(super) struct SnapshotTransfers<D: Disk> {
     outgoing: BTreeMap<u64, OutgoingSnapshot<D>>,
     pub(super) incoming: BTreeMap<ShardId, IncomingSnapshot<D>>,
-    /// Followers that were offered tables and do not yet follow, and how many bytes those have.
+    /// Followers that were offered a snapshot and are not yet replicating normally, each with the snapshot's size in
+    /// bytes.
     lagging: BTreeMap<(ShardId, StoreId), u64>,
-    /// Peers' replicas that wait for a repair.
+    /// Remote replicas that must not be offered leadership.
     pub(super) corrupt_peers: CorruptPeers,
 }
 
@@ -93,7 +99,7 @@ impl<D: Disk> SnapshotTransfers<D> {
         out.chain(inc).min().unwrap_or(u64::MAX)
     }
 
-    /// The link to a store is new: it may have started again, and know of no offer.
+    /// Resends the offers to `to` after a reconnect, because that store may have restarted and lost them.
     pub(super) fn on_link_up(&mut self, now: Now, to: StoreId) {
         for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to == to) {
             (outgoing.fetch_started, outgoing.offered_ns) = (false, now.boot_ns);
@@ -101,7 +107,7 @@ impl<D: Disk> SnapshotTransfers<D> {
     }
 }
 
-/// A job of a snapshot has finished.
+/// The result of a snapshot task. `Installed` ends a Raft snapshot, and `Replaced` ends a repair's tree replacement.
 pub(crate) enum SnapshotTaskResult {
     ChunkRead {
         to: StoreId,
@@ -136,8 +142,8 @@ impl<H: Host> Store<H> {
         self.net.links.send_bulk(to, Kind::Snapshot, &body)
     }
 
-    /// Pins the tree's tables for a follower. Everything that the log lacks is in them: it was reclaimed only up to their
-    /// flushed index.
+    /// Pins the tree's tables and offers them to `to`. The tables cover all compacted entries, because the WAL discards
+    /// only flushed entries. If there is nothing to offer, Raft is told that the transfer failed.
     pub(super) fn offer_snapshot(&mut self, now: Now, slot: Slot, to: StoreId) {
         self.check_corruption(now, slot);
         let state = &self.shards[slot];
@@ -150,20 +156,21 @@ impl<H: Host> Store<H> {
             .values()
             .any(|o| running(o) && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS)
         {
-            return; // Raft lost patience, the follower did not: what it has fetched stays good.
+            return; // Raft timed out, but the follower is still fetching. Keep its progress.
         }
         let tables = state.tree.tables();
         let at = tables.flush_point();
         let config = Configuration::decode(at.config.clone());
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (config, usable) else {
-            tracing::error!(%shard, index = at.index, "no tables to offer");
+            tracing::error!(%shard, index = at.index, "cannot offer a snapshot: tables are corrupt, missing or too old");
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         };
-        // For Raft, that is, and not for a tree that is to be repaired.
+        // This matches a follower that Raft wants to catch up, and not a peer that requested a repair.
         let waits = |peer: &&PeerStatus| peer.store == to && peer.state == ProgressState::Snapshot;
         if state.replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
-            // The log reaches the follower and is damaged there: what it needs must come into tables first.
+            // The follower already has everything in the tables, so its next entries are corrupt in the WAL. Flush them
+            // into tables first.
             self.flush_for_peer(now, slot);
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         }
@@ -191,8 +198,10 @@ impl<H: Host> Store<H> {
         tracing::info!(store = %self.config.id, %shard, %to, index = at.index, "snapshot offered");
     }
 
-    /// What is written while a follower fetches tables it needs next: as many bytes more of the log are kept as those have. Else it finds the
-    /// log gone once more, and again, for as long as writes go on.
+    /// Extends the WAL retention by the size of the snapshots that followers are fetching.
+    ///
+    /// A follower next needs the entries written during its transfer. If the WAL discarded them, the follower would
+    /// need one snapshot after another for as long as writes continue.
     pub(crate) fn retain_wal_for_followers(&mut self, now: Now) {
         let mut lagging = std::mem::take(&mut self.consensus.snapshots.lagging);
         lagging.retain(|&(shard, to), _| {
@@ -249,6 +258,7 @@ impl<H: Host> Store<H> {
         }
     }
 
+    /// Starts fetching an offered snapshot if Raft or a repair needs it.
     fn on_snapshot_offer(&mut self, now: Now, slot: Slot, from: StoreId, message: SnapshotMessage) {
         let SnapshotMessage { shard, generation, snapshot, body } = message;
         let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
@@ -261,11 +271,12 @@ impl<H: Host> Store<H> {
         let needed = replica.raft.needs_snapshot(index, index_term) || self.can_repair_from(slot, index, index_term);
         let state = &self.shards[slot];
         if !needed {
-            // The log holds the snapshot's last entry, though it may not be applied yet: go on behind it.
+            // The log already holds the snapshot's last entry, applied or not. Replication can continue after it.
             let body = SnapshotBody::Installed { index: state.replica.applied.max(index) };
             self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
             return;
         }
+        // Ignore a repeated offer, and do not let another offer displace an active transfer.
         let running = self.consensus.snapshots.incoming.get(&shard);
         if running.is_some_and(|i| i.snapshot == snapshot || now.boot_ns < i.requested_ns + 2 * RESEND_NS) {
             return;
@@ -286,14 +297,14 @@ impl<H: Host> Store<H> {
             attempts: 0,
             writing: false,
         };
-        tracing::info!(store = %self.config.id, %shard, %from, index, "snapshot wanted");
+        tracing::info!(store = %self.config.id, %shard, %from, index, "fetching snapshot");
         if self.consensus.snapshots.incoming.insert(shard, incoming).is_some() {
             self.counters.snapshots_interrupted += 1;
         }
         self.fetch_next_chunk(now, shard);
     }
 
-    /// A wanted snapshot will not come to its end.
+    /// Abandons an incoming snapshot and notifies its sender.
     fn abort_snapshot(&mut self, shard: ShardId) {
         if let Some(incoming) = self.consensus.snapshots.incoming.remove(&shard) {
             self.counters.snapshots_interrupted += 1;
@@ -301,7 +312,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Who offered it would wait for long: now it offers what it then has.
+    /// Reports a failed transfer as `Installed` at index 0, so that the sender can make a new offer without waiting for
+    /// its timeout.
     pub(super) fn send_snapshot_aborted(&mut self, shard: ShardId, from: StoreId, snapshot: u64) {
         if let Some(slot) = self.shards.slot(shard) {
             let (generation, body) = (self.shards[slot].generation, SnapshotBody::Installed { index: 0 });
@@ -309,7 +321,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Asks for the next piece, or installs when there is none left.
+    /// Requests the next chunk, or installs the snapshot if it is complete. Tables that the tree already has are
+    /// skipped.
     fn fetch_next_chunk(&mut self, now: Now, shard: ShardId) {
         let Some(slot) = self.shards.slot(shard) else { return };
         let (generation, compacting) = (self.shards[slot].generation, self.shards[slot].maintenance.is_compacting());
@@ -324,7 +337,7 @@ impl<H: Host> Store<H> {
             incoming.offset = 0;
         }
         if incoming.table == incoming.tables.len() && !compacting {
-            // A merge that ran since the offer may have taken what was there.
+            // A compaction that was running at the time of the offer may have removed a skipped table.
             let receiver = &incoming.receiver;
             let is_missing = |t: &OfferedTable| !receiver.has(t.id) && receiver.received(t.id) < t.bytes;
             if let Some(at) = incoming.tables.iter().position(is_missing) {
@@ -356,7 +369,7 @@ impl<H: Host> Store<H> {
         outgoing.last_active_ns = now.boot_ns;
         outgoing.fetch_started = true;
         let tables = outgoing.tables.clone();
-        // It cannot lead while its own are on their way.
+        // Do not offer leadership to a peer that is fetching tables.
         self.consensus.snapshots.corrupt_peers.insert((m.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
         let bytes = (bytes as usize).min(CHUNK_BYTES_MAX);
         let mailbox = self.mailbox.clone();
@@ -366,6 +379,7 @@ impl<H: Host> Store<H> {
         });
     }
 
+    /// Writes a received chunk. Chunks that are duplicated, out of order or from another snapshot are ignored.
     fn on_chunk(&mut self, shard: ShardId, snapshot: u64, table: [u8; 16], offset: u64, bytes: Bytes) {
         let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
         let expected = incoming.tables.get(incoming.table).copied();
@@ -386,7 +400,8 @@ impl<H: Host> Store<H> {
         });
     }
 
-    /// All is here: replaces the tree. The group's steps wait meanwhile.
+    /// Installs a completely received snapshot, as a Raft snapshot or as a repair. If another task is using the tree,
+    /// [`Store::snapshot_tick`] retries later.
     fn install_snapshot(&mut self, slot: Slot, shard: ShardId) {
         let ShardState { maintenance, replica, .. } = &self.shards[slot];
         if maintenance.is_busy() || replica.is_busy() {
@@ -401,7 +416,8 @@ impl<H: Host> Store<H> {
             }
             return;
         }
-        // The log may have caught up meanwhile: what follows may be acknowledged, and installing would void it.
+        // The log may have caught up during the transfer. Installing would then discard entries that may be
+        // acknowledged.
         let state = &mut self.shards[slot];
         if !needed {
             let index = state.replica.applied.max(incoming.flush_point.index);
@@ -433,7 +449,7 @@ impl<H: Host> Store<H> {
                 let body = match result {
                     Ok(bytes) => SnapshotBody::Chunk { table, offset, bytes },
                     Err(error) => {
-                        tracing::error!(shard = %message.shard, %error, "a pinned table cannot be read");
+                        tracing::error!(shard = %message.shard, %error, "cannot read a table for snapshot transfer");
                         if let Some(slot) = self.shards.slot(message.shard) {
                             self.check_corruption(now, slot);
                         }
@@ -449,7 +465,7 @@ impl<H: Host> Store<H> {
                 }
                 incoming.writing = false;
                 if let Err(error) = result {
-                    tracing::warn!(%shard, %error, "a snapshot's piece cannot be written; given up for now");
+                    tracing::warn!(%shard, %error, "cannot write snapshot chunk; aborting the transfer");
                     self.abort_snapshot(shard);
                     return;
                 }
@@ -466,6 +482,7 @@ impl<H: Host> Store<H> {
         }
     }
 
+    /// Resets the replica to an installed snapshot, records the snapshot in the WAL, and notifies Raft and the sender.
     fn on_snapshot_installed(
         &mut self,
         now: Now,
@@ -480,14 +497,15 @@ impl<H: Host> Store<H> {
         assert!(state.replica.installing, "a snapshot installation finished without being started");
         state.replica.installing = false;
         if self.failed.is_some() {
-            return; // Nothing is acknowledged any more; a restart finds the tables ahead of the log.
+            return; // The store acknowledges nothing now. Recovery will find the tables ahead of the WAL.
         }
         let sessions = match result {
             Ok(sessions) => sessions,
+            // The tables were replaced, but the state in memory cannot be made to match them.
             Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
-                tracing::warn!(%shard, %error, "snapshot not installed");
+                tracing::warn!(%shard, %error, "cannot install snapshot; aborting the transfer");
                 return self.send_snapshot_aborted(shard, from, snapshot);
             }
         };
@@ -515,7 +533,7 @@ impl<H: Host> Store<H> {
             config_index: at.config_index,
             config: at.config.clone(),
         };
-        // The tables are durable and the manifest names them; a crash before this record finds them ahead of the log.
+        // The tables are already durable. After a crash before this record, recovery finds them ahead of the WAL.
         self.wal.queue_records([Record::ShardState(record)]);
         let (index, config) = (at.index, (at.config_index, config));
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
@@ -530,6 +548,7 @@ impl<H: Host> Store<H> {
         self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
     }
 
+    /// Retries or aborts stalled fetches, resends unanswered offers, and releases idle snapshots.
     pub(crate) fn snapshot_tick(&mut self, now: Now) {
         let due: Vec<ShardId> = self
             .consensus
@@ -542,7 +561,7 @@ impl<H: Host> Store<H> {
         for shard in due {
             let compacting = self.shards.slot(shard).is_some_and(|slot| self.shards[slot].maintenance.is_compacting());
             let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { continue };
-            // When all is here it waits for the end of a merge, however long that takes.
+            // A complete snapshot waits for a running compaction without a time limit.
             incoming.attempts += u32::from(!compacting || incoming.table < incoming.tables.len());
             if incoming.attempts > FETCH_ATTEMPTS_MAX {
                 self.abort_snapshot(shard);

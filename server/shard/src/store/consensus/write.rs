@@ -1,4 +1,7 @@
-//! Writes: checked, answered from the session table, or proposed.
+//! The leader's write path: validates a write request, and answers it from the session table or proposes it to Raft.
+//!
+//! A write that is rejected here was not proposed, so the client may safely retry it. The reply to a proposed write is
+//! sent when its entry is applied.
 
 use crate::host::Host;
 use crate::store::Store;
@@ -13,7 +16,7 @@ use ringkv_wire::ids::Now;
 use ringkv_wire::msg::client::{WriteRequest, WriteResult};
 use ringkv_wire::status::Status;
 
-/// What an operation in flight may add to the session table, bytes.
+/// Estimated growth of the session table per pending operation, bytes.
 const OUTCOME_BYTES: usize = 64;
 
 impl<H: Host> Store<H> {
@@ -35,7 +38,8 @@ impl<H: Host> Store<H> {
         if let Some(status) = keys.filter_map(|key| state.check_ownership(map, key)).next() {
             return self.reject_with(reply_to, self.status_header(Some(slot), status));
         }
-        // What became of an earlier attempt is told whether there is room or not.
+        // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
+        // store.
         if let Err(results) = self.check_sessions(now, slot, &ops) {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.send_write_reply(slot, reply_to, &results);
@@ -49,7 +53,7 @@ impl<H: Host> Store<H> {
         self.propose(now, slot, reply_to, &request.body, ops.ops.len());
     }
 
-    /// Flushes do not keep up, or what is proposed may not fit the session table.
+    /// Returns whether the memtables or the WAL are overloaded, or the pending writes may overflow the session table.
     fn is_overloaded(&self, slot: Slot) -> bool {
         let replica = &self.shards[slot].replica;
         self.is_memory_full()
@@ -57,8 +61,10 @@ impl<H: Host> Store<H> {
             || replica.sessions.bytes() + replica.pending_write_ops * OUTCOME_BYTES > self.config.limits.session_bytes
     }
 
-    /// `Err` holds the answers when nothing is left to be proposed. The whole body is one entry: it is proposed when one of
-    /// its operations is new, and apply then answers each for itself.
+    /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
+    /// request.
+    ///
+    /// A request is always proposed as one entry. Applying it decides on each operation separately.
     fn check_sessions(&self, now: Now, slot: Slot, ops: &Operations<&[u8]>) -> Result<(), Vec<WriteResult>> {
         let replica = &self.shards[slot].replica;
         let log_time_ms = replica.raft.log_time_now(now);
@@ -75,7 +81,7 @@ impl<H: Host> Store<H> {
         Err(results)
     }
 
-    /// Counts an answer that needed nothing to be run.
+    /// Counts the result of an operation that was answered without being executed.
     pub(super) fn count_unexecuted(&mut self, result: &WriteResult) {
         match result.status {
             Status::Ok => self.counters.duplicates += 1,
@@ -88,7 +94,7 @@ impl<H: Host> Store<H> {
 
     fn propose(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, body: &[u8], ops: usize) {
         let token = self.consensus.new_token();
-        // A copy of its own: the log's window and the memtable keep it long after the receive buffer should be gone.
+        // Copy the body. The Raft log and the memtable keep it for long, and must not pin the whole receive buffer.
         let body = Bytes::copy_from_slice(body);
         let body_crc = ringkv_wire::checksum(&body);
         self.wal.add_unsubmitted(body.len());

@@ -1,4 +1,11 @@
-//! HEADER NEEDED.
+//! Admission: prevents a store with a wiped data directory from rejoining under its old identity.
+//!
+//! A wiped store has forgotten its votes and acknowledged entries, so it could break Raft's safety. Each data directory
+//! therefore has an incarnation. A store records a peer's incarnation in the WAL before accepting that peer, and
+//! rejects any other incarnation from then on.
+//!
+//! A new store votes only after all of its peers have recorded its incarnation. The first boot therefore needs every
+//! member, and later boots need only a majority.
 
 use crate::host::{ConnId, Host};
 use crate::store::{Store, TaskResult};
@@ -46,7 +53,7 @@ impl Admission {
 }
 
 impl<H: Host> Store<H> {
-    /// Records under which incarnation a store is known; answers on `conn` once that is durable.
+    /// Records a peer's incarnation in the WAL. The handshake on `conn` completes once the record is durable.
     pub(super) fn persist_peer(&mut self, store: StoreId, incarnation: Incarnation, conn: ConnId) {
         self.admission.peer_incarnations.insert(store, incarnation);
         let append = self.wal.storage.append(vec![Record::Peer { store, incarnation }]);
@@ -70,7 +77,8 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Once every peer has recorded this store's incarnation it may vote; that is recorded first.
+    /// Appends the `Admitted` record once every peer has accepted this store. The store may vote when the record is
+    /// durable.
     pub(super) fn maybe_admit(&mut self) {
         if self.admission.admitted || self.admission.admitting || !self.net.links.is_accepted_by_all() {
             return;
@@ -91,7 +99,7 @@ impl<H: Host> Store<H> {
         );
         match result {
             Ok(()) => {
-                tracing::info!(store = %self.config.id, "every peer knows this store: it takes part");
+                tracing::info!(store = %self.config.id, "store admitted by all peers; voting enabled");
                 self.admission.admitted = true;
                 self.counters.admitted += 1;
             }

@@ -1,4 +1,7 @@
-//! Connections: hello, frames in, answers out.
+//! Inbound connections from clients and peers: handshake, request dispatch, replies and per-connection limits.
+//!
+//! Each connection has a frame decoder and an output buffer. Replies and rejections are encoded directly into that
+//! buffer. The limits below bound the memory that slow or misbehaving clients can use.
 
 use crate::host::{ConnId, Host, NetEvent};
 use crate::store::Store;
@@ -13,57 +16,59 @@ use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, e
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// Incomplete messages that one connection may hold, bytes.
+/// Maximum bytes of partially received messages on one connection.
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
-/// Above this many unsent bytes a connection's requests are refused.
+/// Unsent bytes on one connection above which its requests are rejected as busy.
 const BACKLOG_BUSY_BYTES: usize = 8 << 20;
-/// Above this many on all connections together each may have a few only, and gets no longer answers.
+/// Unsent bytes on all connections together above which the store is overloaded.
 const TOTAL_BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// While the store is overloaded, reads are rejected if their reply or their connection's backlog exceeds this size.
 const BACKLOG_OVERLOADED_BYTES: usize = 64 << 10;
-/// Incomplete messages of all clients together: beyond it whoever adds to them loses the connection.
+/// Maximum bytes of partially received messages on all connections. Above it, a client that adds more is disconnected.
 const TOTAL_PARTIAL_BYTES_MAX: usize = 1 << 30;
 
-/// Room for answers that a connection is given before they are known.
+/// Maximum capacity reserved in advance for a connection's output buffer.
 const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
-/// An answer to a read takes no further part once it is so long: the last part may be as long as an answer alone.
+/// Size at which a read reply stops accepting further parts. This leaves room for a last part of the maximum size.
 const COALESCED_REPLY_BYTES: usize = 64 << 10;
 
-/// One connection that said a proper hello.
+/// An inbound connection with a valid hello.
 struct Conn {
     role: Role,
-    /// The store at the other end (stores only).
+    /// The remote store. Meaningful only if `role` is `Role::Store`.
     peer: StoreId,
     decoder: Decoder,
-    /// What its incomplete messages were last counted with.
+    /// This connection's contribution to `Conns::total_partial_bytes`.
     partial_bytes: usize,
     out: Vec<u8>,
-    /// The answer at the end of `out` that takes further parts: to which read, and where it begins.
+    /// The unfinished read reply at the end of `out`, which accepts further parts: its message id and start offset.
     open_reply: Option<(u64, usize)>,
-    /// How long it was in the last turn that sent something: the next one will be like it.
+    /// Size of the last output, used to reserve capacity for the next.
     last_out_bytes: usize,
-    /// Requests, or parts of reads, not yet answered.
+    /// Number of unanswered requests. Each part of a read counts separately.
     in_flight: usize,
-    /// Waits until the peer's incarnation is durable; frames before that break the protocol.
+    /// The handshake is waiting for the peer's incarnation to become durable. Input before then violates the protocol.
     handshaking: bool,
 }
 
-/// All connections.
+/// All inbound connections of a store.
 #[derive(Default)]
 pub(crate) struct Conns {
     open: BTreeMap<ConnId, Conn>,
+    /// Connections with output in this iteration.
     unsent: Vec<ConnId>,
-    /// No more bytes than these are unsent on all of them.
+    /// Upper bound on the unsent bytes of all connections. It is recomputed only when it exceeds its limit.
     total_backlog_bytes: usize,
-    /// Answers to reads that this turn has gathered.
+    /// Bytes of read replies buffered in this iteration.
     iteration_reply_bytes: usize,
-    /// Incomplete messages, as long as they will be.
+    /// Bytes reserved for partially received messages, at their full length.
     total_partial_bytes: usize,
-    /// Hellos that were refused.
+    /// Number of rejected handshakes.
     rejected_handshakes: u64,
 }
 
 impl Conn {
-    /// What the turn sends on it; its first use in a turn puts it into the list of those with something to send.
+    /// Returns the output buffer, ready for a new frame. The first use in an iteration adds the connection to `unsent`.
     fn out(&mut self, conn: ConnId, unsent: &mut Vec<ConnId>) -> &mut Vec<u8> {
         self.finish_open_reply();
         if self.out.is_empty() {
@@ -73,6 +78,7 @@ impl Conn {
         &mut self.out
     }
 
+    /// Completes the frame of the open read reply, or removes the frame if it is empty.
     fn finish_open_reply(&mut self) {
         let Some((id, start)) = self.open_reply.take() else { return };
         if self.out.len() == start + frame::FRAME_HEADER_BYTES {
@@ -83,14 +89,15 @@ impl Conn {
 }
 
 impl Conns {
-    /// The buffer of a connection, to encode an answer into it.
+    /// Returns the buffer for encoding one reply, and counts the request as answered. Returns `None` if the connection
+    /// is closed.
     pub(crate) fn reply_buffer(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
         let open = self.open.get_mut(&conn)?;
         open.in_flight = open.in_flight.saturating_sub(1);
         Some(open.out(conn, &mut self.unsent))
     }
 
-    /// The same for the answer to a part of a read. Parts that are answered one after the other travel in one message.
+    /// Like [`Conns::reply_buffer`], for one part of a read. Consecutive parts of the same request share one message.
     pub(crate) fn read_reply_buffer(&mut self, conn: ConnId, id: u64) -> Option<&mut Vec<u8>> {
         let open = self.open.get_mut(&conn)?;
         open.in_flight = open.in_flight.saturating_sub(1);
@@ -103,14 +110,14 @@ impl Conns {
         Some(&mut open.out)
     }
 
-    /// So many answers more are to come: a read turned out to have several parts, or a buffer was asked for too soon.
+    /// Counts `more` additional replies as outstanding, because a read has several parts or a reply was rolled back.
     pub(crate) fn add_in_flight(&mut self, conn: ConnId, more: usize) {
         if let Some(open) = self.open.get_mut(&conn) {
             open.in_flight += more;
         }
     }
 
-    /// Sends what the turn gathered. The host closes connections whose other side does not read.
+    /// Passes this iteration's output to the host. The host closes connections whose remote side stops reading.
     pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
         self.iteration_reply_bytes = 0;
         for conn in self.unsent.drain(..) {
@@ -131,12 +138,13 @@ impl Conns {
         self.total_backlog_bytes.max(self.iteration_reply_bytes) > TOTAL_BACKLOG_BYTES_MAX
     }
 
-    /// An answer of so many bytes was gathered.
+    /// Counts a buffered read reply toward the overload limit.
     pub(crate) fn count_reply_bytes(&mut self, bytes: usize) {
         self.iteration_reply_bytes += bytes;
     }
 
-    /// Counts anew what a connection has of incomplete messages; false when that is more than there is room for.
+    /// Updates the accounting of partial messages for `conn`. Returns `false` if a client grew the total beyond its
+    /// limit.
     fn update_partial_bytes(&mut self, conn: ConnId) -> bool {
         let Some(open) = self.open.get_mut(&conn) else { return true };
         let (before, now) = (open.partial_bytes, open.decoder.reserved_bytes());
@@ -145,17 +153,17 @@ impl Conns {
         now <= before || open.role == Role::Store || self.total_partial_bytes <= TOTAL_PARTIAL_BYTES_MAX
     }
 
-    /// Whether a connection takes its answers too slowly to be read for.
+    /// Returns whether `conn` has too much unsent output to be served another read.
     pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
         self.unsent_bytes(host, conn) > if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { BACKLOG_BUSY_BYTES }
     }
 
-    /// Bytes of the longest answer that may be given now.
+    /// Returns the size of the largest read reply that the current load allows.
     pub(crate) fn max_reply_bytes(&self) -> usize {
         if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
     }
 
-    /// Bytes of answers that a connection has not taken yet.
+    /// Returns the reply bytes of `conn` that are buffered here or in the host.
     fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
         host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, |open| open.out.len())
     }
@@ -164,12 +172,12 @@ impl Conns {
         self.open.len()
     }
 
-    /// Whether a store is at the other end.
+    /// Returns whether the remote side is a store.
     pub(super) fn is_peer(&self, conn: ConnId) -> bool {
         self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
     }
 
-    /// The most requests that a connection waits for, and the most bytes that one has not taken.
+    /// Returns the largest number of unanswered requests, and of unsent bytes, on any connection.
     pub(crate) fn max_queue_depths<H: Host>(&self, host: &H) -> (usize, usize) {
         let each = self.open.iter().map(|(conn, open)| (open.in_flight, host.backlog_bytes(*conn) + open.out.len()));
         each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
@@ -210,11 +218,11 @@ impl<H: Host> Store<H> {
     fn on_handshake(&mut self, conn: ConnId, hello: &Hello) {
         let status = self.validate_handshake(hello);
         if status != HandshakeStatus::Accepted {
-            // Who comes again and again is not to fill the disk with it.
+            // Rate-limit this warning: a peer that reconnects in a loop would flood the log.
             self.net.conns.rejected_handshakes += 1;
             if self.net.conns.rejected_handshakes.is_power_of_two() {
-                let so_far = self.net.conns.rejected_handshakes;
-                tracing::warn!(?conn, ?status, from = %hello.from, role = ?hello.role, so_far, "connection refused");
+                let total = self.net.conns.rejected_handshakes;
+                tracing::warn!(?conn, ?status, from = %hello.from, role = ?hello.role, total, "handshake rejected");
             }
             self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
             self.host.close(conn);
@@ -236,7 +244,7 @@ impl<H: Host> Store<H> {
         };
         self.net.conns.open.insert(conn, open);
         if is_new_peer {
-            // Welcome only when a wiped copy of that store could no longer pass for it.
+            // Accept the peer only once its incarnation is durable, so that a wiped copy of it is rejected later.
             self.persist_peer(hello.from, hello.incarnation, conn);
         } else {
             self.accept_handshake(conn);
@@ -249,6 +257,7 @@ impl<H: Host> Store<H> {
         if !hello.is_version_compatible() {
             return HandshakeStatus::UnsupportedVersion;
         }
+        // A client may leave the cluster id and the target unset. A store must name the cluster.
         if wrong_cluster && (hello.cluster != Default::default() || hello.role == Role::Store) {
             return HandshakeStatus::WrongCluster;
         }
@@ -298,14 +307,14 @@ impl<H: Host> Store<H> {
             match open.decoder.next() {
                 Ok(None) if self.net.conns.update_partial_bytes(conn) => return,
                 Ok(None) => {
-                    tracing::warn!(?conn, "closed: clients together send more at once than there is room for");
+                    tracing::warn!(?conn, "closing connection: memory limit for partial requests exceeded");
                     self.net.conns.remove(conn);
                     self.host.close(conn);
                     return;
                 }
                 Ok(Some(message)) => self.on_message(now, conn, message),
                 Err(error) => {
-                    tracing::warn!(?conn, %error, "closed: it breaks the protocol");
+                    tracing::warn!(?conn, %error, "closing connection: protocol violation");
                     self.counters.bad_frames += 1;
                     self.net.conns.remove(conn);
                     self.host.close(conn);
@@ -335,13 +344,14 @@ impl<H: Host> Store<H> {
                 }
             }
             _ => {
-                tracing::warn!(?conn, kind = ?message.kind, "closed: not a message for this store from such a peer");
+                tracing::warn!(?conn, kind = ?message.kind, "closing connection: message kind not allowed for this role");
                 self.net.conns.remove(conn);
                 self.host.close(conn);
             }
         }
     }
 
+    /// Replies to a write request, with one result per operation.
     pub(crate) fn send_write_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;
         let mut header = self.status_header(Some(slot), Status::Ok);
@@ -351,11 +361,12 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// Refuses a message as a whole, without a shard.
+    /// Rejects a request with a status that concerns no particular shard.
     pub(crate) fn reject(&mut self, reply_to: ReplyTo, status: Status) {
         self.reject_with(reply_to, self.status_header(None, status));
     }
 
+    /// Rejects a request, or one part of a read, with `header`, and counts the rejection.
     pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
         self.counters.rejected += 1;
         match header.status {
@@ -365,7 +376,7 @@ impl<H: Host> Store<H> {
             Status::Unknown => self.counters.unknown_outcomes += 1,
             _ => {}
         }
-        // A read may be refused as late as at its answer.
+        // A rejection reports no store time, even if the header was prepared for a reply.
         let header = StatusHeader { store_us: 0, ..header };
         if let Some(shard) = reply_to.part {
             if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
@@ -376,14 +387,14 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// A status header of this store, about one of its shards.
+    /// Builds a reply header. With a `slot`, the header includes the shard's leader hint and applied index.
     pub(crate) fn status_header(&self, slot: Option<Slot>, status: Status) -> StatusHeader {
         let mut header = StatusHeader { epoch: self.config.map.epoch, ..StatusHeader::new(status) };
         if let Some(state) = slot.and_then(|slot| self.shards.get(slot)) {
             header.shard = state.shard;
             header.generation = state.generation;
             header.leader = state.replica.leader_hint();
-            // A follower does not know what the leader would stamp now.
+            // Only the leader knows the current log time.
             if state.replica.is_leader() {
                 header.log_time_ms = state.replica.log_time_now(self.timing.iteration_start());
             }
@@ -392,6 +403,7 @@ impl<H: Host> Store<H> {
         header
     }
 
+    /// Replies with the cluster map, or with only a header if the client's epoch is current.
     fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
         let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes.len());

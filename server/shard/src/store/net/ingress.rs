@@ -1,5 +1,7 @@
-//! What a turn takes in: all that peers say, and so much of clients that the turn soon ends. Else heartbeats and votes of all shards would wait
-//! behind whatever thousands of clients ask at once, and leaders be taken for dead.
+//! Fair ingress: each iteration processes all peer input, but only a limited amount of client input.
+//!
+//! Client input beyond `ingress_bytes` is deferred to later iterations, in arrival order. Otherwise heartbeats and
+//! votes would queue behind the requests of thousands of clients, and followers would start needless elections.
 
 use crate::host::{Host, NetEvent};
 use crate::store::Store;
@@ -8,15 +10,16 @@ use ringkv_wire::hello::Role;
 use ringkv_wire::ids::Now;
 use std::collections::VecDeque;
 
-/// No more than so many turns' worth waits: turns are as long as they must be then, and clients feel it, who wait for answers.
+/// Maximum deferred input, in multiples of one iteration's budget. The excess is processed at once. Iterations then
+/// take longer, which slows the clients down.
 const BACKLOG_ITERATIONS_MAX: usize = 256;
 
-/// What clients sent and the store has not looked at yet.
+/// The queue of deferred client input.
 #[derive(Default)]
 pub(super) struct Ingress {
-    /// Empty between turns: its memory is used again.
+    /// An empty vector, kept between iterations to reuse its allocation.
     scratch: Vec<NetEvent>,
-    /// Oldest first.
+    /// Deferred events, oldest first.
     deferred: VecDeque<NetEvent>,
     bytes: usize,
 }
@@ -34,7 +37,7 @@ impl Ingress {
     }
 }
 
-/// Its bytes; one for an event without any, which takes its time too.
+/// Returns the event's cost against the budget: its bytes, and at least 1.
 fn event_cost(event: &NetEvent) -> usize {
     if let NetEvent::Received { bytes, .. } = event { bytes.len().max(1) } else { 1 }
 }
@@ -52,7 +55,8 @@ impl Net {
         !self.ingress.deferred.is_empty()
     }
 
-    /// Of a connection that is not known yet the first event is still waiting, or it is the one that tells of it.
+    /// Returns whether `event` belongs to a peer. Data on an unknown connection counts as client input, because that
+    /// connection's `Opened` event may still be deferred.
     fn is_peer_event(&mut self, event: &NetEvent) -> bool {
         match event {
             NetEvent::Opened { hello, inbound, .. } => !inbound || hello.role == Role::Store,
@@ -70,7 +74,6 @@ impl<H: Host> Store<H> {
         self.net.ingress.scratch = events;
     }
 
-    /// Looks at these events, or leaves some of them to the next turns.
     fn dispatch_or_defer(&mut self, now: Now, events: &mut Vec<NetEvent>) {
         let budget_bytes = self.config.limits.ingress_bytes;
         if self.net.ingress.deferred.is_empty() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes {
@@ -83,6 +86,7 @@ impl<H: Host> Store<H> {
                 self.net.ingress.push(event);
             }
         }
+        // Process one budget of client input, and more if the backlog would exceed its maximum.
         let left = self.net.ingress.bytes.saturating_sub(budget_bytes).min(budget_bytes * BACKLOG_ITERATIONS_MAX);
         while self.net.ingress.bytes > left {
             let Some(event) = self.net.ingress.pop() else { return };

@@ -1,4 +1,8 @@
-//! Links to the stores with which this one shares a shard: one for control, one for bulk, each opened by its sender.
+//! Outbound links to peers, which are the stores that share a shard with this one.
+//!
+//! Each peer has a control link for Raft messages and a bulk link for snapshots, so that a snapshot never delays a
+//! heartbeat. After the handshake, a link carries data in one direction; the peer replies over its own links. A link
+//! that is down or congested drops messages, and the senders retry.
 
 use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
@@ -12,13 +16,14 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::BTreeMap;
 
-/// First wait after a failed connection, ns; doubled up to the longest.
+/// Initial reconnect backoff, ns. It doubles with each failure.
 const RETRY_MIN_NS: u64 = 20_000_000;
+/// Maximum reconnect backoff, ns.
 const RETRY_MAX_NS: u64 = 500_000_000;
-/// Above this many unsent bytes a link takes no entries: Raft sends them again. Votes and heartbeats must not wait behind
-/// more than that.
+/// Unsent bytes above which a control link drops messages with entries, which Raft resends. This bounds the delay of
+/// votes and heartbeats.
 const CONTROL_BACKLOG_BYTES: usize = 1 << 20;
-/// Above this many unsent bytes a bulk link takes nothing.
+/// Unsent bytes above which a bulk link drops all messages.
 const BULK_BACKLOG_BYTES: usize = 16 << 20;
 
 enum LinkState {
@@ -30,21 +35,22 @@ enum LinkState {
 struct PeerLink {
     state: LinkState,
     failures: u32,
-    /// It had too much unsent when last looked at.
+    /// The host's backlog exceeded the link's limit at the last check.
     congested: bool,
-    /// Frames of this turn, and where the one begins that takes further peer messages.
+    /// The frames of this iteration.
     out: Vec<u8>,
+    /// Offset in `out` of the unfinished frame, which accepts further Raft messages.
     open_frame: Option<usize>,
-    /// How long they were in the last turn that sent something: the next one gets room for twice as much.
+    /// Size of the last output. The next buffer reserves twice as much.
     last_out_bytes: usize,
 }
 
-/// Links to all peers.
+/// The links to all peers.
 pub(crate) struct PeerLinks {
     by_peer: BTreeMap<(StoreId, Link), PeerLink>,
-    /// When the next connection is tried, boot ns.
+    /// Time of the next connection attempt, boot ns.
     next_connect_ns: u64,
-    /// Peers that welcomed this store, so that they know its incarnation.
+    /// Peers that have accepted a handshake from this store, and have therefore recorded its incarnation.
     accepted_by: Vec<StoreId>,
     peers: Vec<StoreId>,
 }
@@ -80,12 +86,12 @@ impl PeerLinks {
             .is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
     }
 
-    /// When the next connection is tried, boot ns.
+    /// Returns the time of the next connection attempt, boot ns.
     pub(crate) fn next_deadline_ns(&self) -> u64 {
         self.next_connect_ns
     }
 
-    /// Opens what is down and due.
+    /// Connects the links that are down and whose backoff has ended.
     pub(crate) fn tick<H: Host>(&mut self, now: Now, host: &H, config: &StoreConfig) {
         if now.boot_ns < self.next_connect_ns {
             return;
@@ -112,7 +118,7 @@ impl PeerLinks {
         }
     }
 
-    /// Whether a connection is one of them.
+    /// Returns whether `conn` is an outbound link.
     pub(super) fn is_link(&mut self, conn: ConnId) -> bool {
         self.find_by_conn(conn).is_some()
     }
@@ -128,7 +134,7 @@ impl PeerLinks {
             .map(|(&(peer, _), peer_link)| (peer, peer_link))
     }
 
-    /// A connection is gone; when it was a link it is tried again later.
+    /// Schedules a reconnect with jittered exponential backoff, if the closed connection was a link.
     pub(super) fn on_closed(&mut self, now: Now, conn: ConnId, random: u64) {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
@@ -141,10 +147,10 @@ impl PeerLinks {
         self.next_connect_ns = self.next_connect_ns.min(retry_ns);
     }
 
-    /// Queues a Raft message. When the link is down or full it is dropped, as the network might.
+    /// Queues a Raft message. It is dropped if the link is down, or if it carries entries and the link is congested.
     pub(crate) fn send(&mut self, to: StoreId, message: &PeerMessage) {
         let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Control)) else { return };
-        // Also within a turn: all groups of a peer that has come back want their entries at once.
+        // Also limit this iteration's output: when a peer returns, all of its shards need entries at once.
         let full = peer_link.congested || peer_link.out.len() > CONTROL_BACKLOG_BYTES;
         if !matches!(peer_link.state, LinkState::Up { .. }) || (full && has_entries(&message.body)) {
             return;
@@ -162,7 +168,7 @@ impl PeerLinks {
         message.encode(&mut peer_link.out);
     }
 
-    /// Queues a whole message on the bulk link; `false` when it is down.
+    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested.
     pub(crate) fn send_bulk(&mut self, to: StoreId, kind: Kind, body: &[u8]) -> bool {
         let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Bulk)) else { return false };
         if !matches!(peer_link.state, LinkState::Up { .. })
@@ -175,7 +181,7 @@ impl PeerLinks {
         true
     }
 
-    /// Sends what the turn gathered.
+    /// Passes this iteration's output to the host, and updates each link's congestion flag.
     pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
         for (&(_, link), peer_link) in &mut self.by_peer {
             peer_link.close_frame();
@@ -201,16 +207,16 @@ impl PeerLink {
 }
 
 impl<H: Host> Store<H> {
-    /// The other side answered our hello.
+    /// Handles the peer's reply to this store's hello.
     pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
         let Some((peer, _)) = self.net.links.find_by_conn(conn) else {
             self.host.close(conn);
             return;
         };
-        let same = self.admission.accepts(peer, hello.incarnation);
-        if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same {
+        let same_incarnation = self.admission.accepts(peer, hello.incarnation);
+        if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same_incarnation {
             let status = hello.status;
-            tracing::warn!(store = %self.config.id, %peer, ?status, same, "link refused");
+            tracing::warn!(store = %self.config.id, %peer, ?status, same_incarnation, "peer handshake failed");
             self.host.close(conn);
             self.net.links.on_closed(now, conn, self.host.random());
             return;
@@ -223,7 +229,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    /// The link's other side is known and durable here. `false` when `conn` is no link.
+    /// Marks a link as established, once the peer's incarnation is durable. Returns `false` if `conn` is not a link.
     pub(super) fn mark_link_up(&mut self, conn: ConnId) -> bool {
         let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return false };
         peer_link.state = LinkState::Up { conn };

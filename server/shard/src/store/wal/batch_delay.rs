@@ -1,32 +1,40 @@
-//! After a turn that logged much, what comes in next may gather for a moment. A turn costs wake-ups, messages to every peer, and a write and a
-//! flush of the disk, here and there, however little it does: without a rest, a store that is asked for 100,000 writes a second at any time
-//! does so in batches just small enough to fill the machine's processors.
+//! Adaptive group-commit delay.
+//!
+//! Every iteration that writes has a fixed cost: wake-ups, a message to each peer, and a WAL write plus fsync on every
+//! replica. Without a delay, a steady write load is served in batches so small that this cost saturates the CPUs. After
+//! an iteration that appended many records, the store therefore asks the host to wait, so that the next batch is
+//! larger.
+//!
+//! There is no delay if a read was served in the last 10 ms. Only the glommio host applies the delay, for at most 1 ms,
+//! and only on cores that share a CPU.
 
 use crate::host::Host;
 use crate::store::Store;
 use ringkv_storage::wal::Record;
 
-/// What a record earns. A store that logs one less often does not rest in effect: its turns are further apart than that.
+/// Delay credited per appended record, ns. If records arrive further apart than this, the delay has no effect.
 const CREDIT_PER_RECORD_NS: u64 = 150_000;
-/// And each of its bytes: clients gather dozens of operations in one.
+/// Delay credited per byte of an entry, ns. Clients batch dozens of operations into one entry.
 const CREDIT_PER_BYTE_NS: u64 = 75;
-/// So much of a turn's earnings is no rest, and no record earns more: who writes one key after the other waits for nothing.
+/// Credit subtracted in each iteration, and the maximum credit of one record, ns. A client that writes one key at a
+/// time therefore never waits.
 const CREDIT_THRESHOLD_NS: u64 = 4 * CREDIT_PER_RECORD_NS;
-/// Nobody rests who was read from so recently: the next read would wait.
+/// Time after a read during which there is no delay, to keep read latency low, ns.
 const RECENT_READ_NS: u64 = 10_000_000;
 
-/// What happened since the last turn's end.
+/// The recent activity from which the delay is computed.
 #[derive(Default)]
 pub(crate) struct BatchDelay {
-    /// By what was given to the log.
+    /// Credit from the records appended in this iteration, ns.
     credit_ns: u64,
-    /// Keys ever read, then, and when there was one more, boot ns.
+    /// The store's `reads` counter at the end of the last iteration.
     reads: u64,
+    /// Start of the last iteration that served a read, boot ns.
     last_read_ns: u64,
 }
 
 impl BatchDelay {
-    /// These go to the log.
+    /// Adds the credit for records that are being appended to the WAL.
     pub(super) fn on_wal_append(&mut self, records: &[Record]) {
         for record in records {
             self.add_credit(if let Record::Entry(entry) = record { entry.body.len() } else { 0 });
@@ -37,7 +45,8 @@ impl BatchDelay {
         self.credit_ns += (CREDIT_PER_RECORD_NS + record_bytes as u64 * CREDIT_PER_BYTE_NS).min(CREDIT_THRESHOLD_NS);
     }
 
-    /// How long things may gather after a turn that began `now_ns`, ns; none while somebody reads.
+    /// Returns the delay after the iteration that began at `now_ns`, and resets the credit. Returns `None` after a
+    /// recent read.
     fn take_delay_ns(&mut self, now_ns: u64, reads: u64) -> Option<u64> {
         let credit_ns = std::mem::take(&mut self.credit_ns);
         if std::mem::replace(&mut self.reads, reads) != reads {
@@ -49,11 +58,11 @@ impl BatchDelay {
 }
 
 impl<H: Host> Store<H> {
-    /// Ends a turn.
+    /// Passes the delay to the host, at the end of an iteration.
     pub(crate) fn apply_batch_delay(&mut self) {
         let delay_ns =
             self.timing.batch_delay.take_delay_ns(self.timing.iteration_start().boot_ns, self.counters.reads);
-        // Who has put off some of what came is in a hurry: the host then has clients take turns in small shares.
+        // Deferred input cancels the delay. The host then returns to reading clients round-robin in small quotas.
         self.host.delay_next_poll(delay_ns.filter(|_| !self.net.has_deferred_input()));
     }
 }

@@ -1,4 +1,8 @@
-//! From effects to the log: one commit a turn for all shards, and what waits for it.
+//! Group commit: the records of all shards in one iteration go into one WAL batch.
+//!
+//! Each batch has follow-up actions that must wait until it is durable. Several batches may be in flight, and their
+//! actions are released in submission order. This enforces Raft's rule that state is persisted before it is promised to
+//! a peer.
 
 use crate::host::Host;
 use crate::store::wal::WalState;
@@ -11,21 +15,22 @@ use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
 use std::pin::Pin;
 
-/// A commit in flight and what its durability releases.
+/// The actions that wait for one batch to become durable.
 #[derive(Default)]
 struct AfterSync {
-    /// (shard, ticket): told to Raft.
+    /// The sequence number to report as persisted to each shard's Raft replica.
     persist_seqs: Vec<(ShardId, u64)>,
-    /// Messages that promise durability.
+    /// Messages that promise durability, such as votes and acknowledgments.
     messages: Vec<(StoreId, PeerMessage)>,
-    /// Flushes of what was applied: not before the log holds it durably.
+    /// Flushes and tree replacements, which must not get ahead of the WAL.
     tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// Commits in flight, oldest first; they end in this order.
+/// The batch being built and the batches in flight.
 pub(super) struct WalBatches {
+    /// Batches in flight with their sequence numbers, oldest first.
     pending: VecDeque<(u64, AfterSync)>,
-    /// What this turn gathers.
+    /// The records of the batch being built. `current` holds its follow-up actions.
     records: Vec<Record>,
     current: AfterSync,
     next_seq: u64,
@@ -103,7 +108,8 @@ impl<D: Disk> WalState<D> {
 }
 
 impl<H: Host> Store<H> {
-    /// Writes what the turn gathered. What promises durability waits for the newest commit in flight.
+    /// Submits the queued records as one batch. If there are none, the queued messages wait for the newest batch in
+    /// flight, or are sent at once if there is no such batch.
     pub(crate) fn submit_wal_batch(&mut self) {
         self.wal.unsubmitted_bytes = 0;
         let current = std::mem::take(&mut self.wal.batches.current);
@@ -112,7 +118,7 @@ impl<H: Host> Store<H> {
             return;
         }
         if records.is_empty() {
-            assert!(current.persist_seqs.is_empty(), "a ticket without a record");
+            assert!(current.persist_seqs.is_empty(), "a replica awaits a sync but queued no record");
             match self.wal.batches.pending.back_mut() {
                 Some((_, batch)) => batch.messages.extend(current.messages),
                 None => current.messages.iter().for_each(|(to, message)| self.net.links.send(*to, message)),
@@ -130,6 +136,7 @@ impl<H: Host> Store<H> {
         });
     }
 
+    /// Releases the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
     pub(crate) fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
         if let Err(error) = result {
             self.wal.batches.pending.clear();

@@ -1,4 +1,7 @@
-//! HEADER NEEDED.
+//! WAL maintenance: prepares the next segment and recycles old ones, in periodic rounds.
+//!
+//! Each round also starts the work that depends on the state of the WAL: flushes that release old segments,
+//! compactions, and Raft log compaction.
 
 use crate::host::Host;
 use crate::store::wal::WalState;
@@ -7,9 +10,9 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 
-/// Between two looks after the log while it grows, ns.
+/// Interval between rounds while the WAL is active, ns.
 const WAL_MAINTENANCE_NS: u64 = 10_000_000;
-/// The same while it does not, ns.
+/// Interval between rounds while the WAL is idle, ns.
 const WAL_MAINTENANCE_IDLE_NS: u64 = 500_000_000;
 /// Pause after a maintenance round that failed, ns.
 const WAL_MAINTENANCE_RETRY_NS: u64 = 20 * WAL_MAINTENANCE_NS;
@@ -35,6 +38,7 @@ impl<D: Disk> WalState<D> {
 }
 
 impl<H: Host> Store<H> {
+    /// Starts a round if one is due. A task is spawned only if the WAL has segments to prepare or recycle.
     pub(crate) fn maintain_wal(&mut self, now: Now) {
         if self.wal.maintaining || now.boot_ns < self.wal.next_maintain_ns {
             return;
@@ -54,12 +58,13 @@ impl<H: Host> Store<H> {
     pub(crate) fn on_wal_maintained(&mut self, now: Now, result: Result<(), StorageError>) {
         assert!(self.wal.maintaining, "WAL maintenance finished without being started");
         self.wal.maintaining = false;
-        // By a record of the log's own: a quiet store would seem sound until its next commit.
+        // A write of the WAL's own records can poison it. Fail now, or an idle store would appear healthy until its
+        // next append.
         if let Err(error @ StorageError::Poisoned { .. }) = result {
             return self.fail(now, error);
         }
         if let Err(error) = &result {
-            tracing::warn!(store = %self.config.id, %error, "the log's next segment cannot be prepared");
+            tracing::warn!(store = %self.config.id, %error, "cannot prepare the next WAL segment; retrying");
         }
         let pause_ns = if result.is_ok() { WAL_MAINTENANCE_NS } else { WAL_MAINTENANCE_RETRY_NS };
         self.after_wal_maintenance(now, pause_ns, self.wal.storage.needs_maintenance());

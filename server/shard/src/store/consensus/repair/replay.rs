@@ -1,4 +1,7 @@
-//! The tables of a peer take the place of damaged ones, and what they lack is redone from the own log.
+//! The second half of a repair: installs a peer's tables, and replays the entries after them from the local log.
+//!
+//! Applying is paused from the start of the replacement until the replay reaches the last committed entry. A crash
+//! leaves either the old tree or the new one.
 
 use crate::host::Host;
 use crate::store::consensus::replica::Repair;
@@ -14,23 +17,26 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use std::rc::Rc;
 
-/// Entries read from the log for one turn of redo, encoded bytes.
+/// Encoded bytes of entries read from the WAL per replay step.
 const REPLAY_BATCH_BYTES: usize = 1 << 20;
 
 impl<H: Host> Store<H> {
-    /// Whether tables that reflect `index` can take the place of the damaged ones: the log holds all that follows.
+    /// Returns whether this tree is corrupt and tables flushed at (`index`, `term`) can replace it. The local log must
+    /// hold all later entries.
     pub(in crate::store::consensus) fn can_repair_from(&self, slot: Slot, index: u64, term: u64) -> bool {
         let state = &self.shards[slot];
         let local_term = state.replica.raft.term_at(index);
         if local_term.is_some_and(|local_term| local_term != term) {
-            tracing::error!(shard = %state.shard, index, term, ?local_term, "a peer's tables contradict the log");
+            tracing::error!(shard = %state.shard, index, term, ?local_term, "cannot repair: peer's tables contradict the local log");
             return false;
         }
         state.replica.repair.is_corrupt() && index >= state.replica.wal_flushed_index && local_term.is_some()
     }
 
-    /// All is here: replaces the tree and leaves the log alone. Committed entries are held back from now on until the new
-    /// tree has caught up. `None`: done; else it must wait.
+    /// Starts replacing the tree with the completely received tables, and pauses applying. The log is not changed.
+    ///
+    /// Returns `incoming` if the replacement must wait: this replica leads, has not yet committed the tables' index, or
+    /// is still replaying.
     pub(in crate::store::consensus) fn replace_tree(
         &mut self,
         slot: Slot,
@@ -38,7 +44,7 @@ impl<H: Host> Store<H> {
     ) -> Option<IncomingSnapshot<DiskOf<H>>> {
         let state = &mut self.shards[slot];
         if self.failed.is_some() {
-            return None; // What the tables reflect may never be durable in the log.
+            return None; // The tables' entries may never become durable in the WAL.
         }
         let replaying = state.replica.repair.apply_paused && !state.replica.repair.state_lost;
         if state.replica.is_leader() || state.replica.last_delivered < incoming.flush_point.index || replaying {
@@ -51,7 +57,8 @@ impl<H: Host> Store<H> {
         let (shard, tree) = (state.shard, state.tree.clone());
         let budget = self.config.limits.session_bytes;
         let mailbox = self.mailbox.clone();
-        // Not before the log holds durably what the tables reflect: they would look like an installed snapshot.
+        // Wait until the tables' entries are durable in the WAL. Otherwise recovery would mistake the tables for an
+        // installed snapshot.
         self.wal.spawn_after_sync(&self.host, async move {
             let installed = receiver.install(at.clone(), &ids).await;
             let installed_new = installed.is_ok();
@@ -71,7 +78,8 @@ impl<H: Host> Store<H> {
         None
     }
 
-    /// The tree was replaced, or was not. `new`: its tables are others now.
+    /// Handles the end of a tree replacement. `installed_new` tells whether the tables were replaced, even if `result`
+    /// is an error.
     pub(in crate::store::consensus) fn on_tree_replaced(
         &mut self,
         slot: Slot,
@@ -84,7 +92,7 @@ impl<H: Host> Store<H> {
         let (shard, generation) = (state.shard, state.generation);
         state.replica.repair.task_running = false;
         if self.failed.is_some() {
-            return; // Nothing is acknowledged any more; a restart redoes what is missing.
+            return; // The store acknowledges nothing now. Recovery will replay the missing entries.
         }
         match result {
             Ok(sessions) => {
@@ -99,14 +107,15 @@ impl<H: Host> Store<H> {
                 state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
                 let (id, index) = (self.config.id, at.index);
-                tracing::info!(store = %id, %shard, %from, index, "a damaged tree is replaced by a peer's tables");
+                tracing::info!(store = %id, %shard, %from, index, "replaced corrupt tree with a peer's tables");
                 self.update_flushed_index(slot);
                 let body = SnapshotBody::Installed { index };
                 self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
             }
             Err(error) => {
-                tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "a damaged tree is not repaired");
-                // Memory does not fit tables that are new: only others help.
+                tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "tree repair failed; retrying");
+                // If the tables were replaced, the state in memory no longer matches them. Only another repair can
+                // restore it.
                 state.replica.repair.state_lost |= installed_new;
                 self.send_snapshot_aborted(shard, from, snapshot);
             }
@@ -114,7 +123,8 @@ impl<H: Host> Store<H> {
         self.catch_up(slot);
     }
 
-    /// Applies what was held back: from memory, or else from the log on disk, a piece at a time.
+    /// Replays the entries that were held back, from memory or else from the WAL in batches. Resumes normal applying
+    /// once the replay has caught up.
     pub(in crate::store::consensus) fn catch_up(&mut self, slot: Slot) {
         if self.shards[slot].replica.repair.state_lost {
             return;
@@ -130,7 +140,7 @@ impl<H: Host> Store<H> {
         }
         let (shard, is_corrupt) = (state.shard, state.replica.repair.is_corrupt());
         if self.is_memory_full() && !is_corrupt {
-            // Goes on when some of it was flushed.
+            // `repair_tick` resumes the replay after a flush has freed memory.
             self.shards[slot].replica.repair.task_running = false;
             return;
         }
@@ -143,14 +153,14 @@ impl<H: Host> Store<H> {
         });
     }
 
-    /// The next entry to redo, when memory holds it.
+    /// Returns the next entry to replay, if Raft still has it in memory.
     fn next_replay_entry(&self, slot: Slot) -> Option<Entry> {
         let replica = &self.shards[slot].replica;
         let next = replica.applied + 1;
         replica.raft.entry(next).filter(|_| next <= replica.last_delivered).cloned()
     }
 
-    /// Entries for the redo came from the log.
+    /// Applies a batch of entries that was read from the WAL, and continues the replay.
     pub(crate) fn on_replay_read(&mut self, slot: Slot, result: Result<Vec<Entry>, StorageError>) {
         let state = &mut self.shards[slot];
         state.replica.repair.task_running = false;
@@ -161,7 +171,7 @@ impl<H: Host> Store<H> {
         let lost = || StorageError::Corruption {
             path: format!("shard {shard}"),
             offset: 0,
-            expected: format!("entry {next} in the log"),
+            expected: format!("entry {next} in the WAL"),
             got: "none".into(),
         };
         match result.and_then(|entries| if entries.is_empty() { Err(lost()) } else { Ok(entries) }) {
