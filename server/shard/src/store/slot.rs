@@ -3,7 +3,7 @@
 /// Index of a shard in its store's `Shards`. Slots are assigned when the store opens and are not persisted.
 ///
 /// The result of a task names its shard by `ShardId`, and the event loop looks the slot up again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot(usize);
 
 impl Slot {
@@ -15,11 +15,5 @@ impl Slot {
 
     pub(super) fn index(self) -> usize {
         self.0
-    }
-}
-
-impl Default for Slot {
-    fn default() -> Slot {
-        Slot::FIRST
     }
 }

@@ -123,13 +123,11 @@ impl<H: Host> Store<H> {
         assert!(state.tree.flushed().is_none_or(|last| last.index < index), "flush points must increase");
         let flush = state.tree.flush(at, records);
         let mailbox = self.mailbox.clone();
-        self.wal.spawn_after_sync(
-            &self.host,
-            self.throttled(async move {
-                let result = flush.await;
-                mailbox.post(TaskResult::Flushed { shard, index, result });
-            }),
-        );
+        let task = self.throttled(async move {
+            let result = flush.await;
+            mailbox.post(TaskResult::Flushed { shard, index, result });
+        });
+        self.wal.spawn_after_sync(&self.host, task);
     }
 
     pub(crate) fn on_flushed(&mut self, now: Now, shard: ShardId, index: u64, result: Result<(), StorageError>) {

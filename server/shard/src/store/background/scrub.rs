@@ -24,20 +24,44 @@ pub(super) struct Scrub {
     credit_bytes: i64,
 }
 
+impl Scrub {
+    /// Grants one tick's credit. Returns whether a pass is in progress, after starting a new one if it is due.
+    fn refill(&mut self, now: Now, step_bytes: u64) -> bool {
+        let step_bytes = step_bytes as i64;
+        self.credit_bytes = (self.credit_bytes + step_bytes).min(step_bytes);
+        if self.slot == Slot::FIRST && self.position == ScrubCursor::default() {
+            if now.boot_ns < self.next_pass_ns {
+                return false;
+            }
+            self.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
+        }
+        true
+    }
+
+    /// Starts a step if there is credit and no step is running. Returns the position to read from.
+    fn begin_step(&mut self) -> Option<ScrubCursor> {
+        if self.credit_bytes <= 0 || self.running {
+            return None;
+        }
+        self.running = true;
+        Some(self.position)
+    }
+
+    /// Records a step that read `bytes`. `next` is `None` at the end of a tree.
+    fn finish_step(&mut self, next: Option<ScrubCursor>, bytes: u64) {
+        assert!(self.running, "a scrub step finished without being started");
+        self.running = false;
+        self.credit_bytes = self.credit_bytes.saturating_sub_unsigned(bytes);
+        self.position = next.unwrap_or_default();
+    }
+}
+
 impl<H: Host> Store<H> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
-        let due = self.scrub_step_bytes() as i64;
-        self.background.scrub.credit_bytes = (self.background.scrub.credit_bytes + due).min(due);
-        let at_start =
-            self.background.scrub.slot == Slot::FIRST && self.background.scrub.position == ScrubCursor::default();
-        if at_start && now.boot_ns < self.background.scrub.next_pass_ns {
-            return;
+        if self.background.scrub.refill(now, self.scrub_step_bytes()) {
+            self.continue_scrub();
         }
-        if at_start {
-            self.background.scrub.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
-        }
-        self.continue_scrub();
     }
 
     fn scrub_step_bytes(&self) -> u64 {
@@ -46,11 +70,8 @@ impl<H: Host> Store<H> {
 
     fn continue_scrub(&mut self) {
         let Some(state) = self.shards.get(self.background.scrub.slot) else { return };
-        if self.background.scrub.credit_bytes <= 0 || self.background.scrub.running {
-            return;
-        }
-        self.background.scrub.running = true;
-        let scrub = state.tree.scrub(self.background.scrub.position, self.scrub_step_bytes());
+        let Some(position) = self.background.scrub.begin_step() else { return };
+        let scrub = state.tree.scrub(position, self.scrub_step_bytes());
         let mailbox = self.mailbox.clone();
         self.host.spawn(self.throttled(async move {
             let (next, bytes) = scrub.await;
@@ -60,10 +81,7 @@ impl<H: Host> Store<H> {
 
     pub(crate) fn on_scrubbed(&mut self, now: Now, next: Option<ScrubCursor>, bytes: u64) {
         let slot = self.background.scrub.slot;
-        assert!(self.background.scrub.running, "a scrub step finished without being started");
-        self.background.scrub.running = false;
-        self.background.scrub.credit_bytes = self.background.scrub.credit_bytes.saturating_sub_unsigned(bytes);
-        self.background.scrub.position = next.unwrap_or_default();
+        self.background.scrub.finish_step(next, bytes);
         self.check_corruption(now, slot);
         if next.is_none() {
             self.background.scrub.slot = self.shards.slot_after(slot);

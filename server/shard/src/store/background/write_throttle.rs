@@ -36,6 +36,16 @@ impl WriteThrottle {
     pub(super) fn next_deadline_ns(&self) -> u64 {
         self.delayed.front().map_or(u64::MAX, |reply| reply.due_ns)
     }
+
+    /// Charges a write of `bytes`. Returns the time at which its reply is due, or `None` if it may be sent now.
+    fn charge(&mut self, now_ns: u64, bytes: usize) -> Option<u64> {
+        let due_ns = self.limiter.due_ns(now_ns, bytes, self.ns_per_byte);
+        (due_ns > now_ns + SLACK_NS).then_some(due_ns)
+    }
+
+    fn pop_due(&mut self, now_ns: u64) -> Option<DelayedReply> {
+        if self.next_deadline_ns() <= now_ns { self.delayed.pop_front() } else { None }
+    }
 }
 
 impl<H: Host> Store<H> {
@@ -54,24 +64,17 @@ impl<H: Host> Store<H> {
         bytes: usize,
     ) {
         let now_ns = self.timing.iteration_start().boot_ns;
-        let WriteThrottle { limiter, ns_per_byte, .. } = &mut self.background.write_throttle;
-        let due_ns = limiter.due_ns(now_ns, bytes, *ns_per_byte);
-        if due_ns <= now_ns + SLACK_NS {
+        let Some(due_ns) = self.background.write_throttle.charge(now_ns, bytes) else {
             return self.send_write_reply(slot, reply_to, &results);
-        }
+        };
         self.counters.writes_throttled += 1;
-        self.background.write_throttle.delayed.push_back(DelayedReply {
-            due_ns,
-            shard: self.shards[slot].shard,
-            reply_to,
-            results,
-        });
+        let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results };
+        self.background.write_throttle.delayed.push_back(reply);
     }
 
     /// Sends the delayed replies that are due.
     pub(crate) fn send_due_replies(&mut self, now: Now) {
-        while self.background.write_throttle.next_deadline_ns() <= now.boot_ns {
-            let Some(reply) = self.background.write_throttle.delayed.pop_front() else { return };
+        while let Some(reply) = self.background.write_throttle.pop_due(now.boot_ns) {
             let Some(slot) = self.shards.slot(reply.shard) else { continue };
             self.send_write_reply(slot, reply.reply_to, &reply.results);
         }

@@ -5,6 +5,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
+use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use ringkv_core::effects::Committed;
 use ringkv_core::sessions::ApplyDecision;
@@ -27,16 +28,16 @@ impl<H: Host> Store<H> {
 
     /// Applies the next entry. A nonzero `token` identifies a local proposal whose client is waiting for the reply.
     pub(super) fn apply_entry(&mut self, slot: Slot, entry: &Entry, token: u64) {
-        let state = &mut self.shards[slot];
-        assert_eq!(entry.index, state.replica.applied + 1, "entries must be applied in order and without gaps");
-        assert!(entry.log_time_ms >= state.replica.log_time_ms, "log time must not decrease");
-        state.replica.applied = entry.index;
-        state.replica.applied_term = entry.term;
-        state.replica.log_time_ms = entry.log_time_ms;
-        state.replica.sessions.set_log_time(entry.log_time_ms);
-        state.tree.set_log_time(entry.log_time_ms);
-        let replayed = entry.index <= state.replica.max_applied;
-        state.replica.max_applied = state.replica.max_applied.max(entry.index);
+        let ShardState { tree, replica, .. } = &mut self.shards[slot];
+        assert_eq!(entry.index, replica.applied + 1, "entries must be applied in order and without gaps");
+        assert!(entry.log_time_ms >= replica.log_time_ms, "log time must not decrease");
+        replica.applied = entry.index;
+        replica.applied_term = entry.term;
+        replica.log_time_ms = entry.log_time_ms;
+        replica.sessions.set_log_time(entry.log_time_ms);
+        tree.set_log_time(entry.log_time_ms);
+        let replayed = entry.index <= replica.max_applied;
+        replica.max_applied = replica.max_applied.max(entry.index);
         let results = match entry.kind {
             EntryKind::Operations => self.apply_operations(slot, entry),
             EntryKind::Empty | EntryKind::Configuration | EntryKind::AdvanceTime => Vec::new(),

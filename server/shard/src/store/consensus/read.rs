@@ -82,14 +82,13 @@ impl<H: Host> Store<H> {
         if replica.reads_awaiting_apply.is_empty() || replica.installing {
             return;
         }
-        if let Some(status) = self.shards[slot].replica.unavailable_status() {
-            let waiting = std::mem::take(&mut self.shards[slot].replica.reads_awaiting_apply);
+        if let Some(status) = replica.unavailable_status() {
+            let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
             for read in waiting.into_iter().flat_map(|(_, reads)| reads) {
                 self.reject_with(read.reply_to, self.status_header(Some(slot), status));
             }
             return;
         }
-        let replica = &mut self.shards[slot].replica;
         let (applied, now) = (replica.applied, self.host.now());
         let waiting = std::mem::take(&mut replica.reads_awaiting_apply);
         for (index, reads) in waiting {

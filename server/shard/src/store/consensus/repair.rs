@@ -43,7 +43,7 @@ impl<H: Host> Store<H> {
             return;
         };
         state.replica.repair.reported = true;
-        let (shard, has_peers) = (state.shard, self.shards[slot].replica.has_peers());
+        let (shard, has_peers) = (state.shard, state.replica.has_peers());
         tracing::error!(store = %self.config.id, %shard, %error, has_peers, "tree is corrupt");
         self.counters.corruptions_found += 1;
         if has_peers {

@@ -251,6 +251,13 @@ impl RaftReplica {
         Some(reply_to)
     }
 
+    /// Resets the applied state to match a tree whose tables were replaced with tables flushed at `at`.
+    pub(super) fn reset_applied(&mut self, at: &FlushPoint, sessions: Sessions) {
+        self.sessions = sessions;
+        (self.applied, self.applied_term, self.log_time_ms) = (at.index, at.term, at.log_time_ms);
+        self.max_applied = self.max_applied.max(at.index);
+    }
+
     /// Checks the order of the indexes in debug builds: applied <= delivered <= commit <= last.
     pub(super) fn debug_assert_index_order(&self) {
         debug_assert!(self.applied <= self.max_applied, "the applied index exceeds its recorded maximum");
@@ -327,7 +334,7 @@ impl<H: Host> Store<H> {
         if !state.replica.is_leader() {
             return Err((Some(slot), Status::NotLeader));
         }
-        if let Some(status) = self.shards[slot].replica.unavailable_status() {
+        if let Some(status) = state.replica.unavailable_status() {
             return Err((Some(slot), status));
         }
         Ok(slot)

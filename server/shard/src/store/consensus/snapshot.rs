@@ -10,7 +10,7 @@ use crate::store::consensus::replica::Repair;
 use crate::store::consensus::session_table::load_sessions;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
-use crate::store::{DiskOf, Store, TaskResult};
+use crate::store::{Store, TaskResult};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_core::sessions::Sessions;
@@ -99,6 +99,17 @@ impl<D: Disk> SnapshotTransfers<D> {
         out.chain(inc).min().unwrap_or(u64::MAX)
     }
 
+    /// Returns whether `to` is actively fetching a snapshot of `shard` from this store.
+    fn is_being_fetched(&self, now: Now, shard: ShardId, to: StoreId) -> bool {
+        let is_active = |o: &OutgoingSnapshot<D>| o.fetch_started && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS;
+        self.outgoing.values().any(|o| (o.shard, o.to) == (shard, to) && is_active(o))
+    }
+
+    /// Returns the shards whose incoming snapshot is due for a retry.
+    fn stalled_fetches(&self, now: Now) -> Vec<ShardId> {
+        self.incoming.iter().filter(|(_, i)| now.boot_ns >= i.requested_ns + RESEND_NS).map(|(&s, _)| s).collect()
+    }
+
     /// Resends the offers to `to` after a reconnect, because that store may have restarted and lost them.
     pub(super) fn on_link_up(&mut self, now: Now, to: StoreId) {
         for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to == to) {
@@ -148,14 +159,7 @@ impl<H: Host> Store<H> {
         self.check_corruption(now, slot);
         let state = &self.shards[slot];
         let (shard, generation) = (state.shard, state.generation);
-        let running = |o: &OutgoingSnapshot<DiskOf<H>>| (o.shard, o.to) == (shard, to) && o.fetch_started;
-        if self
-            .consensus
-            .snapshots
-            .outgoing
-            .values()
-            .any(|o| running(o) && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS)
-        {
+        if self.consensus.snapshots.is_being_fetched(now, shard, to) {
             return; // Raft timed out, but the follower is still fetching. Keep its progress.
         }
         let tables = state.tree.tables();
@@ -512,14 +516,10 @@ impl<H: Host> Store<H> {
         let Ok(config) = Configuration::decode(at.config.clone()) else { return };
         debug_assert!(at.index > state.replica.applied, "a snapshot must advance the applied index");
         let (term, vote) = state.replica.raft.hard_state();
-        state.replica.sessions = sessions;
-        (state.replica.applied, state.replica.last_delivered, state.replica.wal_flushed_index) =
-            (at.index, at.index, at.index);
-        state.replica.max_applied = state.replica.max_applied.max(at.index);
+        state.replica.reset_applied(&at, sessions);
+        (state.replica.last_delivered, state.replica.wal_flushed_index) = (at.index, at.index);
         self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
         state.replica.repair = Repair::default();
-        state.replica.applied_term = at.term;
-        state.replica.log_time_ms = at.log_time_ms;
         let generation = state.generation;
         let record = ShardRecord {
             shard,
@@ -550,15 +550,7 @@ impl<H: Host> Store<H> {
 
     /// Retries or aborts stalled fetches, resends unanswered offers, and releases idle snapshots.
     pub(crate) fn snapshot_tick(&mut self, now: Now) {
-        let due: Vec<ShardId> = self
-            .consensus
-            .snapshots
-            .incoming
-            .iter()
-            .filter(|(_, i)| now.boot_ns >= i.requested_ns + RESEND_NS)
-            .map(|(&s, _)| s)
-            .collect();
-        for shard in due {
+        for shard in self.consensus.snapshots.stalled_fetches(now) {
             let compacting = self.shards.slot(shard).is_some_and(|slot| self.shards[slot].maintenance.is_compacting());
             let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { continue };
             // A complete snapshot waits for a running compaction without a time limit.

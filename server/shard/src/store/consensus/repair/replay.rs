@@ -100,10 +100,7 @@ impl<H: Host> Store<H> {
                     at.index <= state.replica.last_delivered,
                     "repair installed tables with undelivered entries"
                 );
-                state.replica.sessions = sessions;
-                (state.replica.applied, state.replica.applied_term) = (at.index, at.term);
-                state.replica.max_applied = state.replica.max_applied.max(at.index);
-                state.replica.log_time_ms = at.log_time_ms;
+                state.replica.reset_applied(at, sessions);
                 state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
                 let (id, index) = (self.config.id, at.index);
@@ -177,9 +174,8 @@ impl<H: Host> Store<H> {
         match result.and_then(|entries| if entries.is_empty() { Err(lost()) } else { Ok(entries) }) {
             Ok(entries) => {
                 for entry in entries {
-                    if (self.shards[slot].replica.applied + 1..=self.shards[slot].replica.last_delivered)
-                        .contains(&entry.index)
-                    {
+                    let replica = &self.shards[slot].replica;
+                    if (replica.applied + 1..=replica.last_delivered).contains(&entry.index) {
                         self.apply_entry(slot, &entry, 0);
                     }
                 }
