@@ -269,7 +269,7 @@ impl<H: Host> Store<H> {
         if self.failed.is_some() {
             return;
         }
-        tracing::error!(store = %self.config.id, %error, "fatal storage error; the store serves nothing until it is restarted");
+        tracing::error!(store = %self.config.id, %error, "fatal storage error; not serving until restarted");
         self.failed = Some(error);
         self.counters.failed += 1;
         self.stop_replicas(now);

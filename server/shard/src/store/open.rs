@@ -38,7 +38,7 @@ pub(super) async fn open<H: Host>(
                 if handle.is_stopping() {
                     return Ok(None);
                 }
-                tracing::warn!(store = %config.id, path, "cannot open store: disk is full; retrying until space is freed");
+                tracing::warn!(store = %config.id, path, "cannot open store: disk is full; retrying");
                 let until_ns = host.now().boot_ns + OPEN_RETRY_NS;
                 let mut events = Vec::new();
                 while host.now().boot_ns < until_ns && !handle.is_stopping() {

@@ -167,7 +167,7 @@ impl<H: Host> Store<H> {
         let config = Configuration::decode(at.config.clone());
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (config, usable) else {
-            tracing::error!(%shard, index = at.index, "cannot offer a snapshot: tables are corrupt, missing or too old");
+            tracing::error!(%shard, index = at.index, "cannot offer snapshot: tables are corrupt or too old");
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         };
         // This matches a follower that Raft wants to catch up, and not a peer that requested a repair.

@@ -344,7 +344,7 @@ impl<H: Host> Store<H> {
                 }
             }
             _ => {
-                tracing::warn!(?conn, kind = ?message.kind, "closing connection: message kind not allowed for this role");
+                tracing::warn!(?conn, kind = ?message.kind, "closing connection: unexpected message kind");
                 self.net.conns.remove(conn);
                 self.host.close(conn);
             }

@@ -27,7 +27,7 @@ impl<H: Host> Store<H> {
         let state = &self.shards[slot];
         let local_term = state.replica.raft.term_at(index);
         if local_term.is_some_and(|local_term| local_term != term) {
-            tracing::error!(shard = %state.shard, index, term, ?local_term, "cannot repair: peer's tables contradict the local log");
+            tracing::error!(shard = %state.shard, index, term, ?local_term, "peer's tables contradict the local log");
             return false;
         }
         state.replica.repair.is_corrupt() && index >= state.replica.wal_flushed_index && local_term.is_some()
