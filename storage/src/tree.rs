@@ -9,7 +9,7 @@
 //! the frozen memtables and the runs, newest first, and stops at the first record of the key.
 //!
 //! The other forms are fast paths behind [`Tree::multi_get_cached`]. They use only memory, and either give the same
-//! answer as `get` or return [`Lookup::NeedsIo`], after which the caller uses `get`:
+//! result as `get` or return [`Lookup::NeedsIo`], after which the caller uses `get`:
 //!
 //! - `multi_get_batched` runs each lookup step for up to 32 keys at a time, so that CPU cache misses overlap. A single
 //!   key uses a batch size of 1.
@@ -458,7 +458,7 @@ impl<D: Disk> Tree<D> {
         let memory =
             if self.state.owns(lookup_key.tree_key()) { self.state.get_from_memtables(lookup_key) } else { Some(None) };
         let (engine, hash, log_time_ms) = (self.engine.clone(), lookup_key.hash, self.state.log_time_ms());
-        // Copy the key and retain the version only if the memtables have no answer.
+        // Copy the key and retain the version only if the memtables do not resolve the lookup.
         let disk = memory.is_none().then(|| (self.state.version(), Bytes::copy_from_slice(key)));
         async move {
             let Some((version, key)) = disk else { return Ok(memory.flatten()) };

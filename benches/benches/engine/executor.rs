@@ -30,7 +30,7 @@ impl WakeFlag {
     fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
-    /// Polls `future` if it was woken, and clears the flag.
+    /// Polls `future` only if it was woken since the last poll. `waker` must be the waker made from `self`.
     fn poll<T>(self: &Arc<Self>, waker: &Waker, future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Poll<T> {
         if !self.is_set() || !self.0.swap(false, Ordering::Relaxed) {
             return Poll::Pending;

@@ -48,7 +48,8 @@ pub(crate) fn backoff_ns(failures: u32, random: u64) -> u64 {
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     per_s: u64,
-    /// The virtual time at which the bucket is empty. The bucket is full 1 second later.
+    /// Encodes the token count as a time: the bucket holds the tokens that have accrued since then, up to 1 second's
+    /// worth. A time in the future means that retries have reserved all tokens until then.
     empty_at_ns: u64,
 }
 

@@ -61,13 +61,17 @@ impl SuperVersion {
         std::iter::once(&self.active).chain(&self.frozen)
     }
 
-    /// First prefetch stage of a lookup: the active memtable's index slot.
+    /// Prefetches the active memtable's hash index slot for the key hash `hash` into the CPU cache.
+    ///
+    /// A batched lookup calls this for all its keys, and then [`SuperVersion::prefetch_record`] for all of them, so
+    /// that their cache misses overlap.
     #[inline]
     pub fn prefetch_slot(&self, hash: u64) {
         self.active.prefetch_slot(hash);
     }
 
-    /// Second prefetch stage: the record that the slot points to.
+    /// Prefetches the active memtable's record for the key hash `hash` into the CPU cache. This reads the index slot,
+    /// so call [`SuperVersion::prefetch_slot`] first.
     #[inline]
     pub fn prefetch_record(&self, hash: u64) {
         self.active.prefetch_record(hash);

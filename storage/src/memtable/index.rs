@@ -1,7 +1,10 @@
-//! Hash index from a key's tag to its record's offset: open addressing with linear probing, without deletion.
+//! The memtable's hash index, which finds a key's record in the arena. It uses linear probing and never deletes.
 //!
-//! A slot is one word that holds a 32-bit tag and a 32-bit offset. The upper bits of the tag select the home slot.
-//! Doubling the table therefore keeps the entries in order, and growing is one sequential pass over both tables.
+//! A slot is one 64-bit word: the key's *tag*, which is a seeded 32-bit hash, and the record's 32-bit arena offset.
+//! Different keys can have the same tag, so the caller compares the keys.
+//!
+//! The upper bits of the tag select the *home slot*, where probing starts. The entries are therefore roughly sorted by
+//! tag at every table size, and doubling the table is one nearly sequential pass over the old and the new slots.
 
 use crate::util::hash::mix;
 use crate::util::pages::{PagePool, Pages};

@@ -31,8 +31,8 @@ pub(crate) struct Version<D: Disk> {
     pub(crate) runs: Vec<Arc<Run<D>>>,
     /// Outcome of the latest lookup: [`LOOKUP_NONE`], [`LOOKUP_HIT`] or [`LOOKUP_MISS`].
     ///
-    /// In the oldest run, a cached block answers the filter's question and also has the record. That run's filter is
-    /// therefore checked first only while lookups are missing.
+    /// A key that reaches the oldest run is usually there if recent lookups found their keys, so checking the filter
+    /// before a cached block would be wasted work. That run's filter is checked first only after a lookup missed.
     last_lookup: AtomicU8,
 }
 

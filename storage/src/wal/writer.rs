@@ -258,10 +258,11 @@ impl<D: Disk> State<D> {
         self.durable != before
     }
 
-    /// Returns the `synced` value for a new batch header.
+    /// Returns the `synced` field for a new batch: the batch number up to which recovery must find every batch.
     ///
-    /// The value excludes a partly durable segment header. After a crash, that segment would be uninitialized, and
-    /// recovery would treat its batches as missing if they were marked as synced.
+    /// This is normally the last durable batch. While a segment header is only partly durable, the value stays below
+    /// the header's first batch. Recovery ignores a segment with an incomplete header, so a higher value would make it
+    /// report that segment's batches as lost.
     fn synced(&self) -> u64 {
         self.pending_headers.front().map_or(self.durable, |(first, _)| self.durable.min(first - 1))
     }

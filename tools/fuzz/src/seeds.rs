@@ -274,7 +274,8 @@ fn compressed() -> Vec<Vec<u8>> {
     [Compression::Lz4, Compression::Zstd].map(encode).to_vec()
 }
 
-/// Returns edits of WAL batch contents: record kinds, flags and lengths, states, votes and indexes.
+/// Returns the seeds of the `records` target. Each is a list of overwrites ([`crate::edits`]) that corrupts fields of a
+/// valid WAL: record kinds, flags and lengths, states, votes and indexes.
 fn records() -> Vec<Vec<u8>> {
     let page = 8 * 496;
     let each = |offset: u32, bytes: &[u8]| encode_edit(0, offset, 1, bytes);
@@ -289,7 +290,8 @@ fn records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Returns edits of blocks, trailers, indexes, filters, properties and footers, for both table versions.
+/// Returns the seeds of the `tables` target. Each is a byte that selects the file format version, then overwrites
+/// ([`crate::edits`]) that corrupt a valid SSTable's blocks, trailers, index, filter, properties or footer.
 fn tables() -> Vec<Vec<u8>> {
     let ends: Vec<u32> = (1..4).map(|pages| pages * 4096 - 128).collect();
     let mut seeds = Vec::new();
@@ -306,7 +308,8 @@ fn tables() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Returns edits of `CURRENT` and of manifest records (headers, trees, tables and key bounds), for both versions.
+/// Returns the seeds of the `manifest` target. Each is a byte that selects the file format version, then an overwrite
+/// ([`crate::edits`]) of one field of `CURRENT` or of a manifest record: a header, a tree, a table or a key bound.
 fn manifests() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for v1 in [0, 1] {

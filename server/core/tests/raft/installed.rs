@@ -1,4 +1,8 @@
-//! Tests of the log after a snapshot installation, of inconsistent initial state, and of caching unapplied entries.
+//! Tests of a single follower:
+//!
+//! - which log entries it keeps when it installs a snapshot;
+//! - that it never votes if it starts from an inconsistent state;
+//! - that it keeps entries in memory until they are applied.
 
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Persist};

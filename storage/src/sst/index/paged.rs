@@ -78,7 +78,7 @@ enum PagedLookup {
     Found(BlockHandle),
     /// The search can continue after this page is read.
     NeedsPage(usize),
-    /// Pages cannot answer this lookup, so the full index must be loaded.
+    /// The pages are not sufficient for this lookup, so the full index must be loaded.
     NeedsFullIndex,
 }
 
@@ -167,7 +167,9 @@ impl<D: Disk> Table<D> {
         self.footer().blocks as usize + page
     }
 
-    /// Reads and verifies a page, and offers it to `cache`. After a failure, loads the full index and retries once.
+    /// Reads an index page from disk, verifies its checksum, and offers it to `cache`.
+    ///
+    /// If that fails, loads the full index, which rebuilds a corrupt index from the data blocks, and retries once.
     async fn read_page(&self, page: usize, cache: &impl BlockSource) -> Result<Block, StorageError> {
         let read = async {
             let block = match self.read_page_once(page).await {

@@ -1,4 +1,7 @@
-//! A store's listener on the glommio host: a multishot accept, then a hello read with a timeout per connection.
+//! Accepts a store's TCP connections on the glommio host.
+//!
+//! One multishot io_uring accept yields all connections. For each, a task reads the handshake message ([`Hello`]) and
+//! passes the socket to the host. A connection that sends no hello within [`HELLO_TIMEOUT`] is closed.
 
 use crate::host::glommio::Inner;
 use crate::host::glommio::socket::{SharedFd, read_hello};
@@ -15,7 +18,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The pause after a failed accept, such as `EMFILE`. The connection stays queued, so an immediate retry would spin.
+/// The pause after an accept error such as `EMFILE`. The connection stays queued, so an immediate retry would spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A listening socket and its pending handshakes.
@@ -69,7 +72,10 @@ impl Listener {
         self.accepting.set(Some(op_id));
     }
 
-    /// Starts the handshake. At the limit, closes the oldest pending one: legitimate peers send their hello at once.
+    /// Spawns a task that reads the hello of a new connection.
+    ///
+    /// If `handshakes_max` connections are already waiting for their hello, the oldest is closed first. It is the least
+    /// likely to be legitimate, because clients and peers send their hello as soon as they connect.
     fn on_accept(self: &Rc<Self>, socket: OwnedFd) {
         while self.handshakes.borrow().len() >= self.host.limits.handshakes_max.max(1) {
             self.close_oldest();

@@ -49,7 +49,7 @@ impl<H: Host> Store<H> {
             }
         }));
         self.wal.send_after_sync(effects.after_persist.drain(..).map(|(to, out)| (to, wrap(out))));
-        // Answer clients. Entries are applied before reads are served, because a read may be waiting for them.
+        // Reply to clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
             let Some(reply_to) = self.shards[slot].replica.take_write(token) else { continue };
             self.reject_from_raft(slot, reply_to, rejection);

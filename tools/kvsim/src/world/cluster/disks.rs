@@ -1,4 +1,7 @@
-//! The latency model of a simulated disk, including slowdowns, hangs and a trigger on a chosen operation.
+//! The latency model of a simulated disk, including injected slowdowns and hangs.
+//!
+//! A fault can also set a *trigger*: a callback that runs while a chosen disk operation is in flight. The simulator
+//! uses it to crash a node in the middle of recovery.
 
 use crate::world::executor::Executor;
 use crate::world::rng::SimRng;
