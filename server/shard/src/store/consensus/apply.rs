@@ -30,7 +30,7 @@ impl<H: Host> Store<H> {
     pub(super) fn apply_entry(&mut self, slot: Slot, entry: &Entry, token: u64) {
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
         assert_eq!(entry.index, replica.applied + 1, "entries must be applied in order and without gaps");
-        debug_assert!(entry.log_time_ms >= replica.log_time_ms, "log time must not decrease");
+        assert!(entry.log_time_ms >= replica.log_time_ms, "log time must not decrease");
         replica.applied = entry.index;
         replica.applied_term = entry.term;
         replica.log_time_ms = entry.log_time_ms;
