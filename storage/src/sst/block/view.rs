@@ -79,7 +79,7 @@ impl<'b> BlockView<'b> {
     }
 
     /// Returns the arguments of [`BlockView::new`] that recreate this view, with a copy of the bytes.
-    pub(crate) fn to_parts(&self) -> (Bytes, u64, usize, usize) {
+    pub(crate) fn copy_parts(&self) -> (Bytes, u64, usize, usize) {
         let mut raw =
             Vec::with_capacity(self.prefix.len() + self.tags.len() * ENTRY_OVERHEAD_BYTES + self.entries.len());
         raw.extend_from_slice(self.prefix);
