@@ -25,15 +25,20 @@ impl Ring {
     ///
     /// Token `i` of a node is at the position of the `xxh3_64` hash of the node ID and `i`, both little-endian `u32`.
     pub fn new(nodes: &[NodeInfo]) -> Ring {
-        let mut tokens = Vec::new();
-        for (index, node) in nodes.iter().enumerate() {
-            for i in 0..virtual_nodes(node) {
-                let hash = key_hash(crate::ids::KeyspaceId(node.id.0), &i.to_le_bytes());
-                tokens.push((position(hash), node.id, index));
+        Ring::from_weights(nodes.iter().map(|node| (node.id, if node.stores.is_empty() { 0 } else { node.weight })))
+    }
+
+    /// Builds the same ring as [`Ring::new`] from the ID and the weight of each node.
+    pub fn from_weights(weights: impl ExactSizeIterator<Item = (NodeId, u16)>) -> Ring {
+        let (mut tokens, nodes) = (Vec::new(), weights.len());
+        for (index, (id, weight)) in weights.enumerate().filter(|(_, (_, weight))| *weight > 0) {
+            for i in 0..(limits::VIRTUAL_NODES * u32::from(weight) / 100).max(1) {
+                let hash = key_hash(crate::ids::KeyspaceId(id.0), &i.to_le_bytes());
+                tokens.push((position(hash), id, index));
             }
         }
         tokens.sort_unstable();
-        Ring { tokens, nodes: nodes.len() }
+        Ring { tokens, nodes }
     }
 
     /// Returns each node's index once, in clockwise order from `from`. A token exactly at `from` comes first.
@@ -59,11 +64,8 @@ impl Ring {
     }
 }
 
-fn virtual_nodes(node: &NodeInfo) -> u32 {
-    if node.weight == 0 || node.stores.is_empty() {
-        return 0;
-    }
-    (limits::VIRTUAL_NODES * u32::from(node.weight) / 100).max(1)
+fn is_usable(node: &NodeInfo) -> bool {
+    node.weight > 0 && !node.stores.is_empty()
 }
 
 /// Returns the first position of hash range number `range` in a pool of 2^`shard_bits` shards.
@@ -82,12 +84,12 @@ pub fn range_start(range: u32, shard_bits: u8) -> Position {
 pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     assert!(pool.shard_bits <= 24, "a pool has at most 2^24 shards");
     let shards = 1usize << pool.shard_bits;
-    let usable = nodes.iter().filter(|n| virtual_nodes(n) > 0).count();
+    let usable = nodes.iter().filter(|n| is_usable(n)).count();
     let replicas = usize::from(pool.replicas).min(usable);
     if replicas == 0 {
         return vec![Vec::new(); shards];
     }
-    let racks = Racks::new(nodes, replicas);
+    let racks = Racks::new(nodes.iter().map(|node| (node.rack.as_str(), is_usable(node))), replicas);
     let ring = Ring::new(nodes);
     let mut chosen: Vec<Vec<usize>> = (0..shards)
         .map(|range| initial_replicas(&ring, &racks, range_start(range as u32, pool.shard_bits), replicas))
@@ -99,26 +101,30 @@ pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
     table
 }
 
-/// The rack of each node, and the maximum number of replicas of one shard in a rack.
-struct Racks {
+/// The rack rule: the rack of each node, and the maximum number of replicas of one shard in a rack.
+///
+/// The methods identify a node by its index in the list given to [`Racks::new`], and panic on any other index.
+pub struct Racks {
     of_node: Vec<usize>,
     count: usize,
     max_per_rack: usize,
 }
 
 impl Racks {
-    fn new(nodes: &[NodeInfo], replicas: usize) -> Racks {
+    /// Derives the rule for shards with `replicas` replicas. `nodes` yields each node's rack name, and whether the node
+    /// can host replicas.
+    pub fn new<'a>(nodes: impl Iterator<Item = (&'a str, bool)>, replicas: usize) -> Racks {
         let mut names = BTreeMap::new();
         let mut sizes: Vec<usize> = Vec::new();
         let mut of_node = Vec::new();
-        for node in nodes {
+        for (name, usable) in nodes {
             let next_rack = sizes.len();
             // A node without a rack name forms a rack of its own.
-            let rack = if node.rack.is_empty() { next_rack } else { *names.entry(&node.rack).or_insert(next_rack) };
+            let rack = if name.is_empty() { next_rack } else { *names.entry(name).or_insert(next_rack) };
             if rack == next_rack {
                 sizes.push(0);
             }
-            sizes[rack] += usize::from(virtual_nodes(node) > 0);
+            sizes[rack] += usize::from(usable);
             of_node.push(rack);
         }
         // Use the smallest per-rack limit that still leaves space for all replicas.
@@ -127,8 +133,18 @@ impl Racks {
         Racks { of_node, count: sizes.len(), max_per_rack }
     }
 
+    /// Returns the number of the rack of `node`. Rack numbers are less than the number of nodes.
+    pub fn of(&self, node: usize) -> usize {
+        self.of_node[node]
+    }
+
+    /// Returns the maximum number of replicas of one shard in a rack.
+    pub fn max_per_rack(&self) -> usize {
+        self.max_per_rack
+    }
+
     /// Returns whether node `add` may join the nodes in `shard`, after node `removed` has left.
-    fn allows(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
+    pub fn allows(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
         let rack = self.of_node[add];
         let in_rack = shard.iter().filter(|&&n| Some(n) != removed && self.of_node[n] == rack).count();
         !shard.contains(&add) && in_rack < self.max_per_rack
@@ -138,8 +154,11 @@ impl Racks {
 fn initial_replicas(ring: &Ring, racks: &Racks, from: Position, replicas: usize) -> Vec<usize> {
     let mut chosen = Vec::with_capacity(replicas);
     for node in ring.successors(from) {
-        if chosen.len() < replicas && racks.allows(&chosen, None, node) {
+        if racks.allows(&chosen, None, node) {
             chosen.push(node);
+        }
+        if chosen.len() == replicas {
+            break;
         }
     }
     assert_eq!(chosen.len(), replicas);
@@ -153,9 +172,7 @@ fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> 
     let mut in_rack = vec![0usize; racks.count];
     for _ in 0..shards * replicas {
         let open = |n: &usize| {
-            virtual_nodes(&nodes[*n]) > 0
-                && quota[*n] < shards
-                && in_rack[racks.of_node[*n]] < shards * racks.max_per_rack
+            is_usable(&nodes[*n]) && quota[*n] < shards && in_rack[racks.of_node[*n]] < shards * racks.max_per_rack
         };
         // Pick the smallest (2 * quota + 1) / weight, compared by cross-multiplication. Ties go to the lower index.
         let next = (0..nodes.len()).filter(open).min_by(|&a, &b| {
