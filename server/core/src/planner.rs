@@ -1,0 +1,233 @@
+//! The rebalancing planner: a pure function from the state of a cluster to the replica moves that it needs.
+//!
+//! For each pool, the planner computes a *target*: the nodes that should host each shard. It then lists the moves that
+//! lead from the current replicas to the target. It keeps no state between calls, so the caller starts the
+//! [next batch](Plan::batch) and plans again when something changes. `docs/design/placement.md` explains the rules.
+
+mod balance;
+mod cluster;
+mod moves;
+mod nodes;
+mod target;
+
+pub use cluster::{Cluster, Moving, Node, NodeState, Pool, Replica, Shard};
+
+use nodes::Nodes;
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use target::Target;
+
+/// Maximum number of replicas that one store receives at a time.
+pub const INCOMING_PER_STORE_MAX: usize = 2;
+
+/// Why a replica moves. The variants are in order of priority, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// The destination of the move in progress has failed. The shard keeps the replicas that it had before that move.
+    Cancel,
+    /// The replica is lost, or its store has failed, or its node is being evacuated.
+    Lost,
+    /// The shard has fewer replicas than its pool requires.
+    Missing,
+    /// The shard has more replicas than its pool requires.
+    Surplus,
+    /// The replica's node is draining or has weight 0.
+    Drain,
+    /// Too many replicas of the shard share a rack or a node.
+    Rack,
+    /// The move evens out the weighted replica counts of the nodes.
+    Balance,
+}
+
+/// A change to one replica of a shard: an addition, a removal, or a replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The shard.
+    pub shard: ShardId,
+    /// The store that loses its replica, if any.
+    pub from: Option<StoreId>,
+    /// The store that receives a new replica, if any. It equals `from` if a lost replica is rebuilt in place.
+    pub to: Option<StoreId>,
+    /// Why the replica moves.
+    pub reason: Reason,
+    /// The number of bytes to copy: the shard's size, or 0 for a removal.
+    pub bytes: u64,
+}
+
+/// Work that is needed and that the planner cannot do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// More than a third of the nodes, and more than one, are down. The plan has no moves.
+    #[error("no replica moves while {down} of {nodes} nodes are down; restart them, or drain those that are gone")]
+    TooManyDown {
+        /// The number of nodes that are down.
+        down: usize,
+        /// The number of nodes in the cluster.
+        nodes: usize,
+    },
+    /// Shards need a new replica, and no node can take it.
+    #[error("{} shards of pool {pool} have no spare node; add a node or lower the replica count", shards.len())]
+    NoSpareNode {
+        /// The pool ID.
+        pool: u8,
+        /// The shards, in ring order.
+        shards: Vec<ShardId>,
+    },
+    /// Shards have no live majority, or would lose it in their next move.
+    #[error("{} shards of pool {pool} have too few live replicas to move one; restart their nodes", shards.len())]
+    NoQuorum {
+        /// The pool ID.
+        pool: u8,
+        /// The shards, in ring order.
+        shards: Vec<ShardId>,
+    },
+    /// The pool's replica count is 0. The planner leaves the pool unchanged.
+    #[error("pool {pool} has a replica count of 0; set it to at least 1")]
+    ZeroReplicas {
+        /// The pool ID.
+        pool: u8,
+    },
+}
+
+/// The result of [`plan`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// All moves that have not started: those of the meta pool first, then by [`Reason`]. The moves of one shard must
+    /// run in this order.
+    pub moves: Vec<Move>,
+    /// The moves that may start now: at most one per shard, none for a shard that is moving (except a cancellation),
+    /// and at most [`INCOMING_PER_STORE_MAX`] per destination store, including the moves in progress.
+    pub batch: Vec<Move>,
+    /// The work that the moves leave undone.
+    pub obstacles: Vec<Obstacle>,
+}
+
+/// Returns the moves that repair and balance `cluster`. The planner assumes that the moves in progress will finish.
+///
+/// The result does not depend on the order of the nodes, pools or shards, provided that their IDs are unique. No move
+/// puts a second replica of a shard on a node, or leaves a shard without a live majority. Once all moves are applied,
+/// the next plan has none. Every input is accepted: a replica on an unknown node or store counts as lost.
+///
+/// ```
+/// use ringkv_core::planner::{self, Cluster, Node, NodeState, Pool, Reason, Shard};
+/// use ringkv_wire::ids::{NodeId, Position, ShardId, StoreId};
+///
+/// let shard = Shard::new(ShardId::new(1, 0), Position(0), [1, 2, 3].map(|node| StoreId::new(node, 0)));
+/// let mut cluster = Cluster {
+///     nodes: (1..=4).map(|id| Node::new(NodeId(id), 1)).collect(),
+///     pools: vec![Pool { id: 1, meta: false, replicas: 3, shards: vec![shard] }],
+/// };
+/// planner::check_drain(&cluster, NodeId(1))?;
+/// cluster.nodes[0].state = NodeState::Draining;
+///
+/// let plan = planner::plan(&cluster);
+/// assert_eq!((plan.batch[0].reason, plan.batch[0].to), (Reason::Drain, Some(StoreId::new(4, 0))));
+/// cluster.apply(&plan.batch);
+/// assert_eq!(planner::plan(&cluster).moves, []);
+/// # Ok::<(), planner::DrainError>(())
+/// ```
+pub fn plan(cluster: &Cluster) -> Plan {
+    let mut plan = Plan::default();
+    let nodes = Nodes::new(&cluster.nodes);
+    if let Some(obstacle) = too_many_down(cluster, &nodes) {
+        plan.obstacles.push(obstacle);
+        return plan;
+    }
+    let mut store_totals = BTreeMap::new();
+    for replica in cluster.shards().flat_map(|shard| nodes.expected_replicas(shard)).filter(|replica| !replica.lost) {
+        *store_totals.entry(replica.store).or_default() += 1;
+    }
+    let mut pools: Vec<&Pool> = cluster.pools.iter().collect();
+    pools.sort_by_key(|pool| (!pool.meta, pool.id));
+    let mut ranked = Vec::new();
+    for pool in pools {
+        if pool.replicas == 0 {
+            plan.obstacles.push(Obstacle::ZeroReplicas { pool: pool.id });
+            continue;
+        }
+        let mut target = Target::new(&nodes, pool);
+        balance::balance(&mut target);
+        ranked.extend(moves::list(&target, &mut store_totals, &mut plan.obstacles));
+    }
+    // The sort is stable, so it keeps the ring order of the shards and the order of each shard's moves.
+    ranked.sort_by_key(|(rank, _)| *rank);
+    plan.moves = ranked.into_iter().map(|(_, step)| step).collect();
+    plan.batch = next_batch(cluster, &plan.moves);
+    plan
+}
+
+/// Detects a failure so wide that a partition is its likely cause. Rebuilding would then overload the other nodes.
+fn too_many_down(cluster: &Cluster, nodes: &Nodes) -> Option<Obstacle> {
+    let hosts: BTreeSet<NodeId> = cluster.shards().flat_map(|shard| &shard.replicas).map(|r| r.store.node).collect();
+    // A node that has left and hosts nothing no longer matters. Draining is the operator's consent to rebuild.
+    let members = || nodes.list.iter().filter(|node| node.state == NodeState::Active || hosts.contains(&node.id));
+    let down = members().filter(|node| !node.is_up() && node.state != NodeState::Draining).count();
+    let nodes = members().count();
+    (down > (nodes / 3).max(1)).then_some(Obstacle::TooManyDown { down, nodes })
+}
+
+fn next_batch(cluster: &Cluster, moves: &[Move]) -> Vec<Move> {
+    let mut busy = BTreeSet::new();
+    let mut incoming: BTreeMap<StoreId, usize> = BTreeMap::new();
+    for shard in cluster.shards() {
+        let Some(moving) = shard.moving else { continue };
+        busy.insert(shard.id);
+        if let Some(to) = moving.to {
+            *incoming.entry(to.store).or_default() += 1;
+        }
+    }
+    let may_start = |step: &Move| {
+        // A move that has to wait also marks its shard as busy, because the shard's later moves depend on it.
+        if !busy.insert(step.shard) {
+            return step.reason == Reason::Cancel;
+        }
+        step.to.is_none_or(|to| {
+            let count = incoming.entry(to).or_default();
+            *count += 1;
+            *count <= INCOMING_PER_STORE_MAX
+        })
+    };
+    moves.iter().copied().filter(may_start).collect()
+}
+
+/// Why a node may not be drained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DrainError {
+    /// The cluster has no such node.
+    #[error("cannot drain {0}: the cluster has no such node; check the node ID")]
+    UnknownNode(NodeId),
+    /// Fewer nodes would remain than a pool has replicas.
+    #[error(
+        "cannot drain {node}: pool {pool} needs {replicas} nodes and {remaining} would remain; \
+         add a node or lower the replica count"
+    )]
+    TooFewNodes {
+        /// The node to drain.
+        node: NodeId,
+        /// The pool with the highest replica count.
+        pool: u8,
+        /// That pool's replica count.
+        replicas: u8,
+        /// The number of other nodes that can host replicas.
+        remaining: usize,
+    },
+}
+
+/// Checks that every pool still has enough nodes without `node`. See [`plan`] for an example.
+///
+/// Only active nodes with a weight and a working store count. A node that is down counts until it is evacuated.
+///
+/// # Errors
+/// [`DrainError`] if the node is unknown or too few nodes would remain.
+pub fn check_drain(cluster: &Cluster, node: NodeId) -> Result<(), DrainError> {
+    if !cluster.nodes.iter().any(|other| other.id == node) {
+        return Err(DrainError::UnknownNode(node));
+    }
+    let remaining = cluster.nodes.iter().filter(|other| other.id != node && other.is_eligible()).count();
+    match cluster.pools.iter().max_by_key(|pool| (pool.replicas, pool.id)) {
+        Some(pool) if usize::from(pool.replicas) > remaining => {
+            Err(DrainError::TooFewNodes { node, pool: pool.id, replicas: pool.replicas, remaining })
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,179 @@
+//! Lists the moves that lead from a pool's replicas to its target, and chooses the store of each new replica.
+
+use super::target::{Members, ShardTarget, Target};
+use super::{Move, Obstacle, Reason, Replica};
+use ringkv_wire::ids::StoreId;
+use std::collections::BTreeMap;
+
+/// The position of a move in the plan. The lowest rank comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    is_data_pool: bool,
+    /// The least urgent reason among the shard's moves so far, so that sorting keeps those moves in order.
+    reason: Reason,
+    live_replicas: usize,
+}
+
+/// Returns the moves of a pool. `store_totals` counts the replicas of all pools, and is updated for these moves.
+pub fn list(
+    target: &Target,
+    store_totals: &mut BTreeMap<StoreId, usize>,
+    obstacles: &mut Vec<Obstacle>,
+) -> Vec<(Rank, Move)> {
+    let mut stores = Stores { target, totals: store_totals, added: BTreeMap::new() };
+    let (mut moves, mut no_quorum, mut no_spare) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in &target.shards {
+        let shard = entry.input.id;
+        let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
+        let mut rank = Rank { is_data_pool: !target.pool.meta, reason: Reason::Cancel, live_replicas };
+        if let from @ Some(_) = target.nodes.failed_destination(entry.input) {
+            moves.push((rank, Move { shard, from, to: None, reason: Reason::Cancel, bytes: 0 }));
+        }
+        let mut diff = Diff::new(target, entry);
+        let mut has_quorum = entry.movable;
+        while let (true, Some(step)) = (has_quorum, diff.next_step()) {
+            has_quorum = diff.keeps_quorum(&step);
+            if has_quorum {
+                let (from, to) = diff.take(&step, &mut stores);
+                let bytes = if to.is_some() { entry.input.bytes } else { 0 };
+                rank.reason = rank.reason.max(step.reason);
+                moves.push((rank, Move { shard, from, to, reason: step.reason, bytes }));
+            }
+        }
+        if !has_quorum {
+            no_quorum.push(shard);
+        } else if !diff.leaving.is_empty() || diff.size() < usize::from(target.pool.replicas) {
+            no_spare.push(shard);
+        }
+    }
+    let pool = target.pool.id;
+    obstacles.extend((!no_quorum.is_empty()).then_some(Obstacle::NoQuorum { pool, shards: no_quorum }));
+    obstacles.extend((!no_spare.is_empty()).then_some(Obstacle::NoSpareNode { pool, shards: no_spare }));
+    moves
+}
+
+/// The replica counts of the stores.
+struct Stores<'a> {
+    target: &'a Target<'a>,
+    totals: &'a mut BTreeMap<StoreId, usize>,
+    /// The new replicas of this pool.
+    added: BTreeMap<StoreId, usize>,
+}
+
+impl Stores<'_> {
+    /// Assigns a new replica to the store of `node` that has the fewest replicas of this pool, then of all pools.
+    fn assign(&mut self, node: usize) -> Option<StoreId> {
+        let info = self.target.nodes.list[node];
+        let store = info.working_stores().map(|store| StoreId { node: info.id, store }).min_by_key(|id| {
+            let in_pool = self.target.store_load(node, id.store) + self.added.get(id).unwrap_or(&0);
+            (in_pool, *self.totals.get(id).unwrap_or(&0))
+        })?;
+        *self.added.entry(store).or_default() += 1;
+        *self.totals.entry(store).or_default() += 1;
+        Some(store)
+    }
+}
+
+/// The remaining difference between a shard's replicas and its target.
+struct Diff<'a> {
+    target: &'a Target<'a>,
+    staying: Vec<Replica>,
+    leaving: Vec<Replica>,
+    /// The nodes that still have to receive a replica.
+    joining: Members,
+}
+
+/// A move before its store is chosen.
+struct Step {
+    reason: Reason,
+    /// An index in `Diff::leaving`.
+    from: Option<usize>,
+    /// A node in `Diff::joining`.
+    to: Option<usize>,
+}
+
+impl<'a> Diff<'a> {
+    fn new(target: &'a Target<'a>, entry: &ShardTarget) -> Diff<'a> {
+        let mut joining = entry.members.clone();
+        let (staying, leaving) = entry.replicas.iter().partition(|replica| {
+            let host = target.nodes.host(replica).filter(|&node| entry.store_on(node) == Some(replica.store.store));
+            joining.iter().position(|&node| Some(node) == host).map(|at| joining.remove(at)).is_some()
+        });
+        Diff { target, staying, leaving, joining }
+    }
+
+    fn size(&self) -> usize {
+        self.staying.len() + self.leaving.len()
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.staying.iter().chain(&self.leaving)
+    }
+
+    fn rack(&self, replica: &Replica) -> Option<usize> {
+        self.target.nodes.index(replica.store.node).map(|node| self.target.racks.of(node))
+    }
+
+    fn on_node(&self, node: usize) -> usize {
+        self.replicas().filter(|replica| replica.store.node == self.target.nodes.list[node].id).count()
+    }
+
+    fn reason_to_leave(&self, replica: &Replica) -> Reason {
+        let Some(node) = self.target.nodes.host(replica) else { return Reason::Lost };
+        let in_rack = self.replicas().filter(|other| self.rack(other) == self.rack(replica)).count();
+        if !self.target.nodes.eligible[node] {
+            Reason::Drain
+        } else if in_rack > self.target.racks.max_per_rack() || self.on_node(node) > 1 {
+            Reason::Rack
+        } else {
+            Reason::Balance
+        }
+    }
+
+    /// Returns the most urgent step that is possible.
+    fn next_step(&self) -> Option<Step> {
+        let (nodes, wanted) = (self.target.nodes, usize::from(self.target.pool.replicas));
+        if self.size() > wanted {
+            // Removing the replicas that cannot vote first keeps the majority alive.
+            let order = |(_, replica): &(usize, &Replica)| (nodes.is_live(replica), self.reason_to_leave(replica));
+            let (from, replica) = self.leaving.iter().enumerate().min_by_key(order)?;
+            return Some(Step {
+                reason: self.reason_to_leave(replica).min(Reason::Surplus),
+                from: Some(from),
+                to: None,
+            });
+        }
+        let sources = (0..self.leaving.len()).map(Some).chain((self.size() < wanted).then_some(None));
+        let steps = sources.flat_map(|from| self.joining.iter().map(move |&to| (from, to))).filter_map(|(from, to)| {
+            let old = from.map(|from| &self.leaving[from]);
+            let same_node = old.is_some_and(|old| old.store.node == nodes.list[to].id);
+            let same_rack = old.and_then(|old| self.rack(old)) == Some(self.target.racks.of(to));
+            // Pairing a replica with a successor in its own rack keeps the rack rule between the steps.
+            let in_rack = self.replicas().filter(|other| self.rack(other) == Some(self.target.racks.of(to))).count();
+            let reason = old.map_or(Reason::Missing, |old| self.reason_to_leave(old));
+            let order = (reason, !same_node, !same_rack, in_rack);
+            (self.on_node(to) == usize::from(same_node)).then_some((order, Step { reason, from, to: Some(to) }))
+        });
+        steps.min_by_key(|(order, _)| *order).map(|(_, step)| step)
+    }
+
+    fn keeps_quorum(&self, step: &Step) -> bool {
+        let is_live = |replica: &Replica| self.target.nodes.is_live(replica);
+        let added = usize::from(step.to.is_some());
+        let removed_live = usize::from(step.from.is_some_and(|from| is_live(&self.leaving[from])));
+        let live = self.replicas().filter(|replica| is_live(replica)).count() + added - removed_live;
+        live > (self.size() + added - usize::from(step.from.is_some())) / 2
+    }
+
+    /// Carries out `step`, and returns its source store and its destination store.
+    fn take(&mut self, step: &Step, stores: &mut Stores) -> (Option<StoreId>, Option<StoreId>) {
+        let from = step.from.map(|from| self.leaving.remove(from));
+        if let Some(total) = from.filter(|from| !from.lost).and_then(|from| stores.totals.get_mut(&from.store)) {
+            *total = total.saturating_sub(1);
+        }
+        self.joining.retain(|node| Some(*node) != step.to);
+        let to = step.to.and_then(|node| stores.assign(node));
+        self.staying.extend(to.map(|store| Replica { store, lost: false }));
+        (from.map(|from| from.store), to)
+    }
+}

@@ -1,0 +1,179 @@
+//! The target placement of one pool: the nodes that should host each shard.
+//!
+//! [`Target::new`] makes only the changes that are required, and chooses greedily. The `balance` module improves the
+//! choices afterwards.
+
+use super::nodes::Nodes;
+use super::{Pool, Replica, Shard};
+use ringkv_wire::ring::placement::Racks;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The indexes of the nodes that host one shard.
+pub type Members = SmallVec<[usize; 5]>;
+
+/// How full a node is: `(2 * replicas + 1) / weight`, the Sainte-Laguë quotient, which initial placement also uses.
+///
+/// The value has 32 fractional bits. Weights have 16 bits, so rounding never changes the order of two quotients.
+pub type Level = u64;
+
+fn level(replicas: usize, weight: u16) -> Level {
+    (2 * replicas as u64 + 1).saturating_mul(1 << 32) / u64::from(weight.max(1))
+}
+
+pub struct ShardTarget<'a> {
+    pub input: &'a Shard,
+    /// The replicas after the move in progress.
+    pub replicas: Vec<Replica>,
+    /// (node, store number) of each replica that may stay. Such a node can be a member without copying data.
+    pub intact: SmallVec<[(usize, u16); 5]>,
+    pub members: Members,
+    /// Whether the shard has the live majority that a change of its replicas needs.
+    pub movable: bool,
+}
+
+impl ShardTarget<'_> {
+    /// Returns the store of `node` that already has the shard's data.
+    pub fn store_on(&self, node: usize) -> Option<u16> {
+        self.intact.iter().find(|(host, _)| *host == node).map(|&(_, store)| store)
+    }
+}
+
+pub struct Target<'a> {
+    pub nodes: &'a Nodes<'a>,
+    pub pool: &'a Pool,
+    pub racks: Racks,
+    /// The shards, in ring order. The other fields refer to them by index.
+    pub shards: Vec<ShardTarget<'a>>,
+    /// The shards of each node, by store. New replicas are under `None`, because their stores are chosen last.
+    pub held: Vec<BTreeMap<Option<u16>, BTreeSet<usize>>>,
+    /// The number of shards of each node.
+    load: Vec<usize>,
+    /// The open nodes, the emptiest first.
+    pub by_level: BTreeSet<(Level, usize)>,
+}
+
+impl<'a> Target<'a> {
+    /// Keeps the replicas that may stay, drops those beyond the replica count or the rack limit, and fills the gaps.
+    pub fn new(nodes: &'a Nodes<'a>, pool: &'a Pool) -> Target<'a> {
+        let count = nodes.list.len();
+        let racks = nodes.list.iter().zip(&nodes.eligible).map(|(node, &eligible)| (node.rack.as_str(), eligible));
+        let mut target = Target {
+            nodes,
+            pool,
+            racks: Racks::new(racks, usize::from(pool.replicas)),
+            shards: Vec::with_capacity(pool.shards.len()),
+            held: vec![BTreeMap::new(); count],
+            load: vec![0; count],
+            by_level: BTreeSet::new(),
+        };
+        target.by_level = (0..count).filter(|&node| nodes.open[node]).map(|node| (target.level(node), node)).collect();
+        let mut shards: Vec<&Shard> = pool.shards.iter().collect();
+        shards.sort_by_key(|shard| (shard.start, shard.id));
+        shards.into_iter().for_each(|shard| target.push(shard));
+        let movable: Vec<usize> = (0..target.shards.len()).filter(|&shard| target.shards[shard].movable).collect();
+        movable.iter().for_each(|&shard| target.trim(shard));
+        movable.iter().for_each(|&shard| target.fill(shard));
+        target
+    }
+
+    /// Returns the level of `node`. The node with the lowest level deserves the next replica.
+    pub fn level(&self, node: usize) -> Level {
+        level(self.load[node], self.nodes.list[node].weight)
+    }
+
+    /// Returns the level of `node` without one of its replicas. A move to any lower level improves the balance.
+    pub fn level_after_removal(&self, node: usize) -> Option<Level> {
+        Some(level(self.load[node].checked_sub(1)?, self.nodes.list[node].weight))
+    }
+
+    /// Returns the number of shards that stay on a store.
+    pub fn store_load(&self, node: usize, store: u16) -> usize {
+        self.held[node].get(&Some(store)).map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the first open node clockwise from `shard` that is at `level` and satisfies `accept`.
+    pub fn next_on_ring(&self, shard: usize, level: Level, accept: impl Fn(usize) -> bool) -> Option<usize> {
+        // A walk that finds nothing would visit every virtual node, and a single candidate needs no walk.
+        let mut candidates = self.by_level.range((level, 0)..=(level, usize::MAX)).filter(|(_, node)| accept(*node));
+        let &(_, first) = candidates.next()?;
+        if candidates.next().is_none() {
+            return Some(first);
+        }
+        let is_candidate = |node| self.nodes.open[node] && self.level(node) == level && accept(node);
+        self.nodes.ring.first_successor(self.shards[shard].input.start, is_candidate)
+    }
+
+    pub fn add(&mut self, shard: usize, node: usize) {
+        self.shards[shard].members.push(node);
+        self.held[node].entry(self.shards[shard].store_on(node)).or_default().insert(shard);
+        self.set_load(node, self.load[node] + 1);
+    }
+
+    pub fn remove(&mut self, shard: usize, node: usize) {
+        self.shards[shard].members.retain(|member| *member != node);
+        self.held[node].entry(self.shards[shard].store_on(node)).or_default().remove(&shard);
+        self.set_load(node, self.load[node] - 1);
+    }
+
+    fn set_load(&mut self, node: usize, load: usize) {
+        let is_open = self.by_level.remove(&(self.level(node), node));
+        self.load[node] = load;
+        if is_open {
+            self.by_level.insert((self.level(node), node));
+        }
+    }
+
+    fn push(&mut self, input: &'a Shard) {
+        let (nodes, shard) = (self.nodes, self.shards.len());
+        let replicas = nodes.expected_replicas(input);
+        let movable = nodes.has_quorum(&input.replicas) && nodes.has_quorum(&replicas);
+        let hosts = replicas.iter().filter_map(|replica| Some((nodes.host(replica)?, replica.store.store)));
+        let mut intact: SmallVec<[(usize, u16); 5]> = hosts.filter(|&(node, _)| nodes.eligible[node]).collect();
+        intact.sort_unstable();
+        intact.dedup_by_key(|(node, _)| *node);
+        self.shards.push(ShardTarget { input, replicas, intact: intact.clone(), members: Members::new(), movable });
+        intact.into_iter().for_each(|(node, _)| self.add(shard, node));
+    }
+
+    /// Drops members until the shard obeys the rack limit and the replica count. A member that is down goes first, and
+    /// then the member on the fullest store.
+    fn trim(&mut self, shard: usize) {
+        loop {
+            let entry = &self.shards[shard];
+            let in_rack = |node| entry.members.iter().filter(|&&m| self.racks.of(m) == self.racks.of(node)).count();
+            let crowded = |node| in_rack(node) > self.racks.max_per_rack();
+            let surplus = entry.members.len() > usize::from(self.pool.replicas);
+            let urgency = |&node: &usize| {
+                let info = self.nodes.list[node];
+                let on_store = entry.store_on(node).map_or(0, |store| self.store_load(node, store));
+                (crowded(node), info.down, level(on_store * usize::from(info.stores), info.weight), self.level(node))
+            };
+            let candidates = entry.members.iter().copied().filter(|&node| surplus || crowded(node));
+            let Some(node) = candidates.max_by_key(urgency) else { return };
+            self.remove(shard, node);
+        }
+    }
+
+    /// Adds the emptiest allowed nodes until the shard has its replica count or no node is left.
+    fn fill(&mut self, shard: usize) {
+        let wanted = usize::from(self.pool.replicas);
+        while self.shards[shard].members.len() < wanted {
+            let entry = &self.shards[shard];
+            // A shard that is short of copies may break the rack rule. A draining replica still counts as a copy.
+            let is_short = || {
+                let copies = entry.replicas.iter().filter(|replica| self.nodes.host(replica).is_some()).count();
+                copies + entry.members.iter().filter(|&&node| entry.store_on(node).is_none()).count() < wanted
+            };
+            let in_any_rack = |node| !entry.members.contains(&node) && entry.store_on(node).is_none();
+            let found = self.emptiest(shard, |node| self.racks.allows(&entry.members, None, node));
+            let Some(node) = found.or_else(|| is_short().then(|| self.emptiest(shard, in_any_rack))?) else { return };
+            self.add(shard, node);
+        }
+    }
+
+    fn emptiest(&self, shard: usize, accept: impl Fn(usize) -> bool) -> Option<usize> {
+        let &(level, _) = self.by_level.iter().find(|(_, node)| accept(*node))?;
+        self.next_on_ring(shard, level, accept)
+    }
+}

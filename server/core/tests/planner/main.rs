@@ -1,0 +1,6 @@
+//! Tests of the rebalancing planner.
+
+mod checker;
+mod harness;
+mod properties;
+mod scenarios;
