@@ -2,6 +2,7 @@
 
 pub mod fuzz;
 pub mod replay;
+pub mod ring;
 pub mod run;
 pub mod shrink;
 

@@ -3,7 +3,7 @@
 mod cli;
 
 use clap::{Parser, Subcommand};
-use cli::{fuzz, replay, run, shrink};
+use cli::{fuzz, replay, ring, run, shrink};
 use std::process::ExitCode;
 
 /// The simulator allocates heavily, and mimalloc is faster than the system allocator.
@@ -29,6 +29,8 @@ enum Command {
     Replay(replay::ReplayArgs),
     /// Minimize a failing seed by using fewer faults, a shorter duration and fewer clients.
     Shrink(shrink::ShrinkArgs),
+    /// Report replica placement: the balance, and the moves that a join, a drain and a death would cause.
+    Ring(ring::RingArgs),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -37,6 +39,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Fuzz(args) => Ok(fuzz::fuzz(&args)),
         Command::Replay(args) => replay::replay(&args),
         Command::Shrink(args) => Ok(shrink::shrink(&args)),
+        Command::Ring(args) => ring::ring(&args),
     }
 }
 
@@ -57,6 +60,11 @@ mod tests {
             "run --seed 1 --skip-faults x",
             "fuzz --seconds 1 --jobs 0",
             "replay --seed 1 --until never",
+            "ring --nodes 0",
+            "ring --nodes 1001",
+            "ring --stores 0",
+            "ring --shards 48",
+            "ring --shards 32768",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
@@ -71,6 +79,7 @@ mod tests {
             "replay --seed 1 --until 37.5s --from-time 30s -v",
             "replay --seed 1 --json",
             "shrink --seed 1 --runs 50",
+            "ring --nodes 1000 --stores 8 --racks 10 --shards 16384 --replicas 5 --json",
         ] {
             assert!(parsed(good).is_ok(), "{good}: {:?}", parsed(good).err());
         }
