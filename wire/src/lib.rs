@@ -6,6 +6,7 @@
 pub mod codec;
 pub mod entry;
 pub mod frame;
+pub mod gossip;
 pub mod hello;
 pub mod ids;
 pub mod limits;

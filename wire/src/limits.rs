@@ -8,6 +8,8 @@ pub const KEY_BYTES_MAX: usize = 65_535;
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Maximum frame size including the header, in bytes.
 pub const FRAME_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a gossip datagram, in bytes. It fits the minimum IPv6 MTU, so it is never fragmented.
+pub const DATAGRAM_BYTES_MAX: usize = 1200;
 /// Maximum message size over all chunks, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 18 << 20;
 /// Maximum size of an entry body, in bytes.

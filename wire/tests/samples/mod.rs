@@ -1,6 +1,7 @@
 //! Test samples of the wire formats. Each has golden bytes, the encoder's output, and a round-trip function.
 
 mod bytes;
+mod gossip;
 
 use ::bytes::Bytes;
 use ringkv_wire::codec::{Reader, WireError};
@@ -133,6 +134,7 @@ pub fn all() -> Vec<Sample> {
     samples.extend(reads());
     samples.extend(peer());
     samples.extend(snapshot());
+    samples.push(gossip::sample());
     samples
 }
 
