@@ -1,14 +1,16 @@
-//! The replication protocols of ringkv as pure state machines: Raft and the client session table.
+//! The replication protocols of ringkv as pure state machines: Raft, the client session table and gossip.
 //!
 //! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
+//! - [`gossip`] detects failed nodes and spreads node addresses.
 //!
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
 //! runs the same code as the server, deterministically.
 
 pub mod effects;
 pub mod planner;
+pub mod gossip;
 pub mod raft;
 pub mod sessions;

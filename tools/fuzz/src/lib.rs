@@ -15,6 +15,7 @@
 mod edits;
 mod embedded;
 mod fixed_checksums;
+mod gossip;
 mod resp;
 mod sections;
 mod seeds;
@@ -33,7 +34,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 19] = [
+pub const TARGETS: [Target; 20] = [
     Target { name: "frame", run: wire::frame },
     Target { name: "hello", run: wire::hello },
     Target { name: "request", run: wire::request },
@@ -41,6 +42,7 @@ pub const TARGETS: [Target; 19] = [
     Target { name: "peer", run: wire::peer },
     Target { name: "snapshot", run: wire::snapshot },
     Target { name: "map", run: wire::map },
+    Target { name: "gossip", run: gossip::gossip },
     Target { name: "operations", run: wire::operations },
     Target { name: "sessions", run: wire::sessions },
     Target { name: "history", run: wire::history },

@@ -40,6 +40,7 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
     match name {
         "frame" => frames(),
         "resp" => crate::resp::seeds(),
+        "gossip" => crate::gossip::seeds(),
         "embedded" => crate::embedded::seeds(),
         "hello" => vec![Hello::client(ClientId([9; 16]), StoreId::new(1, 0)).encode().to_vec()],
         "request" => requests(),
