@@ -1,6 +1,7 @@
 //! Command-line arguments and helpers shared by the subcommands.
 
 pub mod fuzz;
+pub mod gossip;
 pub mod replay;
 pub mod ring;
 pub mod run;

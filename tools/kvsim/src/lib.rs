@@ -11,11 +11,13 @@
 //! - [`world`] simulates the executor, clocks, network and nodes.
 //! - [`workload`] drives the clients, [`faults`] injects faults, and [`checker`] checks invariants.
 //! - [`report`] formats the results, and [`shrink`] minimizes a failing run.
+//! - [`gossip`] is a separate simulation of gossip alone, with up to 1,000 nodes.
 //!
 //! See `docs/testing.md` for an overview.
 
 pub mod checker;
 pub mod faults;
+pub mod gossip;
 pub mod plan;
 pub mod report;
 pub mod shrink;

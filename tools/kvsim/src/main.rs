@@ -3,7 +3,7 @@
 mod cli;
 
 use clap::{Parser, Subcommand};
-use cli::{fuzz, replay, ring, run, shrink};
+use cli::{fuzz, gossip, replay, ring, run, shrink};
 use std::process::ExitCode;
 
 /// The simulator allocates heavily, and mimalloc is faster than the system allocator.
@@ -31,6 +31,8 @@ enum Command {
     Shrink(shrink::ShrinkArgs),
     /// Report replica placement: the balance, and the moves that a join, a drain and a death would cause.
     Ring(ring::RingArgs),
+    /// Simulate gossip and failure detection alone, with up to 1,000 nodes, and report detection times and traffic.
+    Gossip(gossip::GossipArgs),
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -40,6 +42,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Replay(args) => replay::replay(&args),
         Command::Shrink(args) => Ok(shrink::shrink(&args)),
         Command::Ring(args) => ring::ring(&args),
+        Command::Gossip(args) => Ok(gossip::gossip(&args)),
     }
 }
 
@@ -65,6 +68,7 @@ mod tests {
             "ring --stores 0",
             "ring --shards 48",
             "ring --shards 32768",
+            "gossip --scenarios no-such-scenario",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
@@ -80,6 +84,7 @@ mod tests {
             "replay --seed 1 --json",
             "shrink --seed 1 --runs 50",
             "ring --nodes 1000 --stores 8 --racks 10 --shards 16384 --replicas 5 --json",
+            "gossip --nodes 10,1000 --scenarios death,bad-link --loss-percent 0 --interval-ms 200 --fanout 2 --json",
         ] {
             assert!(parsed(good).is_ok(), "{good}: {:?}", parsed(good).err());
         }
