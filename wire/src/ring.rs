@@ -3,4 +3,5 @@
 mod encoding;
 pub mod hash;
 pub mod placement;
+pub mod shard_count;
 pub mod topology;

@@ -12,7 +12,7 @@ use crate::boot::probe::Probes;
 use crate::boot::store_factory::NodeStoreFactory;
 use crate::cluster::members::Members;
 use crate::config::Config;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, Identity};
 use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
@@ -35,11 +35,14 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let open_files = probe::raise_open_files();
     let allowed = affinity::allowed_cpus();
     let members = Members::resolve(&config)?;
-    let mut dir = DataDir::open(&config.data_dir, &members.expected_identity(&config, &allowed)?)?;
+    let expected = members.expected_identity(&config, &allowed)?;
+    // The pools come first, so that a refused shard count creates no directory.
+    let pools = members.pools(&config, &expected, Identity::read(&config.data_dir)?)?;
+    let mut dir = DataDir::open(&config.data_dir, &expected)?;
     let stores = dir.identity().stores;
     let own = members.own_entry_or_default(&config, stores)?;
-    let map = members.map(&config, dir.identity().cluster, &own);
-    dir.check_key_placement(&map)?;
+    let map = members.map(&config, dir.identity().cluster, &own, &pools);
+    dir.check_settings(&map)?;
 
     let probes = Probes::run(dir.path());
     let cores = plan::cores(&config, stores, &allowed)?;

@@ -4,12 +4,14 @@ mod file;
 mod flags;
 mod parse;
 
+pub use file::PoolConfig;
 pub use flags::Flags;
 pub use parse::store_addresses;
 
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::ids::{ClusterId, NodeId};
-use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::shard_count::SHARD_BITS_MAX;
+use ringkv_wire::ring::topology::{KeyspaceInfo, Member};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -87,7 +89,7 @@ pub struct Config {
     /// The keyspaces; never empty.
     pub keyspaces: Vec<KeyspaceInfo>,
     /// The pools; never empty.
-    pub pools: Vec<PoolInfo>,
+    pub pools: Vec<PoolConfig>,
     /// Memory and file sizes of each store.
     pub store_limits: StoreLimits,
 }
@@ -137,8 +139,10 @@ impl Config {
         check_unique("member", self.members.iter().map(|m| m.id.0))?;
         check_unique("pool", self.pools.iter().map(|p| u32::from(p.id)))?;
         check_unique("keyspace", self.keyspaces.iter().map(|k| k.id.0))?;
+        // Clients look a keyspace up by name, so a second keyspace of that name could hide the keys of the first.
+        check_unique("keyspace name", self.keyspaces.iter().map(|k| &k.name))?;
         for pool in &self.pools {
-            if pool.replicas == 0 || pool.shard_bits > 16 {
+            if pool.replicas == 0 || pool.shard_bits > Some(SHARD_BITS_MAX) {
                 return invalid(format!("pool {}: replicas must be at least 1 and shard_bits at most 16", pool.id));
             }
         }
@@ -161,8 +165,8 @@ impl Config {
     }
 }
 
-fn check_unique(what: &str, ids: impl Iterator<Item = u32>) -> Result<(), ConfigError> {
-    let mut ids: Vec<u32> = ids.collect();
+fn check_unique<T: Ord + std::fmt::Display>(what: &str, ids: impl Iterator<Item = T>) -> Result<(), ConfigError> {
+    let mut ids: Vec<T> = ids.collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
         Some(pair) => Err(ConfigError(format!("{what} {} is listed twice", pair[0]))),
@@ -179,15 +183,15 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         false => flags.member.iter().map(|m| parse::member(m)).collect::<Result<Vec<_>, _>>()?,
         true => file.member.into_iter().map(file::MemberEntry::resolve).collect::<Result<Vec<_>, _>>()?,
     };
-    let mut pools: Vec<PoolInfo> = file.pool.iter().map(file::PoolEntry::resolve).collect();
+    let mut pools = file.pool;
     if pools.is_empty() {
-        pools.push(PoolInfo { id: 1, replicas: 3, shard_bits: 4 });
+        pools.push(PoolConfig { id: 1, replicas: 3, shard_bits: None });
     }
     if let Some(replicas) = flags.replicas {
         pools[0].replicas = replicas;
     }
     if let Some(shard_bits) = flags.shard_bits {
-        pools[0].shard_bits = shard_bits;
+        pools[0].shard_bits = Some(shard_bits);
     }
     let mut keyspaces = file.keyspace.into_iter().map(file::KeyspaceEntry::resolve).collect::<Result<Vec<_>, _>>()?;
     if keyspaces.is_empty() {

@@ -1,16 +1,16 @@
 //! The data directory: its exclusive lock and its identity check (`storage/FORMAT.md` §4).
 //!
 //! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the cluster, the node, the
-//! store count and the key placement, so that a node with other settings cannot open the data by mistake.
+//! store count and the fixed settings, so that a node with other settings cannot open the data by mistake.
 
 mod identity;
+mod settings;
 
 pub use identity::Identity;
+pub use settings::FixedSettings;
 
 use ringkv_wire::ids::{ClusterId, NodeId};
-use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub enum DirError {
         /// The content of the lock file (`pid N`), or `unknown`.
         holder: String,
     },
-    /// The directory was created with a different node ID, cluster ID, store count or key placement.
+    /// The directory was created with a different node ID, cluster ID or store count.
     #[error("{dir} belongs to {theirs}, not to {ours}; use another --data-dir or restore the original settings")]
     Foreign {
         /// The data directory.
@@ -36,14 +36,28 @@ pub enum DirError {
         /// A description of the configured value.
         ours: String,
     },
-    /// A newer version of ringkv created the directory.
-    #[error("{dir} has format version {got}, but this build supports up to {known}; use a newer kvnode")]
+    /// A setting that determines where keys are stored differs from the recorded one.
+    #[error(
+        "{dir} was created with other settings: {changes}; existing keys could become unreachable, so no data was \
+         modified; restore the old settings, or create a new cluster in empty directories"
+    )]
+    SettingsChanged {
+        /// The data directory.
+        dir: PathBuf,
+        /// Each changed setting with its old and new value.
+        changes: String,
+    },
+    /// Another version of ringkv created the directory.
+    #[error(
+        "{dir} has format version {got}, but this build supports only {known}; use {} kvnode",
+        if got > known { "a newer" } else { "an empty directory or an older" }
+    )]
     UnsupportedVersion {
         /// The data directory.
         dir: PathBuf,
         /// The version in the identity file.
         got: i64,
-        /// The newest version that this build reads.
+        /// The version that this build reads.
         known: i64,
     },
     /// The identity file is invalid, or it is missing although stores exist.
@@ -91,8 +105,8 @@ impl DataDir {
     /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
     ///
     /// # Errors
-    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, too new or different from
-    /// `expected`.
+    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, of another version or
+    /// different from `expected`.
     pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
@@ -111,7 +125,7 @@ impl DataDir {
                     stores: expected.stores.unwrap_or(expected.stores_if_new),
                     incarnation: ringkv_wire::ids::Incarnation(rand::random_range(1..=u64::MAX)),
                     initialized: false,
-                    placement: BTreeMap::new(),
+                    settings: FixedSettings::default(),
                 };
                 identity.write(&path).map_err(fail("write the identity file", &path))?;
                 identity
@@ -146,31 +160,15 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that `map` routes keys to the same shards as on earlier boots, and records new pools and keyspaces.
+    /// Checks that `map` keeps every key where earlier boots stored it, and records its [`FixedSettings`].
     ///
     /// # Errors
-    /// [`DirError::Foreign`] if a pool's shard count, or a keyspace's pool or routing, has changed: existing keys would
-    /// be looked up in the wrong shard. [`DirError::Io`] if the identity file cannot be written.
-    pub fn check_key_placement(&mut self, map: &ClusterMap) -> Result<(), DirError> {
-        let mut identity = self.identity.clone();
-        // These strings are stored in the identity file and compared verbatim, so their wording must not change.
-        let pools =
-            map.pools.iter().map(|pool| (format!("pool {}", pool.id), format!("{} shards", 1u32 << pool.shard_bits)));
-        let keyspaces = map.keyspaces.iter().map(|keyspace| {
-            let routing = match keyspace.routing {
-                Routing::Whole => "whole keys".to_owned(),
-                Routing::Prefix(end) => format!("keys up to byte {end}"),
-                Routing::HashTag => "hash tags".to_owned(),
-            };
-            (format!("keyspace {}", keyspace.id.0), format!("pool {} by {routing}", keyspace.pool))
-        });
-        for (name, placement) in pools.chain(keyspaces) {
-            let known = identity.placement.entry(name.clone()).or_insert_with(|| placement.clone());
-            if *known != placement {
-                let cluster = |placement: &str| format!("a cluster with {name} in {placement}");
-                let (dir, theirs, ours) = (self.path.clone(), cluster(known), cluster(&placement));
-                return Err(DirError::Foreign { dir, theirs, ours });
-            }
+    /// [`DirError::SettingsChanged`] if a recorded setting has changed; nothing is written then. [`DirError::Io`] if
+    /// the identity file cannot be written.
+    pub fn check_settings(&mut self, map: &ClusterMap) -> Result<(), DirError> {
+        let identity = Identity { settings: FixedSettings::of(map), ..self.identity.clone() };
+        if let Some(changes) = self.identity.settings.changes(&identity.settings) {
+            return Err(DirError::SettingsChanged { dir: self.path.clone(), changes });
         }
         if identity != self.identity {
             identity.write(&self.path).map_err(|source| DirError::Io {

@@ -3,7 +3,7 @@
 //! The fuzz targets for binary decoders are in `tools/fuzz`. These two are here because tools may not import `kvnode`.
 
 use kvnode::config::{Config, Flags};
-use kvnode::data_dir::Identity;
+use kvnode::data_dir::{FixedSettings, Identity};
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use std::fs;
 
@@ -67,7 +67,7 @@ fn mutated_identity_round_trips_or_is_rejected() {
         stores: 2,
         incarnation: Incarnation(0x1122_3344_5566_7788),
         initialized: true,
-        placement: [("pool 1".to_owned(), "16 shards".to_owned())].into(),
+        settings: FixedSettings([("pool 1 shard_bits".to_owned(), "4".to_owned())].into()),
     };
     good.write(dir.path()).unwrap();
     let path = dir.path().join("identity");

@@ -144,9 +144,9 @@ fn foreign_or_newer_directory_is_rejected() {
     assert!(log.contains(CLUSTER) && log.contains("belongs to"), "{log}");
     let (code, log) = Node::spawn(&env, &["--shard-bits", "5"]).wait();
     assert_eq!(code, 3, "{log}");
-    assert!(log.contains("pool 1 in 16 shards") && log.contains("pool 1 in 32 shards"), "{log}");
+    assert!(log.contains("pool 1 shard_bits was 4 and is now 5"), "{log}");
     let identity = env.data_dir().join("identity");
-    let text = std::fs::read_to_string(&identity).unwrap().replace("version = 1", "version = 2");
+    let text = std::fs::read_to_string(&identity).unwrap().replace("version = 2", "version = 3");
     std::fs::write(&identity, text).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
     assert_eq!(code, 3, "{log}");

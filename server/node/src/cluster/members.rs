@@ -1,11 +1,11 @@
 //! Resolves the cluster's members, and derives the cluster map and this node's identity from them.
 
 use crate::boot::plan;
-use crate::cluster::seeds;
+use crate::cluster::{pools, seeds};
 use crate::config::{self, Config, ConfigError};
-use crate::data_dir::ExpectedIdentity;
+use crate::data_dir::{ExpectedIdentity, Identity};
 use ringkv_wire::ids::ClusterId;
-use ringkv_wire::ring::topology::{ClusterMap, Member};
+use ringkv_wire::ring::topology::{ClusterMap, Member, PoolInfo};
 use std::time::Duration;
 
 /// How long a node without a member list keeps trying its seeds.
@@ -63,9 +63,31 @@ impl Members {
         Ok(Member { id: config.node, address: config.listen, weight: 100, rack: String::new(), stores })
     }
 
+    /// Returns the pools with their shard counts. `existing` is the identity of the data directory, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the stores of a new cluster cannot carry the shards.
+    pub fn pools(
+        &self,
+        config: &Config,
+        expected: &ExpectedIdentity,
+        existing: Option<Identity>,
+    ) -> Result<Vec<PoolInfo>, ConfigError> {
+        let stores = existing.as_ref().map(|identity| identity.stores).or(expected.stores);
+        let recorded = existing.map(|identity| identity.settings).unwrap_or_default();
+        match self {
+            Members::Listed(members) => pools::resolve(&config.pools, members, &recorded),
+            Members::FromSeed(map) => Ok(map.pools.clone()),
+            Members::Standalone => {
+                let own = self.own_entry_or_default(config, stores.unwrap_or(expected.stores_if_new))?;
+                pools::resolve(&config.pools, &[own], &recorded)
+            }
+        }
+    }
+
     /// Returns the cluster map. `own` is used only by a standalone node, and a seed's map is returned unchanged.
-    pub fn map(&self, config: &Config, cluster: ClusterId, own: &Member) -> ClusterMap {
-        let from = |members: &[Member]| ClusterMap::from_members(cluster, members, &config.keyspaces, &config.pools);
+    pub fn map(&self, config: &Config, cluster: ClusterId, own: &Member, pools: &[PoolInfo]) -> ClusterMap {
+        let from = |members: &[Member]| ClusterMap::from_members(cluster, members, &config.keyspaces, pools);
         match self {
             Members::Listed(members) => from(members),
             Members::FromSeed(map) => map.clone(),

@@ -5,7 +5,7 @@ use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{KeyspaceInfo, Member};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub struct ConfigFile {
     pub insecure: bool,
     pub cluster: Option<String>,
     pub member: Vec<MemberEntry>,
-    pub pool: Vec<PoolEntry>,
+    pub pool: Vec<PoolConfig>,
     pub keyspace: Vec<KeyspaceEntry>,
     pub memory: MemoryEntry,
     pub tables: TablesEntry,
@@ -55,12 +55,15 @@ pub struct MemberEntry {
 }
 
 /// A `[[pool]]` table.
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PoolEntry {
-    id: u8,
-    replicas: u8,
-    shard_bits: u8,
+pub struct PoolConfig {
+    /// The pool ID.
+    pub id: u8,
+    /// Number of replicas of each shard, at least 1.
+    pub replicas: u8,
+    /// Base-2 logarithm of the shard count. `None` takes the data directory's value, or the default for a new one.
+    pub shard_bits: Option<u8>,
 }
 
 /// A `[[keyspace]]` table. `routing` is `whole` (the default), `hashtag`, or `prefix:` followed by one ASCII character.
@@ -140,12 +143,6 @@ impl MemberEntry {
         };
         let weight = self.weight.unwrap_or(100);
         Ok(Member { id: NodeId(self.id), address: self.address, weight, rack: self.rack, stores })
-    }
-}
-
-impl PoolEntry {
-    pub fn resolve(&self) -> PoolInfo {
-        PoolInfo { id: self.id, replicas: self.replicas, shard_bits: self.shard_bits }
     }
 }
 

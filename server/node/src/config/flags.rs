@@ -6,9 +6,9 @@ use std::path::PathBuf;
 /// Runs one node of a ringkv cluster.
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time; 2 if the configuration is
-/// invalid; 3 if the data directory is inaccessible, locked or belongs to another node, or its identity file is corrupt
-/// or too new. A store with a corrupt WAL or manifest exits without affecting the other stores. If all stores have
-/// exited, the exit code is 1.
+/// invalid; 3 if the data directory is inaccessible, locked, belongs to another node or was created with other
+/// settings, or if its identity file is corrupt or of another version. A store with a corrupt WAL or manifest exits
+/// without affecting the other stores. If all stores have exited, the exit code is 1.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {
@@ -48,10 +48,10 @@ pub struct Flags {
     /// A cluster member; repeat the flag for every member, including this node
     #[arg(long, value_name = "ID@IP:PORT[/STORES]")]
     pub member: Vec<String>,
-    /// Replicas per shard in the first pool [default: 3]
+    /// Replicas per shard in the first pool; fixed at the first boot [default: 3]
     #[arg(long, value_name = "N")]
     pub replicas: Option<u8>,
-    /// The first pool has 2^N shards; fixed at the first boot [default: 4]
+    /// The first pool has 2^N shards; fixed at the first boot [default: 8 replicas per store, at least 16 shards]
     #[arg(long, value_name = "N")]
     pub shard_bits: Option<u8>,
     /// Allow listening on a non-loopback address, although there is no encryption or authentication

@@ -32,7 +32,7 @@ fn members_are_parsed_from_flags() {
     assert_eq!(config.members[0].stores[1], "127.0.0.1:7002".parse().unwrap());
     assert_eq!(config.members[1].stores, ["127.0.0.1:7101".parse().unwrap()]);
     assert_eq!(config.cluster.unwrap().to_string(), ID);
-    assert_eq!((config.pools[0].replicas, config.pools[0].shard_bits), (2, 6));
+    assert_eq!((config.pools[0].replicas, config.pools[0].shard_bits), (2, Some(6)));
 }
 
 #[test]

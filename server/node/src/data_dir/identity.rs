@@ -1,15 +1,14 @@
 //! The `identity` file: TOML text that records the owner of a data directory (`storage/FORMAT.md` §4).
 
-use crate::data_dir::DirError;
+use crate::data_dir::{DirError, FixedSettings};
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// The format version that this build writes, and the newest that it reads.
-const VERSION: i64 = 1;
+/// The format version that this build reads and writes.
+const VERSION: i64 = 2;
 const FILE_NAME: &str = "identity";
 const TEMP_FILE_NAME: &str = "identity.new";
 
@@ -26,8 +25,8 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Whether every store has created its WAL.
     pub initialized: bool,
-    /// The settings that map keys to shards, as text, per pool and keyspace. Empty until the first map is recorded.
-    pub placement: BTreeMap<String, String>,
+    /// The settings that determine where keys are stored. Empty until the first map is recorded.
+    pub settings: FixedSettings,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -39,8 +38,7 @@ struct IdentityFile {
     incarnation: String,
     #[serde(rename = "made")]
     initialized: bool,
-    #[serde(default, rename = "places")]
-    placement: BTreeMap<String, String>,
+    settings: FixedSettings,
 }
 
 /// Parsed before the other fields, because a newer format may have different ones.
@@ -53,7 +51,7 @@ impl Identity {
     /// Reads the identity file in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, invalid or of a newer format version.
+    /// Fails if the file is unreadable, invalid or of another format version.
     pub fn read(dir: &Path) -> Result<Option<Identity>, DirError> {
         let path = dir.join(FILE_NAME);
         let text = match std::fs::read_to_string(&path) {
@@ -64,7 +62,7 @@ impl Identity {
         let corrupt =
             |what: String| DirError::Corruption { dir: dir.to_owned(), what: format!("invalid identity file: {what}") };
         let first: VersionOnly = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
-        if first.version > VERSION {
+        if first.version != VERSION {
             return Err(DirError::UnsupportedVersion { dir: dir.to_owned(), got: first.version, known: VERSION });
         }
         let text: IdentityFile = toml::from_str(&text).map_err(|e| corrupt(e.to_string()))?;
@@ -77,8 +75,8 @@ impl Identity {
         if text.stores == 0 || text.node == 0 {
             return Err(corrupt("node and stores must be at least 1".into()));
         }
-        let (node, stores, initialized, placement) = (NodeId(text.node), text.stores, text.initialized, text.placement);
-        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, placement }))
+        let (node, stores, initialized, settings) = (NodeId(text.node), text.stores, text.initialized, text.settings);
+        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, settings }))
     }
 
     /// Replaces the identity file in `dir` atomically and durably: write, fsync, rename, fsync the directory.
@@ -93,7 +91,7 @@ impl Identity {
             stores: self.stores,
             incarnation: format!("{:016x}", self.incarnation.0),
             initialized: self.initialized,
-            placement: self.placement.clone(),
+            settings: self.settings.clone(),
         };
         let text = toml::to_string(&text).map_err(io::Error::other)?;
         let temporary = dir.join(TEMP_FILE_NAME);

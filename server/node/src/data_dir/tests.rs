@@ -48,23 +48,25 @@ fn foreign_directory_is_rejected() {
 }
 
 #[test]
-fn newer_or_corrupt_identity_is_rejected_and_unchanged() {
+fn other_version_or_corrupt_identity_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("identity");
-    for (text, newer) in [
-        ("version = 2\nfuture = true\n", true),
+    for (text, unsupported) in [
+        ("version = 3\nfuture = true\n", true),
+        ("version = 1\n", true),
         ("", false),
-        ("version = 1\n", false),
+        ("version = 2\n", false),
         (
-            "version = 1\ncluster = \"xx\"\nnode = 1\nstores = 1\nincarnation = \"0000000000000001\"\nmade = true\n",
+            "version = 2\ncluster = \"xx\"\nnode = 1\nstores = 1\nincarnation = \"0000000000000001\"\nmade = true\n\
+             [settings]\n",
             false,
         ),
         ("not toml at all", false),
     ] {
         std::fs::write(&path, text).unwrap();
         let error = DataDir::open(dir.path(), &expected(1)).unwrap_err();
-        assert_eq!(matches!(error, DirError::UnsupportedVersion { .. }), newer, "{error}");
-        assert!(newer || matches!(error, DirError::Corruption { .. }), "{error}");
+        assert_eq!(matches!(error, DirError::UnsupportedVersion { .. }), unsupported, "{error}");
+        assert!(unsupported || matches!(error, DirError::Corruption { .. }), "{error}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 }

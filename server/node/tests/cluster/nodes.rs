@@ -35,28 +35,48 @@ pub struct ClusterSpec {
     pub io_backend: &'static str,
     /// The content of every node's configuration file.
     pub extra_config: String,
+    /// Whether flags set the members and the pool. Otherwise `extra_config` must.
+    pub settings_as_flags: bool,
 }
 
 impl Default for ClusterSpec {
     fn default() -> ClusterSpec {
-        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shard_bits: 1, io_backend: "auto", extra_config: String::new() }
+        ClusterSpec {
+            nodes: 3,
+            replicas: 3,
+            stores: 1,
+            shard_bits: 1,
+            io_backend: "auto",
+            extra_config: String::new(),
+            settings_as_flags: true,
+        }
     }
 }
 
 /// The node processes of one test. Dropping the cluster kills them.
 pub struct Cluster {
-    spec: ClusterSpec,
+    pub spec: ClusterSpec,
     dir: tempfile::TempDir,
     addresses: Vec<SocketAddr>,
     children: Vec<Option<Child>>,
 }
 
 impl Cluster {
-    pub fn start(spec: ClusterSpec) -> Cluster {
+    /// Chooses the directories and addresses, but starts no node.
+    pub fn plan(spec: ClusterSpec) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let addresses = free_port_blocks(spec.nodes, spec.stores);
         let children = (0..spec.nodes).map(|_| None).collect();
-        let mut cluster = Cluster { spec, dir, addresses, children };
+        Cluster { spec, dir, addresses, children }
+    }
+
+    /// Gives every node a new address, which takes effect at its next boot.
+    pub fn change_addresses(&mut self) {
+        self.addresses = Cluster::plan(self.spec.clone()).addresses.clone();
+    }
+
+    pub fn start(spec: ClusterSpec) -> Cluster {
+        let mut cluster = Cluster::plan(spec);
         for node in 1..=cluster.spec.nodes {
             cluster.boot(node, None);
         }
@@ -88,10 +108,14 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data_dir(node))
             .args(["--node-id", &node.to_string(), "--listen", &self.address(node).to_string()])
+            .args(["--cores", &cores.unwrap_or(1).to_string()]);
+        if !self.spec.settings_as_flags {
+            return command;
+        }
+        command
             .args(["--replicas", &self.spec.replicas.to_string()])
             .args(["--shard-bits", &self.spec.shard_bits.to_string()])
-            .args(["--stores", &self.spec.stores.to_string()])
-            .args(["--cores", &cores.unwrap_or(1).to_string()]);
+            .args(["--stores", &self.spec.stores.to_string()]);
         for (at, address) in self.addresses.iter().enumerate() {
             command.arg("--member").arg(format!("{}@{address}/{}", at + 1, self.spec.stores));
         }

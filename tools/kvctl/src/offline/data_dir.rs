@@ -13,7 +13,7 @@ use ringkv_wire::ids::{Incarnation, StoreId};
 use serde::Deserialize;
 
 /// Newest supported version of the `identity` file (`storage/FORMAT.md` §4).
-const IDENTITY_VERSION: i64 = 1;
+const IDENTITY_VERSION: i64 = 2;
 
 /// Arguments that select a store.
 #[derive(Debug, Clone, Args)]
