@@ -65,6 +65,7 @@ pub mod blocking;
 mod builder;
 mod bytes;
 mod call_queue;
+pub mod cli;
 mod client;
 mod clock;
 mod driver;

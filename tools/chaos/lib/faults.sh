@@ -131,7 +131,7 @@ fill_disk_and_recover() {
     sleep_ms 500
     # A full disk is allowed to stop the store, but a restart must then recover it.
     local failed
-    failed=$(cluster_status 2000 | jq -r ".[] | select(.node == $1) | .failed // empty" 2>/dev/null) || true
+    failed=$(cluster_status 2000 | jq -r ".stores[] | select(.node == $1) | .failed // empty" 2>/dev/null) || true
     if ! is_running "$1" || [ -n "$failed" ]; then
         record "  n$1 failed while its disk was full (${failed:-exited}); restarting it"
         node_kill "$1"; node_start "$1"

@@ -67,14 +67,14 @@ disk_free() { rm -f "$dir/n$1"/filler-*; }
 
 seeds() { seq -f "$subnet.%g:7400" -s , 1 "$nodes"; }
 
-# cluster_status [TIMEOUT_MS]: prints the status JSON of all reachable stores.
+# cluster_status [TIMEOUT_MS]: prints the JSON of `kvctl status`. Fails unless the cluster is healthy.
 cluster_status() {
     in_net client timeout 5 "$bin/kvctl" status --seeds "$(seeds)" --json --timeout-ms "${1:-1000}" 2>/dev/null
 }
 
 # busiest_leader FALLBACK: sets REPLY to the node that leads the most shards, or to FALLBACK if no store replies.
 busiest_leader() {
-    local most='max_by([.shards[] | select(.role == "leader")] | length) | .node'
+    local most='.stores | max_by([.shards[] | select(.role == "leader")] | length) | .node'
     REPLY=$(cluster_status | jq -r "$most" 2>/dev/null) || true
     [[ $REPLY =~ ^[1-5]$ ]] || REPLY=$1
 }
@@ -82,7 +82,7 @@ busiest_leader() {
 # Succeeds if all stores are healthy, every shard has one leader, and its replicas have applied all committed entries.
 replicas_converged() {
     cluster_status 2000 | jq -e --argjson nodes "$nodes" '
-        length == $nodes and all(.[]; .failed == null)
+        .stores | length == $nodes and all(.[]; .failed == null)
         and ([.[].shards[]] | group_by(.shard) | length > 0 and all(.[];
             ([.[] | select(.role == "leader")] | length) == 1
             and ([.[].applied] | unique | length) == 1 and all(.[]; .commit == .applied)))' >/dev/null 2>&1

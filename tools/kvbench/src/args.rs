@@ -17,8 +17,9 @@ pub struct Args {
     /// because it needs scans.
     #[arg(value_enum, default_values_t = [PhaseName::Load, PhaseName::Get], value_name = "PHASE")]
     pub phases: Vec<PhaseName>,
-    /// Comma-separated addresses of one or more nodes of a ringkv cluster.
-    #[arg(long, required_unless_present_any = ["target", "with"], value_delimiter = ',', value_name = "HOST:PORT")]
+    /// Comma-separated addresses of one or more nodes of a ringkv cluster
+    /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
     /// A target other than ringkv: `redis://HOST:PORT`, `etcd://HOST:PORT` (needs the `etcd` cargo feature), or `null`,
     /// which measures the overhead of kvbench itself.
@@ -156,12 +157,12 @@ pub enum ReadMode {
 }
 
 const EXAMPLES: &str = "Examples:
-  kvbench --seeds 127.0.0.1:7400                                    load 100,000 keys, then read them for 10 s
-  kvbench --seeds 127.0.0.1:7400 load put get --batch 64            use batches of 64 keys
-  kvbench --seeds 127.0.0.1:7400 ycsb-a --rate 50k --per-second     run YCSB A at 50,000 keys/s
-  kvbench --seeds 127.0.0.1:7400 get --find-knee                    find the highest rate with a p99 within 10 ms
-  kvbench --target redis://127.0.0.1:6379 load get                  run the same workload on Redis
-  kvbench --compare old.json --with new.json                        compare two earlier runs";
+  kvbench                                             load 100,000 keys into a local node, then read them for 10 s
+  kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
+  kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s
+  kvbench get --find-knee                             find the highest rate with a p99 within 10 ms
+  kvbench --target redis://127.0.0.1:6379 load get    run the same workload on Redis
+  kvbench --compare old.json --with new.json          compare two earlier runs";
 
 /// Command-line name of a [`PhaseKind`].
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -308,7 +309,7 @@ mod tests {
 
     #[test]
     fn arguments_are_checked() {
-        assert!(parsed("").is_err(), "--seeds is required");
+        assert!(parsed("").is_ok(), "the seeds have a default");
         assert!(parsed("--seeds 127.0.0.1:1 load dance").is_err());
         assert!(parsed("--seeds 127.0.0.1:1 --reads-percent 101").is_err());
         assert!(parsed("--seeds 127.0.0.1:1 --condition bare").is_err());

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use kvbench::{
     Bench, Connector, NullConnector, Recorder, RedisConnector, Report, RunOptions, SecondReport, ThreadConfig,
     Workload, thousands,
 };
+use ringkv::cli::Seeds;
 use ringkv::{Client, ReadLevel};
 use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::Value;
@@ -114,14 +115,15 @@ async fn etcd(_url: &str, _spec: &RunSpec<'_>, _recorder: Option<&mut Recorder>)
 
 async fn run_ringkv(spec: &RunSpec<'_>, mut recorder: Option<&mut Recorder>) -> anyhow::Result<Report> {
     let (keyspace, timeout) = (spec.args.keyspace.as_str(), spec.args.timeout());
-    let builder = Client::builder().seeds(&spec.args.seeds).keyspace(keyspace);
+    let seeds = Seeds::from_flag_or_env(&spec.args.seeds);
+    let builder = Client::builder().seeds(seeds.addresses()).keyspace(keyspace);
     let builder = builder.connect_timeout(timeout).call_timeout(timeout).connections(spec.args.connections.into());
     let level = match spec.args.read_level {
         ReadMode::Lease => ReadLevel::Linearizable,
         ReadMode::ReadIndex => ReadLevel::ReadIndex,
     };
     let builder = builder.spin(Duration::from_micros(spec.args.spin_us)).read_level(level);
-    let client = builder.clone().connect().await.context("connecting to the cluster")?;
+    let client = builder.clone().connect().await.map_err(|error| anyhow!(seeds.explain(&error)))?;
     let map = client.map().await.context("fetching the cluster map")?;
     drop(client);
     let mut report = run_on(&builder, spec, recorder.as_deref_mut()).await?;

@@ -6,7 +6,7 @@ use std::process::Command;
 #[test]
 fn invalid_arguments_exit_with_2_and_an_explanation() {
     for (args, expected) in [
-        (vec![], "--seeds"),
+        (vec!["--timeout-ms", "200"], "cannot connect to 127.0.0.1:2 (from RINGKV_SEEDS)"),
         (vec!["--seeds", "127.0.0.1:1", "--batch", "0"], "batch must be at least 1"),
         (vec!["--seeds", "127.0.0.1:1", "--tasks", "0"], "tasks must be at least 1"),
         (vec!["--seeds", "127.0.0.1:1", "--clients", "0"], "at least 1"),
@@ -15,13 +15,14 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["--seeds", "127.0.0.1:1", "--seconds", "0"], "seconds"),
         (vec!["--seeds", "127.0.0.1:1", "--distribution", "hotspot", "--hot-keys", "2"], "hot-keys"),
         (vec!["--seeds", "127.0.0.1:1", "--rate", "0"], "rates must be at least 1"),
-        (vec!["--seeds", "127.0.0.1:1", "--timeout-ms", "200"], "connecting to the cluster"),
+        (vec!["--seeds", "127.0.0.1:1", "--timeout-ms", "200"], "cannot connect to 127.0.0.1:1 (from --seeds)"),
         (vec!["--target", "redis://127.0.0.1:1", "--timeout-ms", "200"], "connecting to Redis"),
         (vec!["--target", "carrier-pigeon://loft"], "unknown target carrier-pigeon://loft"),
         (vec!["--target", "null", "--tasks", "2", "--threads", "3"], "2 tasks for 3 threads"),
         (vec!["--target", "null", "--pin", "99999"], "CPU 99999 does not exist"),
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_kvbench")).args(&args).output().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+        let output = command.env("RINGKV_SEEDS", "127.0.0.1:2").args(&args).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{args:?}: {printed}");
         assert!(printed.contains(expected), "{args:?}: {printed}");

@@ -5,19 +5,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use ringkv::{Client, Error};
+use ringkv::Client;
+use ringkv::cli::Seeds;
 
 use crate::ClusterArgs;
 
 /// Connects to the cluster given by `args`.
 pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Client> {
-    let builder = Client::builder().seeds(&args.seeds).keyspace(args.keyspace.as_str());
+    let seeds = Seeds::from_flag_or_env(&args.seeds);
+    let builder = Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace.as_str());
     let timeout = Duration::from_millis(args.timeout_ms);
     let client = builder.connect_timeout(timeout).call_timeout(timeout).connect().await;
-    client.map_err(|error| match error {
-        Error::Deadline(_) => anyhow!("cannot connect to {}: timed out; is kvnode running?", args.seeds.join(", ")),
-        other => other.into(),
-    })
+    client.map_err(|error| anyhow!(seeds.explain(&error)))
 }
 
 /// Prints a key's value, or returns exit code 1 if the key is absent. A newline is added only on a terminal.

@@ -3,6 +3,7 @@
 mod demo;
 mod kv;
 mod offline;
+mod ring;
 mod status;
 
 use std::io::{self, Write};
@@ -52,15 +53,26 @@ enum Command {
         /// Key to delete.
         key: String,
     },
-    /// Show the state of every store. Exits with 1 if a store is unreachable, has failed, or has corrupt tables.
+    /// Show the health of the shards and stores, with the cause of each problem and its remedy.
+    ///
+    /// Exit code: 0 if all is well, 1 if every shard serves reads and writes but a replica or store needs attention, 2
+    /// if the cluster cannot be reached, 3 if a shard is unavailable or refuses writes.
     Status {
         #[command(flatten)]
         cluster: ClusterArgs,
-        /// Print the stores' status JSON instead of tables.
+        /// Print JSON instead of tables, including each store's full report.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         sections: status::StatusSections,
+    },
+    /// Draw the hash ring, and show each node's share of its positions, replicas and leaders.
+    Ring {
+        #[command(flatten)]
+        cluster: ClusterArgs,
+        /// Print JSON instead of the drawing.
+        #[arg(long)]
+        json: bool,
     },
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
@@ -76,8 +88,8 @@ enum Command {
 /// Connection arguments shared by the online subcommands.
 #[derive(Debug, Clone, Args)]
 struct ClusterArgs {
-    /// Comma-separated addresses of one or more nodes.
-    #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
+    /// Comma-separated addresses of one or more nodes [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
     seeds: Vec<String>,
     /// Keyspace to use.
     #[arg(long, default_value = "default")]
@@ -114,6 +126,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Put { cluster, key, value } => kv::put(&cluster, key, value).await,
         Command::Del { cluster, key } => kv::delete(&cluster, key).await,
         Command::Status { cluster, json, sections } => status::show(&cluster, json, &sections).await,
+        Command::Ring { cluster, json } => ring::show(&cluster, json).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,
@@ -176,13 +189,11 @@ mod tests {
         Cli::command().debug_assert();
         for bad in [
             "",
-            "get key",
             "get --seeds nowhere key",
             "put --seeds 127.0.0.1:1 key",
             "demo --nodes 0",
             "demo --nodes 99",
             "demo --io-backend windows",
-            "status",
             "wal dump",
             "wal dump dir --shard seven",
             "sst stats",
@@ -192,6 +203,9 @@ mod tests {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         for good in [
+            "get key",
+            "status",
+            "ring --json",
             "get --seeds 127.0.0.1:1,localhost:2,[::1]:3 key",
             "put --seeds 127.0.0.1:1 key -",
             "delete --seeds 127.0.0.1:1 key",

@@ -1,19 +1,29 @@
-//! `kvctl status`: fetches the status of every store, and prints it as tables or JSON.
+//! `kvctl status`: fetches the report of every store, assesses the cluster's health, and prints the result.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod cause;
+pub mod health;
+mod render;
+
+use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::Context;
-use comfy_table::{Table, TableStyle};
-use ringkv::{Client, ClusterMap, StoreId};
+use ringkv::{Client, ClusterMap, Error, StoreId};
 use ringkv_wire::ring::topology::NodeInfo;
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterArgs;
 use crate::kv::connect;
+use health::{Health, Verdict, assess};
+
+/// The pause before the stores are asked again, which lets a leadership transfer finish.
+const CONFIRM_DELAY: Duration = Duration::from_millis(250);
+
+/// The report of each store, or the reason why there is none.
+pub type Replies = BTreeMap<StoreId, Result<StoreStatus, String>>;
 
 /// A store's status JSON. Unknown fields are preserved.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StoreStatus {
     /// Store ID, e.g. `n1/0`.
     pub store: String,
@@ -24,6 +34,10 @@ pub struct StoreStatus {
     /// The error that stopped the store, if any.
     #[serde(default)]
     pub failed: Option<String>,
+    /// Whether the store rejects new entries because its disk is full.
+    pub disk_full: bool,
+    /// The digest of the store's cluster map without addresses, as 16 hex digits.
+    pub settings: String,
     /// The store's replicas.
     pub shards: Vec<ShardStatus>,
     /// All other fields, including `counters` and `engine`.
@@ -32,7 +46,7 @@ pub struct StoreStatus {
 }
 
 /// Status of one replica.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ShardStatus {
     /// Shard ID, e.g. `s1.7`.
     pub shard: String,
@@ -54,17 +68,31 @@ pub struct ShardStatus {
     /// Description of the corruption in the replica's tables, if any.
     #[serde(rename = "damage", default, skip_serializing_if = "Option::is_none")]
     pub corruption: Option<String>,
+    /// Log time at the applied index, in ms.
+    pub log_time_ms: u64,
+    /// Whether the replica applies no entries, because its tree is being replaced or repaired.
+    pub rebuilding: bool,
+    /// The leader's view of its followers. Empty unless the replica leads.
+    pub followers: Vec<FollowerStatus>,
+}
+
+/// A leader's view of one follower.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct FollowerStatus {
+    /// The follower's store ID.
+    pub store: String,
+    /// The follower durably holds the leader's log up to this index.
+    pub matched: u64,
+    /// Time since the follower's last reply, in ms.
+    pub silent_ms: u64,
+    /// Whether the follower needs entries that are no longer in the log.
+    pub needs_snapshot: bool,
 }
 
 impl StoreStatus {
     /// Returns the number of shards that this store leads.
     pub fn leader_count(&self) -> usize {
         self.shards.iter().filter(|shard| shard.role == "leader").count()
-    }
-
-    /// Returns the name and error of each shard with corrupt tables.
-    pub fn corrupt_shards(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.shards.iter().filter_map(|shard| Some((shard.shard.as_str(), shard.corruption.as_deref()?)))
     }
 
     /// Returns the store's counters, which start at zero when the store opens.
@@ -116,24 +144,42 @@ pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
     map.nodes.iter().flat_map(of_node).collect()
 }
 
-/// Fetches the status of one store.
-pub async fn fetch(client: &Client, store: StoreId) -> anyhow::Result<StoreStatus> {
-    let text = client.store_status(store).await?;
-    serde_json::from_str(&text).with_context(|| format!("store {store} returned invalid status JSON: {text}"))
+async fn fetch(client: &Client, store: StoreId) -> Result<StoreStatus, String> {
+    let text = client.store_status(store).await.map_err(|error| match error {
+        Error::Deadline(failure) if failure.attempts == 0 => "no connection within the timeout".to_owned(),
+        Error::Deadline(_) => "connected, but no reply within the timeout".to_owned(),
+        other => other.to_string(),
+    })?;
+    serde_json::from_str(&text).map_err(|error| format!("invalid report ({error}); use the kvctl of the node's build"))
 }
 
-/// Fetches the status of all stores concurrently. Each store has its own result.
-pub async fn fetch_all(client: &Client) -> anyhow::Result<Vec<(StoreId, anyhow::Result<StoreStatus>)>> {
-    let map = client.map().await?;
-    let requests = stores(&map).into_iter().map(|store| {
+/// Fetches the reports of `stores` concurrently.
+pub async fn fetch_all(client: &Client, stores: Vec<StoreId>) -> Replies {
+    let requests = stores.into_iter().map(|store| {
         let client = client.clone();
         (store, tokio::spawn(async move { fetch(&client, store).await }))
     });
-    let mut replies = Vec::new();
+    let mut replies = Replies::new();
     for (store, reply) in requests.collect::<Vec<_>>() {
-        replies.push((store, reply.await.unwrap_or_else(|lost| Err(lost.into()))));
+        replies.insert(store, reply.await.unwrap_or_else(|lost| Err(lost.to_string())));
     }
-    Ok(replies)
+    replies
+}
+
+/// Fetches the reports of all stores of `map` and assesses them.
+///
+/// If they show a problem, the stores that answered are asked once more. Their first reports may span a leadership
+/// transfer, and are a whole timeout old if another store did not answer.
+pub async fn survey(client: &Client, map: &ClusterMap) -> (Replies, Health) {
+    let mut replies = fetch_all(client, stores(map)).await;
+    let mut health = assess(map, &replies);
+    if health.verdict() != Verdict::Healthy {
+        tokio::time::sleep(CONFIRM_DELAY).await;
+        let answered = replies.iter().filter(|(_, reply)| reply.is_ok()).map(|(&store, _)| store).collect();
+        replies.extend(fetch_all(client, answered).await);
+        health = assess(map, &replies);
+    }
+    (replies, health)
 }
 
 /// Optional sections of the status output.
@@ -150,125 +196,25 @@ pub struct StatusSections {
     counters: bool,
 }
 
-/// Runs `kvctl status`. Returns exit code 1 if a store is unreachable, has failed, or has corrupt tables.
+/// Runs `kvctl status`. The exit code is that of the [`Verdict`].
 pub async fn show(args: &ClusterArgs, json: bool, sections: &StatusSections) -> anyhow::Result<ExitCode> {
     let client = connect(args).await?;
-    let replies = fetch_all(&client).await?;
-    let errors: Vec<String> = replies.iter().flat_map(|(store, reply)| problems(*store, reply)).collect();
-    errors.iter().for_each(|reason| eprintln!("kvctl: {reason}"));
+    let map = client.map().await?;
+    let (replies, health) = survey(&client, &map).await;
+    let mut parts = Vec::new();
     if json {
-        let statuses: Vec<&StoreStatus> = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).collect();
-        crate::print_or_exit(serde_json::to_string_pretty(&statuses)?);
+        parts.push(format!("{:#}", render::json(&map, &health, &replies)));
     } else {
-        crate::print_or_exit(stores_table(&replies));
-        if sections.shards {
-            crate::print_or_exit(format_args!("\n{}", shards_table(&replies)));
-        }
-        if sections.engine {
-            let table = metrics_table(&replies, "engine", StoreStatus::engine);
-            crate::print_or_exit(format_args!("\n{table}"));
-        }
-        if sections.counters {
-            crate::print_or_exit(format_args!("\n{}", counters_table(&replies)));
-        }
+        parts.push(render::summary(&map, &health));
+        parts.push(render::stores_table(&map, &health, &replies).trim_fmt());
+        parts.extend(sections.shards.then(|| render::shards_table(&health, &replies).trim_fmt()));
+        parts
+            .extend(sections.engine.then(|| render::metrics_table(&replies, "engine", StoreStatus::engine).trim_fmt()));
+        parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));
     }
-    Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
-}
-
-type StatusReplies = [(StoreId, anyhow::Result<StoreStatus>)];
-
-/// Returns one message per problem of a store.
-fn problems(store: StoreId, reply: &anyhow::Result<StoreStatus>) -> Vec<String> {
-    match reply {
-        Err(error) => vec![format!("cannot get the status of {store}: {error:#}")],
-        Ok(status) => {
-            let failed = status.failed.iter().map(|reason| format!("{store} has failed: {reason}"));
-            let corrupt = status
-                .corrupt_shards()
-                .map(|(shard, detail)| format!("{store} has corrupt tables in shard {shard}: {detail}"));
-            failed.chain(corrupt).collect()
-        }
-    }
-}
-
-fn stores_table(replies: &StatusReplies) -> Table {
-    let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(["store", "state", "shards", "leaders", "writes", "apply lag"]);
-    for (store, reply) in replies {
-        match reply {
-            Ok(status) => {
-                let state = match (&status.failed, status.admitted, status.corrupt_shards().next()) {
-                    (Some(_), ..) => "failed",
-                    (None, false, _) => "not admitted yet",
-                    (None, true, Some(_)) => "serving, corrupt",
-                    (None, true, None) => "serving",
-                };
-                let lag: u64 = status.shards.iter().map(|shard| shard.commit.saturating_sub(shard.applied)).sum();
-                let [shards, led] = [status.shards.len(), status.leader_count()].map(|count| count.to_string());
-                table.add_row([
-                    store.to_string(),
-                    state.into(),
-                    shards,
-                    led,
-                    status.writes().to_string(),
-                    lag.to_string(),
-                ]);
-            }
-            Err(_) => {
-                table.add_row([store.to_string(), "unreachable".to_owned()]);
-            }
-        }
-    }
-    table
-}
-
-fn shards_table(replies: &StatusReplies) -> Table {
-    let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header([
-        "shard",
-        "store",
-        "role",
-        "term",
-        "compacted",
-        "applied",
-        "commit",
-        "last",
-    ]);
-    let mut rows = Vec::new();
-    for status in replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()) {
-        rows.extend(status.shards.iter().map(|shard| (shard.shard.clone(), status.store.clone(), shard)));
-    }
-    rows.sort_by(|a, b| natural_sort_key(&a.0).cmp(&natural_sort_key(&b.0)).then_with(|| a.1.cmp(&b.1)));
-    for (name, store, shard) in rows {
-        let numbers = [shard.term, shard.compacted_index, shard.applied, shard.commit, shard.last]
-            .map(|number| number.to_string());
-        table.add_row([name, store, shard.role.clone()].into_iter().chain(numbers));
-    }
-    table
-}
-
-fn counters_table(replies: &StatusReplies) -> Table {
-    let stringify = |(name, n): (String, u64)| (name, n.to_string());
-    metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
-}
-
-/// Builds a table with one row per metric and one column per store.
-fn metrics_table(
-    replies: &StatusReplies,
-    title: &str,
-    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
-) -> Table {
-    let stores: Vec<&StoreStatus> = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).collect();
-    let mut table = Table::new();
-    let header = std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.clone()));
-    table.load_style(TableStyle::new()).set_header(header);
-    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
-    let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
-    for name in names {
-        let row: Vec<String> = columns.iter().map(|metrics| metrics.get(name).cloned().unwrap_or_default()).collect();
-        table.add_row(std::iter::once(name.clone()).chain(row));
-    }
-    table
+    // A closed pipe, as in `kvctl status | head`, must not turn the exit code into 0.
+    crate::print_best_effort(parts.join("\n\n"));
+    Ok(ExitCode::from(health.verdict() as u8))
 }
 
 /// Returns a sort key that orders `s1.9` before `s1.10`.
@@ -283,25 +229,22 @@ mod tests {
     #[test]
     fn store_status_json_is_parsed_and_rendered() {
         let text = r#"{"store":"n1/0","node":1,"admitted":true,"failed":null,"connections":2,"counters":{"writes":7},
-            "memory_budget_bytes":1000,
+            "memory_budget_bytes":1000,"disk_full":false,"settings":"00000000000000ff",
             "engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
             "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,
-                       "floor":0},
+                       "floor":0,"log_time_ms":9,"rebuilding":false,
+                       "followers":[{"store":"n2/0","matched":5,"silent_ms":3,"needs_snapshot":false}]},
                       {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,
-                       "floor":0,"damage":"a block"}]}"#;
+                       "floor":0,"damage":"a block","log_time_ms":9,"rebuilding":false,"followers":[]}]}"#;
         let status: StoreStatus = serde_json::from_str(text).unwrap();
         assert_eq!((status.leader_count(), status.writes()), (1, 7));
         assert!(serde_json::to_string(&status).unwrap().contains(r#""damage":"a block""#));
-        let lines = problems(StoreId::new(1, 0), &Ok(status.clone()));
-        assert_eq!(lines, ["n1/0 has corrupt tables in shard s1.1: a block"]);
-        let replies = [(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err(anyhow::anyhow!("gone")))];
-        let rendered = stores_table(&replies).to_string();
-        assert!(rendered.contains("serving, corrupt") && rendered.contains("unreachable"), "{rendered}");
-        let engine = metrics_table(&replies, "engine", StoreStatus::engine).to_string();
+        let replies = Replies::from([(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err("gone".to_owned()))]);
+        let engine = render::metrics_table(&replies, "engine", StoreStatus::engine).to_string();
         let has = |name: &str, value: &str| engine.lines().any(|line| line.contains(name) && line.contains(value));
         assert!(has("write amplification", "2.50") && has("space amplification", "1.80"), "{engine}");
         assert!(has("memory_budget", "1000"), "{engine}");
-        let counted = counters_table(&replies).to_string();
+        let counted = render::counters_table(&replies).to_string();
         assert!(counted.lines().any(|line| line.contains("writes") && line.contains('7')), "{counted}");
     }
 

@@ -18,7 +18,6 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
         (vec!["demo", "--input", "no-such-file.tsv"], "no-such-file.tsv"),
         (vec!["demo", "--io-backend", "windows"], "invalid value 'windows'"),
         (vec!["get", "--seeds", "127.0.0.1", "key"], "invalid value '127.0.0.1'"),
-        (vec!["get", "key"], "--seeds"),
         (vec!["fly"], "unrecognized subcommand"),
     ] {
         let output = kvctl(&args);
@@ -33,7 +32,15 @@ fn unreachable_cluster_is_reported() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let output = kvctl(&["get", "--seeds", &port.to_string(), "--timeout-ms", "300", "key"]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("is kvnode running?"), "{}", stderr(&output));
+    for part in ["(from --seeds)", "is kvnode running?"] {
+        assert!(stderr(&output).contains(part), "{}", stderr(&output));
+    }
+    for (seeds, command) in [(port.to_string(), "status"), ("127.0.0.1:port".to_owned(), "ring")] {
+        let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+        let output = kvctl.env("RINGKV_SEEDS", &seeds).args([command, "--timeout-ms", "300"]).output().unwrap();
+        assert_eq!(output.status.code(), Some(2));
+        assert!(stderr(&output).contains(&format!("{seeds} (from RINGKV_SEEDS)")), "{}", stderr(&output));
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
 use kvproxy::cluster::Cluster;
 use kvproxy::limits::Limits;
@@ -15,6 +15,7 @@ use kvproxy::metrics::Metrics;
 use kvproxy::ring::servers::Server;
 use kvproxy::ring::{Router, show};
 use kvproxy::scrape;
+use ringkv::cli::Seeds;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,7 +27,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Redis protocol proxy for a ringkv cluster, or for independent Redis servers on a consistent-hash ring.
 #[derive(Debug, Parser)]
-#[command(version, arg_required_else_help = true, args_conflicts_with_subcommands = true)]
+#[command(version, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -45,7 +46,8 @@ struct ServeArgs {
     /// Redis servers, separated by commas. The default weight is 100; a weight of 200 gets twice as many keys.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT[*WEIGHT]", conflicts_with = "seeds")]
     redis: Vec<Server>,
-    /// Addresses of one or more nodes of a ringkv cluster, separated by commas.
+    /// Addresses of one or more nodes of a ringkv cluster, separated by commas
+    /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     seeds: Vec<String>,
     /// Keyspace to use in the cluster.
@@ -125,7 +127,6 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
 }
 
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    ensure!(!(args.redis.is_empty() && args.seeds.is_empty()), "no backend given; specify --redis or --seeds");
     for address in [Some(args.listen), args.metrics].into_iter().flatten() {
         let safe = address.ip().is_loopback() || args.insecure;
         ensure!(
@@ -158,13 +159,14 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
             _ = int.recv() => {}
         }
     };
-    let backend = if args.seeds.is_empty() {
+    let backend = if !args.redis.is_empty() {
         Backend::Ring(Router::start(&args.redis, &metrics).await?)
     } else {
-        let builder = ringkv::Client::builder().seeds(&args.seeds).keyspace(args.keyspace);
+        let seeds = Seeds::from_flag_or_env(&args.seeds);
+        let builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace);
         let client = builder.call_timeout(Duration::from_millis(args.timeout_ms)).connect().await;
         Backend::Cluster(Cluster::new(
-            client.context("cannot connect to the cluster")?,
+            client.map_err(|error| anyhow!(seeds.explain(&error)))?,
             limits.output_bytes,
             metrics.clone(),
         ))
@@ -208,12 +210,12 @@ mod tests {
         Cli::command().debug_assert();
         let parsed = |line: &str| Cli::try_parse_from(std::iter::once("kvproxy").chain(line.split_whitespace()));
         for bad in
-            ["", "--redis a", "--redis a:1 --seeds b:1", "ring", "ring --redis a:1*0", "--redis a:1 --idle-timeout-s 0"]
+            ["--redis a", "--redis a:1 --seeds b:1", "ring", "ring --redis a:1*0", "--redis a:1 --idle-timeout-s 0"]
         {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         for good in
-            ["--redis a:1,b:2*50,c:3", "--seeds a:1,b:1 --listen 127.0.0.1:0", "ring --redis a:1 --join b:1 --json"]
+            ["", "--redis a:1,b:2*50,c:3", "--seeds a:1,b:1 --listen 127.0.0.1:0", "ring --redis a:1 --join b:1 --json"]
         {
             assert!(parsed(good).is_ok(), "{good}");
         }

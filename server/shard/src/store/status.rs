@@ -8,6 +8,7 @@ use crate::host::Host;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
+use ringkv_core::raft::{PeerStatus, ProgressState};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::status::Status;
@@ -27,6 +28,24 @@ struct ShardJson {
     /// The corruption found in the shard's tree, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
+    /// The log time at `applied`, ms.
+    log_time_ms: u64,
+    /// The tree is being replaced or repaired.
+    rebuilding: bool,
+    /// Empty unless the replica leads.
+    followers: Vec<FollowerJson>,
+}
+
+/// A leader's view of one follower.
+#[derive(Serialize)]
+struct FollowerJson {
+    store: String,
+    /// The follower durably holds the leader's log up to this index.
+    matched: u64,
+    /// Time since the follower's last reply, ms.
+    silent_ms: u64,
+    /// The follower needs entries that are no longer in the log.
+    needs_snapshot: bool,
 }
 
 #[derive(Serialize)]
@@ -35,6 +54,9 @@ struct StoreJson {
     node: u32,
     admitted: bool,
     failed: Option<String>,
+    disk_full: bool,
+    /// The digest of the store's cluster map without addresses, as 16 hex digits.
+    settings: String,
     connections: usize,
     memtable_bytes: usize,
     memory_budget_bytes: usize,
@@ -99,6 +121,13 @@ impl<H: Host> Store<H> {
     }
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
+        let now_ns = self.host.now().boot_ns;
+        let follower = |peer: PeerStatus| FollowerJson {
+            store: peer.store.to_string(),
+            matched: peer.matched,
+            silent_ms: now_ns.saturating_sub(peer.last_contact_ns) / 1_000_000,
+            needs_snapshot: peer.state == ProgressState::Snapshot,
+        };
         let shards = self.shards.iter().map(|state| {
             let status = state.replica.status();
             ShardJson {
@@ -111,6 +140,9 @@ impl<H: Host> Store<H> {
                 last: status.last_index,
                 floor: status.compacted_index,
                 damage: status.corruption.map(|e| e.to_string()),
+                log_time_ms: status.log_time_ms,
+                rebuilding: state.replica.is_rebuilding(),
+                followers: state.replica.followers().into_iter().map(follower).collect(),
             }
         });
         let engine = self.engine.stats();
@@ -119,6 +151,8 @@ impl<H: Host> Store<H> {
             node: self.config.id.node.0,
             admitted: self.admission.is_admitted(),
             failed: self.failed.as_ref().map(|e| e.to_string()),
+            disk_full: self.wal.is_disk_full(),
+            settings: format!("{:016x}", self.config.map.settings_digest()),
             connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),

@@ -265,8 +265,10 @@ impl Demo<'_> {
 
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
         let mut statuses = BTreeMap::new();
-        for (store, reply) in status::fetch_all(&self.client).await? {
-            statuses.insert(store, reply.with_context(|| format!("cannot get the status of store {store}"))?);
+        let stores = status::stores(&*self.client.map().await?);
+        for (store, reply) in status::fetch_all(&self.client, stores).await {
+            let status = reply.map_err(|error| anyhow::anyhow!("cannot get the status of store {store}: {error}"))?;
+            statuses.insert(store, status);
         }
         Ok(statuses)
     }

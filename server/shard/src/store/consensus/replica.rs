@@ -12,7 +12,7 @@ use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::Effects;
-use ringkv_core::raft::{Raft, RaftCounters, Role};
+use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
@@ -224,6 +224,16 @@ impl RaftReplica {
             raft_bytes: self.raft.memory_bytes(),
             corruption: self.repair.corruption.clone(),
         }
+    }
+
+    /// Returns the leader's view of its followers, or nothing if the replica does not lead.
+    pub(crate) fn followers(&self) -> Vec<PeerStatus> {
+        self.raft.status().peers
+    }
+
+    /// Returns whether the replica applies no entries, because its tree is being replaced or repaired.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.installing || self.repair.apply_paused
     }
 
     pub(crate) fn counters(&self) -> RaftCounters {

@@ -1,0 +1,132 @@
+//! The causes of poor health, each with its description and remedy.
+
+use serde::Serialize;
+
+/// The cause of a problem. Causes that concern whole stores come first, because they often explain the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    NoAnswer,
+    Failed,
+    OtherSettings,
+    NotAdmitted,
+    DiskFull,
+    Missing,
+    Corrupt,
+    Rebuilding,
+    StaleLeader,
+    Disconnected,
+    Behind,
+    NoQuorum,
+    NoLeader,
+    NoIntactReplica,
+}
+
+/// The words for one cause.
+pub struct Explanation {
+    /// A short form, for a table cell.
+    pub label: &'static str,
+    pub description: &'static str,
+    pub remedy: &'static str,
+}
+
+impl Cause {
+    /// Returns the words for this cause.
+    pub fn explain(self) -> Explanation {
+        let (_, label, description, remedy) = EXPLANATIONS[self as usize];
+        Explanation { label, description, remedy }
+    }
+}
+
+/// The label, description and remedy of each cause, in the order of [`Cause`].
+const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize + 1] = [
+    (
+        Cause::NoAnswer,
+        "no answer",
+        "A store does not answer.",
+        "Start its node. If the node is running, check its log and the network.",
+    ),
+    (Cause::Failed, "failed", "A store has stopped after a storage error.", "Check the disk, then restart the node."),
+    (
+        Cause::OtherSettings,
+        "other settings",
+        "A store has other settings than the seed, so the two reject each other.",
+        "Give all nodes the same members, pools and keyspaces, and restart those that differ.",
+    ),
+    (
+        Cause::NotAdmitted,
+        "not admitted",
+        "A new store does not vote until all of its peers have admitted it.",
+        "Start all members. A node whose data directory was wiped cannot rejoin.",
+    ),
+    (
+        Cause::DiskFull,
+        "disk full",
+        "A store accepts no writes, because its disk is full.",
+        "Free some space. No restart is needed.",
+    ),
+    (
+        Cause::Missing,
+        "missing",
+        "A store lacks a replica that the cluster map assigns to it.",
+        "Give all nodes the same members and pools.",
+    ),
+    (
+        Cause::Corrupt,
+        "corrupt",
+        "A replica has corrupt tables.",
+        "Check the disk. An intact replica supplies new tables automatically.",
+    ),
+    (
+        Cause::Rebuilding,
+        "rebuilding",
+        "A replica is being rebuilt from the tables of another.",
+        "Wait for the transfer. If it does not end, check the node's log.",
+    ),
+    (
+        Cause::StaleLeader,
+        "stale leader",
+        "A replica still acts as the leader of an old term.",
+        "Check the network between the nodes. The replica steps down by itself.",
+    ),
+    (
+        Cause::Disconnected,
+        "disconnected",
+        "A replica is running, but does not follow its leader.",
+        "Check the network between the nodes, and their logs for rejected handshakes.",
+    ),
+    (
+        Cause::Behind,
+        "far behind",
+        "A replica is far behind its leader.",
+        "Wait for it to catch up. If the lag grows, check the node's disk and CPU, or reduce the write load.",
+    ),
+    (
+        Cause::NoQuorum,
+        "no quorum",
+        "A shard has no working leader, because no majority of its replicas is running and connected.",
+        "Bring back the stores of its replicas, and check the network between the nodes.",
+    ),
+    (
+        Cause::NoLeader,
+        "no leader",
+        "A majority of a shard's replicas is running, but none of them leads.",
+        "An election takes about 1 s. If this lasts, check for full disks, and the network to and between the nodes.",
+    ),
+    (
+        Cause::NoIntactReplica,
+        "no intact replica",
+        "Some keys of a shard may be unreadable, because none of its connected replicas is intact.",
+        "Bring back an intact replica. If the shard has only one, stop its node and run `kvctl repair`.",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explanations_are_in_the_order_of_the_causes() {
+        assert!(EXPLANATIONS.iter().enumerate().all(|(at, (cause, ..))| *cause as usize == at));
+    }
+}

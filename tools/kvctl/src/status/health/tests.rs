@@ -1,0 +1,312 @@
+use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated};
+use super::*;
+use ringkv::NodeId;
+use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
+
+const TERM: u64 = 5;
+const COMMIT: u64 = 100_000;
+const LOG_TIME_MS: u64 = 1_000_000;
+
+/// A map and the reports of its stores. They start out healthy, and a test edits them.
+pub(crate) struct Scene {
+    pub map: ClusterMap,
+    pub replies: Replies,
+}
+
+impl Scene {
+    /// Returns a healthy cluster with one store per node, in which the first replica of each shard leads.
+    pub fn new(nodes: u32, replicas: u8, shard_bits: u8) -> Scene {
+        let address = "127.0.0.1:7400".parse().unwrap();
+        let node = |id| NodeInfo { id: NodeId(id), address, weight: 100, rack: String::new(), stores: vec![address] };
+        let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
+        let map =
+            ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], &[PoolInfo { id: 1, replicas, shard_bits }]);
+        let report = |id: StoreId| StoreStatus {
+            store: id.to_string(),
+            node: id.node.0,
+            admitted: true,
+            settings: format!("{:016x}", map.settings_digest()),
+            shards: map.shards_on(id).map(|shard| healthy_replica(shard, id)).collect(),
+            ..StoreStatus::default()
+        };
+        Scene { replies: stores(&map).into_iter().map(|id| (id, Ok(report(id)))).collect(), map }
+    }
+
+    /// Returns the store of replica number `at` of the first shard. Replica 0 leads.
+    fn id(&self, at: usize) -> StoreId {
+        self.map.shards[0].replicas[at]
+    }
+
+    fn store(&mut self, at: usize) -> &mut StoreStatus {
+        self.replies.get_mut(&self.id(at)).unwrap().as_mut().unwrap()
+    }
+
+    fn replica(&mut self, at: usize) -> &mut ShardStatus {
+        &mut self.store(at).shards[0]
+    }
+
+    /// Returns the leader's view of replica number `at`.
+    fn view(&mut self, at: usize) -> &mut FollowerStatus {
+        &mut self.replica(0).followers[at - 1]
+    }
+
+    /// Makes a store stop answering both kvctl and its leaders.
+    pub fn kill(&mut self, id: StoreId) {
+        self.replies.insert(id, Err("timed out".to_owned()));
+        let views = self.replies.values_mut().flatten().flat_map(|s| &mut s.shards).flat_map(|s| &mut s.followers);
+        views.filter(|view| view.store == id.to_string()).for_each(|view| view.silent_ms = 60_000);
+    }
+
+    /// Puts follower number `at` behind its leader.
+    fn lag(&mut self, at: usize, entries: u64, ms: u64) {
+        self.view(at).matched = COMMIT - entries;
+        let replica = self.replica(at);
+        (replica.commit, replica.applied, replica.log_time_ms) = (COMMIT - entries, COMMIT - entries, LOG_TIME_MS - ms);
+    }
+
+    /// Asserts the state of the first shard, the verdict and all causes.
+    #[track_caller]
+    fn expect(&self, state: ShardState, verdict: Verdict, causes: &[Cause]) -> Health {
+        let health = assess(&self.map, &self.replies);
+        let found: Vec<Cause> = health.problems.keys().copied().collect();
+        assert_eq!((health.shards[0].state, health.verdict(), &found[..]), (state, verdict, causes));
+        health
+    }
+}
+
+fn healthy_replica(shard: &ShardInfo, id: StoreId) -> ShardStatus {
+    let leads = shard.replicas[0] == id;
+    let view = |store: &StoreId| FollowerStatus {
+        store: store.to_string(),
+        matched: COMMIT,
+        silent_ms: 20,
+        needs_snapshot: false,
+    };
+    ShardStatus {
+        shard: shard.id.to_string(),
+        role: if leads { "leader" } else { "follower" }.to_owned(),
+        term: TERM,
+        leader: Some(shard.replicas[0].to_string()),
+        commit: COMMIT,
+        applied: COMMIT,
+        last: COMMIT,
+        log_time_ms: LOG_TIME_MS,
+        followers: shard.replicas[1..].iter().filter(|_| leads).map(view).collect(),
+        ..ShardStatus::default()
+    }
+}
+
+fn one_shard() -> Scene {
+    Scene::new(3, 3, 0)
+}
+
+fn lags(health: &Health) -> Vec<Option<u64>> {
+    health.shards[0].replicas.iter().map(|replica| replica.lag_entries).collect()
+}
+
+#[test]
+fn intact_clusters_are_healthy() {
+    for (nodes, replicas) in [(3, 3), (5, 3), (5, 5), (3, 1), (1, 3)] {
+        let scene = Scene::new(nodes, replicas, 4);
+        let health = scene.expect(Available, Verdict::Healthy, &[]);
+        assert_eq!((health.shards_in(Available).count(), health.shards[0].leader), (16, Some(scene.id(0))));
+    }
+}
+
+#[test]
+fn a_shard_without_a_leader_is_unavailable_although_every_store_answers() {
+    let mut scene = one_shard();
+    scene.replica(0).role = "precandidate".to_owned();
+    let health = scene.expect(Unavailable, Verdict::Failing, &[Cause::NoLeader]);
+    assert_eq!((health.shards[0].leader, lags(&health)), (None, vec![None; 3]));
+}
+
+#[test]
+fn a_dead_follower_leaves_its_shard_under_replicated() {
+    let mut scene = one_shard();
+    scene.kill(scene.id(2));
+    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::NoAnswer]);
+    let problem = &health.problems[&Cause::NoAnswer];
+    assert_eq!((&problem.stores, &problem.shards), (&[scene.id(2)].into(), &[scene.map.shards[0].id].into()));
+    assert_eq!(problem.details, [format!("{}: timed out", scene.id(2))]);
+    scene.kill(scene.id(1));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum]);
+}
+
+#[test]
+fn only_the_shards_of_a_dead_store_are_affected() {
+    let (mut scene, dead) = (Scene::new(5, 3, 4), StoreId::new(4, 0));
+    scene.kill(dead);
+    let health = assess(&scene.map, &scene.replies);
+    for (info, shard) in scene.map.shards.iter().zip(&health.shards) {
+        let expected = match info.replicas.iter().position(|&store| store == dead) {
+            None => Available,
+            Some(0) => Unavailable,
+            Some(_) => UnderReplicated,
+        };
+        assert_eq!(shard.state, expected, "{}", shard.id);
+    }
+    assert_eq!(health.problems[&Cause::NoAnswer].shards, scene.map.shards_on(dead).map(|shard| shard.id).collect());
+}
+
+#[test]
+fn a_dead_store_without_replicas_is_still_a_problem() {
+    let mut scene = Scene::new(2, 1, 0);
+    scene.replies.retain(|_, reply| !reply.as_ref().unwrap().shards.is_empty());
+    scene.expect(Available, Verdict::Degraded, &[Cause::NoAnswer]);
+}
+
+#[test]
+fn followers_that_answer_only_their_leader_count_toward_its_quorum() {
+    let mut scene = one_shard();
+    let leader = scene.id(0);
+    scene.replies.retain(|&id, _| id == leader);
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::NoAnswer]);
+}
+
+#[test]
+fn a_leader_that_does_not_answer_serves_no_client_here() {
+    let mut scene = one_shard();
+    scene.kill(scene.id(0));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoLeader]);
+}
+
+#[test]
+fn a_leader_that_lost_its_quorum_does_not_count() {
+    let mut scene = one_shard();
+    scene.view(1).silent_ms = SILENT_MS_MAX + 1;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Disconnected]);
+    scene.view(2).silent_ms = SILENT_MS_MAX + 1;
+    assert_eq!(scene.expect(Unavailable, Verdict::Failing, &[Cause::NoQuorum]).shards[0].leader, None);
+}
+
+#[test]
+fn a_stale_leader_does_not_count_once_a_majority_has_a_newer_term() {
+    let mut scene = one_shard();
+    scene.replica(1).term += 1;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Disconnected]);
+    scene.replica(2).term += 1;
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoQuorum]);
+}
+
+#[test]
+fn the_leader_of_the_newest_term_wins_over_a_stale_one() {
+    let mut scene = one_shard();
+    scene.lag(1, 7, 0);
+    scene.view(1).silent_ms = 5_000;
+    let stale = scene.replica(1);
+    (stale.role, stale.term) = ("leader".to_owned(), TERM - 1);
+    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::StaleLeader]);
+    assert_eq!((health.shards[0].leader, lags(&health)), (Some(scene.id(0)), vec![Some(0), Some(7), Some(0)]));
+    assert_eq!(health.problems[&Cause::StaleLeader].stores, [scene.id(1)].into());
+}
+
+#[test]
+fn a_failed_store_neither_follows_nor_leads() {
+    let mut scene = one_shard();
+    scene.store(1).failed = Some("fsync failed".to_owned());
+    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Failed]);
+    assert_eq!(health.problems[&Cause::Failed].details, [format!("{}: fsync failed", scene.id(1))]);
+    scene.store(0).failed = Some("fsync failed".to_owned());
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::Failed, Cause::NoQuorum]);
+}
+
+#[test]
+fn corruption_makes_a_shard_unavailable_only_without_an_intact_replica() {
+    let mut scene = one_shard();
+    for at in [0, 1] {
+        scene.replica(at).corruption = Some("bad block".to_owned());
+        let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Corrupt]);
+        assert!(health.problems[&Cause::Corrupt].details[at].ends_with("shard s1.0: bad block"));
+    }
+    scene.kill(scene.id(2));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::Corrupt, Cause::NoIntactReplica]);
+    let mut single = Scene::new(1, 1, 0);
+    single.replica(0).corruption = Some("bad block".to_owned());
+    single.expect(Unavailable, Verdict::Failing, &[Cause::Corrupt, Cause::NoIntactReplica]);
+}
+
+#[test]
+fn full_disks_stop_writes_on_the_leader_or_on_a_majority() {
+    for (full, state, verdict) in [
+        (&[1][..], UnderReplicated, Verdict::Degraded),
+        (&[0], RefusingWrites, Verdict::Failing),
+        (&[1, 2], RefusingWrites, Verdict::Failing),
+    ] {
+        let mut scene = one_shard();
+        full.iter().for_each(|&at| scene.store(at).disk_full = true);
+        scene.expect(state, verdict, &[Cause::DiskFull]);
+    }
+    let mut scene = one_shard();
+    scene.store(1).disk_full = true;
+    scene.kill(scene.id(2));
+    scene.expect(RefusingWrites, Verdict::Failing, &[Cause::NoAnswer, Cause::DiskFull]);
+}
+
+#[test]
+fn a_store_that_is_not_admitted_does_not_vote() {
+    let mut scene = one_shard();
+    scene.store(2).admitted = false;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::NotAdmitted]);
+    scene.store(1).admitted = false;
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NotAdmitted, Cause::NoQuorum]);
+}
+
+#[test]
+fn a_store_with_other_settings_is_named() {
+    let mut scene = one_shard();
+    scene.store(2).settings = "0".repeat(16);
+    scene.store(2).shards.clear();
+    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::OtherSettings, Cause::Missing]);
+    assert_eq!(health.problems[&Cause::OtherSettings].stores, [scene.id(2)].into());
+}
+
+#[test]
+fn lag_is_measured_against_the_leader() {
+    // The follower has applied all that it knows to be committed, so its own report shows no lag.
+    let mut scene = one_shard();
+    scene.lag(2, 50_000, 30_000);
+    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Behind]);
+    assert_eq!(lags(&health), [Some(0), Some(0), Some(50_000)]);
+    // Entries that are received but not applied count too.
+    (scene.view(2).matched, scene.replica(2).commit) = (COMMIT, COMMIT);
+    assert_eq!(lags(&scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Behind]))[2], Some(50_000));
+}
+
+#[test]
+fn ordinary_lag_is_healthy() {
+    // Steady load, a slow fsync on a busy shard, and the first write after an idle period.
+    for (entries, ms) in [(40, 10), (5_000, 300), (1, 900_000)] {
+        let mut scene = one_shard();
+        scene.lag(1, entries, ms);
+        assert_eq!(lags(&scene.expect(Available, Verdict::Healthy, &[]))[1], Some(entries));
+    }
+}
+
+#[test]
+fn time_between_the_reports_is_not_lag() {
+    // The follower reported 3 s before the leader, and has kept up since.
+    let mut scene = one_shard();
+    scene.lag(1, 20_000, 3_000);
+    scene.view(1).matched = COMMIT;
+    // The other follower reported after the leader, which was new and had no reply from it yet.
+    scene.view(2).matched = 0;
+    let later = scene.replica(2);
+    (later.commit, later.applied) = (COMMIT + 500, COMMIT + 500);
+    assert_eq!(lags(&scene.expect(Available, Verdict::Healthy, &[])), [Some(0); 3]);
+}
+
+#[test]
+fn a_replica_that_is_being_rebuilt_does_not_count() {
+    let mut scene = one_shard();
+    scene.view(1).needs_snapshot = true;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Rebuilding]);
+    scene.replica(0).rebuilding = true;
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::Rebuilding]);
+}
+
+#[test]
+fn a_shard_without_replicas_is_unavailable() {
+    Scene::new(0, 3, 0).expect(Unavailable, Verdict::Failing, &[Cause::NoQuorum]);
+}

@@ -1,0 +1,234 @@
+//! The output of `kvctl status`: the summary, the tables and the JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+use comfy_table::{Table, TableStyle};
+use ringkv::{ClusterMap, StoreId};
+use serde_json::{Value, json};
+
+use super::cause::Cause;
+use super::health::{Health, ShardState, Verdict, store_problem};
+use super::{Replies, StoreStatus};
+
+/// The most stores or shards that one line names. The JSON names all.
+const NAMES_MAX: usize = 16;
+/// The most error messages that the summary quotes for one cause.
+const DETAILS_MAX: usize = 3;
+
+const STATES: [ShardState; 4] =
+    [ShardState::Available, ShardState::UnderReplicated, ShardState::RefusingWrites, ShardState::Unavailable];
+
+fn state_label(state: ShardState) -> &'static str {
+    match state {
+        ShardState::Available => "available",
+        ShardState::UnderReplicated => "under-replicated",
+        ShardState::RefusingWrites => "refusing writes",
+        ShardState::Unavailable => "unavailable",
+    }
+}
+
+/// Returns the verdict, the number of shards in each state, and each problem with its remedy.
+pub fn summary(map: &ClusterMap, health: &Health) -> String {
+    let verdict = match health.verdict() {
+        Verdict::Healthy => "HEALTHY: every shard serves reads and writes, and all replicas are up to date.",
+        Verdict::Degraded => {
+            "DEGRADED: every shard serves reads and writes, but some replicas or stores need attention."
+        }
+        Verdict::Failing => "FAILING: some keys cannot be read or written.",
+    };
+    let mut lines = vec![verdict.to_owned(), String::new()];
+    for state in STATES {
+        let affected = names(health.shards_in(state).filter(|_| state != ShardState::Available));
+        let (count, all) = (health.shards_in(state).count(), health.shards.len());
+        lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
+    }
+    for (cause, problem) in &health.problems {
+        lines.push(format!("\n{}", cause.explain().description));
+        let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
+        let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
+        let fields = fields.into_iter().chain(details).chain([("remedy", cause.explain().remedy.to_owned())]);
+        lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
+    }
+    lines.extend(notes(map).iter().map(|note| format!("\nNote: {note}")));
+    lines.join("\n")
+}
+
+/// Describes the pools with fewer replicas than configured. That is no failure: a single node would never be healthy.
+fn notes(map: &ClusterMap) -> Vec<String> {
+    let notes = map.pools.iter().filter_map(|pool| {
+        let placed = map.shards.iter().filter(|s| s.id.pool() == pool.id).map(|s| s.replicas.len()).min()?;
+        let (id, wanted) = (pool.id, usize::from(pool.replicas));
+        (placed < wanted)
+            .then(|| format!("pool {id} asks for {wanted} replicas, but the nodes can hold only {placed}."))
+    });
+    notes.collect()
+}
+
+fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
+}
+
+fn names(items: impl IntoIterator<Item: Display>) -> String {
+    let mut names = strings(items);
+    if names.len() > NAMES_MAX {
+        let more = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {more} more"));
+    }
+    names.join(" ")
+}
+
+/// Returns the assessment and the stores' reports as one object. `docs/operations.md` describes its fields.
+pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
+    let problems = health.problems.iter().map(|(cause, problem)| {
+        json!({
+            "cause": cause,
+            "description": cause.explain().description,
+            "remedy": cause.explain().remedy,
+            "stores": strings(&problem.stores),
+            "shards": strings(&problem.shards),
+            "errors": problem.details,
+        })
+    });
+    let shards = health.shards.iter().map(|shard| {
+        let replicas = shard.replicas.iter().map(|replica| {
+            json!({"store": replica.store.to_string(), "lag_entries": replica.lag_entries, "problem": replica.problem})
+        });
+        json!({
+            "shard": shard.id.to_string(),
+            "state": shard.state,
+            "leader": shard.leader.map(|leader| leader.to_string()),
+            "replicas": Value::from_iter(replicas),
+        })
+    });
+    json!({
+        "health": health.verdict(),
+        "summary": BTreeMap::from(STATES.map(|state| (state, health.shards_in(state).count()))),
+        "problems": Value::from_iter(problems),
+        "notes": notes(map),
+        "shards": Value::from_iter(shards),
+        "stores": replies.values().flatten().collect::<Vec<_>>(),
+    })
+}
+
+fn cell(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// The totals over one store's replicas.
+#[derive(Default)]
+struct StoreTotals {
+    replicas: usize,
+    leaders: usize,
+    lag_entries_max: Option<u64>,
+    problems: BTreeSet<Cause>,
+}
+
+/// Builds a table with one row per store.
+pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Table {
+    let mut totals: BTreeMap<StoreId, StoreTotals> = BTreeMap::new();
+    for shard in &health.shards {
+        for replica in &shard.replicas {
+            let store = totals.entry(replica.store).or_default();
+            store.replicas += 1;
+            store.leaders += usize::from(shard.leader == Some(replica.store));
+            store.lag_entries_max = store.lag_entries_max.max(replica.lag_entries);
+            store.problems.extend(replica.problem);
+        }
+    }
+    let mut table = Table::new();
+    let header = ["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"];
+    table.load_style(TableStyle::new()).set_header(header);
+    for (store, reply) in replies {
+        let (totals, status) = (totals.remove(store).unwrap_or_default(), reply.as_ref().ok());
+        let problem = store_problem(status).or(totals.problems.first().copied());
+        table.add_row([
+            store.to_string(),
+            cell(map.node(store.node).map(|node| &node.address)),
+            problem.map_or("up", |cause| cause.explain().label).to_owned(),
+            totals.replicas.to_string(),
+            totals.leaders.to_string(),
+            cell(status.map(StoreStatus::writes)),
+            cell(totals.lag_entries_max),
+        ]);
+    }
+    table
+}
+
+/// Builds a table with one row per replica.
+pub fn shards_table(health: &Health, replies: &Replies) -> Table {
+    let mut table = Table::new();
+    let header =
+        ["shard", "state", "store", "role", "term", "compacted", "applied", "commit", "last", "lag", "problem"];
+    table.load_style(TableStyle::new()).set_header(header);
+    for shard in &health.shards {
+        let name = shard.id.to_string();
+        for replica in &shard.replicas {
+            let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());
+            let status = store.and_then(|store| store.shards.iter().find(|status| status.shard == name));
+            let mut row = vec![name.clone(), state_label(shard.state).to_owned(), replica.store.to_string()];
+            row.push(cell(status.map(|status| &status.role)));
+            let numbers = status.map(|s| [s.term, s.compacted_index, s.applied, s.commit, s.last].map(Some));
+            row.extend(numbers.unwrap_or_default().into_iter().chain([replica.lag_entries]).map(cell));
+            row.push(cell(replica.problem.map(|cause| cause.explain().label)));
+            table.add_row(row);
+        }
+    }
+    table
+}
+
+/// Builds a table of the stores' counters.
+pub fn counters_table(replies: &Replies) -> Table {
+    let stringify = |(name, n): (String, u64)| (name, n.to_string());
+    metrics_table(replies, "counter", |status| status.counters().into_iter().map(stringify).collect())
+}
+
+/// Builds a table with one row per metric and one column per store.
+pub fn metrics_table(
+    replies: &Replies,
+    title: &str,
+    metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
+) -> Table {
+    let stores: Vec<&StoreStatus> = replies.values().flatten().collect();
+    let mut table = Table::new();
+    let header = std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.clone()));
+    table.load_style(TableStyle::new()).set_header(header);
+    let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
+    let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
+    for name in names {
+        let row: Vec<String> = columns.iter().map(|metrics| metrics.get(name).cloned().unwrap_or_default()).collect();
+        table.add_row(std::iter::once(name.clone()).chain(row));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::health::assess;
+    use crate::status::health::tests::Scene;
+
+    #[test]
+    fn output_names_the_shards_the_cause_and_the_remedy() {
+        let mut scene = Scene::new(3, 3, 5);
+        scene.kill(StoreId::new(2, 0));
+        let health = assess(&scene.map, &scene.replies);
+        let text = summary(&scene.map, &health);
+        for part in ["FAILING", "stores  n2/0", "s1.15 and 16 more", "n2/0: timed out", "remedy  Start its node"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let table = stores_table(&scene.map, &health, &scene.replies).to_string();
+        assert!(table.lines().any(|line| line.contains("n2/0") && line.contains("no answer")), "{table}");
+        assert_eq!(shards_table(&health, &scene.replies).row_count(), 96);
+        let json = json(&scene.map, &health, &scene.replies);
+        assert_eq!((&json["health"], &json["summary"]["available"]), (&json!("failing"), &json!(0)));
+        assert_eq!(json["problems"][0]["shards"].as_array().unwrap().len(), 32);
+    }
+
+    #[test]
+    fn a_pool_with_too_few_nodes_gets_a_note() {
+        let scene = Scene::new(1, 3, 0);
+        let text = summary(&scene.map, &assess(&scene.map, &scene.replies));
+        assert!(text.starts_with("HEALTHY") && text.contains("asks for 3 replicas"), "{text}");
+    }
+}
