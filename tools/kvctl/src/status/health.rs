@@ -167,7 +167,7 @@ fn assess_shard(shard: &ShardInfo, replies: &Replies, problems: &mut BTreeMap<Ca
     health
 }
 
-/// Returns what a shard can serve, given a leader that a majority follows, and the cause if no store explains it.
+/// Returns the state of a shard whose leader has a quorum, and the cause if no single replica explains that state.
 fn serving_state(leader: Leader<'_>, replicas: &[Replica<'_>], majority: usize) -> (ShardState, Option<Cause>) {
     let is_corrupt = |replica: &Replica<'_>| replica.status.is_some_and(|status| status.corruption.is_some());
     let followers = || replicas.iter().filter(|replica| leader.is_followed_by(replica));
