@@ -10,7 +10,7 @@
 //! runs the same code as the server, deterministically.
 
 pub mod effects;
-pub mod planner;
 pub mod gossip;
+pub mod planner;
 pub mod raft;
 pub mod sessions;
