@@ -92,9 +92,10 @@ pub struct ShardState {
     pub flushed_index: u64,
     /// The last index that the replica may have acknowledged. Meaningful only for [`ReplicaState::Corrupt`].
     pub acknowledged_index: u64,
-    /// Log index of the active Raft configuration.
+    /// Log index of `config`.
     pub config_index: u64,
-    /// The active Raft configuration, encoded as in PROTOCOL.md §5. At most 4,096 bytes.
+    /// The Raft configuration of the replica's creation or latest snapshot, encoded as in PROTOCOL.md §5. At most 4,096
+    /// bytes. Log compaction does not update it, so the tree's flush point may hold a newer one.
     pub config: Bytes,
 }
 

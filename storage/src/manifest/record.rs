@@ -49,9 +49,9 @@ pub struct FlushPoint {
     pub term: u64,
     /// Log time at that index, in milliseconds.
     pub log_time_ms: u64,
-    /// Log index of the active Raft configuration.
+    /// Log index of `config`.
     pub config_index: u64,
-    /// The active Raft configuration, encoded as in PROTOCOL.md §5.
+    /// The Raft configuration in effect at `index`, encoded as in PROTOCOL.md §5.
     pub config: Bytes,
 }
 

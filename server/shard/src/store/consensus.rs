@@ -23,6 +23,9 @@ mod session_table;
 pub(super) mod snapshot;
 mod write;
 
+#[cfg(test)]
+mod tests;
+
 use self::snapshot::SnapshotTransfers;
 use ringkv_storage::disk::Disk;
 use ringkv_wire::ids::{Now, ShardId, StoreId};

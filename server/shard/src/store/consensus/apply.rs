@@ -7,6 +7,7 @@ use crate::host::Host;
 use crate::store::Store;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
+use bytes::Bytes;
 use ringkv_core::effects::Committed;
 use ringkv_core::sessions::ApplyDecision;
 use ringkv_storage::tree::LookupKey;
@@ -40,7 +41,12 @@ impl<H: Host> Store<H> {
         replica.max_applied = replica.max_applied.max(entry.index);
         let results = match entry.kind {
             EntryKind::Operations => self.apply_operations(slot, entry),
-            EntryKind::Empty | EntryKind::Configuration | EntryKind::AdvanceTime => Vec::new(),
+            EntryKind::Configuration => {
+                // Copy the body, because it may share the buffer of a whole frame or WAL batch.
+                replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
+                Vec::new()
+            }
+            EntryKind::Empty | EntryKind::AdvanceTime => Vec::new(),
         };
         if let Some(observer) = self.observer.as_ref().filter(|_| !replayed) {
             observer.on_apply(entry, &results);

@@ -1,7 +1,8 @@
 //! Replica recovery: builds a shard's state from its tree and from the records found in the WAL.
 //!
-//! The tree supplies the applied index and the session table. The WAL supplies the term, the vote and the log. Entries
-//! after the tree's flush point are applied again once Raft knows that they are committed.
+//! The tree supplies the applied index, the configuration at that index and the session table. The WAL supplies the
+//! term, the vote and the log. Entries after the tree's flush point are applied again once Raft knows that they are
+//! committed.
 
 use crate::config::StoreConfig;
 use crate::store::consensus::replica::RaftReplica;
@@ -54,14 +55,20 @@ impl<'a> ReplicaBuilder<'a> {
             Some(found) => (found.state, found.entries),
             None => (initial_shard_state(self.info), Vec::new()),
         };
-        let at = tree.flushed().unwrap_or_default();
+        let mut at = tree.flushed().unwrap_or_default();
         check_flushed_index(&state, &at)?;
         let ahead = tables_ahead_of_wal(&state, &entries, &at);
         if ahead {
             // The store crashed between installing a snapshot and recording it in the WAL. The tables take precedence.
             entries.clear();
             (state.compacted_index, state.compacted_term) = (at.index, at.term);
+        }
+        // The WAL records a configuration only when the replica is created or installs a snapshot. A later one is an
+        // entry, which log compaction discards once the flush point has it.
+        if ahead || at.config_index > state.config_index {
             (state.config_index, state.config) = (at.config_index, at.config.clone());
+        } else {
+            (at.config_index, at.config) = (state.config_index, state.config.clone());
         }
         state.flushed_index = at.index;
         if is_new || ahead {

@@ -36,6 +36,9 @@ pub(crate) struct RaftReplica {
     pub(super) applied_term: u64,
     /// Log time at `applied`, ms.
     pub(super) log_time_ms: u64,
+    /// The encoded configuration in effect at `applied`, with its log index. Raft's active configuration may be newer
+    /// and uncommitted.
+    pub(super) applied_config: (u64, Bytes),
     /// The highest index applied since the store was opened. It exceeds `applied` only during the replay after a
     /// repair.
     pub(super) max_applied: u64,
@@ -98,6 +101,7 @@ impl RaftReplica {
             applied: at.index,
             applied_term: at.term,
             log_time_ms: at.log_time_ms,
+            applied_config: (at.config_index, at.config.clone()),
             max_applied: at.index,
             last_delivered: at.index,
             wal_flushed_index: at.index,
@@ -163,16 +167,8 @@ impl RaftReplica {
 
     /// Returns the flush point for a flush that starts now.
     pub(crate) fn flush_point(&self) -> FlushPoint {
-        let (config_index, config) = self.raft.config();
-        let mut bytes = Vec::new();
-        config.encode(&mut bytes);
-        FlushPoint {
-            index: self.applied,
-            term: self.applied_term,
-            log_time_ms: self.log_time_ms,
-            config_index: *config_index,
-            config: Bytes::from(bytes),
-        }
+        let (config_index, config) = self.applied_config.clone();
+        FlushPoint { index: self.applied, term: self.applied_term, log_time_ms: self.log_time_ms, config_index, config }
     }
 
     /// Returns the session table as records, to be written by the same flush as [`RaftReplica::flush_point`].
@@ -265,6 +261,7 @@ impl RaftReplica {
     pub(super) fn reset_applied(&mut self, at: &FlushPoint, sessions: Sessions) {
         self.sessions = sessions;
         (self.applied, self.applied_term, self.log_time_ms) = (at.index, at.term, at.log_time_ms);
+        self.applied_config = (at.config_index, at.config.clone());
         self.max_applied = self.max_applied.max(at.index);
     }
 

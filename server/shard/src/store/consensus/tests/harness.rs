@@ -1,0 +1,165 @@
+//! One production store on an in-memory disk, without a network. The test plays the leader of the store's only shard.
+
+use crate::config::{StoreConfig, StoreLimits};
+use crate::handle::StoreHandle;
+use crate::host::{ConnId, Host, NetEvent};
+use crate::store::net::admission::Admission;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::Slot;
+use crate::store::{Store, open};
+use bytes::Bytes;
+use ringkv_storage::disk::fault::{FaultDisk, block_on};
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::hello::Hello;
+use ringkv_wire::ids::{ClusterId, Generation, Incarnation, Now, Position, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+pub const SHARD: ShardId = ShardId::new(1, 0);
+/// The shard's replicas. The first is the store under test, and the test sends the messages of the second.
+pub const STORES: [StoreId; 3] = [StoreId::new(1, 0), StoreId::new(2, 0), StoreId::new(3, 0)];
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+#[derive(Clone)]
+pub struct ManualHost {
+    disk: FaultDisk,
+    now_ns: Rc<Cell<u64>>,
+    tasks: Rc<RefCell<Vec<Task>>>,
+}
+
+impl Host for ManualHost {
+    type Disk = FaultDisk;
+
+    fn disk(&self) -> FaultDisk {
+        self.disk.clone()
+    }
+    fn now(&self) -> Now {
+        Now { boot_ns: self.now_ns.get(), wall_ms: 0 }
+    }
+    fn random(&self) -> u64 {
+        self.now_ns.get()
+    }
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.borrow_mut().push(Box::pin(task));
+    }
+    fn connect(&self, _: SocketAddr, _: Hello) -> ConnId {
+        ConnId(0)
+    }
+    fn send(&self, _: ConnId, _: Bytes) {}
+    fn backlog_bytes(&self, _: ConnId) -> usize {
+        0
+    }
+    fn close(&self, _: ConnId) {}
+    fn wake(&self) {}
+    async fn wait(&self, _: u64) {}
+    fn take_events(&self, _: &mut Vec<NetEvent>) {}
+}
+
+pub struct Harness {
+    pub store: Store<ManualHost>,
+}
+
+impl Harness {
+    pub fn new() -> Harness {
+        Harness::open(FaultDisk::new(1))
+    }
+
+    fn open(disk: FaultDisk) -> Harness {
+        let shard = ShardInfo { id: SHARD, generation: Generation(1), start: Position(0), replicas: STORES.to_vec() };
+        let map = ClusterMap { shards: vec![shard], ..ClusterMap::from_members(ClusterId([7; 16]), &[], &[], &[]) };
+        let config = StoreConfig {
+            id: STORES[0],
+            incarnation: Incarnation(1),
+            map: Arc::new(map),
+            dir: "store".into(),
+            initialized: false,
+            limits: StoreLimits { segment_bytes: 256 << 10, wal_retention_bytes: 0, ..StoreLimits::default() },
+        };
+        let host = ManualHost { disk, now_ns: Rc::new(Cell::new(1_000_000_000)), tasks: Rc::default() };
+        let opened = block_on(open::open(&host, config, &StoreHandle::new()));
+        let mut store = opened.expect("the store opens").expect("no shutdown was requested");
+        store.admission = Admission::new(&[], true);
+        Harness { store }
+    }
+
+    /// Cuts the power, and opens the store again.
+    pub fn restart(self) -> Harness {
+        let host = self.store.host.clone();
+        let disk = host.disk.crash_power();
+        drop((host.tasks.take(), self));
+        Harness::open(disk)
+    }
+
+    pub fn shard(&self) -> &ShardState<FaultDisk> {
+        &self.store.shards[Slot::FIRST]
+    }
+
+    /// Runs the event loop and the spawned tasks for 50 ms of the host's time.
+    pub fn run(&mut self) {
+        let host = self.store.host.clone();
+        for _ in 0..50 {
+            host.now_ns.set(host.now_ns.get() + 1_000_000);
+            self.store.run_once();
+            let mut tasks = host.tasks.take();
+            tasks.retain_mut(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            host.tasks.borrow_mut().append(&mut tasks);
+        }
+    }
+
+    /// Returns an append of one entry in term 1. With `committed`, the append also commits the entry.
+    pub fn next_append(&self, kind: EntryKind, body: Vec<u8>, committed: bool) -> PeerMessage {
+        let prev_index = self.shard().replica.raft.last_index();
+        let (shard, generation, index) = (SHARD, Generation(1), prev_index + 1);
+        let (body_crc, body) = (ringkv_wire::checksum(&body), Bytes::from(body));
+        let entries = vec![Entry { shard, generation, term: 1, index, log_time_ms: 0, kind, body, body_crc }];
+        let commit = if committed { index } else { prev_index };
+        let body = PeerBody::Append { round: 1, prev_index, prev_term: prev_index.min(1), commit, entries };
+        PeerMessage { shard, generation, term: 1, body }
+    }
+
+    /// Delivers a message from the leader, and runs the store.
+    pub fn deliver(&mut self, message: &PeerMessage) {
+        let mut frame = Vec::new();
+        message.encode(&mut frame);
+        self.store.on_peer_messages(self.store.host.now(), ConnId(0), STORES[1], frame.into());
+        self.run();
+    }
+
+    /// Appends a configuration entry, and returns the configuration with its index.
+    pub fn append_config(&mut self, config: Configuration, committed: bool) -> (u64, Configuration) {
+        let mut body = Vec::new();
+        config.encode(&mut body);
+        self.deliver(&self.next_append(EntryKind::Configuration, body, committed));
+        let active = self.shard().replica.raft.config().clone();
+        assert_eq!(active.1, config, "the replica must accept the entry");
+        active
+    }
+
+    /// Appends committed entries until the WAL has recycled the segment that holds the entry at `index`.
+    pub fn recycle_wal_past(&mut self, index: u64) {
+        for _ in 0..200 {
+            self.deliver(&self.next_append(EntryKind::Empty, vec![0; 30_000], true));
+            if self.shard().replica.raft.compacted().0 > index {
+                return self.run();
+            }
+        }
+        panic!("the WAL still holds entry {index}");
+    }
+
+    /// Flushes the tree, and returns the configuration that a snapshot of it would carry.
+    pub fn flush(&mut self) -> (u64, Configuration) {
+        self.store.flush_for_peer(self.store.host.now(), Slot::FIRST);
+        self.run();
+        let at = self.shard().tree.flushed().expect("the tree was flushed");
+        assert_eq!(at.index, self.shard().replica.applied, "the flush must have finished");
+        (at.config_index, Configuration::decode(at.config).expect("a valid configuration"))
+    }
+}
