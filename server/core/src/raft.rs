@@ -20,6 +20,7 @@ mod input;
 mod leader;
 mod log;
 mod log_time;
+mod membership;
 mod progress;
 mod quorum;
 mod read_index;
@@ -200,12 +201,13 @@ impl Raft {
         }
         let config = &self.active_config().1;
         let (is_voter, member) = (quorum::is_voter(config, from), quorum::is_member(config, from));
-        let self_is_voter = quorum::is_voter(config, self.me);
         match body {
-            PeerBody::PreVote { last_index, last_term, transfer } if is_voter && self_is_voter => {
+            // No membership check: the candidate's configuration may be newer than the local one, and only the
+            // candidate decides whose votes count (dissertation §4.1).
+            PeerBody::PreVote { last_index, last_term, transfer } => {
                 self.on_pre_vote(from, term, (last_index, last_term), transfer, out);
             }
-            PeerBody::Vote { last_index, last_term, transfer } if is_voter && self_is_voter => {
+            PeerBody::Vote { last_index, last_term, transfer } => {
                 self.on_vote(from, term, (last_index, last_term), transfer, out);
             }
             PeerBody::PreVoteReply { granted } if is_voter => self.on_pre_vote_reply(from, term, granted, out),

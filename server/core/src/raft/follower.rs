@@ -141,8 +141,9 @@ impl Raft {
         if index <= self.commit {
             return;
         }
-        if self.role == Role::Leader {
-            // A leader that lacks committed entries belongs to an old term and would soon be deposed.
+        if self.role != Role::Follower {
+            // A leader that lacks committed entries belongs to an old term and would soon be deposed. A candidate may
+            // not be a voter in the snapshot's configuration.
             self.become_follower(self.term, None, out);
         }
         // The log on disk restarts after the snapshot. If the log contains the snapshot's last entry, the entries after

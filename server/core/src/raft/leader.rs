@@ -95,20 +95,12 @@ impl Raft {
         if full
             || self.is_disk_stalled()
             || body.len() > ENTRY_BODY_BYTES_MAX
-            || !self.is_config_change_allowed(kind, &body)
+            || (kind == EntryKind::Configuration && !self.is_config_change_allowed(&body))
         {
             return out.rejected.push((token, Rejection::Busy));
         }
         self.append_as_leader(kind, body, body_crc, token, out);
         self.broadcast_append(out);
-    }
-
-    /// Allows a configuration entry only if the previous one is committed, and the new one decodes and has voters.
-    /// Entries of other kinds are always allowed.
-    fn is_config_change_allowed(&self, kind: EntryKind, body: &Bytes) -> bool {
-        kind != EntryKind::Configuration
-            || (self.active_config().0 <= self.commit
-                && Configuration::decode(body.clone()).is_ok_and(|config| !config.voters.is_empty()))
     }
 
     pub(super) fn append_as_leader(

@@ -17,7 +17,7 @@
 //! | `persist 1 [all]` | Makes the oldest write, or all writes, of replica 1 durable. |
 //! | `stabilize` | Persists and delivers until idle. Hides messages and writes. |
 //! | `propose 1 hello`, `propose 1 big 70000 x5` | Proposes a string, or 5 entries of 70,000 bytes. |
-//! | `configure 1 voters 1,2 [outgoing 2,3]` | Proposes a configuration. |
+//! | `configure 1 voters 1,2 [outgoing 2,3]` | Proposes a configuration. `learners 4` may replace `outgoing`. |
 //! | `read 1 [index]` | Requests a read. `index` forces ReadIndex. |
 //! | `transfer 1 [2]` | Starts a leadership transfer, optionally to a given replica. |
 //! | `stop 1` | Sends `Input::Stop`. |
@@ -116,8 +116,10 @@ impl World {
             ["propose", _, payload] => self.propose(at(1), EntryKind::Operations, payload.as_bytes().to_vec()),
             ["configure", _, "voters", voters, rest @ ..] => {
                 let mut config = Configuration::from_voters(&stores(voters));
-                if let ["outgoing", outgoing] = rest {
-                    config.outgoing = Configuration::from_voters(&stores(outgoing)).voters;
+                match rest {
+                    ["outgoing", list] => config.outgoing = Configuration::from_voters(&stores(list)).voters,
+                    ["learners", list] => config.learners = Configuration::from_voters(&stores(list)).voters,
+                    _ => {}
                 }
                 let mut body = Vec::new();
                 config.encode(&mut body);

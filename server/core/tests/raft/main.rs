@@ -4,6 +4,7 @@ mod driver;
 mod hostile;
 mod installed;
 mod model;
+mod reconfigure;
 mod replica;
 mod scripts;
 mod show;
