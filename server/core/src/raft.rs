@@ -5,8 +5,8 @@
 //! replica treats a record as durable only after that report.
 //!
 //! Beyond basic Raft, the implementation has pre-vote, check-quorum, leadership transfer, ReadIndex and lease reads,
-//! pipelined appends, learners and joint-consensus quorums. Every entry also carries *log time*, a monotonic per-shard
-//! clock that drives session expiry (`wire/PROTOCOL.md` §8).
+//! pipelined appends, learners and joint consensus. [`Raft::reconcile`] chooses the steps of a membership change. Every
+//! entry also carries *log time*, a monotonic per-shard clock that drives session expiry (`wire/PROTOCOL.md` §8).
 //!
 //! Comments cite two sources:
 //!
@@ -24,12 +24,14 @@ mod membership;
 mod progress;
 mod quorum;
 mod read_index;
+mod reconciler;
 mod status;
 mod transfer;
 mod unstable;
 
 pub use counters::RaftCounters;
 pub use input::{InitialState, Input};
+pub use reconciler::{ReconcileStep, Target, TargetError};
 pub use status::{PeerStatus, ProgressState, RaftStatus, Role};
 
 use crate::effects::{Committed, Effects, Persist, ReadState, Rejection};

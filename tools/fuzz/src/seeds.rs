@@ -169,7 +169,12 @@ fn peers() -> Vec<Vec<u8>> {
 
 fn configuration() -> Configuration {
     let replica = |node| Replica { store: StoreId::new(node, 0), incarnation: Incarnation(u64::from(node) * 17) };
-    Configuration { voters: vec![replica(1), replica(2)], learners: vec![replica(3)], outgoing: vec![replica(1)] }
+    Configuration {
+        revision: 0,
+        voters: vec![replica(1), replica(2)],
+        learners: vec![replica(3)],
+        outgoing: vec![replica(1)],
+    }
 }
 
 fn snapshots() -> Vec<Vec<u8>> {

@@ -92,6 +92,7 @@ fn configuration() -> Configuration {
     let replica =
         |node, store, incarnation| Replica { store: StoreId::new(node, store), incarnation: Incarnation(incarnation) };
     Configuration {
+        revision: 0,
         voters: vec![replica(1, 0, 0x11), replica(2, 1, 0)],
         learners: vec![replica(3, 0, 0x33)],
         outgoing: vec![replica(1, 0, 0x11)],

@@ -141,6 +141,7 @@ impl Raft {
         }
         let members = quorum::members(&self.active_config().1);
         self.leader_state.peers.retain(|store, _| members.contains(store));
+        self.log_time.retain_peers(&members);
         let (next, now) = (self.log.last_index() + 1, self.now.boot_ns);
         for store in members.into_iter().filter(|&store| store != self.me) {
             self.leader_state.peers.entry(store).or_insert_with(|| Progress::new(next, now));

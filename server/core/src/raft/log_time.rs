@@ -41,6 +41,11 @@ impl LogTime {
         self.cached.set((0, 0));
     }
 
+    /// Forgets the clocks of peers that are not among `members`.
+    pub fn retain_peers(&mut self, members: &[StoreId]) {
+        self.peer_clocks.retain(|peer, _| members.contains(peer));
+    }
+
     /// Returns the log time that the leader `me` would stamp at `now`.
     pub fn at(&self, me: StoreId, config: &Configuration, now: Now) -> u64 {
         self.cached_or_compute(me, config, now).1

@@ -1,4 +1,6 @@
 //! The rules for changing a group's configuration by joint consensus (Raft §6; dissertation §4.3).
+//!
+//! `docs/design/raft-membership.md` gives the reason for each rule.
 
 use super::{Raft, Role};
 use bytes::Bytes;
@@ -46,5 +48,5 @@ fn is_valid_change(current: &Configuration, next: &Configuration, leader: StoreI
     } else {
         outgoing.is_empty() && set_of(&next.outgoing) == voters
     };
-    is_next_step && is_well_formed(next)
+    is_next_step && next.revision >= current.revision && is_well_formed(next)
 }

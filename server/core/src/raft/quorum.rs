@@ -82,7 +82,7 @@ mod tests {
             let stores: Vec<_> = nodes.iter().map(|&n| StoreId::new(n, 0)).collect();
             Configuration::from_voters(&stores).voters
         };
-        Configuration { voters: of(voters), learners: Vec::new(), outgoing: of(outgoing) }
+        Configuration { voters: of(voters), outgoing: of(outgoing), ..Configuration::default() }
     }
 
     #[test]

@@ -1,11 +1,14 @@
-//! Randomized simulation of groups of 3 and 5 replicas under message loss, reordering, duplication, crashes and pauses.
+//! Randomized simulation of groups of 3 and 5 replicas under message loss, reordering, duplication, crashes and pauses,
+//! with fixed and with changing membership.
 //!
 //! Each seeded run checks Raft's safety properties at every step, and checks liveness after the faults stop. The canary
 //! tests each plant one bug that these checks must catch.
 
-use crate::world::{Canary, World};
+use crate::world::{Canary, Shape, World};
+use std::collections::BTreeMap;
 
-const STEPS: usize = 1_200;
+const FIXED: Shape = Shape { voters: 3, spares: 0, steps: 1_200 };
+const CHANGING: Shape = Shape { voters: 3, spares: 6, steps: 2_400 };
 
 #[test]
 fn three_and_five_replicas_are_safe_and_live() {
@@ -14,7 +17,7 @@ fn three_and_five_replicas_are_safe_and_live() {
     let mut leased = 0;
     let mut snapshots = 0;
     for seed in seeds(0..160) {
-        let world = World::run(seed, if seed % 3 == 2 { 5 } else { 3 }, STEPS, Canary::Disabled);
+        let world = World::run(seed, Shape { voters: if seed % 3 == 2 { 5 } else { 3 }, ..FIXED }, Canary::Disabled);
         let world = world.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         commits += world.committed();
         reads += world.reads_confirmed;
@@ -29,8 +32,21 @@ fn three_and_five_replicas_are_safe_and_live() {
 }
 
 #[test]
+fn membership_changes_are_safe_and_live() {
+    let mut coverage = BTreeMap::<_, usize>::new();
+    for seed in seeds(0..160) {
+        let world =
+            World::run(seed, Shape { voters: [3, 1, 3, 5, 3][seed as usize % 5], ..CHANGING }, Canary::Disabled);
+        let world = world.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        world.coverage.into_iter().for_each(|(event, count)| *coverage.entry(event).or_default() += count);
+    }
+    eprintln!("{coverage:#?}");
+    assert!(coverage.len() == 12 && coverage.values().all(|&count| count >= 10), "too little coverage: {coverage:#?}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
-    let trace = |seed| World::run(seed, 3, STEPS, Canary::Disabled).map(|world| world.trace).unwrap_or_default();
+    let trace = |seed| World::run(seed, CHANGING, Canary::Disabled).map(|world| world.trace).unwrap_or_default();
     assert_eq!(trace(7), trace(7));
     assert_ne!(trace(7), trace(8));
 }
@@ -55,9 +71,34 @@ fn canary_lost_durable_entry_is_caught() {
     assert_caught(Canary::LoseEntry);
 }
 
+#[test]
+fn canary_forgotten_configuration_is_caught() {
+    assert_caught_by(CHANGING, Canary::ForgetConfig, "wrong configuration after a restart");
+}
+
+#[test]
+fn canary_flush_of_an_uncommitted_configuration_is_caught() {
+    assert_caught_by(CHANGING, Canary::FlushActiveConfig, "wrong configuration after a restart");
+}
+
+#[test]
+fn canary_skipped_joint_configuration_is_caught() {
+    assert_caught_by(CHANGING, Canary::SkipJoint, "voters changed without a joint configuration");
+}
+
+#[test]
+fn canary_ignored_revision_is_caught() {
+    assert_caught_by(CHANGING, Canary::IgnoreRevision, "unlisted member");
+}
+
 fn assert_caught(canary: Canary) {
-    let violation =
-        (0..120).find_map(|seed| World::run(seed, 3, STEPS, canary).err().map(|violation| (seed, violation)));
+    assert_caught_by(FIXED, canary, "");
+}
+
+/// Asserts that some seed ends with a violation whose message starts with `check`.
+fn assert_caught_by(shape: Shape, canary: Canary, check: &str) {
+    let run = |seed| World::run(seed, shape, canary).err().filter(|violation| violation.starts_with(check));
+    let violation = (0..120).find_map(|seed| Some((seed, run(seed)?)));
     let Some((seed, violation)) = violation else { panic!("{canary:?} was not detected in 120 seeds") };
     eprintln!("{canary:?}: seed {seed}: {violation}");
 }

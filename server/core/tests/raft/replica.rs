@@ -80,6 +80,8 @@ pub struct Batch {
 /// One replica, running or crashed.
 pub struct Replica {
     pub me: StoreId,
+    /// Whether the replica exists on its store. If not, it cannot be started.
+    pub hosted: bool,
     pub disk: Disk,
     pub raft: Option<Raft>,
     /// Writes that are not durable yet, in order.
@@ -99,7 +101,8 @@ impl Replica {
         let (compacted, flushed) = ((0, 0), (0, 0, 0));
         let disk = Disk { term: 0, vote: None, compacted, entries: Vec::new(), flushed, config: config.clone() };
         let logical = disk.clone();
-        Replica { me, disk, raft: None, queue: VecDeque::new(), durable_seq: 0, applied: flushed, config, logical }
+        let queue = VecDeque::new();
+        Replica { me, hosted: true, disk, raft: None, queue, durable_seq: 0, applied: flushed, config, logical }
     }
 
     /// Starts the replica from its durable state.

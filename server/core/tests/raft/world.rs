@@ -1,7 +1,10 @@
 //! The environment of the randomized Raft simulation: clocks, network, disks, fault injection and invariant checks.
 
+mod membership;
+
 use crate::replica::Replica;
 use bytes::Bytes;
+use membership::Membership;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use ringkv_core::effects::{Effects, Outgoing, Persist};
@@ -23,6 +26,24 @@ pub enum Canary {
     StaleClock,
     /// A crash loses the last durable entry.
     LoseEntry,
+    /// A crash restores the initial configuration in place of the flushed one.
+    ForgetConfig,
+    /// A flush records the active configuration, which may be uncommitted.
+    FlushActiveConfig,
+    /// Configuration entries are encoded without their outgoing voters.
+    SkipJoint,
+    /// A leader follows a map that is older than its configuration.
+    IgnoreRevision,
+}
+
+/// The size of a run.
+#[derive(Clone, Copy)]
+pub struct Shape {
+    /// Number of initial voters.
+    pub voters: usize,
+    /// Number of stores without an initial replica. The membership changes at random unless this is 0.
+    pub spares: usize,
+    pub steps: usize,
 }
 
 struct InFlightMessage {
@@ -65,6 +86,8 @@ pub struct World {
     clocks: Vec<Clock>,
     in_flight: Vec<InFlightMessage>,
     snapshot_transfers: Vec<SnapshotTransfer>,
+    membership: Membership,
+    changes_membership: bool,
     faults: bool,
     fault_interval: u64,
     token: u64,
@@ -79,6 +102,8 @@ pub struct World {
     pub reads_confirmed: usize,
     pub reads_by_lease: usize,
     pub snapshots_installed: usize,
+    /// How often each notable event occurred.
+    pub coverage: BTreeMap<&'static str, usize>,
     pub trace: Vec<String>,
 }
 
@@ -86,9 +111,10 @@ type CheckResult = Result<(), String>;
 
 impl World {
     /// Runs one seed. Returns the final state, or a description of the first violation.
-    pub fn run(seed: u64, replicas: usize, steps: usize, canary: Canary) -> Result<World, String> {
+    pub fn run(seed: u64, shape: Shape, canary: Canary) -> Result<World, String> {
+        let replicas = shape.voters + shape.spares;
         let stores: Vec<_> = (1..=replicas as u32).map(|node| StoreId::new(node, 0)).collect();
-        let config = Configuration::from_voters(&stores);
+        let config = Configuration::from_voters(&stores[..shape.voters]);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let clocks = (0..replicas)
             .map(|_| Clock {
@@ -108,6 +134,8 @@ impl World {
             clocks,
             in_flight: Vec::new(),
             snapshot_transfers: Vec::new(),
+            membership: Membership::new(&config, replicas),
+            changes_membership: shape.spares > 0,
             faults: true,
             fault_interval: if canary == Canary::ForgetVote { 1 } else { 1 + seed % 4 },
             token: 0,
@@ -120,12 +148,14 @@ impl World {
             reads_confirmed: 0,
             reads_by_lease: 0,
             snapshots_installed: 0,
+            coverage: BTreeMap::new(),
             trace: Vec::new(),
         };
         for i in 0..replicas {
-            world.boot(i);
+            world.nodes[i].hosted = i < shape.voters;
+            world.boot(i)?;
         }
-        for _ in 0..steps {
+        for _ in 0..shape.steps {
             world.run_once()?;
         }
         world.heal()?;
@@ -152,9 +182,18 @@ impl World {
         Now { boot_ns, wall_ms: clock.wall_offset_ms + self.now_ns / 1_000_000 }
     }
 
-    fn boot(&mut self, i: usize) {
+    fn count(&mut self, event: &'static str, occurred: bool) {
+        *self.coverage.entry(event).or_default() += usize::from(occurred);
+    }
+
+    /// Starts the replica of store `i`, if it has one.
+    fn boot(&mut self, i: usize) -> CheckResult {
+        if !self.nodes[i].hosted {
+            return Ok(());
+        }
         let (now, random) = (self.now(i), self.rng.next_u64());
         self.nodes[i].boot(now, random);
+        self.check_recovered_config(i)
     }
 
     /// Advances time by up to 12 ms, then runs the network, timers, disks, clients and fault injection.
@@ -174,9 +213,13 @@ impl World {
                 self.persist(i)?;
             }
         }
-        let i = self.below(self.nodes.len() as u64) as usize;
+        let hosted: Vec<_> = (0..self.nodes.len()).filter(|&i| self.nodes[i].hosted).collect();
+        let i = hosted[self.below(hosted.len() as u64) as usize];
         self.run_clients(i)?;
-        self.inject_faults(i);
+        self.inject_faults(i)?;
+        if self.changes_membership {
+            self.run_membership()?;
+        }
         self.check_leaders()
     }
 
@@ -200,7 +243,7 @@ impl World {
             }
         }
         if self.below(40) == 0 {
-            self.nodes[i].flush_tree();
+            self.flush_tree(i);
             let (index, kept) = (self.nodes[i].disk.flushed.0, self.below(6));
             if let Some(index) = index.checked_sub(kept).filter(|_| self.below(2) == 0) {
                 self.compact_log(i, index)?;
@@ -227,6 +270,14 @@ impl World {
         Ok(())
     }
 
+    fn flush_tree(&mut self, i: usize) {
+        let node = &mut self.nodes[i];
+        node.flush_tree();
+        if let Some(raft) = node.raft.as_ref().filter(|_| self.canary == Canary::FlushActiveConfig) {
+            node.disk.config = raft.config().clone();
+        }
+    }
+
     fn compact_log(&mut self, i: usize, index: u64) -> CheckResult {
         let node = &mut self.nodes[i];
         let (durable, logical) = (node.disk.get(index), node.logical.get(index));
@@ -239,12 +290,12 @@ impl World {
         self.step(i, Input::LogCompacted { index })
     }
 
-    fn inject_faults(&mut self, i: usize) {
+    fn inject_faults(&mut self, i: usize) -> CheckResult {
         // The fault rate varies by seed, so that some runs make steady progress and others barely do.
         let interval = self.fault_interval;
         if self.nodes[i].raft.is_none() {
             if self.one_in(20) {
-                self.boot(i);
+                self.boot(i)?;
             }
         } else if self.one_in(60 * interval) {
             self.crash(i);
@@ -268,6 +319,7 @@ impl World {
         if self.one_in(200) {
             self.clocks[i].wall_offset_ms = self.below(20_000_000);
         }
+        Ok(())
     }
 
     fn crash(&mut self, i: usize) {
@@ -281,6 +333,9 @@ impl World {
         }
         if self.canary == Canary::LoseEntry && node.disk.last_index() > node.disk.flushed.0 {
             node.disk.entries.pop();
+        }
+        if self.canary == Canary::ForgetConfig {
+            node.disk.config = self.membership.last_config(&Replica::new(node.me, Configuration::default()).disk);
         }
         self.reads.retain(|_, read| read.node != i);
         self.proposed.retain(|_, at| *at != i);
@@ -335,7 +390,9 @@ impl World {
             let lost = self.one_in(4) || self.nodes[i].raft.is_none();
             if !lost {
                 let (time, random) = (self.now(i), self.rng.next_u64());
+                let changed = config.0 > self.nodes[i].config.0;
                 if let Some(out) = self.nodes[i].install(time, random, at, config) {
+                    self.count("snapshots with a newer configuration", changed);
                     self.snapshots_installed += 1;
                     self.handle_effects(i, out)?;
                 }
@@ -351,7 +408,15 @@ impl World {
         }
         let (now, random) = (self.now(i), self.rng.next_u64());
         let mut out = Effects::default();
-        self.nodes[i].raft.as_mut().expect("the replica is running").step(now, random, input, &mut out);
+        let raft = self.nodes[i].raft.as_mut().expect("the replica is running");
+        let config_index = raft.config().0;
+        raft.step(now, random, input, &mut out);
+        if raft.config().0 < config_index {
+            self.count("configurations rolled back", true);
+        }
+        if self.canary == Canary::SkipJoint {
+            membership::strip_outgoing_voters(&mut out);
+        }
         self.check_appended(i, &out)?;
         if self.canary == Canary::SendBeforePersist {
             let early = std::mem::take(&mut out.after_persist);
@@ -402,7 +467,7 @@ impl World {
             self.step(i, Input::Fetched { to: fetch.to, entries })?;
         }
         for &to in &out.snapshot {
-            self.nodes[i].flush_tree();
+            self.flush_tree(i);
             let due_ns = self.now_ns + self.below(60) * 1_000_000;
             let disk = &self.nodes[i].disk;
             let (at, config) = (disk.flushed, disk.config.clone());
@@ -441,7 +506,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks State Machine Safety (Raft figure 3), and that every applied entry is durable on a majority.
+    /// Checks State Machine Safety (Raft figure 3), and that every applied entry is durable on a quorum.
     fn check_applied(&mut self, i: usize, entry: &Entry) -> CheckResult {
         let (index, term) = (entry.index, entry.term);
         self.trace.push(format!("{} apply {i} {index} {term} {}", self.now_ns, entry.log_time_ms));
@@ -451,16 +516,20 @@ impl World {
             }
             return Ok(());
         }
-        let holds = |node: &&Replica| {
-            let disk = &node.disk;
+        let holds = |member: &&ringkv_wire::msg::config::Replica| {
+            let disk = &self.nodes[member.store.node.0 as usize - 1].disk;
             index <= disk.flushed.0 || disk.get(index).is_some_and(|entry| entry.term == term)
         };
-        let holders = self.nodes.iter().filter(holds).count();
-        self.applied.insert(index, entry.clone());
-        if holders * 2 <= self.nodes.len() {
-            return Err(format!("applied entry {index}@{term} is durable on only {holders} of {}", self.nodes.len()));
+        // The leader is the first to apply an entry, and it commits with the last configuration in its log.
+        let (_, config) = self.membership.last_config(&self.nodes[i].logical);
+        for voters in [&config.voters, &config.outgoing].into_iter().filter(|voters| !voters.is_empty()) {
+            let holders = voters.iter().filter(holds).count();
+            if holders * 2 <= voters.len() {
+                return Err(format!("applied entry {index}@{term} is durable on only {holders} of {}", voters.len()));
+            }
         }
-        Ok(())
+        self.applied.insert(index, entry.clone());
+        self.check_committed_config(entry)
     }
 
     /// Checks Election Safety and Leader Completeness (Raft figure 3).
@@ -482,14 +551,15 @@ impl World {
         Ok(())
     }
 
-    /// Stops the faults and checks liveness: within a bounded time, every replica must apply a new proposal.
+    /// Stops the faults and checks liveness: within a bounded time, the last target must settle and every replica must
+    /// apply a new proposal.
     fn heal(&mut self) -> CheckResult {
         self.faults = false;
         for i in 0..self.nodes.len() {
             let clock = &mut self.clocks[i];
             (clock.paused_until_ns, clock.drop_outbound_until_ns, clock.drop_inbound_until_ns) = (0, 0, 0);
             if self.nodes[i].raft.is_none() {
-                self.boot(i);
+                self.boot(i)?;
             }
         }
         for _ in 0..300 {
@@ -499,8 +569,9 @@ impl World {
         let before = self.applied.len();
         for _ in 0..4_000 {
             self.run_once()?;
-            let everywhere = self.nodes.iter().all(|node| node.applied.0 > goal);
-            if everywhere && self.applied.len() > before {
+            let everywhere = self.nodes.iter().all(|node| !node.hosted || node.applied.0 > goal);
+            let settled = !self.changes_membership || self.is_settled();
+            if everywhere && settled && self.applied.len() > before {
                 return Ok(());
             }
         }

@@ -113,7 +113,7 @@ impl TreeAssessment {
         }
         match Configuration::decode(Bytes::clone(&self.flush_point.config)) {
             Err(error) => return Some(format!("its Raft configuration cannot be decoded: {error}")),
-            Ok(Configuration { voters, learners, outgoing }) => {
+            Ok(Configuration { voters, learners, outgoing, .. }) => {
                 let sole_voter = voters.iter().map(|voter| voter.store).eq([store]);
                 if !sole_voter || !learners.is_empty() || !outgoing.is_empty() {
                     return Some("it has other replicas; start the node and they will repair it".to_owned());
