@@ -8,7 +8,7 @@ use ringkv_benches::operations;
 use ringkv_core::effects::{Effects, Outgoing};
 use ringkv_core::raft::{InitialState, Input, Raft, Role};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, Now, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
@@ -38,16 +38,16 @@ fn accepting_reply(message: &PeerBody) -> Option<PeerBody> {
 
 impl Leader {
     fn elected() -> Leader {
-        let stores = [1, 2, 3].map(|node| StoreId::new(node, 0));
+        let members = [1, 2, 3].map(|node| MemberId::initial(StoreId::new(node, 0)));
         let initial = InitialState {
-            me: stores[0],
+            me: members[0],
             shard: ShardId(1),
             generation: Generation(1),
             term: 0,
             vote: None,
             compacted_index: 0,
             compacted_term: 0,
-            config: (0, Configuration::from_voters(&stores)),
+            config: (0, Configuration::from_voters(&members)),
             applied: 0,
             log_time_ms: 0,
             entries: Vec::new(),
@@ -76,7 +76,7 @@ impl Leader {
         self.step(Input::Persisted { persist_seq: self.out.persist_seq });
         for (from, Outgoing { term, body }) in &messages {
             if let Some(body) = accepting_reply(body) {
-                self.step(Input::Message { from: *from, term: *term, body });
+                self.step(Input::Message { from: *from, to: ReplicaId::INITIAL, term: *term, body });
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Error types: [`DiskError`] for a failed file operation, and [`StorageError`] for the WAL and the engine.
 
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{ReplicaId, ShardId};
 use std::sync::Arc;
 
 /// A failed file operation.
@@ -115,6 +115,19 @@ pub enum StorageError {
         /// Description of the data found.
         got: String,
     },
+    /// The file has an older format, which this build does not read.
+    #[error(
+        "{path}: format version {got} is obsolete (this build needs {known}); use the ringkv release that wrote it, \
+         or start a new cluster with empty data directories"
+    )]
+    ObsoleteVersion {
+        /// The file's path.
+        path: String,
+        /// The file's format version.
+        got: u32,
+        /// The format version that this build reads.
+        known: u32,
+    },
     /// A newer version of ringkv wrote the file.
     #[error("{path}: unsupported format version {got} (this build reads up to {known}); use a newer ringkv")]
     UnsupportedVersion {
@@ -146,6 +159,16 @@ pub enum StorageError {
     HardStateRegression {
         /// The shard that the hard state belongs to.
         shard: ShardId,
+    },
+    /// The WAL holds the state of another replica of the shard. Nothing was written.
+    #[error("{shard}: the WAL holds replica {}, not replica {}; remove the stored replica first", stored.0, got.0)]
+    ReplicaMismatch {
+        /// The shard.
+        shard: ShardId,
+        /// The ID of the stored replica.
+        stored: ReplicaId,
+        /// The ID of the rejected replica.
+        got: ReplicaId,
     },
     /// An entry or hard state belongs to a shard whose state was never written to the WAL.
     #[error("{shard}: unknown to this WAL; append the shard's state first")]

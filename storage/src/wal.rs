@@ -30,7 +30,7 @@ use bytes::Bytes;
 pub use reclaim::Unflushed;
 pub use recover::inspect;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, Incarnation, MemberId, ReplicaId, ShardId, StoreId};
 use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
@@ -61,7 +61,7 @@ pub struct HardState {
     /// Current term.
     pub term: u64,
     /// The candidate that received this replica's vote in `term`, if any.
-    pub vote: Option<StoreId>,
+    pub vote: Option<MemberId>,
 }
 
 impl HardState {
@@ -80,6 +80,8 @@ pub struct ShardState {
     pub shard: ShardId,
     /// The shard's generation.
     pub generation: Generation,
+    /// The replica's ID. It changes only after [`Record::ShardRemoved`].
+    pub replica: ReplicaId,
     /// The replica's role.
     pub state: ReplicaState,
     /// The replica's term and vote.
@@ -100,11 +102,12 @@ pub struct ShardState {
 }
 
 impl ShardState {
-    /// Returns the state of a new voter: term 0, no vote, an empty log and an empty configuration.
+    /// Returns the state of a new voter: [`ReplicaId::INITIAL`], term 0, no vote, and an empty log and configuration.
     pub fn new_voter(shard: ShardId, generation: Generation) -> ShardState {
         ShardState {
             shard,
             generation,
+            replica: ReplicaId::INITIAL,
             state: ReplicaState::Voter,
             hard: HardState::default(),
             compacted_index: 0,
@@ -301,6 +304,7 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// - [`StorageError::Corruption`] if synced data is missing or corrupt, or the WAL belongs to another store.
     /// - [`StorageError::UnsupportedVersion`] if a newer ringkv wrote the WAL.
+    /// - [`StorageError::ObsoleteVersion`] if the WAL has an older format.
     /// - [`StorageError::Disk`] if an I/O operation failed. Retrying is safe.
     ///
     /// # Panics
@@ -332,6 +336,7 @@ impl<D: Disk> Wal<D> {
     /// [`Wal::is_full`] returns true and by keeping less than one segment of data in flight.
     ///
     /// # Errors
+    /// - [`StorageError::ReplicaMismatch`] if a shard state belongs to another replica than the stored one.
     /// - [`StorageError::LogGap`], [`StorageError::HardStateRegression`] or [`StorageError::UnknownShard`] if a record
     ///   is invalid, which is a bug in the caller. The records before it may be written, and the rest are rejected.
     /// - [`StorageError::Poisoned`] if a write or sync failed. The outcome is unknown, and the WAL rejects all later

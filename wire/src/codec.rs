@@ -21,7 +21,10 @@ pub enum WireError {
         got: u32,
     },
     /// This build does not support the peer's protocol version.
-    #[error("unsupported protocol version {got}")]
+    #[error(
+        "the peer uses protocol version {got}, but this build uses {}; run the same ringkv release on both sides",
+        crate::limits::VERSION
+    )]
     UnsupportedVersion {
         /// The peer's version, or the highest one that it offers.
         got: u16,

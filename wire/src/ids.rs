@@ -15,6 +15,20 @@ pub struct StoreId {
     pub store: u16,
 }
 
+/// Distinguishes the replicas of one shard that a store hosts over time. It is the epoch of the cluster map that placed
+/// the replica, so a replica that is deleted and created again has a higher ID.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReplicaId(pub u64);
+
+/// Identifies a member of a Raft group. Votes, acknowledgments and messages belong to a member, not to its store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MemberId {
+    /// The store that hosts the replica.
+    pub store: StoreId,
+    /// The replica's ID.
+    pub replica: ReplicaId,
+}
+
 /// Identifies a shard, which owns one hash range in one pool.
 ///
 /// The top 8 bits are the pool ID. The low 24 bits are the index of the range at the time the pool was created.
@@ -78,6 +92,24 @@ impl StoreId {
     /// Returns the ID of store number `store` on node `node`.
     pub const fn new(node: u32, store: u16) -> StoreId {
         StoreId { node: NodeId(node), store }
+    }
+}
+
+impl ReplicaId {
+    /// The ID of the replicas that the first cluster map places. A map built from a member list has no others.
+    pub const INITIAL: ReplicaId = ReplicaId(1);
+}
+
+impl MemberId {
+    /// Returns the member on `store` with the ID [`ReplicaId::INITIAL`].
+    pub const fn initial(store: StoreId) -> MemberId {
+        MemberId { store, replica: ReplicaId::INITIAL }
+    }
+}
+
+impl fmt::Display for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}#{}", self.store, self.replica.0)
     }
 }
 

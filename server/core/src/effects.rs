@@ -4,7 +4,7 @@
 //! [`Effects::after_persist`], apart from the messages that may be sent immediately.
 
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// A record that the caller must write to stable storage.
@@ -17,7 +17,7 @@ pub enum Persist {
         /// Current term.
         term: u64,
         /// The candidate that received the vote, if any.
-        vote: Option<StoreId>,
+        vote: Option<MemberId>,
     },
 }
 
@@ -53,8 +53,8 @@ pub struct ReadAt {
 pub enum Rejection {
     /// This replica is not the leader, or is transferring its leadership.
     NotLeader {
-        /// The store to try next: the known leader of this term, or the target of the leadership transfer.
-        hint: Option<StoreId>,
+        /// The member to try next: the known leader of this term, or the target of the leadership transfer.
+        hint: Option<MemberId>,
     },
     /// The leader cannot accept the request: too many uncommitted bytes or pending reads, or a stalled disk.
     ///
@@ -68,7 +68,7 @@ pub enum Rejection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
     /// The follower that needs the entries.
-    pub to: StoreId,
+    pub to: MemberId,
     /// Index of the first entry to read.
     pub from: u64,
     /// Maximum total size of the entries, in encoded bytes.
@@ -86,9 +86,9 @@ pub struct Effects {
     /// are durable.
     pub persist_seq: u64,
     /// Messages that may be sent immediately, because they make no promise of durability.
-    pub send: Vec<(StoreId, Outgoing)>,
+    pub send: Vec<(MemberId, Outgoing)>,
     /// Messages that may be sent only after all writes up to `persist_seq` are durable.
-    pub after_persist: Vec<(StoreId, Outgoing)>,
+    pub after_persist: Vec<(MemberId, Outgoing)>,
     /// Committed entries to apply, in index order. Each entry is reported exactly once.
     pub apply: Vec<Committed>,
     /// Reads that were confirmed or rejected.
@@ -100,7 +100,7 @@ pub struct Effects {
     /// Requests to read entries from disk for lagging followers.
     pub fetch: Vec<Fetch>,
     /// Followers that need a snapshot, because the log no longer has the entries that they lack.
-    pub snapshot: Vec<StoreId>,
+    pub snapshot: Vec<MemberId>,
 }
 
 /// An outgoing Raft message.

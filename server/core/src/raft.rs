@@ -36,7 +36,7 @@ pub use status::{PeerStatus, ProgressState, RaftStatus, Role};
 
 use crate::effects::{Committed, Effects, Persist, ReadState, Rejection};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, Now, ShardId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 use std::collections::{BTreeMap, VecDeque};
@@ -53,13 +53,13 @@ const DISK_STALL_NS: u64 = 500 * MS;
 /// One replica of a Raft group. See the [module documentation](self) for how to drive it.
 #[derive(Debug)]
 pub struct Raft {
-    me: StoreId,
+    me: MemberId,
     shard: ShardId,
     generation: Generation,
     term: u64,
-    vote: Option<StoreId>,
+    vote: Option<MemberId>,
     role: Role,
-    leader: Option<StoreId>,
+    leader: Option<MemberId>,
     stopped: bool,
     log: log::Log,
     /// Configurations with their log indexes: the latest committed one, then any uncommitted ones. The last one is
@@ -73,7 +73,7 @@ pub struct Raft {
     unstable: unstable::Unstable,
     timer: election::ElectionTimer,
     /// Votes in the current election or pre-vote; `true` means granted.
-    votes: BTreeMap<StoreId, bool>,
+    votes: BTreeMap<MemberId, bool>,
     leader_state: leader::LeaderState,
     log_time: log_time::LogTime,
     counters: RaftCounters,
@@ -156,7 +156,9 @@ impl Raft {
             }
             _ if self.stopped => {}
             Input::Tick => self.tick(out),
-            Input::Message { from, term, body } => self.on_message(from, term, body, out),
+            // A store may have hosted an earlier replica of this group. This one must not vote or reply in its name.
+            Input::Message { to, .. } if to != self.me.replica => {}
+            Input::Message { from, term, body, .. } => self.on_message(from, term, body, out),
             Input::Propose { kind, body, body_crc, token } => self.on_propose(kind, body, body_crc, token, out),
             Input::Read { token, read_index } => self.on_read(token, read_index, out),
             Input::Persisted { persist_seq } => self.on_persisted(persist_seq, out),
@@ -176,7 +178,7 @@ impl Raft {
     ///
     /// `hard_state` is the term and vote before the step. If they changed, the new values are persisted before the
     /// step's entries, so the stored log never has a later term than the stored hard state.
-    fn assign_persist_seq(&mut self, first: usize, hard_state: (u64, Option<StoreId>), out: &mut Effects) {
+    fn assign_persist_seq(&mut self, first: usize, hard_state: (u64, Option<MemberId>), out: &mut Effects) {
         let changed = self.hard_state() != hard_state;
         if changed {
             out.persist.insert(first, Persist::HardState { term: self.term, vote: self.vote });
@@ -197,7 +199,7 @@ impl Raft {
         }
     }
 
-    fn on_message(&mut self, from: StoreId, term: u64, body: PeerBody, out: &mut Effects) {
+    fn on_message(&mut self, from: MemberId, term: u64, body: PeerBody, out: &mut Effects) {
         if from == self.me || term > TERM_MAX {
             return;
         }
@@ -314,7 +316,7 @@ impl Raft {
     }
 
     /// Returns the leader of the current term, if known.
-    pub fn leader(&self) -> Option<StoreId> {
+    pub fn leader(&self) -> Option<MemberId> {
         self.leader
     }
 
@@ -339,6 +341,11 @@ impl Raft {
     /// Memory holds every entry that is uncommitted or not yet durable, plus a bounded cache of recent entries.
     pub fn entry(&self, index: u64) -> Option<&Entry> {
         self.log.get(index)
+    }
+
+    /// Returns this replica's store and ID.
+    pub fn id(&self) -> MemberId {
+        self.me
     }
 
     /// Returns the shard that this group replicates.
@@ -381,7 +388,7 @@ impl Raft {
     }
 
     /// Returns the current term and the vote cast in it.
-    pub fn hard_state(&self) -> (u64, Option<StoreId>) {
+    pub fn hard_state(&self) -> (u64, Option<MemberId>) {
         (self.term, self.vote)
     }
 

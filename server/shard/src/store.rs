@@ -35,6 +35,7 @@ use self::loop_timing::LoopTiming;
 use self::net::admission::Admission;
 use self::net::{Net, ReplyTo};
 use self::shard_state::Shards;
+use self::slot::ReplicaKey;
 use self::wal::WalState;
 use crate::config::{StoreConfig, StoreError};
 use crate::counters::StoreCounters;
@@ -45,7 +46,7 @@ use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::client::StatusHeader;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -60,15 +61,15 @@ type DiskOf<H> = <H as Host>::Disk;
 enum TaskResult {
     WalSynced { batch_seq: u64, result: Result<(), StorageError> },
     DiskRead { reply_to: ReplyTo, header: StatusHeader, results: DiskReadResults },
-    Fetched { shard: ShardId, to: StoreId, entries: Vec<Entry> },
-    Flushed { shard: ShardId, index: u64, result: Result<(), StorageError> },
-    Compacted { shard: ShardId, compacted: Result<bool, StorageError> },
+    Fetched { key: ReplicaKey, to: MemberId, entries: Vec<Entry> },
+    Flushed { key: ReplicaKey, index: u64, result: Result<(), StorageError> },
+    Compacted { key: ReplicaKey, compacted: Result<bool, StorageError> },
     WalMaintained { result: Result<(), StorageError> },
     PeerPersisted { conn: ConnId, store: StoreId, result: Result<(), StorageError> },
     Admitted { result: Result<(), StorageError> },
     Snapshot(SnapshotTaskResult),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
-    ReplayRead { shard: ShardId, result: Result<Vec<Entry>, StorageError> },
+    ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
 }
 
 /// The queue through which spawned tasks report to the event loop. Posting a result wakes the loop.
@@ -214,16 +215,16 @@ impl<H: Host> Store<H> {
                 TaskResult::DiskRead { reply_to, header, results } => {
                     self.on_disk_read(now, reply_to, header, &results);
                 }
-                TaskResult::Fetched { shard, to, entries } => self.on_entries_fetched(now, shard, to, entries),
-                TaskResult::Flushed { shard, index, result } => self.on_flushed(now, shard, index, result),
-                TaskResult::Compacted { shard, compacted } => self.on_compacted(now, shard, compacted),
+                TaskResult::Fetched { key, to, entries } => self.on_entries_fetched(now, key, to, entries),
+                TaskResult::Flushed { key, index, result } => self.on_flushed(now, key, index, result),
+                TaskResult::Compacted { key, compacted } => self.on_compacted(now, key, compacted),
                 TaskResult::WalMaintained { result } => self.on_wal_maintained(now, result),
                 TaskResult::PeerPersisted { conn, store, result } => self.on_peer_persisted(conn, store, result),
                 TaskResult::Admitted { result } => self.on_admission_persisted(now, result),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
-                TaskResult::ReplayRead { shard, result } => {
-                    if let Some(slot) = self.shards.slot(shard) {
+                TaskResult::ReplayRead { key, result } => {
+                    if let Some(slot) = self.shards.slot_of(key) {
                         self.on_replay_read(slot, result);
                     }
                 }

@@ -4,7 +4,7 @@ use super::{HardState, ReplicaState, ShardState};
 use bytes::{Bytes, BytesMut};
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, Incarnation, MemberId, ReplicaId, ShardId, StoreId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -31,13 +31,20 @@ const _: () = assert!(size_of::<RecordHeader>() == RECORD_HEADER_BYTES);
 struct HardStateLayout {
     shard: U32,
     generation: U32,
+    hard: TermAndVoteLayout,
+}
+const _: () = assert!(size_of::<HardStateLayout>() == 32);
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct TermAndVoteLayout {
     term: U64,
     vote_node: U32,
     vote_store: U16,
     voted: u8,
     zero: u8,
+    vote_replica: U64,
 }
-const _: () = assert!(size_of::<HardStateLayout>() == 24);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -46,22 +53,19 @@ struct ShardStateLayout {
     generation: U32,
     state: u8,
     zero: [u8; 7],
-    term: U64,
-    vote_node: U32,
-    vote_store: U16,
-    voted: u8,
-    zero_2: u8,
+    hard: TermAndVoteLayout,
     compacted_index: U64,
     compacted_term: U64,
     flushed_index: U64,
     acknowledged_index: U64,
     config_index: U64,
     kept_index: U64,
+    replica: U64,
     config_bytes: U32,
-    zero_3: U32,
+    zero_2: U32,
 }
-const _: () = assert!(size_of::<ShardStateLayout>() == 88);
-const _: () = assert!(std::mem::offset_of!(ShardStateLayout, kept_index) == 72);
+const _: () = assert!(size_of::<ShardStateLayout>() == 104);
+const _: () = assert!(std::mem::offset_of!(ShardStateLayout, kept_index) == 80);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -163,18 +167,26 @@ pub enum DiskRecord {
     OldestSegment(u64),
 }
 
-fn encode_hard_state(hard: &HardState) -> (U64, U32, U16, u8) {
+fn encode_hard_state(hard: &HardState) -> TermAndVoteLayout {
     let vote = hard.vote.unwrap_or_default();
-    (U64::new(hard.term), U32::new(vote.node.0), U16::new(vote.store), u8::from(hard.vote.is_some()))
+    TermAndVoteLayout {
+        term: U64::new(hard.term),
+        vote_node: U32::new(vote.store.node.0),
+        vote_store: U16::new(vote.store.store),
+        voted: u8::from(hard.vote.is_some()),
+        zero: 0,
+        vote_replica: U64::new(vote.replica.0),
+    }
 }
 
-fn decode_hard_state(term: U64, node: U32, store: U16, voted: u8) -> Result<HardState, WireError> {
-    let vote = match voted {
+fn decode_hard_state(l: TermAndVoteLayout) -> Result<HardState, WireError> {
+    let store = StoreId::new(l.vote_node.get(), l.vote_store.get());
+    let vote = match l.voted {
         0 => None,
-        1 => Some(StoreId::new(node.get(), store.get())),
+        1 => Some(MemberId { store, replica: ReplicaId(l.vote_replica.get()) }),
         got => return Err(WireError::InvalidValue { what: "voted", got: u64::from(got) }),
     };
-    Ok(HardState { term: term.get(), vote })
+    Ok(HardState { term: l.term.get(), vote })
 }
 
 impl DiskRecord {
@@ -211,9 +223,8 @@ impl DiskRecord {
         match self {
             DiskRecord::Entry(entry) => entry.encode(out),
             DiskRecord::HardState { shard, generation, hard } => {
-                let (term, vote_node, vote_store, voted) = encode_hard_state(hard);
                 let (shard, generation) = (U32::new(shard.0), U32::new(generation.0));
-                out.put_layout(&HardStateLayout { shard, generation, term, vote_node, vote_store, voted, zero: 0 });
+                out.put_layout(&HardStateLayout { shard, generation, hard: encode_hard_state(hard) });
             }
             DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
             DiskRecord::ShardRemoved(shard) => out.put_u32(shard.0),
@@ -251,7 +262,7 @@ impl DiskRecord {
         let record = match kind {
             2 => {
                 let l: HardStateLayout = r.layout()?;
-                let hard = decode_hard_state(l.term, l.vote_node, l.vote_store, l.voted)?;
+                let hard = decode_hard_state(l.hard)?;
                 DiskRecord::HardState {
                     shard: ShardId(l.shard.get()),
                     generation: Generation(l.generation.get()),
@@ -289,25 +300,21 @@ impl DiskRecord {
 
 fn encode_state(state: &ShardState, kept_index: u64, out: &mut Vec<u8>) {
     assert!(state.config.len() <= CONFIG_BYTES_MAX, "{}: configuration exceeds {CONFIG_BYTES_MAX} bytes", state.shard);
-    let (term, vote_node, vote_store, voted) = encode_hard_state(&state.hard);
     out.put_layout(&ShardStateLayout {
         shard: U32::new(state.shard.0),
         generation: U32::new(state.generation.0),
         state: state.state as u8,
         zero: [0; 7],
-        term,
-        vote_node,
-        vote_store,
-        voted,
-        zero_2: 0,
+        hard: encode_hard_state(&state.hard),
         compacted_index: U64::new(state.compacted_index),
         compacted_term: U64::new(state.compacted_term),
         flushed_index: U64::new(state.flushed_index),
         acknowledged_index: U64::new(state.acknowledged_index),
         config_index: U64::new(state.config_index),
         kept_index: U64::new(kept_index),
+        replica: U64::new(state.replica.0),
         config_bytes: U32::new(state.config.len() as u32),
-        zero_3: U32::ZERO,
+        zero_2: U32::ZERO,
     });
     out.put(&state.config);
 }
@@ -325,8 +332,9 @@ fn decode_state(r: &mut Reader) -> Result<DiskRecord, WireError> {
     let state = ShardState {
         shard: ShardId(l.shard.get()),
         generation: Generation(l.generation.get()),
+        replica: ReplicaId(l.replica.get()),
         state,
-        hard: decode_hard_state(l.term, l.vote_node, l.vote_store, l.voted)?,
+        hard: decode_hard_state(l.hard)?,
         compacted_index: l.compacted_index.get(),
         compacted_term: l.compacted_term.get(),
         flushed_index: l.flushed_index.get(),

@@ -6,7 +6,10 @@ use crate::disk::fault::{FaultDisk, block_on};
 use crate::error::StorageError;
 use bytes::Bytes;
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Generation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, ReplicaId, ShardId, StoreId};
+
+/// The member that the tests vote for.
+pub(crate) const CANDIDATE: MemberId = MemberId { store: StoreId::new(3, 1), replica: ReplicaId(7) };
 
 /// Returns the state of a new voter in generation 1.
 pub(crate) fn shard_state(shard: u32) -> ShardState {
@@ -46,9 +49,9 @@ pub(crate) fn entry_record(shard: u32, index: u64, term: u64, bytes: usize) -> R
     Record::Entry(entry(shard, index, term, bytes))
 }
 
-/// Returns a hard state record with a vote for node 1, store 0.
+/// Returns a hard state record with a vote for [`CANDIDATE`].
 pub(crate) fn vote_record(shard: u32, term: u64) -> Record {
-    let hard = HardState { term, vote: Some(StoreId::new(1, 0)) };
+    let hard = HardState { term, vote: Some(CANDIDATE) };
     Record::HardState { shard: ShardId(shard), generation: Generation(1), hard }
 }
 

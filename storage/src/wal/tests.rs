@@ -38,7 +38,7 @@ fn wal_survives_many_segments_restarts_and_truncations() {
         assert_eq!(indexes(&recovered, 1), (1..=300).map(|i| (i, 1)).collect::<Vec<_>>());
         assert_eq!(indexes(&recovered, 2), (1..150).map(|i| (i, 1)).chain([(150, 9), (151, 9)]).collect::<Vec<_>>());
         assert_eq!(recovered.shards[2].entries[299], entry(3, 300, 1, 1000));
-        assert_eq!(recovered.shards[2].state.hard, HardState { term: 300, vote: Some(StoreId::new(1, 0)) });
+        assert_eq!(recovered.shards[2].state.hard, HardState { term: 300, vote: Some(super::testing::CANDIDATE) });
         assert_eq!((recovered.admitted, &recovered.peers[..]), (true, &[(StoreId::new(2, 1), Incarnation(77))][..]));
     }
     for (shard, from) in [(1, 1), (3, 290), (2, 100)] {

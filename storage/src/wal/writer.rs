@@ -447,6 +447,10 @@ impl<D: Disk> State<D> {
             let kept_index = state.compacted_index;
             return Ok(DiskRecord::Shard { state, kept_index });
         };
+        if state.replica != log.state.replica {
+            let (shard, stored, got) = (state.shard, log.state.replica, state.replica);
+            return Err(StorageError::ReplicaMismatch { shard, stored, got });
+        }
         if !state.hard.can_follow(&log.state.hard) {
             return Err(StorageError::HardStateRegression { shard: state.shard });
         }

@@ -13,12 +13,12 @@ use ringkv_storage::sst::properties::Properties;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClientId, ClusterId, Generation, Incarnation, KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::ids::{ClientId, ClusterId, Generation, KeyspaceId, MemberId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
     ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
     encode_write_reply, put_read_result,
 };
-use ringkv_wire::msg::config::{Configuration, Replica};
+use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
@@ -161,16 +161,23 @@ fn peers() -> Vec<Vec<u8>> {
         PeerBody::HeartbeatReply { round: 13, follows: true, wall_ms: 6 },
         PeerBody::TimeoutNow,
     ];
-    let message = |body| PeerMessage { shard: SHARD, generation: Generation(2), term: 3, body };
+    let message = |body| PeerMessage {
+        shard: SHARD,
+        generation: Generation(2),
+        from: ReplicaId(17),
+        to: ReplicaId(34),
+        term: 3,
+        body,
+    };
     let each: Vec<Vec<u8>> = bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect();
     let combined = each.concat();
     [each, vec![combined]].concat()
 }
 
 fn configuration() -> Configuration {
-    let replica = |node| Replica { store: StoreId::new(node, 0), incarnation: Incarnation(u64::from(node) * 17) };
+    let replica = |node| MemberId { store: StoreId::new(node, 0), replica: ReplicaId(u64::from(node) * 17) };
     Configuration {
-        revision: 0,
+        revision: 51,
         voters: vec![replica(1), replica(2)],
         learners: vec![replica(3)],
         outgoing: vec![replica(1)],
@@ -192,7 +199,14 @@ fn snapshots() -> Vec<Vec<u8>> {
         SnapshotBody::Chunk { table: [4; 16], offset: 4_096, bytes: Bytes::from_static(b"piece") },
         SnapshotBody::Unavailable,
     ];
-    let message = |body| SnapshotMessage { shard: SHARD, generation: Generation(2), snapshot: 5, body };
+    let message = |body| SnapshotMessage {
+        shard: SHARD,
+        generation: Generation(2),
+        from: ReplicaId(17),
+        to: ReplicaId(34),
+        snapshot: 5,
+        body,
+    };
     bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect()
 }
 

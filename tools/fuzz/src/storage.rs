@@ -7,7 +7,7 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Generation, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, KeyspaceId, MemberId, ShardId, StoreId};
 use std::cell::OnceCell;
 
 const IDENTITY: [u8; 16] = [7; 16];
@@ -53,7 +53,7 @@ fn valid_wal() -> FaultDisk {
         let (wal, _) = Wal::open(disk.clone(), WAL_DIR, wal_options()).await.expect("cannot create the WAL");
         wal.append(vec![Record::ShardState(state)]).await.expect("no disk faults are injected");
         for index in 1..=30 {
-            let hard = HardState { term: 1 + index / 10, vote: Some(StoreId::new(2, 0)) };
+            let hard = HardState { term: 1 + index / 10, vote: Some(MemberId::initial(StoreId::new(2, 0))) };
             let hard = Record::HardState { shard: SHARD, generation: Generation(1), hard };
             wal.append(vec![hard, Record::Entry(entry(index))]).await.expect("no disk faults are injected");
         }

@@ -2,20 +2,11 @@
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
-use crate::ids::{Incarnation, NodeId, StoreId};
+use crate::ids::{MemberId, NodeId, ReplicaId, StoreId};
 use bytes::Bytes;
 
 /// Maximum total length of a configuration's three lists. It keeps an encoded configuration within 4,096 bytes.
 pub const MEMBERS_MAX: usize = 255;
-
-/// One member of a Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Replica {
-    /// The store that hosts the replica.
-    pub store: StoreId,
-    /// The store's incarnation; 0 if not yet known.
-    pub incarnation: Incarnation,
-}
 
 /// The voters and learners of a Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,18 +15,17 @@ pub struct Configuration {
     /// configuration. It never decreases along a log.
     pub revision: u64,
     /// The voters. In a joint configuration, the new voter set.
-    pub voters: Vec<Replica>,
+    pub voters: Vec<MemberId>,
     /// Non-voting members, which receive entries but do not count toward a quorum.
-    pub learners: Vec<Replica>,
+    pub learners: Vec<MemberId>,
     /// The old voter set of a joint configuration; otherwise empty.
-    pub outgoing: Vec<Replica>,
+    pub outgoing: Vec<MemberId>,
 }
 
 impl Configuration {
-    /// Returns a configuration with `stores` as its voters, and unknown incarnations.
-    pub fn from_voters(stores: &[StoreId]) -> Configuration {
-        let voters = stores.iter().map(|&store| Replica { store, incarnation: Incarnation(0) }).collect();
-        Configuration { voters, ..Configuration::default() }
+    /// Returns a configuration with these voters, no learners and revision 0.
+    pub fn from_voters(voters: &[MemberId]) -> Configuration {
+        Configuration { voters: voters.to_vec(), ..Configuration::default() }
     }
 
     /// Appends the encoded configuration to `out`.
@@ -44,14 +34,12 @@ impl Configuration {
             out.put_u16(list.len() as u16);
         }
         out.put_u16(0);
-        for replica in self.voters.iter().chain(&self.learners).chain(&self.outgoing) {
-            out.put_u32(replica.store.node.0);
-            out.put_u16(replica.store.store);
+        out.put_u64(self.revision);
+        for member in self.voters.iter().chain(&self.learners).chain(&self.outgoing) {
+            out.put_u32(member.store.node.0);
+            out.put_u16(member.store.store);
             out.put_u16(0);
-            out.put_u64(replica.incarnation.0);
-        }
-        if self.revision > 0 {
-            out.put_u64(self.revision);
+            out.put_u64(member.replica.0);
         }
     }
 
@@ -60,19 +48,15 @@ impl Configuration {
         let mut r = Reader::new(bytes);
         let counts = [r.u16()?, r.u16()?, r.u16()?];
         r.expect_zeros(2)?;
+        let revision = r.u64()?;
         check_limit("configuration members", counts.iter().map(|&count| usize::from(count)).sum(), MEMBERS_MAX)?;
         let mut lists = [Vec::new(), Vec::new(), Vec::new()];
         for (list, count) in lists.iter_mut().zip(counts) {
             for _ in 0..count {
                 let store = StoreId { node: NodeId(r.u32()?), store: r.u16()? };
                 r.expect_zeros(2)?;
-                list.push(Replica { store, incarnation: Incarnation(r.u64()?) });
+                list.push(MemberId { store, replica: ReplicaId(r.u64()?) });
             }
-        }
-        let has_revision = r.remaining() > 0;
-        let revision = if has_revision { r.u64()? } else { 0 };
-        if has_revision && revision == 0 {
-            return Err(WireError::InvalidValue { what: "configuration revision", got: 0 });
         }
         r.finish()?;
         let [voters, learners, outgoing] = lists;

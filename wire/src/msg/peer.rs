@@ -2,7 +2,7 @@
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::{ENTRY_HEADER_BYTES, Entry};
-use crate::ids::{Generation, ShardId};
+use crate::ids::{Generation, ReplicaId, ShardId};
 use bytes::Bytes;
 
 /// A Raft message of one group.
@@ -12,6 +12,10 @@ pub struct PeerMessage {
     pub shard: ShardId,
     /// The shard's generation.
     pub generation: Generation,
+    /// The sending replica. The connection identifies its store.
+    pub from: ReplicaId,
+    /// The replica for which the message is meant. Any other replica on the receiving store ignores it.
+    pub to: ReplicaId,
     /// The sender's term. A pre-vote request, and a reply that grants it, carry the term of the proposed election.
     pub term: u64,
     /// The message type and its fields.
@@ -96,7 +100,7 @@ pub enum PeerBody {
     TimeoutNow,
 }
 
-const HEADER_BYTES: usize = 32;
+const HEADER_BYTES: usize = 48;
 
 impl PeerMessage {
     /// Appends the encoded message to `out`.
@@ -111,6 +115,8 @@ impl PeerMessage {
         out.put_u16(0);
         out.put_u32(0);
         out.put_u64(round);
+        out.put_u64(self.from.0);
+        out.put_u64(self.to.0);
         self.body.encode(out);
         // Fill in the header's body length, which is known only now.
         let bytes = (out.len() - start - HEADER_BYTES) as u32;
@@ -141,13 +147,19 @@ impl PeerMessage {
         let (kind, flags) = (r.u8()?, r.u8()?);
         r.expect_zeros(2)?;
         let bytes = r.u32()? as usize;
-        let round = r.u64()?;
+        let (round, from, to) = (r.u64()?, ReplicaId(r.u64()?), ReplicaId(r.u64()?));
         if flags > 1 {
             return Err(WireError::InvalidValue { what: "peer flags", got: u64::from(flags) });
         }
         let mut body = Reader::new(r.take(bytes)?);
-        let message =
-            PeerMessage { shard, generation, term, body: PeerBody::decode(kind, flags == 1, round, &mut body)? };
+        let message = PeerMessage {
+            shard,
+            generation,
+            from,
+            to,
+            term,
+            body: PeerBody::decode(kind, flags == 1, round, &mut body)?,
+        };
         body.finish()?;
         // The flag and the round must be zero in message kinds that do not use them.
         let (_, flag, kept) = message.body.header_fields();

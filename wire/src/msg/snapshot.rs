@@ -5,7 +5,7 @@
 
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
-use crate::ids::{Generation, ShardId};
+use crate::ids::{Generation, ReplicaId, ShardId};
 use crate::msg::config::Configuration;
 use bytes::Bytes;
 
@@ -21,6 +21,10 @@ pub struct SnapshotMessage {
     pub shard: ShardId,
     /// The shard's generation.
     pub generation: Generation,
+    /// The sending replica. The connection identifies its store.
+    pub from: ReplicaId,
+    /// The replica for which the message is meant. Any other replica on the receiving store ignores it.
+    pub to: ReplicaId,
     /// The snapshot ID, chosen by the sender of the offer.
     pub snapshot: u64,
     /// The message type and its fields.
@@ -104,6 +108,8 @@ impl SnapshotMessage {
         out.put_u32(self.shard.0);
         out.put_u32(self.generation.0);
         out.put_u64(self.snapshot);
+        out.put_u64(self.from.0);
+        out.put_u64(self.to.0);
         match &self.body {
             SnapshotBody::Offer { term, index, index_term, log_time_ms, config_index, config, tables } => {
                 for v in [*term, *index, *index_term, *log_time_ms, *config_index] {
@@ -139,23 +145,16 @@ impl SnapshotMessage {
         let mut r = Reader::new(body);
         let kind = r.u32()?;
         let (shard, generation, snapshot) = (ShardId(r.u32()?), Generation(r.u32()?), r.u64()?);
+        let (from, to) = (ReplicaId(r.u64()?), ReplicaId(r.u64()?));
+        let message = |body| SnapshotMessage { shard, generation, from, to, snapshot, body };
         let body = match kind {
             1 => decode_offer(&mut r)?,
-            2 => {
-                let body = SnapshotBody::Fetch { table: r.layout()?, offset: r.u64()?, bytes: r.u32()? };
-                r.finish()?;
-                return Ok(SnapshotMessage { shard, generation, snapshot, body });
-            }
+            2 => SnapshotBody::Fetch { table: r.layout()?, offset: r.u64()?, bytes: r.u32()? },
             3 => {
                 let (table, offset) = (r.layout()?, r.u64()?);
                 let bytes = r.into_remaining();
                 check_limit("snapshot chunk bytes", bytes.len(), CHUNK_BYTES_MAX)?;
-                return Ok(SnapshotMessage {
-                    shard,
-                    generation,
-                    snapshot,
-                    body: SnapshotBody::Chunk { table, offset, bytes },
-                });
+                return Ok(message(SnapshotBody::Chunk { table, offset, bytes }));
             }
             4 => SnapshotBody::Unavailable,
             5 => SnapshotBody::Installed { index: r.u64()? },
@@ -163,7 +162,7 @@ impl SnapshotMessage {
             got => return Err(WireError::InvalidValue { what: "snapshot message kind", got: u64::from(got) }),
         };
         r.finish()?;
-        Ok(SnapshotMessage { shard, generation, snapshot, body })
+        Ok(message(body))
     }
 }
 

@@ -10,7 +10,7 @@ use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::*;
 use ringkv_wire::msg::client::*;
-use ringkv_wire::msg::config::{Configuration, Replica};
+use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
@@ -33,6 +33,8 @@ pub struct Sample {
 
 const SHARD: ShardId = ShardId(0x0100_0005);
 const GENERATION: Generation = Generation(2);
+const FROM: ReplicaId = ReplicaId(0x11);
+const TO: ReplicaId = ReplicaId(0x33);
 
 pub fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
@@ -89,11 +91,10 @@ fn header(attempt: u16) -> RequestHeader {
 }
 
 fn configuration() -> Configuration {
-    let replica =
-        |node, store, incarnation| Replica { store: StoreId::new(node, store), incarnation: Incarnation(incarnation) };
+    let replica = |node, store, id| MemberId { store: StoreId::new(node, store), replica: ReplicaId(id) };
     Configuration {
-        revision: 0,
-        voters: vec![replica(1, 0, 0x11), replica(2, 1, 0)],
+        revision: 0x34,
+        voters: vec![replica(1, 0, 0x11), replica(2, 1, 1)],
         learners: vec![replica(3, 0, 0x33)],
         outgoing: vec![replica(1, 0, 0x11)],
     }
@@ -340,7 +341,7 @@ fn peer() -> Vec<Sample> {
         ("timeout now", bytes::TIMEOUT_NOW, PeerBody::TimeoutNow),
     ];
     let sample = |(name, golden, body)| {
-        let message = PeerMessage { shard: SHARD, generation: GENERATION, term: 3, body };
+        let message = PeerMessage { shard: SHARD, generation: GENERATION, from: FROM, to: TO, term: 3, body };
         unchecksummed(name, golden, encoded(|out| message.encode(out)), |b| {
             let messages = PeerMessage::decode_all(b)?;
             Ok(encoded(|out| messages.iter().for_each(|m| m.encode(out))))
@@ -358,7 +359,7 @@ fn snapshot() -> Vec<Sample> {
         log_time_ms: 0x18c0_ffee,
         config_index: 1,
         config: Configuration {
-            voters: vec![Replica { store: StoreId::new(1, 0), incarnation: Incarnation(0x11) }],
+            voters: vec![MemberId { store: StoreId::new(1, 0), replica: FROM }],
             ..Configuration::default()
         },
         tables: vec![OfferedTable { id: table, bytes: 4096 }],
@@ -373,7 +374,8 @@ fn snapshot() -> Vec<Sample> {
         ("repair request", bytes::REPAIR_REQUEST, SnapshotBody::RepairRequest { index: 99 }),
     ];
     let sample = |(name, golden, body)| {
-        let message = SnapshotMessage { shard: SHARD, generation: GENERATION, snapshot: 0x55, body };
+        let message =
+            SnapshotMessage { shard: SHARD, generation: GENERATION, from: FROM, to: TO, snapshot: 0x55, body };
         unchecksummed(name, golden, encoded(|out| message.encode(out)), |b| {
             let message = SnapshotMessage::decode(b)?;
             Ok(encoded(|out| message.encode(out)))

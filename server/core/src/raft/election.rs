@@ -10,7 +10,7 @@
 use super::{MS, Raft, Role, quorum};
 use crate::effects::{Effects, Outgoing, ReadState, Rejection};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// Minimum election timeout. Also the time after leader contact, or after startup, during which no vote is granted.
@@ -140,7 +140,7 @@ impl Raft {
     }
 
     /// Addresses a copy of `body` to every other voter.
-    fn to_voters(&self, term: u64, body: &PeerBody) -> Vec<(StoreId, Outgoing)> {
+    fn to_voters(&self, term: u64, body: &PeerBody) -> Vec<(MemberId, Outgoing)> {
         let others = quorum::voters(&self.active_config().1).into_iter().filter(|&to| to != self.me);
         others.map(|to| (to, Outgoing { term, body: body.clone() })).collect()
     }
@@ -155,8 +155,8 @@ impl Raft {
 
     fn tally_votes(&mut self, out: &mut Effects) {
         let config = &self.active_config().1;
-        let won = quorum::has_majority(config, |store| self.votes.get(&store) == Some(&true));
-        let possible = quorum::has_majority(config, |store| self.votes.get(&store) != Some(&false));
+        let won = quorum::has_majority(config, |member| self.votes.get(&member) == Some(&true));
+        let possible = quorum::has_majority(config, |member| self.votes.get(&member) != Some(&false));
         match self.role {
             Role::PreCandidate if won => self.campaign(false, out),
             // The other votes may form a quorum alone, but the own vote must be durable too. Otherwise this replica
@@ -188,7 +188,7 @@ impl Raft {
     }
 
     /// Becomes a follower in `term`, which must not be below the current term. `leader` is `None` if unknown.
-    pub(super) fn become_follower(&mut self, term: u64, leader: Option<StoreId>, out: &mut Effects) {
+    pub(super) fn become_follower(&mut self, term: u64, leader: Option<MemberId>, out: &mut Effects) {
         assert!(term >= self.term, "the term must not decrease");
         if term > self.term {
             self.term = term;
@@ -215,7 +215,14 @@ impl Raft {
         self.reset_timer();
     }
 
-    pub(super) fn on_pre_vote(&mut self, from: StoreId, term: u64, log: (u64, u64), transfer: bool, out: &mut Effects) {
+    pub(super) fn on_pre_vote(
+        &mut self,
+        from: MemberId,
+        term: u64,
+        log: (u64, u64),
+        transfer: bool,
+        out: &mut Effects,
+    ) {
         let (last_index, last_term) = log;
         let granted =
             term > self.term && !self.must_ignore_votes(transfer) && self.is_up_to_date(last_index, last_term);
@@ -226,7 +233,7 @@ impl Raft {
         out.send.push((from, Outgoing { term, body: PeerBody::PreVoteReply { granted } }));
     }
 
-    pub(super) fn on_vote(&mut self, from: StoreId, term: u64, log: (u64, u64), transfer: bool, out: &mut Effects) {
+    pub(super) fn on_vote(&mut self, from: MemberId, term: u64, log: (u64, u64), transfer: bool, out: &mut Effects) {
         let (last_index, last_term) = log;
         if term < self.term {
             return self.send(from, PeerBody::VoteReply { granted: false }, out);
@@ -249,7 +256,7 @@ impl Raft {
         out.after_persist.push((from, Outgoing { term: self.term, body: reply }));
     }
 
-    pub(super) fn on_pre_vote_reply(&mut self, from: StoreId, term: u64, granted: bool, out: &mut Effects) {
+    pub(super) fn on_pre_vote_reply(&mut self, from: MemberId, term: u64, granted: bool, out: &mut Effects) {
         if !granted && term > self.term {
             return self.become_follower(term, None, out);
         }
@@ -260,7 +267,7 @@ impl Raft {
         self.tally_votes(out);
     }
 
-    pub(super) fn on_vote_reply(&mut self, from: StoreId, term: u64, granted: bool, out: &mut Effects) {
+    pub(super) fn on_vote_reply(&mut self, from: MemberId, term: u64, granted: bool, out: &mut Effects) {
         if term > self.term {
             return self.become_follower(term, None, out);
         }
@@ -271,7 +278,7 @@ impl Raft {
         self.tally_votes(out);
     }
 
-    pub(super) fn send(&self, to: StoreId, body: PeerBody, out: &mut Effects) {
+    pub(super) fn send(&self, to: MemberId, body: PeerBody, out: &mut Effects) {
         out.send.push((to, Outgoing { term: self.term, body }));
     }
 }

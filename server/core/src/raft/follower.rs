@@ -5,7 +5,7 @@ use super::log::Log;
 use super::{INDEX_MAX, Raft, Role};
 use crate::effects::{Effects, Outgoing};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
@@ -22,7 +22,7 @@ impl Raft {
     /// Accepts `from` as the leader of `term`, which must not be below the current term, and resets the election timer.
     ///
     /// Returns `false` if the term already has a different leader.
-    fn accept_leader(&mut self, from: StoreId, term: u64, out: &mut Effects) -> bool {
+    fn accept_leader(&mut self, from: MemberId, term: u64, out: &mut Effects) -> bool {
         if term == self.term && (self.role == Role::Leader || self.leader.is_some_and(|leader| leader != from)) {
             return false;
         }
@@ -35,7 +35,7 @@ impl Raft {
         true
     }
 
-    pub(super) fn on_heartbeat(&mut self, from: StoreId, term: u64, round: u64, commit: u64, out: &mut Effects) {
+    pub(super) fn on_heartbeat(&mut self, from: MemberId, term: u64, round: u64, commit: u64, out: &mut Effects) {
         let follows = term >= self.term;
         if follows && !self.accept_leader(from, term, out) {
             return;
@@ -46,7 +46,7 @@ impl Raft {
         self.send(from, PeerBody::HeartbeatReply { round, follows, wall_ms: self.now.wall_ms }, out);
     }
 
-    pub(super) fn on_append(&mut self, from: StoreId, term: u64, append: AppendRequest, out: &mut Effects) {
+    pub(super) fn on_append(&mut self, from: MemberId, term: u64, append: AppendRequest, out: &mut Effects) {
         if term < self.term {
             let hint = (self.log.last_index(), self.log.last_term());
             // Reply with round 0. The request's round belongs to an old term, and the leader of the current term may

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Generation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// A replica's identity and the state recovered from disk. Passed to [`Raft::new`](crate::raft::Raft::new).
 #[derive(Clone, Debug)]
 pub struct InitialState {
-    /// The store that hosts this replica.
-    pub me: StoreId,
+    /// This replica's store and ID.
+    pub me: MemberId,
     /// The shard that the group replicates.
     pub shard: ShardId,
     /// The shard's generation.
@@ -18,7 +18,7 @@ pub struct InitialState {
     /// The last persisted term.
     pub term: u64,
     /// The last persisted vote.
-    pub vote: Option<StoreId>,
+    pub vote: Option<MemberId>,
     /// Index of the last compacted entry. The log starts right after it.
     pub compacted_index: u64,
     /// Term of the last compacted entry.
@@ -45,7 +45,9 @@ pub enum Input {
     /// A message for this group, from a store that has completed the handshake.
     Message {
         /// The sender.
-        from: StoreId,
+        from: MemberId,
+        /// The replica that the sender addressed. The message is ignored unless that is this replica.
+        to: ReplicaId,
         /// The sender's term.
         term: u64,
         /// The message type and its fields.
@@ -77,7 +79,7 @@ pub enum Input {
     /// Returns the entries requested by a [`Fetch`](crate::effects::Fetch).
     Fetched {
         /// The follower that needs the entries.
-        to: StoreId,
+        to: MemberId,
         /// Consecutive entries from the requested index. Empty if the WAL no longer has them, which triggers a
         /// snapshot.
         entries: Vec<Entry>,
@@ -93,7 +95,7 @@ pub enum Input {
     /// follower may then reappear in [`Effects::snapshot`](crate::effects::Effects::snapshot).
     SnapshotDone {
         /// The follower.
-        to: StoreId,
+        to: MemberId,
         /// Last index of the installed snapshot, or 0 if the transfer failed.
         index: u64,
     },
@@ -115,7 +117,7 @@ pub enum Input {
     /// Starts a leadership transfer (dissertation §3.10). Ignored unless this replica is the leader.
     TransferLeader {
         /// The target voter, or `None` for the voter with the most up-to-date log.
-        to: Option<StoreId>,
+        to: Option<MemberId>,
     },
     /// Stops the replica permanently, because the store's WAL has failed or the store is shutting down.
     Stop,

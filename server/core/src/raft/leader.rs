@@ -9,7 +9,7 @@ use super::{MS, ProgressState, Raft, Role, quorum};
 use crate::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use bytes::Bytes;
 use ringkv_wire::entry::{ENTRY_HEADER_BYTES, Entry, EntryKind};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::limits::ENTRY_BODY_BYTES_MAX;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
@@ -44,7 +44,7 @@ pub(super) struct PendingRead {
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaderTransfer {
-    pub to: StoreId,
+    pub to: MemberId,
     pub deadline_ns: u64,
     pub timeout_now_sent: bool,
 }
@@ -55,7 +55,7 @@ pub(super) struct LeaderState {
     /// Index of the first entry of this leader's term.
     pub term_start: u64,
     pub since_ns: u64,
-    pub peers: BTreeMap<StoreId, Progress>,
+    pub peers: BTreeMap<MemberId, Progress>,
     /// (index, token) of the uncommitted proposals, in index order.
     pub proposals: VecDeque<(u64, u64)>,
     /// Number of the latest heartbeat round sent.
@@ -140,20 +140,20 @@ impl Raft {
             return;
         }
         let members = quorum::members(&self.active_config().1);
-        self.leader_state.peers.retain(|store, _| members.contains(store));
+        self.leader_state.peers.retain(|member, _| members.contains(member));
         self.log_time.retain_peers(&members);
         let (next, now) = (self.log.last_index() + 1, self.now.boot_ns);
-        for store in members.into_iter().filter(|&store| store != self.me) {
-            self.leader_state.peers.entry(store).or_insert_with(|| Progress::new(next, now));
+        for member in members.into_iter().filter(|&member| member != self.me) {
+            self.leader_state.peers.entry(member).or_insert_with(|| Progress::new(next, now));
         }
     }
 
     /// Runs `run` with mutable access to one follower's progress and shared access to the rest of the replica. The
     /// follower is absent from `peers` during the call.
-    pub(super) fn with_peer(&mut self, store: StoreId, run: impl FnOnce(&Raft, &mut Progress)) {
-        if let Some(mut peer) = self.leader_state.peers.remove(&store) {
+    pub(super) fn with_peer(&mut self, member: MemberId, run: impl FnOnce(&Raft, &mut Progress)) {
+        if let Some(mut peer) = self.leader_state.peers.remove(&member) {
             run(self, &mut peer);
-            self.leader_state.peers.insert(store, peer);
+            self.leader_state.peers.insert(member, peer);
         }
     }
 
@@ -168,7 +168,7 @@ impl Raft {
     /// Sends a follower the entries that it lacks, as far as flow control allows.
     ///
     /// With `send_if_empty`, a follower in the `Probe` state gets an append even if there are no entries to send.
-    pub(super) fn replicate_to(&self, to: StoreId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
+    pub(super) fn replicate_to(&self, to: MemberId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
         if self.is_disk_stalled() || peer.state == ProgressState::Snapshot || peer.paused {
             return;
         }
@@ -190,7 +190,7 @@ impl Raft {
         }
     }
 
-    fn send_probe(&self, to: StoreId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
+    fn send_probe(&self, to: MemberId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
         let entries = self.log.slice(peer.next, APPEND_BYTES_MAX);
         if entries.is_empty() && !send_if_empty && peer.next > self.log.last_index() {
             return;
@@ -205,7 +205,7 @@ impl Raft {
 
     /// Adds new entries to the follower's latest append if that message is still in `out`, so that the proposals of one
     /// event-loop iteration share a message.
-    fn extend_open_append(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+    fn extend_open_append(&self, to: MemberId, peer: &mut Progress, out: &mut Effects) {
         // The caller may have drained `out` since then, so verify that the slot still holds that append.
         let (at, bytes) = peer.open_append;
         let capacity = APPEND_BYTES_MAX.saturating_sub(bytes);
@@ -227,7 +227,7 @@ impl Raft {
 
     /// Sends `entries`, which must be consecutive from `peer.next`. An empty append only checks that the logs match
     /// before `peer.next`.
-    pub(super) fn send_append(&self, to: StoreId, peer: &mut Progress, entries: Vec<Entry>, out: &mut Effects) {
+    pub(super) fn send_append(&self, to: MemberId, peer: &mut Progress, entries: Vec<Entry>, out: &mut Effects) {
         let prev_index = peer.next - 1;
         let Some(prev_term) = self.log.term_at(prev_index) else { return };
         if let Some(last) = entries.last() {
@@ -246,7 +246,7 @@ impl Raft {
         self.now.boot_ns > peer.last_contact_ns.saturating_add(PEER_INACTIVE_NS)
     }
 
-    fn request_fetch(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+    fn request_fetch(&self, to: MemberId, peer: &mut Progress, out: &mut Effects) {
         let now = self.now.boot_ns;
         let fetch_pending = peer.fetch_started_ns.is_some_and(|since| now < since.saturating_add(FETCH_RETRY_NS));
         if fetch_pending || self.is_inactive(peer) {
@@ -257,7 +257,7 @@ impl Raft {
         out.fetch.push(Fetch { to, from: peer.next, max_bytes: APPEND_BYTES_MAX });
     }
 
-    fn request_snapshot(&self, to: StoreId, peer: &mut Progress, out: &mut Effects) {
+    fn request_snapshot(&self, to: MemberId, peer: &mut Progress, out: &mut Effects) {
         if self.is_inactive(peer) {
             return;
         }
@@ -266,7 +266,7 @@ impl Raft {
         out.snapshot.push(to);
     }
 
-    pub(super) fn on_fetched(&mut self, to: StoreId, mut entries: Vec<Entry>, out: &mut Effects) {
+    pub(super) fn on_fetched(&mut self, to: MemberId, mut entries: Vec<Entry>, out: &mut Effects) {
         self.with_peer(to, |raft, peer| {
             if peer.state != ProgressState::Fetch || peer.fetch_started_ns.take().is_none() {
                 return;
@@ -288,7 +288,7 @@ impl Raft {
         });
     }
 
-    pub(super) fn on_snapshot_done(&mut self, to: StoreId, index: u64, out: &mut Effects) {
+    pub(super) fn on_snapshot_done(&mut self, to: MemberId, index: u64, out: &mut Effects) {
         let last = self.log.last_index();
         self.with_peer(to, |raft, peer| {
             if peer.state != ProgressState::Snapshot {
@@ -307,7 +307,7 @@ impl Raft {
     /// Handles an append reply. `result` is the matched index, or the follower's (index, term) hint on a rejection.
     pub(super) fn on_append_reply(
         &mut self,
-        from: StoreId,
+        from: MemberId,
         term: u64,
         round: u64,
         result: Result<u64, (u64, u64)>,
@@ -328,7 +328,7 @@ impl Raft {
         self.maybe_send_timeout_now(out);
     }
 
-    fn on_append_accepted(&self, from: StoreId, peer: &mut Progress, index: u64, out: &mut Effects) {
+    fn on_append_accepted(&self, from: MemberId, peer: &mut Progress, index: u64, out: &mut Effects) {
         if index > self.log.last_index() {
             return;
         }
@@ -341,7 +341,7 @@ impl Raft {
         self.replicate_to(from, peer, false, out);
     }
 
-    fn on_append_rejected(&self, from: StoreId, peer: &mut Progress, index: u64, term: u64, out: &mut Effects) {
+    fn on_append_rejected(&self, from: MemberId, peer: &mut Progress, index: u64, term: u64, out: &mut Effects) {
         // A follower never loses acknowledged entries, so a hint below `matched` is stale.
         if index < peer.matched || peer.state == ProgressState::Snapshot {
             return;
@@ -367,8 +367,8 @@ impl Raft {
     /// replicas (Raft §5.4.2).
     pub(super) fn maybe_commit(&mut self, out: &mut Effects) {
         let (me, durable) = (self.me, self.unstable.durable_index());
-        let match_index = |store: StoreId| {
-            if store == me { durable } else { self.leader_state.peers.get(&store).map_or(0, |peer| peer.matched) }
+        let match_index = |member: MemberId| {
+            if member == me { durable } else { self.leader_state.peers.get(&member).map_or(0, |peer| peer.matched) }
         };
         let index = quorum::quorum_value(&self.active_config().1, match_index);
         if index > self.commit && self.log.term_at(index) == Some(self.term) {
@@ -400,11 +400,11 @@ impl Raft {
 
     /// Returns the latest boot time, in ns, since which a quorum has replied.
     pub(super) fn quorum_contact_ns(&self) -> u64 {
-        let last_contact = |store: StoreId| {
-            if store == self.me {
+        let last_contact = |member: MemberId| {
+            if member == self.me {
                 self.now.boot_ns
             } else {
-                self.leader_state.peers.get(&store).map_or(0, |peer| peer.last_contact_ns)
+                self.leader_state.peers.get(&member).map_or(0, |peer| peer.last_contact_ns)
             }
         };
         quorum::quorum_value(&self.active_config().1, last_contact)

@@ -5,7 +5,7 @@
 //! leader's boot clock. A single wrong clock can therefore neither push log time forward nor stop it.
 
 use super::quorum;
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub(super) struct LogTime {
     /// Boot time from which the half-rate advance is measured.
     base_boot_ns: u64,
     /// Each peer's wall clock from its latest heartbeat reply in this term, with the local boot time of arrival.
-    peer_clocks: BTreeMap<StoreId, Now>,
+    peer_clocks: BTreeMap<MemberId, Now>,
     /// (boot time in ns, log time) of the last computation, valid for [`CACHE_TTL_NS`]. A boot time of 0 means empty.
     cached: Cell<(u64, u64)>,
 }
@@ -36,22 +36,22 @@ impl LogTime {
     }
 
     /// Records the wall clock from a heartbeat reply of this term.
-    pub fn record_peer_clock(&mut self, from: StoreId, wall_ms: u64, now: Now) {
+    pub fn record_peer_clock(&mut self, from: MemberId, wall_ms: u64, now: Now) {
         self.peer_clocks.insert(from, Now { boot_ns: now.boot_ns, wall_ms });
         self.cached.set((0, 0));
     }
 
     /// Forgets the clocks of peers that are not among `members`.
-    pub fn retain_peers(&mut self, members: &[StoreId]) {
+    pub fn retain_peers(&mut self, members: &[MemberId]) {
         self.peer_clocks.retain(|peer, _| members.contains(peer));
     }
 
     /// Returns the log time that the leader `me` would stamp at `now`.
-    pub fn at(&self, me: StoreId, config: &Configuration, now: Now) -> u64 {
+    pub fn at(&self, me: MemberId, config: &Configuration, now: Now) -> u64 {
         self.cached_or_compute(me, config, now).1
     }
 
-    fn cached_or_compute(&self, me: StoreId, config: &Configuration, now: Now) -> (u64, u64) {
+    fn cached_or_compute(&self, me: MemberId, config: &Configuration, now: Now) -> (u64, u64) {
         let (at_ns, _) = self.cached.get();
         if at_ns == 0 || !(at_ns..at_ns.saturating_add(CACHE_TTL_NS)).contains(&now.boot_ns) {
             let slow_ms = now.boot_ns.saturating_sub(self.base_boot_ns) / 2 / NS_PER_MS;
@@ -63,7 +63,7 @@ impl LogTime {
     }
 
     /// Like [`LogTime::at`], but also makes the result the lower bound of all later values.
-    pub fn stamp(&mut self, me: StoreId, config: &Configuration, now: Now) -> u64 {
+    pub fn stamp(&mut self, me: MemberId, config: &Configuration, now: Now) -> u64 {
         let (at_ns, at) = self.cached_or_compute(me, config, now);
         let elapsed_ms = at_ns.saturating_sub(self.base_boot_ns) / 2 / NS_PER_MS;
         if at > self.base_ms.saturating_add(elapsed_ms) {
@@ -78,12 +78,12 @@ impl LogTime {
     }
 
     /// Returns the lower median of the known wall clocks, each extrapolated to `now`, or `None` without a quorum.
-    fn median(&self, me: StoreId, config: &Configuration, now: Now) -> Option<u64> {
-        let clock = |store: StoreId| {
-            if store == me {
+    fn median(&self, me: MemberId, config: &Configuration, now: Now) -> Option<u64> {
+        let clock = |member: MemberId| {
+            if member == me {
                 return Some(now.wall_ms);
             }
-            let sample = self.peer_clocks.get(&store)?;
+            let sample = self.peer_clocks.get(&member)?;
             Some(sample.wall_ms.saturating_add(now.boot_ns.saturating_sub(sample.boot_ns) / NS_PER_MS))
         };
         quorum::lower_median(config, clock)
@@ -93,15 +93,16 @@ impl LogTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringkv_wire::ids::StoreId;
 
-    const ME: StoreId = StoreId::new(1, 0);
+    const ME: MemberId = MemberId::initial(StoreId::new(1, 0));
 
     fn now(boot_ms: u64, wall_ms: u64) -> Now {
         Now { boot_ns: boot_ms * NS_PER_MS, wall_ms }
     }
 
     fn three_voters() -> Configuration {
-        Configuration::from_voters(&[ME, StoreId::new(2, 0), StoreId::new(3, 0)])
+        Configuration::from_voters(&[ME, MemberId::initial(StoreId::new(2, 0)), MemberId::initial(StoreId::new(3, 0))])
     }
 
     #[test]
@@ -109,7 +110,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(1_000, now(0, 900_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(100, 900_100)), 1_050);
-        time.record_peer_clock(StoreId::new(2, 0), 900_050, now(100, 900_100));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 900_050, now(100, 900_100));
         assert_eq!(
             time.stamp(ME, &three_voters(), now(200, 900_200)),
             900_150,
@@ -121,11 +122,11 @@ mod tests {
     fn one_fast_clock_does_not_advance_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(StoreId::new(2, 0), 5_000, now(0, 5_000));
-        time.record_peer_clock(StoreId::new(3, 0), 9_000_000, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 9_000_000, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(10, 5_010)), 5_010);
-        time.record_peer_clock(StoreId::new(2, 0), u64::MAX, now(10, 5_010));
-        time.record_peer_clock(StoreId::new(3, 0), 5_010, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), u64::MAX, now(10, 5_010));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 5_010, now(10, 5_010));
         assert_eq!(time.stamp(ME, &three_voters(), now(20, 5_020)), 5_020);
     }
 
@@ -133,8 +134,8 @@ mod tests {
     fn one_slow_clock_does_not_stall_log_time() {
         let mut time = LogTime::default();
         time.start_term(5_000, now(0, 5_000));
-        time.record_peer_clock(StoreId::new(2, 0), 5_000, now(0, 5_000));
-        time.record_peer_clock(StoreId::new(3, 0), 0, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(2, 0)), 5_000, now(0, 5_000));
+        time.record_peer_clock(MemberId::initial(StoreId::new(3, 0)), 0, now(0, 5_000));
         assert_eq!(time.stamp(ME, &three_voters(), now(400, 5_400)), 5_400);
     }
 
@@ -143,7 +144,7 @@ mod tests {
         let mut time = LogTime::default();
         time.start_term(50_000, now(0, 1_000));
         for other in [2, 3] {
-            time.record_peer_clock(StoreId::new(other, 0), 1_000, now(0, 1_000));
+            time.record_peer_clock(MemberId::initial(StoreId::new(other, 0)), 1_000, now(0, 1_000));
         }
         let mut last = 50_000;
         for ms in 1..=2_000 {

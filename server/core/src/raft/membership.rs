@@ -4,8 +4,8 @@
 
 use super::{Raft, Role};
 use bytes::Bytes;
-use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::config::{Configuration, Replica};
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::msg::config::Configuration;
 use std::collections::BTreeSet;
 
 impl Raft {
@@ -24,8 +24,8 @@ impl Raft {
     }
 }
 
-fn set_of(members: &[Replica]) -> BTreeSet<StoreId> {
-    members.iter().map(|member| member.store).collect()
+fn set_of(members: &[MemberId]) -> BTreeSet<MemberId> {
+    members.iter().copied().collect()
 }
 
 /// Returns whether `config` has voters, repeats no member within a list, and has no learner that also votes.
@@ -39,7 +39,7 @@ fn is_well_formed(config: &Configuration) -> bool {
 }
 
 /// Returns whether `leader` may follow the committed configuration `current` with `next`.
-fn is_valid_change(current: &Configuration, next: &Configuration, leader: StoreId) -> bool {
+fn is_valid_change(current: &Configuration, next: &Configuration, leader: MemberId) -> bool {
     let (voters, outgoing) = (set_of(&current.voters), set_of(&current.outgoing));
     let is_next_step = if next.outgoing.is_empty() {
         // An outgoing voter must not receive the entry that ends its vote. If no other replica stored that entry, the

@@ -1,54 +1,54 @@
 //! Quorum calculations. In a joint configuration, a quorum is a majority of each of the two voter sets (Raft §6).
 
-use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::config::{Configuration, Replica};
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::msg::config::Configuration;
 use smallvec::SmallVec;
 
-fn voter_sets(config: &Configuration) -> impl Iterator<Item = &[Replica]> {
+fn voter_sets(config: &Configuration) -> impl Iterator<Item = &[MemberId]> {
     let outgoing = Some(config.outgoing.as_slice()).filter(|outgoing| !outgoing.is_empty());
     [Some(config.voters.as_slice()), outgoing].into_iter().flatten()
 }
 
-/// Returns whether `store` is a voter in either voter set.
-pub(super) fn is_voter(config: &Configuration, store: StoreId) -> bool {
-    voter_sets(config).flatten().any(|replica| replica.store == store)
+/// Returns whether `member` is a voter in either voter set.
+pub(super) fn is_voter(config: &Configuration, member: MemberId) -> bool {
+    voter_sets(config).flatten().any(|&voter| voter == member)
 }
 
 /// Returns all voters, sorted and deduplicated.
-pub(super) fn voters(config: &Configuration) -> Vec<StoreId> {
-    let mut stores: Vec<_> = voter_sets(config).flatten().map(|replica| replica.store).collect();
-    stores.sort_unstable();
-    stores.dedup();
-    stores
+pub(super) fn voters(config: &Configuration) -> Vec<MemberId> {
+    let mut members: Vec<_> = voter_sets(config).flatten().copied().collect();
+    members.sort_unstable();
+    members.dedup();
+    members
 }
 
-/// Returns whether `store` is a voter or a learner.
-pub(super) fn is_member(config: &Configuration, store: StoreId) -> bool {
-    is_voter(config, store) || config.learners.iter().any(|replica| replica.store == store)
+/// Returns whether `member` is a voter or a learner.
+pub(super) fn is_member(config: &Configuration, member: MemberId) -> bool {
+    is_voter(config, member) || config.learners.contains(&member)
 }
 
 /// Returns all voters and learners, sorted and deduplicated.
-pub(super) fn members(config: &Configuration) -> Vec<StoreId> {
-    let mut stores = voters(config);
-    stores.extend(config.learners.iter().map(|replica| replica.store));
-    stores.sort_unstable();
-    stores.dedup();
-    stores
+pub(super) fn members(config: &Configuration) -> Vec<MemberId> {
+    let mut members = voters(config);
+    members.extend(&config.learners);
+    members.sort_unstable();
+    members.dedup();
+    members
 }
 
 /// Returns whether the voters for which `granted` is true form a quorum.
-pub(super) fn has_majority(config: &Configuration, granted: impl Fn(StoreId) -> bool) -> bool {
+pub(super) fn has_majority(config: &Configuration, granted: impl Fn(MemberId) -> bool) -> bool {
     !config.voters.is_empty()
-        && voter_sets(config).all(|set| set.iter().filter(|replica| granted(replica.store)).count() > set.len() / 2)
+        && voter_sets(config).all(|set| set.iter().filter(|&&voter| granted(voter)).count() > set.len() / 2)
 }
 
 /// Returns the highest value that a quorum has reached, or 0 if there are no voters.
-pub(super) fn quorum_value(config: &Configuration, value: impl Fn(StoreId) -> u64) -> u64 {
+pub(super) fn quorum_value(config: &Configuration, value: impl Fn(MemberId) -> u64) -> u64 {
     if config.voters.is_empty() {
         return 0;
     }
-    let of = |set: &[Replica]| {
-        let mut values: SmallVec<[u64; 8]> = set.iter().map(|replica| value(replica.store)).collect();
+    let of = |set: &[MemberId]| {
+        let mut values: SmallVec<[u64; 8]> = set.iter().map(|&voter| value(voter)).collect();
         values.sort_unstable();
         values[(values.len() - 1) / 2]
     };
@@ -57,13 +57,13 @@ pub(super) fn quorum_value(config: &Configuration, value: impl Fn(StoreId) -> u6
 
 /// Returns the lower median of the known values, or `None` unless a quorum has a value. In a joint configuration,
 /// returns the smaller of the two medians.
-pub(super) fn lower_median(config: &Configuration, value: impl Fn(StoreId) -> Option<u64>) -> Option<u64> {
+pub(super) fn lower_median(config: &Configuration, value: impl Fn(MemberId) -> Option<u64>) -> Option<u64> {
     if config.voters.is_empty() {
         return None;
     }
     let mut min = u64::MAX;
     for set in voter_sets(config) {
-        let mut values: SmallVec<[u64; 8]> = set.iter().filter_map(|replica| value(replica.store)).collect();
+        let mut values: SmallVec<[u64; 8]> = set.iter().filter_map(|&voter| value(voter)).collect();
         if values.len() <= set.len() / 2 {
             return None;
         }
@@ -76,18 +76,16 @@ pub(super) fn lower_median(config: &Configuration, value: impl Fn(StoreId) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringkv_wire::ids::StoreId;
 
     fn config(voters: &[u32], outgoing: &[u32]) -> Configuration {
-        let of = |nodes: &[u32]| {
-            let stores: Vec<_> = nodes.iter().map(|&n| StoreId::new(n, 0)).collect();
-            Configuration::from_voters(&stores).voters
-        };
+        let of = |nodes: &[u32]| nodes.iter().map(|&n| MemberId::initial(StoreId::new(n, 0))).collect();
         Configuration { voters: of(voters), outgoing: of(outgoing), ..Configuration::default() }
     }
 
     #[test]
     fn quorum_value_is_the_highest_value_a_majority_reached() {
-        let value = |store: StoreId| u64::from(store.node.0) * 10;
+        let value = |member: MemberId| u64::from(member.store.node.0) * 10;
         assert_eq!(quorum_value(&config(&[1], &[]), value), 10);
         assert_eq!(quorum_value(&config(&[1, 2], &[]), value), 10);
         assert_eq!(quorum_value(&config(&[1, 2, 3], &[]), value), 20);
@@ -99,9 +97,9 @@ mod tests {
     #[test]
     fn joint_configurations_need_both_majorities() {
         let joint = config(&[4, 5, 6], &[1, 2, 3]);
-        assert_eq!(quorum_value(&joint, |store| u64::from(store.node.0)), 2);
-        assert!(!has_majority(&joint, |store| store.node.0 >= 3));
-        assert!(has_majority(&joint, |store| (2..=5).contains(&store.node.0)));
+        assert_eq!(quorum_value(&joint, |member| u64::from(member.store.node.0)), 2);
+        assert!(!has_majority(&joint, |member| member.store.node.0 >= 3));
+        assert!(has_majority(&joint, |member| (2..=5).contains(&member.store.node.0)));
         assert!(!has_majority(&config(&[], &[1]), |_| true), "a configuration without voters has no quorum");
         assert_eq!(voters(&config(&[1, 2], &[2, 3])).len(), 3);
     }

@@ -7,7 +7,7 @@
 use super::leader::PendingRead;
 use super::{MS, ProgressState, Raft, Role, quorum};
 use crate::effects::{Effects, ReadAt, ReadState, Rejection};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
 /// Lease duration, measured from the send time of the latest confirmed round. It is the minimum election timeout less a
@@ -54,8 +54,8 @@ impl Raft {
     /// and starts another round for reads that arrived in the meantime.
     fn update_confirmed_round(&mut self, out: &mut Effects) {
         let (me, state) = (self.me, &self.leader_state);
-        let acked = |store: StoreId| {
-            if store == me { state.round } else { state.peers.get(&store).map_or(0, |peer| peer.acked_round) }
+        let acked = |member: MemberId| {
+            if member == me { state.round } else { state.peers.get(&member).map_or(0, |peer| peer.acked_round) }
         };
         let confirmed = quorum::quorum_value(&self.active_config().1, acked);
         if confirmed <= self.leader_state.confirmed_round {
@@ -117,7 +117,7 @@ impl Raft {
     }
 
     /// Records that a follower replied in this term and acknowledged `round`.
-    pub(super) fn on_round_ack(&mut self, from: StoreId, round: u64, out: &mut Effects) {
+    pub(super) fn on_round_ack(&mut self, from: MemberId, round: u64, out: &mut Effects) {
         let now_ns = self.now.boot_ns;
         let newest = self.leader_state.round;
         let Some(peer) = self.leader_state.peers.get_mut(&from) else { return };
@@ -132,7 +132,7 @@ impl Raft {
     /// if the follower rejected the heartbeat.
     pub(super) fn on_heartbeat_reply(
         &mut self,
-        from: StoreId,
+        from: MemberId,
         term: u64,
         round: u64,
         wall_ms: Option<u64>,

@@ -6,8 +6,8 @@
 //! `docs/design/raft-membership.md`.
 
 use super::{MS, ProgressState, Raft};
-use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::config::{Configuration, MEMBERS_MAX, Replica};
+use ringkv_wire::ids::{MemberId, Now};
+use ringkv_wire::msg::config::{Configuration, MEMBERS_MAX};
 use std::cmp::Reverse;
 
 /// Maximum number of wanted replicas. A joint configuration must have room for an old and a new set.
@@ -22,7 +22,7 @@ const SILENCE_NS_MAX: u64 = 300 * MS;
 pub struct Target {
     revision: u64,
     /// Sorted and without duplicates.
-    wanted: Vec<Replica>,
+    wanted: Vec<MemberId>,
 }
 
 /// The error of [`Target::new`]. It holds the number of distinct replicas that were given.
@@ -36,7 +36,7 @@ impl Target {
     ///
     /// # Errors
     /// [`TargetError`] unless `wanted` has 1 to 127 distinct replicas.
-    pub fn new(revision: u64, wanted: &[Replica]) -> Result<Target, TargetError> {
+    pub fn new(revision: u64, wanted: &[MemberId]) -> Result<Target, TargetError> {
         let mut wanted = wanted.to_vec();
         wanted.sort_unstable();
         wanted.dedup();
@@ -58,7 +58,7 @@ pub enum ReconcileStep {
     Propose(Configuration),
     /// The leader is being removed. The caller passes this voter to
     /// [`Input::TransferLeader`](super::Input::TransferLeader).
-    TransferLeader(StoreId),
+    TransferLeader(MemberId),
     /// The group has committed the target. While the target's revision is the latest, replicas outside the target may
     /// be deleted.
     Settled,
@@ -105,8 +105,8 @@ impl Raft {
 }
 
 /// Returns the step from the committed `config` toward `target`. `caught_up` lists followers, most up to date first.
-fn next_step(config: &Configuration, target: &Target, leader: StoreId, caught_up: &[StoreId]) -> ReconcileStep {
-    let is_voter = |member: StoreId| config.voters.iter().any(|voter| voter.store == member);
+fn next_step(config: &Configuration, target: &Target, leader: MemberId, caught_up: &[MemberId]) -> ReconcileStep {
+    let is_voter = |member: MemberId| config.voters.contains(&member);
     if !config.outgoing.is_empty() {
         if is_voter(leader) {
             return ReconcileStep::Propose(Configuration { outgoing: Vec::new(), ..config.clone() });
@@ -119,15 +119,14 @@ fn next_step(config: &Configuration, target: &Target, leader: StoreId, caught_up
         return ReconcileStep::FetchMap;
     }
     let (revision, wanted) = (target.revision, &target.wanted);
-    let learners: Vec<_> = wanted.iter().copied().filter(|member| !is_voter(member.store)).collect();
+    let learners: Vec<_> = wanted.iter().copied().filter(|&member| !is_voter(member)).collect();
     if !is_same_set(&config.learners, &learners) {
         return ReconcileStep::Propose(Configuration { revision, learners, ..config.clone() });
     }
     if !is_same_set(&config.voters, wanted) {
         // A joint configuration commits nothing, and cannot be left, without a majority of the new voters.
-        let is_ready = |member: &&Replica| member.store == leader || caught_up.contains(&member.store);
-        if !learners.iter().all(|member| is_ready(&member))
-            || wanted.iter().filter(is_ready).count() <= wanted.len() / 2
+        let is_ready = |member: &MemberId| *member == leader || caught_up.contains(member);
+        if !learners.iter().all(is_ready) || wanted.iter().filter(|member| is_ready(member)).count() <= wanted.len() / 2
         {
             return ReconcileStep::Wait;
         }
@@ -140,7 +139,7 @@ fn next_step(config: &Configuration, target: &Target, leader: StoreId, caught_up
     ReconcileStep::Settled
 }
 
-fn is_same_set(a: &[Replica], b: &[Replica]) -> bool {
+fn is_same_set(a: &[MemberId], b: &[MemberId]) -> bool {
     a.iter().all(|member| b.contains(member)) && b.iter().all(|member| a.contains(member))
 }
 
@@ -148,13 +147,14 @@ fn is_same_set(a: &[Replica], b: &[Replica]) -> bool {
 mod tests {
     use super::ReconcileStep::{FetchMap, Propose, Settled, TransferLeader, Wait};
     use super::*;
+    use ringkv_wire::ids::StoreId;
 
-    fn member(node: u32) -> StoreId {
-        StoreId::new(node, 0)
+    fn member(node: u32) -> MemberId {
+        MemberId::initial(StoreId::new(node, 0))
     }
 
-    fn members(nodes: &[u32]) -> Vec<Replica> {
-        Configuration::from_voters(&nodes.iter().map(|&node| member(node)).collect::<Vec<_>>()).voters
+    fn members(nodes: &[u32]) -> Vec<MemberId> {
+        nodes.iter().map(|&node| member(node)).collect()
     }
 
     fn config(revision: u64, voters: &[u32], learners: &[u32], outgoing: &[u32]) -> Configuration {
@@ -163,8 +163,7 @@ mod tests {
 
     /// Returns the step of the leader on node 1.
     fn step(config: &Configuration, (revision, wanted): (u64, &[u32]), caught_up: &[u32]) -> ReconcileStep {
-        let caught_up: Vec<_> = caught_up.iter().map(|&node| member(node)).collect();
-        next_step(config, &Target::new(revision, &members(wanted)).unwrap(), member(1), &caught_up)
+        next_step(config, &Target::new(revision, &members(wanted)).unwrap(), member(1), &members(caught_up))
     }
 
     #[test]

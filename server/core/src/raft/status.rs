@@ -1,7 +1,7 @@
 //! A point-in-time view of a replica's state, for status output and tests.
 
 use super::Raft;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 
 /// The Raft role of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum ProgressState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The follower.
-    pub store: StoreId,
+    pub member: MemberId,
     /// The replication state.
     pub state: ProgressState,
     /// The follower's log is durable and matches the leader's up to this index.
@@ -57,7 +57,7 @@ pub struct RaftStatus {
     /// Current term.
     pub term: u64,
     /// The leader, if known.
-    pub leader: Option<StoreId>,
+    pub leader: Option<MemberId>,
     /// Commit index.
     pub commit: u64,
     /// Index of the last entry.
@@ -81,7 +81,7 @@ pub struct RaftStatus {
     /// Number of reads waiting for ReadIndex confirmation.
     pub pending_reads: usize,
     /// Target of the leadership transfer in progress, if any.
-    pub transfer_to: Option<StoreId>,
+    pub transfer_to: Option<MemberId>,
     /// The followers and learners. Empty unless this replica is the leader.
     pub peers: Vec<PeerStatus>,
 }
@@ -89,8 +89,8 @@ pub struct RaftStatus {
 impl Raft {
     /// Returns the replica's current state.
     pub fn status(&self) -> RaftStatus {
-        let peers = self.leader_state.peers.iter().map(|(&store, peer)| PeerStatus {
-            store,
+        let peers = self.leader_state.peers.iter().map(|(&member, peer)| PeerStatus {
+            member,
             state: peer.state,
             matched: peer.matched,
             next: peer.next,

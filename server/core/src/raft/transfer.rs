@@ -7,18 +7,18 @@
 use super::leader::LeaderTransfer;
 use super::{Raft, Role, quorum};
 use crate::effects::Effects;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
 impl Raft {
-    pub(super) fn on_transfer(&mut self, to: Option<StoreId>, out: &mut Effects) {
+    pub(super) fn on_transfer(&mut self, to: Option<MemberId>, out: &mut Effects) {
         if self.role != Role::Leader || self.leader_state.transfer.is_some() {
             return;
         }
         let config = &self.active_config().1;
         let best = || {
-            let voting = self.leader_state.peers.iter().filter(|(store, _)| quorum::is_voter(config, **store));
-            voting.max_by_key(|(_, peer)| (peer.matched, peer.last_contact_ns)).map(|(&store, _)| store)
+            let voting = self.leader_state.peers.iter().filter(|(member, _)| quorum::is_voter(config, **member));
+            voting.max_by_key(|(_, peer)| (peer.matched, peer.last_contact_ns)).map(|(&member, _)| member)
         };
         let Some(to) = to.or_else(best) else { return };
         if to == self.me || !quorum::is_voter(config, to) {
@@ -59,7 +59,7 @@ impl Raft {
         }
     }
 
-    pub(super) fn on_timeout_now(&mut self, from: StoreId, term: u64, out: &mut Effects) {
+    pub(super) fn on_timeout_now(&mut self, from: MemberId, term: u64, out: &mut Effects) {
         let starting = self.now.boot_ns < self.timer.started_ns.saturating_add(super::election::ELECTION_TIMEOUT_NS);
         let from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
         if from_leader && !starting && !self.is_disk_stalled() && quorum::is_voter(&self.active_config().1, self.me) {

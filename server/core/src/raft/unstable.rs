@@ -3,7 +3,7 @@
 //! Each step that produces records gets a persist sequence number. The caller reports these numbers as its writes
 //! complete, which advances the durable index and the durable hard state.
 
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use std::collections::VecDeque;
 
 /// The records of one step, not yet durable.
@@ -14,7 +14,7 @@ struct PendingPersist {
     /// it, so that an old write does not vouch for new entries at the same indexes.
     last_index: u64,
     /// The term and vote, if this write changes them.
-    hard_state: Option<(u64, Option<StoreId>)>,
+    hard_state: Option<(u64, Option<MemberId>)>,
     since_ns: u64,
 }
 
@@ -24,12 +24,12 @@ pub(super) struct Unstable {
     last_seq: u64,
     pending: VecDeque<PendingPersist>,
     durable_index: u64,
-    durable_hard_state: (u64, Option<StoreId>),
+    durable_hard_state: (u64, Option<MemberId>),
 }
 
 impl Unstable {
     /// Creates a tracker for recovered state, all of which is durable.
-    pub fn new(last_index: u64, hard_state: (u64, Option<StoreId>)) -> Unstable {
+    pub fn new(last_index: u64, hard_state: (u64, Option<MemberId>)) -> Unstable {
         Unstable { last_seq: 0, pending: VecDeque::new(), durable_index: last_index, durable_hard_state: hard_state }
     }
 
@@ -44,7 +44,7 @@ impl Unstable {
     }
 
     /// Returns the durable term and vote.
-    pub fn durable_hard_state(&self) -> (u64, Option<StoreId>) {
+    pub fn durable_hard_state(&self) -> (u64, Option<MemberId>) {
         self.durable_hard_state
     }
 
@@ -54,7 +54,7 @@ impl Unstable {
     }
 
     /// Registers a write that contains entries up to `last_index` and, optionally, a new term and vote.
-    pub fn push(&mut self, last_index: u64, hard_state: Option<(u64, Option<StoreId>)>, now_ns: u64) {
+    pub fn push(&mut self, last_index: u64, hard_state: Option<(u64, Option<MemberId>)>, now_ns: u64) {
         self.last_seq += 1;
         self.pending.push_back(PendingPersist { persist_seq: self.last_seq, last_index, hard_state, since_ns: now_ns });
     }

@@ -13,6 +13,7 @@
 //! | `tick 1` | Ticks replica 1. |
 //! | `deliver [2->1]` | Delivers the queued messages of all links, or of one link. |
 //! | `drop 1->2` | Discards the queued messages of a link. |
+//! | `hold 1->2`, `release` | Sets the queued messages of a link aside; queues all such messages again. |
 //! | `partition 1->2`, `partition 1`, `heal` | Takes down one link or all links of a replica; restores all links. |
 //! | `persist 1 [all]` | Makes the oldest write, or all writes, of replica 1 durable. |
 //! | `stabilize` | Persists and delivers until idle. Hides messages and writes. |
@@ -22,6 +23,7 @@
 //! | `transfer 1 [2]` | Starts a leadership transfer, optionally to a given replica. |
 //! | `stop 1` | Sends `Input::Stop`. |
 //! | `crash 1 [keep 2]`, `restart 1` | Crashes a replica, optionally persisting 2 pending writes; restarts it. |
+//! | `recreate 3 id 2` | Deletes the replica on node 3, and starts an empty one there with replica ID 2. |
 //! | `pause 1`, `resume 1` | Freezes and unfreezes a replica, like SIGSTOP and SIGCONT. |
 //! | `flush 1`, `compact 1 5` | Makes the applied state durable; compacts the log up to index 5. |
 //! | `fetched 1 2 [none]` | Completes a WAL read for follower 2 with up to 2 entries, or none. |
@@ -32,13 +34,13 @@
 //! In the output, `3@2` is the entry at index 3 with term 2, `t2` is term 2, `r5` is heartbeat round 5, and `of 1`
 //! names the known leader (`-` for none).
 
-use crate::replica::Replica;
+use crate::replica::{Replica, member};
 use crate::show;
 use bytes::Bytes;
 use ringkv_core::effects::{Effects, Outgoing};
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::{MemberId, Now, ReplicaId};
 use ringkv_wire::msg::config::Configuration;
 use std::collections::BTreeSet;
 
@@ -50,7 +52,8 @@ struct World {
     wall_offset: Vec<i64>,
     nodes: Vec<Replica>,
     paused: BTreeSet<usize>,
-    queue: Vec<(StoreId, StoreId, Outgoing)>,
+    queue: Vec<(MemberId, MemberId, Outgoing)>,
+    held: Vec<(MemberId, MemberId, Outgoing)>,
     cut_links: BTreeSet<(u32, u32)>,
     token: u64,
     lines: Vec<String>,
@@ -82,10 +85,6 @@ fn number(word: &str) -> u64 {
     word.trim_end_matches("ms").parse().unwrap_or_else(|_| panic!("expected a number, got {word}"))
 }
 
-fn stores(list: &str) -> Vec<StoreId> {
-    list.split(',').map(|n| StoreId::new(number(n) as u32, 0)).collect()
-}
-
 fn link(word: &str) -> (u32, u32) {
     let (from, to) = word.split_once("->").unwrap_or_else(|| panic!("expected a link such as 1->2, got {word}"));
     (number(from) as u32, number(to) as u32)
@@ -102,8 +101,11 @@ impl World {
             ["timeout", _] => self.timeout(at(1)),
             ["deliver"] => self.deliver(None),
             ["deliver", on] => self.deliver(Some(link(on))),
-            ["drop", on] => self.queue.retain(|(from, to, _)| (from.node.0, to.node.0) != link(on)),
+            ["drop", on] => self.queue.retain(|(from, to, _)| (from.store.node.0, to.store.node.0) != link(on)),
             ["partition", on] => self.partition(on),
+            ["hold", on] => self.hold(link(on)),
+            ["release"] => self.queue.append(&mut self.held),
+            ["recreate", _, "id", id] => self.recreate(at(1), ReplicaId(number(id))),
             ["heal"] => self.cut_links.clear(),
             ["persist", _] => self.persist(at(1)),
             ["persist", _, "all"] => (0..self.nodes[at(1)].queue.len()).for_each(|_| self.persist(at(1))),
@@ -114,24 +116,14 @@ impl World {
                 }
             }
             ["propose", _, payload] => self.propose(at(1), EntryKind::Operations, payload.as_bytes().to_vec()),
-            ["configure", _, "voters", voters, rest @ ..] => {
-                let mut config = Configuration::from_voters(&stores(voters));
-                match rest {
-                    ["outgoing", list] => config.outgoing = Configuration::from_voters(&stores(list)).voters,
-                    ["learners", list] => config.learners = Configuration::from_voters(&stores(list)).voters,
-                    _ => {}
-                }
-                let mut body = Vec::new();
-                config.encode(&mut body);
-                self.propose(at(1), EntryKind::Configuration, body);
-            }
+            ["configure", _, "voters", voters, rest @ ..] => self.configure(at(1), voters, rest),
             ["read", _, rest @ ..] => {
                 self.token += 1;
                 let token = self.token;
                 self.step(at(1), Input::Read { token, read_index: !rest.is_empty() });
             }
             ["transfer", _, rest @ ..] => {
-                let to = rest.first().map(|n| StoreId::new(number(n) as u32, 0));
+                let to = rest.first().map(|n| self.members(n)[0]);
                 self.step(at(1), Input::TransferLeader { to });
             }
             ["stop", _] => self.step(at(1), Input::Stop),
@@ -149,7 +141,7 @@ impl World {
             ["snapshot", on] => self.transfer_snapshot(link(on)),
             ["snapshot", on, "failed"] => {
                 let (from, to) = link(on);
-                self.step(from as usize - 1, Input::SnapshotDone { to: StoreId::new(to, 0), index: 0 });
+                self.step(from as usize - 1, Input::SnapshotDone { to: self.nodes[to as usize - 1].me, index: 0 });
             }
             ["wall", _, by] => self.wall_offset[at(1)] += by.parse::<i64>().expect("milliseconds"),
             ["status"] => self.status(),
@@ -163,15 +155,30 @@ impl World {
         }
     }
 
+    /// Returns the current replicas on the nodes in a list such as `1,2`.
+    fn members(&self, list: &str) -> Vec<MemberId> {
+        list.split(',').map(|n| self.nodes[number(n) as usize - 1].me).collect()
+    }
+
+    fn hold(&mut self, on: (u32, u32)) {
+        self.held.extend(self.queue.extract_if(.., |(from, to, _)| (from.store.node.0, to.store.node.0) == on));
+    }
+
+    fn recreate(&mut self, i: usize, replica: ReplicaId) {
+        let now = self.now(i);
+        self.nodes[i] = Replica::new(MemberId { replica, ..self.nodes[i].me }, Configuration::default());
+        self.nodes[i].boot(now, 0);
+    }
+
     fn now(&self, i: usize) -> Now {
         let wall_ms = (self.now_ns / MS).saturating_add_signed(self.wall_offset[i]);
         Now { boot_ns: self.now_ns, wall_ms }
     }
 
     fn boot(&mut self, voters: u32, learners: u32) {
-        let stores = |range: std::ops::RangeInclusive<u32>| range.map(|n| StoreId::new(n, 0)).collect::<Vec<_>>();
+        let stores = |range: std::ops::RangeInclusive<u32>| range.map(member).collect::<Vec<_>>();
         let mut config = Configuration::from_voters(&stores(1..=voters));
-        config.learners = Configuration::from_voters(&stores(voters + 1..=voters + learners)).voters;
+        config.learners = stores(voters + 1..=voters + learners);
         for store in stores(1..=voters + learners) {
             self.wall_offset.push(0);
             self.nodes.push(Replica::new(store, config.clone()));
@@ -217,6 +224,18 @@ impl World {
         self.step(i, Input::Propose { kind, body: Bytes::from(body), body_crc: 0, token });
     }
 
+    fn configure(&mut self, i: usize, voters: &str, rest: &[&str]) {
+        let mut config = Configuration::from_voters(&self.members(voters));
+        match rest {
+            ["outgoing", list] => config.outgoing = self.members(list),
+            ["learners", list] => config.learners = self.members(list),
+            _ => {}
+        }
+        let mut body = Vec::new();
+        config.encode(&mut body);
+        self.propose(i, EntryKind::Configuration, body);
+    }
+
     fn partition(&mut self, on: &str) {
         if on.contains("->") {
             _ = self.cut_links.insert(link(on));
@@ -230,15 +249,19 @@ impl World {
 
     fn deliver(&mut self, on: Option<(u32, u32)>) {
         let (cuts, paused) = (self.cut_links.clone(), self.paused.clone());
-        let chosen = |from: &StoreId, to: &StoreId| {
-            on.is_none_or(|on| on == (from.node.0, to.node.0)) && !paused.contains(&(to.node.0 as usize - 1))
+        let chosen = |from: &MemberId, to: &MemberId| {
+            on.is_none_or(|on| on == (from.store.node.0, to.store.node.0))
+                && !paused.contains(&(to.store.node.0 as usize - 1))
         };
         let due: Vec<_> = self.queue.extract_if(.., |(from, to, _)| chosen(from, to)).collect();
         for (from, to, message) in due {
-            if cuts.contains(&(from.node.0, to.node.0)) {
+            if cuts.contains(&(from.store.node.0, to.store.node.0)) {
                 continue;
             }
-            self.step(to.node.0 as usize - 1, Input::Message { from, term: message.term, body: message.body });
+            self.step(
+                to.store.node.0 as usize - 1,
+                Input::Message { from, to: to.replica, term: message.term, body: message.body },
+            );
         }
     }
 
@@ -253,7 +276,7 @@ impl World {
         for _ in 0..1_000 {
             let running: Vec<usize> = (0..self.nodes.len()).filter(|i| !self.paused.contains(i)).collect();
             let busy = running.iter().any(|&i| !self.nodes[i].queue.is_empty());
-            if !busy && self.queue.iter().all(|(_, to, _)| self.paused.contains(&(to.node.0 as usize - 1))) {
+            if !busy && self.queue.iter().all(|(_, to, _)| self.paused.contains(&(to.store.node.0 as usize - 1))) {
                 return;
             }
             running.into_iter().for_each(|i| self.persist(i));
@@ -297,10 +320,10 @@ impl World {
     }
 
     fn fetched(&mut self, i: usize, to: u32, found: bool) {
-        let to = StoreId::new(to, 0);
+        let to = self.nodes[to as usize - 1].me;
         let status = self.nodes[i].raft.as_ref().expect("the replica is running").status();
         let next =
-            status.peers.iter().find(|peer| peer.store == to).expect("the target is a follower of this leader").next;
+            status.peers.iter().find(|peer| peer.member == to).expect("the target is a follower of this leader").next;
         let disk = &self.nodes[i].disk;
         let entries = disk.entries.iter().filter(|entry| found && entry.index >= next).take(2).cloned().collect();
         self.step(i, Input::Fetched { to, entries });
@@ -317,7 +340,7 @@ impl World {
             Some(_) => self.lines.push(format!("{to} installed {}@{}", at.0, at.1)),
             None => self.lines.push(format!("{to} does not need {}@{}", at.0, at.1)),
         }
-        self.step(leader, Input::SnapshotDone { to: StoreId::new(to, 0), index: at.0 });
+        self.step(leader, Input::SnapshotDone { to: self.nodes[to as usize - 1].me, index: at.0 });
     }
 
     fn status(&mut self) {
@@ -335,7 +358,7 @@ impl World {
                 show::role(raft)
             ));
             for peer in &s.peers {
-                let (to, state, matched, next) = (show::node(peer.store), peer.state, peer.matched, peer.next);
+                let (to, state, matched, next) = (show::node(peer.member), peer.state, peer.matched, peer.next);
                 self.lines.push(format!("  {to}: {state:?} matched {matched} next {next}"));
             }
         }

@@ -1,23 +1,20 @@
 //! Robustness tests: a replica may ignore invalid messages and inputs, but must never panic on them. Also contains
 //! regression tests for unusual message sequences.
 
+use crate::replica::member;
 use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_core::effects::Effects;
 use ringkv_core::raft::{InitialState, Input, Raft, Role};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, Now, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-fn store(n: u32) -> StoreId {
-    StoreId::new(n, 0)
-}
-
 /// Returns the empty initial state of store 1 in a group of `voters`.
-fn initial_state(voters: &[StoreId]) -> InitialState {
+fn initial_state(voters: &[MemberId]) -> InitialState {
     InitialState {
-        me: store(1),
+        me: member(1),
         shard: ShardId(1),
         generation: Generation(1),
         term: 0,
@@ -43,7 +40,7 @@ fn kind() -> impl Strategy<Value = EntryKind> {
 fn body() -> impl Strategy<Value = Bytes> {
     let config = |voters: &[u32]| {
         let mut out = Vec::new();
-        Configuration::from_voters(&voters.iter().map(|&n| store(n)).collect::<Vec<_>>()).encode(&mut out);
+        Configuration::from_voters(&voters.iter().map(|&n| member(n)).collect::<Vec<_>>()).encode(&mut out);
         Bytes::from(out)
     };
     prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(b"value")), Just(config(&[1, 2, 3, 4])), Just(config(&[])),]
@@ -113,22 +110,22 @@ fn input() -> BoxedStrategy<Input> {
     prop_oneof![
         3 => Just(Input::Tick),
         12 => (1..5u32, number(), message()).prop_map(|(from, term, body)| Input::Message {
-            from: store(from),
+            from: member(from), to: ReplicaId::INITIAL,
             term,
             body
         }),
         2 => (kind(), body(), 1..100u64).prop_map(|(kind, body, token)| Input::Propose { kind, body, body_crc: 0, token }),
         1 => (1..100u64, any::<bool>()).prop_map(|(token, read_index)| Input::Read { token, read_index }),
         4 => number().prop_map(|persist_seq| Input::Persisted { persist_seq }),
-        1 => (1..5u32, entries()).prop_map(|(to, entries)| Input::Fetched { to: store(to), entries }),
+        1 => (1..5u32, entries()).prop_map(|(to, entries)| Input::Fetched { to: member(to), entries }),
         1 => number().prop_map(|index| Input::LogCompacted { index }),
-        1 => (1..5u32, number()).prop_map(|(to, index)| Input::SnapshotDone { to: store(to), index }),
-        1 => prop::option::of(1..5u32).prop_map(|to| Input::TransferLeader { to: to.map(store) }),
+        1 => (1..5u32, number()).prop_map(|(to, index)| Input::SnapshotDone { to: member(to), index }),
+        1 => prop::option::of(1..5u32).prop_map(|to| Input::TransferLeader { to: to.map(member) }),
         1 => (number(), number(), number()).prop_map(|(index, term, log_time_ms)| Input::SnapshotInstalled {
             index: index.min(1 << 60),
             term: term.min(1 << 60),
             log_time_ms,
-            config: (index.min(1 << 60), Configuration::from_voters(&[store(1), store(2), store(3)])),
+            config: (index.min(1 << 60), Configuration::from_voters(&[member(1), member(2), member(3)])),
         }),
     ]
     .boxed()
@@ -138,7 +135,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
     fn arbitrary_inputs_never_panic(inputs in prop::collection::vec((input(), 0..200u64, any::<u64>()), 0..120), single_voter in any::<bool>()) {
-        let voters: Vec<_> = if single_voter { vec![store(1)] } else { vec![store(1), store(2), store(3)] };
+        let voters: Vec<_> = if single_voter { vec![member(1)] } else { vec![member(1), member(2), member(3)] };
         let mut boot_ns = 1_000_000_000;
         let mut raft = Raft::new(initial_state(&voters), Now { boot_ns, wall_ms: 0 }, 0);
         let (mut applied, mut term, mut log_time_ms) = (0, 0, Some(0));
@@ -169,7 +166,7 @@ proptest! {
 /// term would elect a leader that never persisted its own vote in that term.
 #[test]
 fn snapshot_of_a_later_term_ends_a_candidacy() {
-    let voters = [store(1), store(2), store(3)];
+    let voters = [member(1), member(2), member(3)];
     let mut now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
     let (mut raft, mut out) = (Raft::new(initial_state(&voters), now, 0), Effects::default());
     let installed = |index, term| Input::SnapshotInstalled {
@@ -178,7 +175,7 @@ fn snapshot_of_a_later_term_ends_a_candidacy() {
         log_time_ms: 0,
         config: (index, Configuration::from_voters(&voters)),
     };
-    let from_second = |term, body| Input::Message { from: store(2), term, body };
+    let from_second = |term, body| Input::Message { from: member(2), to: ReplicaId::INITIAL, term, body };
     for _ in 0..100 {
         now.boot_ns += 10_000_000;
         raft.step(now, 0, Input::Tick, &mut out);
@@ -198,8 +195,9 @@ fn snapshot_of_a_later_term_ends_a_candidacy() {
 #[test]
 fn round_of_an_older_term_is_not_acknowledged() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(initial_state(&[store(1), store(2), store(3)]), now, 0), Effects::default());
-    let from_second = |term, body| Input::Message { from: store(2), term, body };
+    let (mut raft, mut out) =
+        (Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0), Effects::default());
+    let from_second = |term, body| Input::Message { from: member(2), to: ReplicaId::INITIAL, term, body };
     raft.step(now, 0, from_second(3, PeerBody::Heartbeat { round: 1, commit: 0 }), &mut out);
     out.send.clear();
     let old = PeerBody::Append { round: 5, prev_index: 0, prev_term: 0, commit: 0, entries: Vec::new() };
@@ -213,12 +211,13 @@ fn round_of_an_older_term_is_not_acknowledged() {
 #[test]
 fn append_with_decreasing_log_time_is_rejected() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(initial_state(&[store(1), store(2), store(3)]), now, 0), Effects::default());
+    let (mut raft, mut out) =
+        (Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0), Effects::default());
     for (index, log_time_ms, last) in [(1, 10, 1), (2, 9, 1), (2, 10, 2)] {
         let entries = vec![entry(index, 1, log_time_ms, EntryKind::Empty, Bytes::new())];
         let prev_term = u64::from(index > 1);
         let body = PeerBody::Append { round: index, prev_index: index - 1, prev_term, commit: 0, entries };
-        raft.step(now, 0, Input::Message { from: store(2), term: 1, body }, &mut out);
+        raft.step(now, 0, Input::Message { from: member(2), to: ReplicaId::INITIAL, term: 1, body }, &mut out);
         assert_eq!(raft.last_index(), last, "entry {index} with log time {log_time_ms} ms");
     }
 }
@@ -227,7 +226,7 @@ fn append_with_decreasing_log_time_is_rejected() {
 /// timeout. The timeout must back off until an election completes.
 #[test]
 fn slow_disks_eventually_elect_a_leader() {
-    let (mut now, voters) = (Now { boot_ns: 1_000_000_000, wall_ms: 0 }, [store(1), store(2), store(3)]);
+    let (mut now, voters) = (Now { boot_ns: 1_000_000_000, wall_ms: 0 }, [member(1), member(2), member(3)]);
     let mut raft = Raft::new(initial_state(&voters), now, 0);
     let mut scheduled: Vec<(u64, Input)> = Vec::new();
     for _ in 0..500 {
@@ -252,7 +251,7 @@ fn slow_disks_eventually_elect_a_leader() {
                 PeerBody::Vote { .. } => (slow_ns + 200_000_000, PeerBody::VoteReply { granted: true }),
                 _ => continue,
             };
-            scheduled.push((at_ns, Input::Message { from, term: request.term, body }));
+            scheduled.push((at_ns, Input::Message { from, to: ReplicaId::INITIAL, term: request.term, body }));
         }
     }
     panic!("no leader after 5 s");

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use ringkv_core::effects::{Effects, Persist};
 use ringkv_core::raft::{InitialState, Input, Raft};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Generation, Now, StoreId};
+use ringkv_wire::ids::{Generation, Now, ReplicaId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 
-use crate::replica::SHARD;
+use crate::replica::{SHARD, member};
 
 fn config() -> Configuration {
-    Configuration::from_voters(&[1, 2, 3].map(|n| StoreId::new(n, 0)))
+    Configuration::from_voters(&[1, 2, 3].map(member))
 }
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -26,7 +26,7 @@ fn entry(index: u64, term: u64) -> Entry {
 /// Returns a follower in term 2 with the durable entries 1..=5 of term 1, none of them known to be committed.
 fn follower() -> Raft {
     let initial = InitialState {
-        me: StoreId::new(1, 0),
+        me: member(1),
         shard: SHARD,
         generation: Generation(1),
         term: 2,
@@ -73,7 +73,7 @@ fn snapshot_at_or_below_the_commit_index_is_ignored() {
     let mut raft = follower();
     let mut out = Effects::default();
     let body = PeerBody::Heartbeat { round: 1, commit: 4 };
-    let input = Input::Message { from: StoreId::new(2, 0), term: 2, body };
+    let input = Input::Message { from: member(2), to: ReplicaId::INITIAL, term: 2, body };
     raft.step(Now { boot_ns: 2, wall_ms: 2 }, 0, input, &mut out);
     assert_eq!(out.apply.len(), 4);
     assert!(!raft.needs_snapshot(4, 2));
@@ -91,7 +91,7 @@ fn replica_with_inconsistent_initial_state_never_votes() {
         },
     ] {
         let mut initial = InitialState {
-            me: StoreId::new(1, 0),
+            me: member(1),
             shard: SHARD,
             generation: Generation(1),
             term: 2,
@@ -107,7 +107,7 @@ fn replica_with_inconsistent_initial_state_never_votes() {
         let mut raft = Raft::new(initial, Now { boot_ns: 1, wall_ms: 1 }, 0);
         let mut out = Effects::default();
         let body = PeerBody::Vote { last_index: 9, last_term: 2, transfer: false };
-        let input = Input::Message { from: StoreId::new(2, 0), term: 3, body };
+        let input = Input::Message { from: member(2), to: ReplicaId::INITIAL, term: 3, body };
         raft.step(Now { boot_ns: 1_000_000_000, wall_ms: 1 }, 0, input, &mut out);
         assert_eq!(out, Effects::default());
         assert!(raft.status().stopped && raft.next_deadline_ns() == u64::MAX);
@@ -121,7 +121,7 @@ fn unapplied_entries_stay_in_memory() {
         raft.set_applied(applied);
         let entries = (6..=25).map(|index| Entry { body: vec![0; 100 << 10].into(), ..entry(index, 2) }).collect();
         let body = PeerBody::Append { round: 1, prev_index: 5, prev_term: 1, commit: 25, entries };
-        raft.step(now, 0, Input::Message { from: StoreId::new(2, 0), term: 2, body }, &mut out);
+        raft.step(now, 0, Input::Message { from: member(2), to: ReplicaId::INITIAL, term: 2, body }, &mut out);
         raft.step(now, 0, Input::Persisted { persist_seq: out.persist_seq }, &mut out);
         assert_eq!((1..=25).find(|index| raft.entry(*index).is_some()), Some(first_kept));
     }

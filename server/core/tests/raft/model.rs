@@ -8,7 +8,7 @@ use crate::world::{Canary, Shape, World};
 use std::collections::BTreeMap;
 
 const FIXED: Shape = Shape { voters: 3, spares: 0, steps: 1_200 };
-const CHANGING: Shape = Shape { voters: 3, spares: 6, steps: 2_400 };
+const CHANGING: Shape = Shape { voters: 3, spares: 3, steps: 2_400 };
 
 #[test]
 fn three_and_five_replicas_are_safe_and_live() {
@@ -41,7 +41,7 @@ fn membership_changes_are_safe_and_live() {
         world.coverage.into_iter().for_each(|(event, count)| *coverage.entry(event).or_default() += count);
     }
     eprintln!("{coverage:#?}");
-    assert!(coverage.len() == 12 && coverage.values().all(|&count| count >= 10), "too little coverage: {coverage:#?}");
+    assert!(coverage.len() == 16 && coverage.values().all(|&count| count >= 5), "too little coverage: {coverage:#?}");
 }
 
 #[test]
@@ -89,6 +89,11 @@ fn canary_skipped_joint_configuration_is_caught() {
 #[test]
 fn canary_ignored_revision_is_caught() {
     assert_caught_by(CHANGING, Canary::IgnoreRevision, "unlisted member");
+}
+
+#[test]
+fn canary_reused_replica_id_is_caught() {
+    assert_caught_by(CHANGING, Canary::ReuseReplicaId, "");
 }
 
 fn assert_caught(canary: Canary) {

@@ -74,3 +74,52 @@ fn member_listed_twice_is_rejected() {
     assert!(!is_accepted("configure 1 voters 1,2,3 learners 3"));
     assert!(is_accepted("configure 1 voters 1,2,3 learners 4"));
 }
+
+/// Commands with which the leader removes replica 3 while its messages are held.
+const REMOVE_3: &str =
+    "partition 3; configure 1 voters 1,2 outgoing 1,2,3; stabilize; configure 1 voters 1,2; stabilize";
+
+/// Asserts that the last output contains `symptom` if `ID` in `commands` is the old replica ID, but not if it is new.
+fn assert_only_a_reused_id_shows(symptom: &str, commands: &str) {
+    let [reused, new] = ["1", "2"].map(|id| last_output(&commands.replace("ID", id)));
+    assert!(reused.contains(symptom), "the scenario does not reach the symptom: {reused}");
+    assert!(!new.contains(symptom), "{new}");
+}
+
+#[test]
+fn new_replica_does_not_inherit_a_delayed_acknowledgment() {
+    let commands = format!(
+        "boot 3; timeout 1; stabilize; propose 1 a; deliver; persist 3; hold 3->1; {REMOVE_3}; recreate 3 id ID;
+         configure 1 voters 1,2 learners 3; stabilize; heal; release; deliver 3->1; status"
+    );
+    assert_only_a_reused_id_shows("3: Replicate matched 2", &commands);
+}
+
+#[test]
+fn new_replica_ignores_delayed_messages_for_its_predecessor() {
+    let commands = format!(
+        "boot 3; timeout 1; stabilize; timeout 1; propose 1 a; hold 1->3; {REMOVE_3}; recreate 3 id ID;
+         configure 1 voters 1,2 learners 3; stabilize; heal; release; deliver 1->3"
+    );
+    assert_only_a_reused_id_shows("3->1", &commands);
+}
+
+/// Replicas 1 and 3 commit an entry. With the vote of an empty replica 3, replica 2 would lead without that entry.
+#[test]
+fn new_replica_does_not_vote_in_place_of_its_predecessor() {
+    let commands = "boot 3; timeout 1; stabilize; partition 2; propose 1 a; stabilize;
+         configure 1 voters 1 outgoing 1,2,3; stabilize; configure 1 voters 1; stabilize; recreate 3 id ID;
+         configure 1 voters 1 learners 3; drop 1->3; crash 1; heal; advance 2000ms; status";
+    assert_only_a_reused_id_shows("2 leader", commands);
+}
+
+#[test]
+fn new_replica_on_the_same_store_catches_up_and_is_promoted() {
+    let status = last_output(
+        "boot 3; timeout 1; stabilize; configure 1 voters 1,2 outgoing 1,2,3; stabilize; configure 1 voters 1,2;
+         stabilize; recreate 3 id 2; configure 1 voters 1,2 learners 3; advance 200ms;
+         configure 1 voters 1,2,3 outgoing 1,2; stabilize; configure 1 voters 1,2,3; stabilize; crash 1;
+         advance 2000ms; status",
+    );
+    assert!(status.contains("leader") && status.matches("commit 7").count() == 2, "{status}");
+}

@@ -4,18 +4,23 @@
 use ringkv_core::effects::{Effects, Outgoing, Persist};
 use ringkv_core::raft::{InitialState, Input, Raft};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, Now, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use std::collections::VecDeque;
 
 /// The shard that all tests use.
 pub const SHARD: ShardId = ShardId(1);
 
+/// Returns the initial replica on the only store of `node`.
+pub const fn member(node: u32) -> MemberId {
+    MemberId::initial(StoreId::new(node, 0))
+}
+
 /// The durable state, which survives a crash.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub term: u64,
-    pub vote: Option<StoreId>,
+    pub vote: Option<MemberId>,
     pub compacted: (u64, u64),
     pub entries: Vec<Entry>,
     /// (index, term, log time) of the last entry that is durable in the state machine.
@@ -74,12 +79,12 @@ pub enum Write {
 pub struct Batch {
     pub persist_seq: u64,
     pub write: Write,
-    pub after_persist: Vec<(StoreId, Outgoing)>,
+    pub after_persist: Vec<(MemberId, Outgoing)>,
 }
 
 /// One replica, running or crashed.
 pub struct Replica {
-    pub me: StoreId,
+    pub me: MemberId,
     /// Whether the replica exists on its store. If not, it cannot be started.
     pub hosted: bool,
     pub disk: Disk,
@@ -96,7 +101,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(me: StoreId, config: Configuration) -> Replica {
+    pub fn new(me: MemberId, config: Configuration) -> Replica {
         let config = (0, config);
         let (compacted, flushed) = ((0, 0), (0, 0, 0));
         let disk = Disk { term: 0, vote: None, compacted, entries: Vec::new(), flushed, config: config.clone() };
@@ -177,7 +182,7 @@ impl Replica {
     }
 
     /// Makes the oldest pending write durable. Returns the persist sequence number and the messages that it releases.
-    pub fn sync_one(&mut self) -> Option<(u64, Vec<(StoreId, Outgoing)>)> {
+    pub fn sync_one(&mut self) -> Option<(u64, Vec<(MemberId, Outgoing)>)> {
         let batch = self.queue.pop_front()?;
         self.disk.write(&batch.write);
         self.durable_seq = self.durable_seq.max(batch.persist_seq);

@@ -3,15 +3,15 @@
 use ringkv_core::effects::{Effects, Outgoing, Persist, Rejection};
 use ringkv_core::raft::{Raft, Role};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
-pub fn node(store: StoreId) -> u32 {
-    store.node.0
+pub fn node(member: MemberId) -> u32 {
+    member.store.node.0
 }
 
-pub fn optional_node(store: Option<StoreId>) -> String {
-    store.map_or("-".into(), |store| node(store).to_string())
+pub fn optional_node(member: Option<MemberId>) -> String {
+    member.map_or("-".into(), |member| node(member).to_string())
 }
 
 pub fn entry(entry: &Entry) -> String {
@@ -33,7 +33,7 @@ fn entries(list: &[Entry]) -> String {
     }
 }
 
-pub fn message(from: StoreId, to: StoreId, out: &Outgoing) -> String {
+pub fn message(from: MemberId, to: MemberId, out: &Outgoing) -> String {
     let granted = |yes: &bool| if *yes { "granted" } else { "rejected" };
     let flag = |transfer: &bool| if *transfer { " transfer" } else { "" };
     let body = match &out.body {
@@ -67,7 +67,7 @@ fn rejection(reason: &Rejection) -> String {
 }
 
 /// Formats all effects of a step except its messages.
-pub fn events(me: StoreId, out: &Effects, lines: &mut Vec<String>) {
+pub fn events(me: MemberId, out: &Effects, lines: &mut Vec<String>) {
     let me = node(me);
     for record in &out.persist {
         lines.push(match record {

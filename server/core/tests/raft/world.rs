@@ -2,7 +2,7 @@
 
 mod membership;
 
-use crate::replica::Replica;
+use crate::replica::{Replica, member};
 use bytes::Bytes;
 use membership::Membership;
 use rand_chacha::ChaCha8Rng;
@@ -10,7 +10,7 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 use ringkv_core::effects::{Effects, Outgoing, Persist};
 use ringkv_core::raft::{Input, Role};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
 use std::collections::BTreeMap;
 
@@ -34,6 +34,8 @@ pub enum Canary {
     SkipJoint,
     /// A leader follows a map that is older than its configuration.
     IgnoreRevision,
+    /// A replica that is created again on a store gets the ID of its predecessor.
+    ReuseReplicaId,
 }
 
 /// The size of a run.
@@ -48,8 +50,8 @@ pub struct Shape {
 
 struct InFlightMessage {
     due_ns: u64,
-    from: StoreId,
-    to: StoreId,
+    from: MemberId,
+    to: MemberId,
     message: Outgoing,
 }
 
@@ -57,7 +59,7 @@ struct InFlightMessage {
 struct SnapshotTransfer {
     due_ns: u64,
     leader: usize,
-    to: StoreId,
+    to: MemberId,
     at: (u64, u64, u64),
     config: (u64, Configuration),
 }
@@ -93,7 +95,7 @@ pub struct World {
     token: u64,
     reads: BTreeMap<u64, PendingRead>,
     proposed: BTreeMap<u64, usize>,
-    leaders: BTreeMap<u64, StoreId>,
+    leaders: BTreeMap<u64, MemberId>,
     /// Every entry ever appended, by (index, term), with the term of its predecessor.
     appended: BTreeMap<(u64, u64), (Entry, u64)>,
     applied: BTreeMap<u64, Entry>,
@@ -113,7 +115,7 @@ impl World {
     /// Runs one seed. Returns the final state, or a description of the first violation.
     pub fn run(seed: u64, shape: Shape, canary: Canary) -> Result<World, String> {
         let replicas = shape.voters + shape.spares;
-        let stores: Vec<_> = (1..=replicas as u32).map(|node| StoreId::new(node, 0)).collect();
+        let stores: Vec<_> = (1..=replicas as u32).map(member).collect();
         let config = Configuration::from_voters(&stores[..shape.voters]);
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let clocks = (0..replicas)
@@ -349,7 +351,7 @@ impl World {
         self.step(i, Input::Persisted { persist_seq })
     }
 
-    fn send(&mut self, i: usize, messages: Vec<(StoreId, Outgoing)>) {
+    fn send(&mut self, i: usize, messages: Vec<(MemberId, Outgoing)>) {
         let from = self.nodes[i].me;
         for (to, message) in messages {
             let clock = &self.clocks[i];
@@ -360,6 +362,8 @@ impl World {
             let copies = if self.one_in(15) { 2 } else { 1 };
             for _ in 0..copies {
                 let late = if self.one_in(30) { self.below(900) } else { self.below(8) };
+                // Some messages must outlive the removal of a replica and the creation of the next one on its store.
+                let late = if self.changes_membership && self.one_in(40) { self.below(10_000) } else { late };
                 let due_ns = self.now_ns + late * 1_000_000;
                 self.in_flight.push(InFlightMessage { due_ns, from, to, message: message.clone() });
             }
@@ -369,14 +373,17 @@ impl World {
     fn deliver(&mut self) -> CheckResult {
         let now = self.now_ns;
         let paused: Vec<bool> = self.clocks.iter().map(|clock| now < clock.paused_until_ns).collect();
-        let node_index = |store: StoreId| store.node.0 as usize - 1;
+        let node_index = |store: MemberId| store.store.node.0 as usize - 1;
         let due: Vec<InFlightMessage> =
             self.in_flight.extract_if(.., |message| message.due_ns <= now && !paused[node_index(message.to)]).collect();
         for InFlightMessage { from, to, message, .. } in due {
             if now < self.clocks[node_index(to)].drop_inbound_until_ns {
                 continue;
             }
-            self.step(node_index(to), Input::Message { from, term: message.term, body: message.body })?;
+            let receiver = &self.nodes[node_index(to)];
+            self.count("messages to an earlier replica", receiver.raft.is_some() && receiver.me.replica > to.replica);
+            self.count("messages from an earlier replica", self.nodes[node_index(from)].me.replica > from.replica);
+            self.step(node_index(to), Input::Message { from, to: to.replica, term: message.term, body: message.body })?;
         }
         Ok(())
     }
@@ -386,8 +393,8 @@ impl World {
         let due: Vec<SnapshotTransfer> =
             self.snapshot_transfers.extract_if(.., |transfer| transfer.due_ns <= now).collect();
         for SnapshotTransfer { leader, to, at, config, .. } in due {
-            let i = to.node.0 as usize - 1;
-            let lost = self.one_in(4) || self.nodes[i].raft.is_none();
+            let i = to.store.node.0 as usize - 1;
+            let lost = self.one_in(4) || self.nodes[i].raft.is_none() || self.nodes[i].me != to;
             if !lost {
                 let (time, random) = (self.now(i), self.rng.next_u64());
                 let changed = config.0 > self.nodes[i].config.0;
@@ -516,9 +523,9 @@ impl World {
             }
             return Ok(());
         }
-        let holds = |member: &&ringkv_wire::msg::config::Replica| {
-            let disk = &self.nodes[member.store.node.0 as usize - 1].disk;
-            index <= disk.flushed.0 || disk.get(index).is_some_and(|entry| entry.term == term)
+        let holds = |member: &&MemberId| {
+            let disk = self.disk_of(**member);
+            disk.is_some_and(|disk| index <= disk.flushed.0 || disk.get(index).is_some_and(|entry| entry.term == term))
         };
         // The leader is the first to apply an entry, and it commits with the last configuration in its log.
         let (_, config) = self.membership.last_config(&self.nodes[i].logical);

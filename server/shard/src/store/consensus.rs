@@ -27,8 +27,9 @@ mod write;
 mod tests;
 
 use self::snapshot::SnapshotTransfers;
+use crate::store::slot::ReplicaKey;
 use ringkv_storage::disk::Disk;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{Now, StoreId};
 
 /// The replication state that all Raft replicas of a store share.
 pub(super) struct Consensus<D: Disk> {
@@ -63,8 +64,8 @@ impl<D: Disk> Consensus<D> {
         self.snapshots.len()
     }
 
-    pub(super) fn is_receiving_snapshot(&self, shard: ShardId) -> bool {
-        self.snapshots.incoming.contains_key(&shard)
+    pub(super) fn is_receiving_snapshot(&self, key: ReplicaKey) -> bool {
+        self.snapshots.incoming.contains_key(&key)
     }
 
     pub(super) fn is_receiving_any_snapshot(&self) -> bool {

@@ -6,7 +6,7 @@
 
 use crate::store::background::Maintenance;
 use crate::store::consensus::replica::RaftReplica;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::timers::TickTimers;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{LookupKey, Tree};
@@ -44,6 +44,10 @@ impl<D: Disk> ShardState<D> {
             maintenance: Maintenance::default(),
             replica,
         }
+    }
+
+    pub(super) fn key(&self) -> ReplicaKey {
+        ReplicaKey { shard: self.shard, id: self.replica.id() }
     }
 
     /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it.
@@ -85,6 +89,11 @@ impl<D: Disk> Shards<D> {
     /// Returns the slot of `shard`, or `None` if this store has no replica of it.
     pub(super) fn slot(&self, shard: ShardId) -> Option<Slot> {
         self.by_shard.get(&shard).copied()
+    }
+
+    /// Returns the slot of the replica `key`, or `None` if this store has no replica of the shard or a different one.
+    pub(super) fn slot_of(&self, key: ReplicaKey) -> Option<Slot> {
+        self.slot(key.shard).filter(|&slot| self[slot].replica.id() == key.id)
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&ShardState<D>> {

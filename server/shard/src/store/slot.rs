@@ -1,8 +1,18 @@
-//! The position of a shard in its store.
+//! The two ways in which a store refers to one of its replicas: by position and by identity.
+
+use ringkv_wire::ids::{ReplicaId, ShardId};
+
+/// Identifies a replica within its store. Whatever outlives an iteration, such as a task or a WAL batch, names its
+/// replica by this key, so that its result cannot reach a later replica of the same shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReplicaKey {
+    pub(super) shard: ShardId,
+    pub(super) id: ReplicaId,
+}
 
 /// Index of a shard in its store's `Shards`. Slots are assigned when the store opens and are not persisted.
 ///
-/// The result of a task names its shard by `ShardId`, and the event loop looks the slot up again.
+/// The result of a task names its replica by [`ReplicaKey`], and the event loop looks the slot up again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot(usize);
 

@@ -89,11 +89,14 @@ impl<D: Disk> SegmentReader<D> {
                 Decoded::NeedMore if self.read_next_chunk(offset).await? => continue,
                 Decoded::Batch(batch) => Ok(Some(batch)),
                 Decoded::Absent | Decoded::NeedMore => Ok(None),
-                Decoded::UnsupportedVersion(got) => Err(StorageError::UnsupportedVersion {
-                    path: self.path.clone(),
-                    got: u32::from(got),
-                    known: u32::from(VERSION),
-                }),
+                Decoded::UnsupportedVersion(got) => {
+                    let (path, got, known) = (self.path.clone(), u32::from(got), u32::from(VERSION));
+                    Err(if got < known {
+                        StorageError::ObsoleteVersion { path, got, known }
+                    } else {
+                        StorageError::UnsupportedVersion { path, got, known }
+                    })
+                }
                 Decoded::ChecksumMismatch { expected, got } => {
                     Err(self.corruption(offset, format!("chain checksum {expected:#010x}"), format!("{got:#010x}")))
                 }

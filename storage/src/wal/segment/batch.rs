@@ -15,7 +15,7 @@ pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Alignment of the start and end of a batch.
 pub(crate) const PAGE_BYTES: usize = 4096;
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 2;
 /// The batch is part of its segment's header.
 pub(crate) const FLAG_HEADER: u16 = 1;
 /// The batch is the first of its segment.
@@ -234,14 +234,14 @@ fn decode_header(
     if header.magic != MAGIC || header.number.get() != number {
         return Ok(None);
     }
-    if header.version.get() > VERSION {
+    if header.version.get() != VERSION {
         return Err(header.version.get());
     }
     let sectors = header.sectors.get() as usize;
     let bytes = sectors.saturating_mul(SECTOR_BYTES);
     let valid_size = sectors.is_multiple_of(SECTORS_PER_PAGE) && (PAGE_BYTES..=BATCH_BYTES_MAX).contains(&bytes);
     let records_fit = HEADER_BYTES + header.record_bytes.get() as usize <= sectors.saturating_mul(PAYLOAD_BYTES);
-    let consistent = header.segment.get() == segment && header.version.get() == VERSION && header.synced.get() < number;
+    let consistent = header.segment.get() == segment && header.synced.get() < number;
     Ok((valid_size && records_fit && consistent).then_some(ValidHeader { header, bytes }))
 }
 

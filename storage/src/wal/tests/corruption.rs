@@ -194,7 +194,7 @@ fn distant_corruption_in_an_unused_segment_is_ignored() {
 }
 
 #[test]
-fn wal_of_another_store_or_newer_version_is_rejected() {
+fn wal_of_another_store_or_version_is_rejected() {
     let (disk, file) = wal_with_ten_entries(9);
     let disk = disk.crash_power();
     let other = WalOptions { store_identity: [8; 16], ..options() };
@@ -203,11 +203,15 @@ fn wal_of_another_store_or_newer_version_is_rejected() {
 
     let mut sector: [u8; SECTOR_BYTES] = disk.peek(&file).unwrap()[..SECTOR_BYTES].try_into().unwrap();
     let number = crate::wal::segment::sector::batch_number(&sector);
-    sector[4] = 2;
-    crate::wal::segment::sector::seal(&mut sector, number, 0, true, Seed::new(&[7; 16]));
-    assert!(disk.poke(&file, 0, &sector));
-    let error = open(&disk).map(|_| ()).unwrap_err();
-    assert!(matches!(error, StorageError::UnsupportedVersion { got: 2, known: 1, .. }), "{error}");
+    let mut open_as = |version: u8| {
+        sector[4] = version;
+        crate::wal::segment::sector::seal(&mut sector, number, 0, true, Seed::new(&[7; 16]));
+        assert!(disk.poke(&file, 0, &sector));
+        open(&disk).map(|_| ()).unwrap_err()
+    };
+    let (older, newer) = (open_as(1), open_as(3));
+    assert!(matches!(older, StorageError::ObsoleteVersion { got: 1, known: 2, .. }), "{older}");
+    assert!(matches!(newer, StorageError::UnsupportedVersion { got: 3, known: 2, .. }), "{newer}");
 }
 
 #[test]

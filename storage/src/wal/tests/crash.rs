@@ -33,7 +33,7 @@ fn random_record(history: &History, rng: &mut TestRng) -> Record {
         1 => Record::Admitted,
         2..4 => Record::Peer { store: StoreId::new(2, 0), incarnation: Incarnation(rng.below(9)) },
         4..14 => {
-            let hard = HardState { term: term + 1, vote: (term % 2 == 0).then(|| StoreId::new(3, 1)) };
+            let hard = HardState { term: term + 1, vote: (term % 2 == 0).then_some(crate::wal::testing::CANDIDATE) };
             Record::HardState { shard, generation: Generation(1), hard }
         }
         14..17 => {

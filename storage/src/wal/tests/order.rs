@@ -181,3 +181,17 @@ fn invalid_records_are_rejected_without_side_effects() {
     let (_, recovered) = open(&disk.crash_power()).unwrap();
     assert_eq!(indexes(&recovered, 1), [(1, 1), (2, 1)]);
 }
+
+#[test]
+fn new_replica_needs_the_removal_of_the_old_one_and_inherits_nothing() {
+    let disk = FaultDisk::new(7);
+    let wal = with_shards(&disk, 1);
+    block_on(wal.append(vec![entry_record(1, 1, 1, 10), vote_record(1, 5)])).unwrap();
+    let state = ShardState { replica: ringkv_wire::ids::ReplicaId(9), ..shard_state(1) };
+    let create = Record::ShardState(state.clone());
+    let error = block_on(wal.append(vec![create.clone()])).unwrap_err();
+    assert!(matches!(error, StorageError::ReplicaMismatch { .. }), "{error}");
+    block_on(wal.append(vec![Record::ShardRemoved(state.shard), create])).unwrap();
+    let (_, recovered) = open(&disk.crash_power()).unwrap();
+    assert_eq!((&recovered.shards[0].state, indexes(&recovered, 1)), (&state, Vec::new()));
+}

@@ -13,7 +13,7 @@ use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{HardState, Record, ShardState, Wal, WalOptions, store_identity};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
-use ringkv_wire::ids::{ClientId, Generation, Incarnation, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{ClientId, Generation, Incarnation, KeyspaceId, MemberId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use serde_json::Value;
 
@@ -59,7 +59,7 @@ impl Fixture {
                 wal.maintain().await.unwrap();
                 wal.append(SHARDS.map(|shard| entry(shard, index)).to_vec()).await.unwrap();
             }
-            let hard = HardState { term: 9, vote: Some(StoreId::new(2, 1)) };
+            let hard = HardState { term: 9, vote: Some(MemberId::initial(StoreId::new(2, 1))) };
             let voted = Record::HardState { shard: SHARDS[1], generation: Generation(1), hard };
             wal.append(vec![voted, entry(SHARDS[1], entries + 1)]).await.unwrap();
         });
@@ -270,7 +270,8 @@ pub fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 /// Returns a flush point at `index` for a shard with these voters.
 pub fn flush_point(index: u64, voters: &[StoreId]) -> FlushPoint {
     let mut config = Vec::new();
-    Configuration::from_voters(voters).encode(&mut config);
+    let voters: Vec<_> = voters.iter().copied().map(MemberId::initial).collect();
+    Configuration::from_voters(&voters).encode(&mut config);
     FlushPoint { index, term: 1, config: config.into(), ..FlushPoint::default() }
 }
 

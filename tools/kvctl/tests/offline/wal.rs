@@ -29,7 +29,7 @@ fn dump_lists_every_record_in_order() {
     let third = &entries[2];
     assert_eq!((&third["puts"], &third["deletes"], &third["entry"]), (&1.into(), &1.into(), &"operations".into()));
     assert_eq!((&third["smallest_key"], &third["largest_key"]), (&"1:a".into(), &"1:key 003\\n".into()));
-    assert_eq!(output.of_kind("hard state")[0]["vote"], "n2/1");
+    assert_eq!(output.of_kind("hard state")[0]["vote"], "n2/1#1");
     let segments: Vec<u64> = entries.iter().map(|entry| entry["segment"].as_u64().unwrap()).collect();
     assert!(segments.is_sorted() && segments.first() < segments.last(), "{segments:?}");
 
@@ -61,7 +61,7 @@ fn intact_wal_verifies_and_lists_its_shards() {
     let shards = output.of_kind("shard");
     let fields_of = |at: usize| ["shard", "first", "last", "term", "vote"].map(|name| shards[at][name].to_string());
     assert_eq!(fields_of(0), ["\"s1.0\"", "1", "60", "1", "null"]);
-    assert_eq!(fields_of(1), ["\"s1.7\"", "1", "61", "9", "\"n2/1\""]);
+    assert_eq!(fields_of(1), ["\"s1.7\"", "1", "61", "9", "\"n2/1#1\""]);
     assert!(output.of_kind("tail").is_empty());
     let text = fixture.inspect(VERIFY, &[]);
     assert!(text.stdout.contains("no torn tail") && text.stdout.ends_with("no corruption found\n"), "{}", text.stdout);

@@ -157,7 +157,7 @@ mod tests {
         let before = state_with(3, (2, 1), &[1, 1, 3]);
         let by = |n| {
             let mut durable_log = before.clone();
-            durable_log.hard.vote = Some(StoreId::new(n, 0));
+            durable_log.hard.vote = Some(ringkv_wire::ids::MemberId::initial(StoreId::new(n, 0)));
             durable_log
         };
         let (voted, other) = (by(2), by(1));

@@ -97,7 +97,9 @@ impl RaftGroup {
         let voted = |store: StoreId| {
             let Some(disk_state) = disk_states.get(&store) else { return true };
             let hard = disk_state.durable_state(self.shard).map(|durable_log| durable_log.hard).unwrap_or_default();
-            disk_state.corrupt || hard.term > term || (hard.term == term && hard.vote == Some(leader))
+            disk_state.corrupt
+                || hard.term > term
+                || (hard.term == term && hard.vote.is_some_and(|vote| vote.store == leader))
         };
         (!is_majority(view.config(), voted))
             .then(|| format!("Election Safety: {leader} leads term {term} without a majority's durable votes"))

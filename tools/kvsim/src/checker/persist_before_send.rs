@@ -11,14 +11,14 @@ use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
 use ringkv_wire::frame::{FRAME_HEADER_BYTES, Kind};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{MemberId, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 
 /// Offsets of the kind and the body length in a frame header (`wire/PROTOCOL.md` §3).
 const KIND_OFFSET: usize = 5;
 const BODY_LEN_OFFSET: usize = 8;
 /// Size of a peer message's header, and the offsets of its kind and body length (`wire/PROTOCOL.md` §6.4).
-const MESSAGE_HEADER_BYTES: usize = 32;
+const MESSAGE_HEADER_BYTES: usize = 48;
 const MESSAGE_KIND_OFFSET: usize = 16;
 const MESSAGE_LEN_OFFSET: usize = 20;
 /// The wire kinds of `Vote`, `VoteReply` and `AppendReply`, the messages that depend on durable state.
@@ -70,11 +70,13 @@ pub fn check_persisted(
     let durable_log = disk_state.durable_state(message.shard).unwrap_or(&empty);
     let term = message.term;
     let HardState { term: durable, vote } = durable_log.hard;
+    let (sender, receiver) =
+        (MemberId { store: me, replica: message.from }, MemberId { store: to, replica: message.to });
     let action = match &message.body {
-        PeerBody::VoteReply { granted: true } if durable < term || (durable == term && vote != Some(to)) => {
+        PeerBody::VoteReply { granted: true } if durable < term || (durable == term && vote != Some(receiver)) => {
             format!("sent a vote for {to} in term {term}")
         }
-        PeerBody::Vote { .. } if durable < term || (durable == term && vote != Some(me)) => {
+        PeerBody::Vote { .. } if durable < term || (durable == term && vote != Some(sender)) => {
             format!("sent a vote request in term {term}")
         }
         // The advertised entry may be gone if the winner of this election replaced it after the request was created.

@@ -1,8 +1,8 @@
 //! The read-only view of a replica that the checkers use. It is a trait so that tests can supply fake replicas.
 
 use ringkv_core::raft::{Raft, Role};
-use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::config::{Configuration, Replica};
+use ringkv_wire::ids::{MemberId, StoreId};
+use ringkv_wire::msg::config::Configuration;
 
 /// A replica's Raft state between two steps, excluding the log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub struct ReplicaSummary {
     /// The replica's role.
     pub role: Role,
     /// The current term and vote.
-    pub hard_state: (u64, Option<StoreId>),
+    pub hard_state: (u64, Option<MemberId>),
     /// The commit index.
     pub commit: u64,
     /// Index and term of the last compacted entry. The log starts after it.
@@ -59,6 +59,7 @@ impl ReplicaView for Raft {
 /// Returns whether `predicate` holds for a majority of the voters. A joint configuration needs a majority in both the
 /// old and the new set (Raft §6).
 pub fn is_majority(config: &Configuration, predicate: impl Fn(StoreId) -> bool) -> bool {
-    let has_quorum = |half: &[Replica]| half.iter().filter(|replica| predicate(replica.store)).count() * 2 > half.len();
+    let has_quorum =
+        |half: &[MemberId]| half.iter().filter(|replica| predicate(replica.store)).count() * 2 > half.len();
     has_quorum(&config.voters) && (config.outgoing.is_empty() || has_quorum(&config.outgoing))
 }

@@ -7,7 +7,7 @@ use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
-use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
@@ -23,7 +23,7 @@ fn store(n: u32) -> StoreId {
 #[derive(Clone)]
 struct FakeReplica {
     role: Role,
-    hard_state: (u64, Option<StoreId>),
+    hard_state: (u64, Option<MemberId>),
     commit: u64,
     compacted: (u64, u64),
     /// Term and checksum of each entry after the compacted index.
@@ -33,8 +33,8 @@ struct FakeReplica {
 
 impl FakeReplica {
     fn new(role: Role, term: u64, vote: u32, commit: u64, log: &[(u64, u32)]) -> FakeReplica {
-        let config = Configuration::from_voters(&[store(1), store(2), store(3)]);
-        let vote = (vote != 0).then(|| store(vote));
+        let config = Configuration::from_voters(&[1, 2, 3].map(store).map(MemberId::initial));
+        let vote = (vote != 0).then(|| MemberId::initial(store(vote)));
         FakeReplica { role, hard_state: (term, vote), commit, compacted: (0, 0), log: log.to_vec(), config }
     }
 }
@@ -109,13 +109,20 @@ impl Harness {
     }
 
     fn set_durable(&mut self, n: u32, (term, vote): (u64, u32), terms: &[u64]) {
-        let hard = HardState { term, vote: (vote != 0).then(|| store(vote)) };
+        let hard = HardState { term, vote: (vote != 0).then(|| MemberId::initial(store(vote))) };
         let durable_log = DurableLog::new(hard, (0, 0), terms.iter().copied());
         self.0.disk_states.get_mut(&store(n)).unwrap().set_recovered(SHARD, durable_log);
     }
 
     fn check_send(&self, n: u32, to: u32, term: u64, body: PeerBody) -> Option<String> {
-        let message = PeerMessage { shard: SHARD, generation: Generation(1), term, body };
+        let message = PeerMessage {
+            shard: SHARD,
+            generation: Generation(1),
+            from: ReplicaId::INITIAL,
+            to: ReplicaId::INITIAL,
+            term,
+            body,
+        };
         let (disk_state, group) = (&self.0.disk_states[&store(n)], &self.0.groups[&SHARD]);
         persist_before_send::check_persisted(store(n), store(to), &message, disk_state, group)
     }
@@ -260,7 +267,14 @@ fn ack_of_a_conflicting_entry_is_reported() {
 #[test]
 fn votes_and_acks_are_extracted_from_frames() {
     use ringkv_wire::frame::{Kind, encode};
-    let message = |body| PeerMessage { shard: SHARD, generation: Generation(1), term: 4, body };
+    let message = |body| PeerMessage {
+        shard: SHARD,
+        generation: Generation(1),
+        from: ReplicaId::INITIAL,
+        to: ReplicaId::INITIAL,
+        term: 4,
+        body,
+    };
     let vote = message(PeerBody::VoteReply { granted: true });
     let mut body = Vec::new();
     message(PeerBody::Heartbeat { round: 3, commit: 9 }).encode(&mut body);

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 /// Offsets in a shard state record: the term, the voted flag, the compacted index and the compacted term.
 const TERM_OFFSET: usize = 16;
 const VOTED_OFFSET: usize = 30;
-const COMPACTED_OFFSET: usize = 32;
-const COMPACTED_TERM_OFFSET: usize = 40;
+const COMPACTED_OFFSET: usize = 40;
+const COMPACTED_TERM_OFFSET: usize = 48;
 
 /// Imitates a store that never persists its term and vote. Only the term of the last entry survives.
 pub fn erase_votes(ctx: &StoreContext) {

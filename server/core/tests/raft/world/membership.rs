@@ -4,11 +4,11 @@
 //! lists, and deletes the others. Leaders follow the production group reconciler.
 
 use super::{Canary, CheckResult, World};
-use crate::replica::{Disk, Replica};
+use crate::replica::{Disk, Replica, member};
 use ringkv_core::effects::{Effects, Persist};
 use ringkv_core::raft::{Input, ReconcileStep, Target};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{MemberId, ReplicaId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerBody;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Map {
     /// The epoch that last changed `wanted`.
     revision: u64,
-    wanted: BTreeSet<StoreId>,
+    wanted: BTreeSet<MemberId>,
     /// The wanted replicas, and the unwanted ones that the group may still need.
-    listed: BTreeSet<StoreId>,
+    listed: BTreeSet<MemberId>,
     settled: bool,
+}
+
+impl Map {
+    /// Returns the replica that `store` must host. Any listed replica with a lower ID on that store is lost.
+    fn replica_on(&self, store: StoreId) -> Option<MemberId> {
+        self.listed.iter().copied().rfind(|member| member.store == store)
+    }
 }
 
 pub struct Membership {
@@ -30,13 +37,20 @@ pub struct Membership {
     known: Vec<usize>,
     /// The committed configurations by log index. Index 0 is the initial one.
     committed: BTreeMap<u64, Configuration>,
+    /// The last durable state of each deleted replica. Its acknowledgments may still be in flight.
+    deleted: BTreeMap<MemberId, Disk>,
 }
 
 impl Membership {
     pub fn new(initial: &Configuration, stores: usize) -> Membership {
         let wanted = set_of(&initial.voters);
         let maps = vec![Map { revision: 1, listed: wanted.clone(), wanted, settled: false }];
-        Membership { maps, known: vec![0; stores], committed: BTreeMap::from([(0, initial.clone())]) }
+        Membership {
+            maps,
+            known: vec![0; stores],
+            committed: BTreeMap::from([(0, initial.clone())]),
+            deleted: BTreeMap::new(),
+        }
     }
 
     fn latest(&self) -> &Map {
@@ -53,8 +67,8 @@ impl Membership {
     }
 }
 
-fn set_of(members: &[ringkv_wire::msg::config::Replica]) -> BTreeSet<StoreId> {
-    members.iter().map(|member| member.store).collect()
+fn set_of(members: &[MemberId]) -> BTreeSet<MemberId> {
+    members.iter().copied().collect()
 }
 
 fn decode(entry: &Entry) -> Option<Configuration> {
@@ -108,20 +122,27 @@ impl World {
     }
 
     /// Adds up to 2 replicas and removes up to 2. An addition may bring back a replica that is still listed.
+    /// Sometimes one voter also loses its state, and is replaced on the same store.
     fn set_random_target(&mut self) {
         let mut map = self.membership.latest().clone();
         let epoch = self.membership.maps.len() as u64 + 1;
+        let reuses_ids = self.canary == Canary::ReuseReplicaId;
+        let replica = if reuses_ids { ReplicaId::INITIAL } else { ReplicaId(epoch) };
+        // The other voters must form a majority without the lost one.
+        if map.settled && map.wanted.len() >= 3 && !reuses_ids && self.one_in(3) {
+            let lost = map.wanted.pop_first().expect("3 voters");
+            map.wanted.insert(MemberId { replica, ..lost });
+            map.listed.extend(&map.wanted);
+            self.count("voters lost and replaced on their store", true);
+        }
         for _ in 0..self.below(3) {
             let victim = self.below(map.wanted.len().max(1) as u64) as usize;
             let victim = map.wanted.iter().nth(victim).copied();
             map.wanted.retain(|member| Some(*member) != victim);
         }
         for _ in 0..self.below(3) {
-            let member = StoreId::new(1 + self.below(self.nodes.len() as u64) as u32, 0);
-            // Raft identifies a replica by its store, so a store must not get a second one.
-            if map.listed.contains(&member) || self.membership.maps.iter().all(|map| !map.listed.contains(&member)) {
-                map.wanted.insert(member);
-            }
+            let store = member(1 + self.below(self.nodes.len() as u64) as u32).store;
+            map.wanted.insert(map.replica_on(store).unwrap_or(MemberId { store, replica }));
         }
         if map.wanted.is_empty() {
             return;
@@ -134,16 +155,23 @@ impl World {
     /// Creates or deletes the replica of store `i`, as its map says.
     fn reconcile_store(&mut self, i: usize) -> CheckResult {
         let me = self.nodes[i].me;
-        let listed = self.membership.maps[self.membership.known[i]].listed.contains(&me);
-        if self.nodes[i].hosted && !listed {
+        let listed = self.membership.maps[self.membership.known[i]].replica_on(me.store);
+        if self.nodes[i].hosted && listed != Some(me) {
             self.count("replicas deleted", true);
             self.crash(i);
             self.nodes[i].hosted = false;
-        } else if !self.nodes[i].hosted && listed {
-            self.nodes[i] = Replica::new(me, Configuration::default());
-            self.boot(i)?;
+            self.membership.deleted.insert(me, self.nodes[i].disk.clone());
         }
-        Ok(())
+        let Some(new) = listed.filter(|_| !self.nodes[i].hosted) else { return Ok(()) };
+        self.count("replicas created again on a store", self.membership.deleted.contains_key(&me));
+        self.nodes[i] = Replica::new(new, Configuration::default());
+        self.boot(i)
+    }
+
+    /// Returns the durable state of `member`, or `None` if its store has never created it.
+    pub(super) fn disk_of(&self, member: MemberId) -> Option<&Disk> {
+        let live = self.nodes.iter().find(|node| node.hosted && node.me == member);
+        live.map(|node| &node.disk).or_else(|| self.membership.deleted.get(&member))
     }
 
     fn reconcile_group(&mut self, i: usize) -> CheckResult {
@@ -151,7 +179,7 @@ impl World {
         let map = &self.membership.maps[self.membership.known[i]];
         let map_revision = map.revision;
         let floor = if self.canary == Canary::IgnoreRevision { raft.config().1.revision } else { 0 };
-        let wanted = Configuration::from_voters(&Vec::from_iter(map.wanted.iter().copied())).voters;
+        let wanted = Vec::from_iter(map.wanted.iter().copied());
         let target = Target::new(map_revision.max(floor), &wanted).expect("a valid target");
         match raft.reconcile(&target, self.now(i)) {
             ReconcileStep::Wait => {}

@@ -5,10 +5,10 @@
 
 use crate::host::Host;
 use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use ringkv_storage::error::StorageError;
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::ids::Now;
 use std::cmp::Reverse;
 
 /// Delay before a tree's failed compaction is retried, ns.
@@ -26,12 +26,12 @@ impl<H: Host> Store<H> {
         let Some(slot) = urgent.or_else(|| self.pick_full_compaction(now)) else { return };
         let state = &mut self.shards[slot];
         (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, urgent.is_none());
-        let (shard, tree, mailbox) = (state.shard, state.tree.clone(), self.mailbox.clone());
+        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
         self.host.spawn(self.throttled(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
             let compacted =
                 if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
-            mailbox.post(TaskResult::Compacted { shard, compacted });
+            mailbox.post(TaskResult::Compacted { key, compacted });
         }));
     }
 
@@ -52,16 +52,16 @@ impl<H: Host> Store<H> {
     }
 
     fn may_compact(&self, now: Now, slot: Slot) -> bool {
-        let ShardState { shard, maintenance, replica, .. } = &self.shards[slot];
+        let ShardState { maintenance, replica, .. } = &self.shards[slot];
         // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
-        !self.consensus.is_receiving_snapshot(*shard)
+        !self.consensus.is_receiving_snapshot(self.shards[slot].key())
             && replica.allows_compaction()
             && now.boot_ns >= maintenance.compact_from_ns
     }
 
     /// Handles a finished compaction and starts the next one. `Ok(false)` means that there was nothing to compact.
-    pub(crate) fn on_compacted(&mut self, now: Now, shard: ShardId, compacted: Result<bool, StorageError>) {
-        let Some(slot) = self.shards.slot(shard) else { return };
+    pub(crate) fn on_compacted(&mut self, now: Now, key: ReplicaKey, compacted: Result<bool, StorageError>) {
+        let Some(slot) = self.shards.slot_of(key) else { return };
         assert!(self.shards[slot].maintenance.compacting, "a compaction finished without being started");
         self.shards[slot].maintenance.compacting = false;
         match compacted {
@@ -72,7 +72,7 @@ impl<H: Host> Store<H> {
             Err(error) => {
                 self.shards[slot].maintenance.compacting_fully = false;
                 self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
-                tracing::error!(store = %self.config.id, %shard, %error, "compaction failed; retrying later");
+                tracing::error!(store = %self.config.id, shard = %key.shard, %error, "compaction failed; retrying later");
                 self.check_corruption(now, slot);
             }
         }

@@ -6,7 +6,7 @@
 use crate::host::Host;
 use crate::store::background::flush_schedule::FlushSchedule;
 use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId};
@@ -116,7 +116,7 @@ impl<H: Host> Store<H> {
         let state = &mut self.shards[slot];
         assert!(!state.maintenance.flushing, "a shard may run only one flush at a time");
         state.maintenance.flushing = true;
-        let (shard, at) = (state.shard, state.replica.flush_point());
+        let (key, at) = (state.key(), state.replica.flush_point());
         let records = state.replica.session_records();
         let index = at.index;
         assert!(index <= state.replica.applied(), "a flush point must not exceed the applied index");
@@ -125,13 +125,13 @@ impl<H: Host> Store<H> {
         let mailbox = self.mailbox.clone();
         let task = self.throttled(async move {
             let result = flush.await;
-            mailbox.post(TaskResult::Flushed { shard, index, result });
+            mailbox.post(TaskResult::Flushed { key, index, result });
         });
         self.wal.spawn_after_sync(&self.host, task);
     }
 
-    pub(crate) fn on_flushed(&mut self, now: Now, shard: ShardId, index: u64, result: Result<(), StorageError>) {
-        let Some(slot) = self.shards.slot(shard) else { return };
+    pub(crate) fn on_flushed(&mut self, now: Now, key: ReplicaKey, index: u64, result: Result<(), StorageError>) {
+        let Some(slot) = self.shards.slot_of(key) else { return };
         assert!(self.shards[slot].maintenance.flushing, "a flush finished without being started");
         debug_assert!(index <= self.shards[slot].replica.applied(), "the applied index moved backward during a flush");
         self.shards[slot].maintenance.flushing = false;
@@ -139,13 +139,13 @@ impl<H: Host> Store<H> {
             Ok(()) => {
                 self.counters.flushes += 1;
                 self.shards[slot].maintenance.last_flush_ns = now.boot_ns;
-                tracing::debug!(store = %self.config.id, %shard, index, "flushed");
+                tracing::debug!(store = %self.config.id, shard = %key.shard, index, "flushed");
                 self.update_flushed_index(slot);
                 self.start_compaction(now);
             }
             Err(error) => {
                 self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
-                tracing::warn!(store = %self.config.id, %shard, %error, "flush failed; retrying later");
+                tracing::warn!(store = %self.config.id, shard = %key.shard, %error, "flush failed; retrying later");
             }
         }
     }

@@ -28,16 +28,16 @@ impl<H: Host> Store<H> {
             let cooled_down = now.boot_ns.saturating_sub(state.replica.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.failed_transfers.min(6);
             let corrupt = self.consensus.snapshots.corrupt_peers.contains_key(&(state.shard, preferred));
-            if preferred == me
+            if preferred.store == me
                 || !state.replica.is_leader()
                 || !cooled_down
                 || corrupt
-                || !self.net.links.is_up(preferred)
+                || !self.net.links.is_up(preferred.store)
             {
                 continue;
             }
             let status = state.replica.raft.status();
-            if status.peers.iter().any(|p| p.store == preferred && p.matched == status.last_index) {
+            if status.peers.iter().any(|p| p.member == preferred && p.matched == status.last_index) {
                 let replica = &mut self.shards[slot].replica;
                 let led_ns = replica.raft.leader_since_ns().unwrap_or_default();
                 let came_back =

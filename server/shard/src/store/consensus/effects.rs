@@ -6,11 +6,11 @@
 
 use crate::host::Host;
 use crate::store::net::ReplyTo;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use ringkv_storage::wal::{HardState, Record};
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::status::Status;
 
@@ -34,13 +34,16 @@ impl<H: Host> Store<H> {
     }
 
     fn drain_replica_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
-        let (shard, generation) = (self.shards[slot].shard, self.shards[slot].generation);
-        let wrap = |out: Outgoing| PeerMessage { shard, generation, term: out.term, body: out.body };
-        for (to, out) in effects.send.drain(..) {
-            self.net.links.send(to, &wrap(out));
+        let (key, generation) = (self.shards[slot].key(), self.shards[slot].generation);
+        let shard = key.shard;
+        let wrap = |(to, Outgoing { term, body }): (MemberId, Outgoing)| {
+            (to.store, PeerMessage { shard, generation, from: key.id, to: to.replica, term, body })
+        };
+        for (to, message) in effects.send.drain(..).map(wrap) {
+            self.net.links.send(to, &message);
         }
         if !effects.persist.is_empty() {
-            self.wal.notify_after_sync(shard, effects.persist_seq);
+            self.wal.notify_after_sync(key, effects.persist_seq);
         }
         self.wal.queue_records(effects.persist.drain(..).map(|persist| match persist {
             Persist::Entry(entry) => Record::Entry(entry),
@@ -48,7 +51,7 @@ impl<H: Host> Store<H> {
                 Record::HardState { shard, generation, hard: HardState { term, vote } }
             }
         }));
-        self.wal.send_after_sync(effects.after_persist.drain(..).map(|(to, out)| (to, wrap(out))));
+        self.wal.send_after_sync(effects.after_persist.drain(..).map(wrap));
         // Reply to clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
             let Some(reply_to) = self.shards[slot].replica.take_write(token) else { continue };
@@ -65,7 +68,7 @@ impl<H: Host> Store<H> {
         }
         self.serve_confirmed_reads(slot);
         for fetch in effects.fetch.drain(..) {
-            self.fetch_entries(shard, fetch);
+            self.fetch_entries(key, fetch);
         }
         for to in effects.snapshot.drain(..) {
             self.offer_snapshot(now, slot, to);
@@ -77,7 +80,7 @@ impl<H: Host> Store<H> {
         let mut header = self.status_header(Some(slot), Status::Busy);
         if let Rejection::NotLeader { hint } = rejection {
             header.status = Status::NotLeader;
-            header.leader = hint;
+            header.leader = hint.map(|leader| leader.store);
         }
         self.reject_with(reply_to, header);
     }
@@ -89,18 +92,18 @@ impl<H: Host> Store<H> {
     }
 
     /// Spawns a task that reads entries from the WAL for a follower, because Raft no longer has them in memory.
-    fn fetch_entries(&self, shard: ShardId, fetch: Fetch) {
-        let entries = self.wal.storage.read_entries(shard, fetch.from, fetch.max_bytes);
+    fn fetch_entries(&self, key: ReplicaKey, fetch: Fetch) {
+        let entries = self.wal.storage.read_entries(key.shard, fetch.from, fetch.max_bytes);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
             match entries.await {
-                Ok(entries) => mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries }),
+                Ok(entries) => mailbox.post(TaskResult::Fetched { key, to: fetch.to, entries }),
                 Err(error) => {
-                    tracing::error!(%shard, %error, "cannot read WAL entries for a follower");
+                    tracing::error!(shard = %key.shard, %error, "cannot read WAL entries for a follower");
                     if error.is_corruption() {
                         // Report corrupt entries as missing, so that Raft sends a snapshot. After other errors, Raft
                         // repeats the fetch.
-                        mailbox.post(TaskResult::Fetched { shard, to: fetch.to, entries: Vec::new() });
+                        mailbox.post(TaskResult::Fetched { key, to: fetch.to, entries: Vec::new() });
                     }
                 }
             }

@@ -6,11 +6,11 @@
 use crate::host::{ConnId, Host};
 use crate::store::Store;
 use crate::store::net::has_entries;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 
 impl<H: Host> Store<H> {
@@ -59,7 +59,8 @@ impl<H: Host> Store<H> {
             if let PeerBody::Append { entries, .. } = &message.body {
                 self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
             }
-            self.step(slot, now, Input::Message { from, term: message.term, body: message.body });
+            let from = MemberId { store: from, replica: message.from };
+            self.step(slot, now, Input::Message { from, to: message.to, term: message.term, body: message.body });
         }
     }
 
@@ -73,15 +74,15 @@ impl<H: Host> Store<H> {
     }
 
     /// Reports to Raft that its records up to `persist_seq` are durable.
-    pub(crate) fn on_persisted(&mut self, now: Now, shard: ShardId, persist_seq: u64) {
-        if let Some(slot) = self.shards.slot(shard) {
+    pub(crate) fn on_persisted(&mut self, now: Now, key: ReplicaKey, persist_seq: u64) {
+        if let Some(slot) = self.shards.slot_of(key) {
             self.step(slot, now, Input::Persisted { persist_seq });
         }
     }
 
     /// Passes Raft the entries that were read from the WAL for the lagging follower `to`.
-    pub(crate) fn on_entries_fetched(&mut self, now: Now, shard: ShardId, to: StoreId, entries: Vec<Entry>) {
-        if let Some(slot) = self.shards.slot(shard) {
+    pub(crate) fn on_entries_fetched(&mut self, now: Now, key: ReplicaKey, to: MemberId, entries: Vec<Entry>) {
+        if let Some(slot) = self.shards.slot_of(key) {
             self.step(slot, now, Input::Fetched { to, entries });
         }
     }

@@ -16,13 +16,13 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{HardState, Record, RecoveredShard, ReplicaState, ShardState as ShardRecord, Wal};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Now, Position, StoreId};
+use ringkv_wire::ids::{MemberId, Now, Position};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::ring::topology::ShardInfo;
 
 /// The inputs for recovering one replica.
 pub(crate) struct ReplicaBuilder<'a> {
-    me: StoreId,
+    me: MemberId,
     info: &'a ShardInfo,
     hash_range: (Position, Position),
     recovered: Option<RecoveredShard>,
@@ -38,7 +38,7 @@ impl<'a> ReplicaBuilder<'a> {
         recovered: Option<RecoveredShard>,
     ) -> ReplicaBuilder<'a> {
         let (hash_range, session_bytes) = ((info.start, config.map.range_end(at)), config.limits.session_bytes);
-        ReplicaBuilder { me: config.id, info, hash_range, recovered, session_bytes }
+        ReplicaBuilder { me: MemberId::initial(config.id), info, hash_range, recovered, session_bytes }
     }
 
     /// Builds the shard's state. The caller must make the records added to `records` durable before the store serves.
@@ -53,8 +53,12 @@ impl<'a> ReplicaBuilder<'a> {
         let is_new = self.recovered.is_none();
         let (mut state, mut entries) = match self.recovered {
             Some(found) => (found.state, found.entries),
-            None => (initial_shard_state(self.info), Vec::new()),
+            None => (initial_shard_state(self.me, self.info), Vec::new()),
         };
+        if state.replica != self.me.replica {
+            let (shard, stored, got) = (state.shard, state.replica, self.me.replica);
+            return Err(StorageError::ReplicaMismatch { shard, stored, got });
+        }
         let mut at = tree.flushed().unwrap_or_default();
         check_flushed_index(&state, &at)?;
         let ahead = tables_ahead_of_wal(&state, &entries, &at);
@@ -91,7 +95,7 @@ impl<'a> ReplicaBuilder<'a> {
             log_time_ms: at.log_time_ms,
             entries,
         };
-        let preferred = self.info.replicas.first().copied().unwrap_or(self.me);
+        let preferred = self.info.replicas.first().copied().map_or(self.me, MemberId::initial);
         let raft = Raft::new(initial, now, random);
         let replica = RaftReplica::new(raft, preferred, &at, sessions, sessions_error);
         Ok(ShardState::new(self.info, self.hash_range, tree, replica))
@@ -133,12 +137,14 @@ fn tables_ahead_of_wal(state: &ShardRecord, entries: &[Entry], at: &FlushPoint) 
     stored.is_none_or(|entry| entry.term != at.term)
 }
 
-fn initial_shard_state(info: &ShardInfo) -> ShardRecord {
+fn initial_shard_state(me: MemberId, info: &ShardInfo) -> ShardRecord {
     let mut config = Vec::new();
-    Configuration::from_voters(&info.replicas).encode(&mut config);
+    let voters: Vec<_> = info.replicas.iter().copied().map(MemberId::initial).collect();
+    Configuration::from_voters(&voters).encode(&mut config);
     ShardRecord {
         shard: info.id,
         generation: info.generation,
+        replica: me.replica,
         state: ReplicaState::Voter,
         hard: HardState::default(),
         compacted_index: 0,

@@ -11,8 +11,8 @@ use crate::store::Store;
 use crate::store::consensus::replica::Repair;
 use crate::store::slot::Slot;
 use ringkv_core::raft::Input;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
-use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
+use ringkv_wire::ids::{MemberId, Now, ShardId};
+use ringkv_wire::msg::snapshot::SnapshotBody;
 use std::collections::BTreeMap;
 
 /// Maximum number of concurrent repairs per store. Incoming snapshots count toward the limit.
@@ -29,7 +29,7 @@ const TRANSFER_RETRY_NS: u64 = 2_000_000_000;
 pub(super) const CORRUPT_PEER_TTL_NS: u64 = 15_000_000_000;
 
 /// Remote replicas that are corrupt or are fetching tables, each with the expiry of that mark in boot ns.
-pub(super) type CorruptPeers = BTreeMap<(ShardId, StoreId), u64>;
+pub(super) type CorruptPeers = BTreeMap<(ShardId, MemberId), u64>;
 
 impl<H: Host> Store<H> {
     /// Checks whether the tree has found corruption. If the corruption is new, logs and counts it, and gives up
@@ -77,27 +77,24 @@ impl<H: Host> Store<H> {
 
     /// Sends a repair request to the next peer, starting with the leader. Returns `false` if no request is due.
     fn request_repair(&mut self, now: Now, slot: Slot) -> bool {
-        let me = self.config.id;
         let state = &self.shards[slot];
-        let busy = state.replica.is_busy() || self.consensus.snapshots.incoming.contains_key(&state.shard);
+        let me = state.replica.raft.id();
+        let busy = state.replica.is_busy() || self.consensus.snapshots.incoming.contains_key(&state.key());
         if busy || now.boot_ns < state.replica.repair.next_request_ns {
             return false;
         }
         let leader = state.replica.raft.leader().filter(|&leader| leader != me);
-        let voters = state.replica.raft.config().1.voters.iter().map(|voter| voter.store);
-        let others = voters.filter(|&store| store != me && Some(store) != leader);
-        let peers: Vec<StoreId> = leader.into_iter().chain(others).collect();
+        let voters = state.replica.raft.config().1.voters.iter().copied();
+        let others = voters.filter(|&voter| voter != me && Some(voter) != leader);
+        let peers: Vec<MemberId> = leader.into_iter().chain(others).collect();
         let Some(&to) = peers.get(state.replica.repair.attempts as usize % peers.len().max(1)) else { return false };
         let snapshot = self.host.random();
-        let (shard, generation, index) = (state.shard, state.generation, state.replica.wal_flushed_index);
+        let (key, index) = (state.key(), state.replica.wal_flushed_index);
         let repair = &mut self.shards[slot].replica.repair;
         repair.attempts += 1;
         (repair.request_id, repair.requested_ns) = (snapshot, now.boot_ns);
         repair.next_request_ns = now.boot_ns + (REQUEST_TIMEOUT_NS << (repair.attempts as usize / peers.len()).min(1));
-        self.send_snapshot_message(
-            to,
-            &SnapshotMessage { shard, generation, snapshot, body: SnapshotBody::RepairRequest { index } },
-        );
+        self.send_snapshot_message(key, to, snapshot, SnapshotBody::RepairRequest { index });
         true
     }
 
@@ -115,16 +112,9 @@ impl<H: Host> Store<H> {
     ///
     /// Any healthy replica may supply them, because flushed data is committed. A replica that has applied `index` but
     /// not flushed it starts a flush, so that a later request succeeds.
-    pub(super) fn on_repair_request(
-        &mut self,
-        now: Now,
-        slot: Slot,
-        from: StoreId,
-        message: &SnapshotMessage,
-        index: u64,
-    ) {
-        let SnapshotMessage { shard, generation, snapshot, .. } = *message;
-        self.consensus.snapshots.corrupt_peers.insert((shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
+    pub(super) fn on_repair_request(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, index: u64) {
+        let key = self.shards[slot].key();
+        self.consensus.snapshots.corrupt_peers.insert((key.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
         self.check_corruption(now, slot);
         let state = &self.shards[slot];
         let healthy = !state.replica.repair.is_corrupt() && !state.replica.installing;
@@ -135,13 +125,10 @@ impl<H: Host> Store<H> {
         if healthy && state.replica.applied >= index {
             self.flush_for_peer(now, slot);
         }
-        self.send_snapshot_message(
-            from,
-            &SnapshotMessage { shard, generation, snapshot, body: SnapshotBody::Unavailable },
-        );
+        self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
     }
 
-    /// If this replica leads, transfers leadership to the most up-to-date peer that is healthy and connected.
+    /// If this replica leads, transfers leadership to the most up-to-date voter that is healthy and connected.
     fn transfer_to_healthy_peer(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         if !state.replica.is_leader() || now.boot_ns < state.replica.repair.next_transfer_ns {
@@ -149,11 +136,13 @@ impl<H: Host> Store<H> {
         }
         let shard = state.shard;
         let status = state.replica.raft.status();
-        let healthy = |store: StoreId| {
-            self.net.links.is_up(store) && !self.consensus.snapshots.corrupt_peers.contains_key(&(shard, store))
+        let can_lead = |peer: MemberId| {
+            state.replica.raft.config().1.voters.contains(&peer)
+                && self.net.links.is_up(peer.store)
+                && !self.consensus.snapshots.corrupt_peers.contains_key(&(shard, peer))
         };
-        let best = status.peers.iter().filter(|p| healthy(p.store)).max_by_key(|p| (p.matched, p.last_contact_ns));
-        let Some(to) = best.map(|peer| peer.store) else { return };
+        let best = status.peers.iter().filter(|p| can_lead(p.member)).max_by_key(|p| (p.matched, p.last_contact_ns));
+        let Some(to) = best.map(|peer| peer.member) else { return };
         self.shards[slot].replica.repair.next_transfer_ns = now.boot_ns + TRANSFER_RETRY_NS;
         self.step(slot, now, Input::TransferLeader { to: Some(to) });
     }

@@ -16,7 +16,7 @@ use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
-use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, KeyspaceId, MemberId, Now, ReplicaId, ShardId, StoreId};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub(crate) struct RaftReplica {
     pub(super) installing: bool,
     pub(super) repair: Repair,
     /// The shard's first replica in the cluster map, which should lead when it can.
-    pub(super) preferred_leader: StoreId,
+    pub(super) preferred_leader: MemberId,
     /// Proposals waiting to be applied, by token, each with its number of operations.
     pub(super) pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
     /// Total operations in `pending_writes`. Applying them will grow the session table.
@@ -89,7 +89,7 @@ impl RaftReplica {
     /// Creates a replica whose tree is flushed up to `at`. `sessions_error` is set if the session table is corrupt.
     pub(super) fn new(
         raft: Raft,
-        preferred_leader: StoreId,
+        preferred_leader: MemberId,
         at: &FlushPoint,
         sessions: Sessions,
         sessions_error: Option<StorageError>,
@@ -119,13 +119,17 @@ impl RaftReplica {
         }
     }
 
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.raft.id().replica
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
         self.raft.role() == Role::Leader
     }
 
-    /// Returns the leader as far as this replica knows.
+    /// Returns the leader's store as far as this replica knows.
     pub(crate) fn leader_hint(&self) -> Option<StoreId> {
-        self.raft.leader()
+        self.raft.leader().map(|leader| leader.store)
     }
 
     /// Returns whether the Raft group has other voters.
@@ -209,7 +213,7 @@ impl RaftReplica {
         ReplicaStatus {
             role: self.raft.role(),
             term: self.raft.term(),
-            leader: self.raft.leader(),
+            leader: self.leader_hint(),
             commit: self.raft.commit(),
             applied: self.applied,
             max_applied: self.max_applied,

@@ -14,7 +14,7 @@ impl<H: Host> Store<H> {
     /// or installed, because the replay needs the entries after those tables.
     pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
         let state = &mut self.shards[slot];
-        let awaited = state.replica.repair.is_corrupt() && self.consensus.snapshots.incoming.contains_key(&state.shard);
+        let awaited = state.replica.repair.is_corrupt() && self.consensus.snapshots.incoming.contains_key(&state.key());
         let flushed = state.tree.flushed().map_or(0, |at| at.index);
         if flushed > state.replica.wal_flushed_index && !awaited && !state.replica.is_busy() {
             state.replica.wal_flushed_index = flushed;

@@ -9,7 +9,7 @@ use crate::store::consensus::repair::{CORRUPT_PEER_TTL_NS, CorruptPeers};
 use crate::store::consensus::replica::Repair;
 use crate::store::consensus::session_table::load_sessions;
 use crate::store::shard_state::ShardState;
-use crate::store::slot::Slot;
+use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
@@ -19,7 +19,7 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, SnapshotReceiver, TableSet};
 use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState as ShardRecord};
 use ringkv_wire::frame::Kind;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::snapshot::{CHUNK_BYTES_MAX, OfferedTable, SnapshotBody, SnapshotMessage};
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ const FOLLOWER_TIMEOUT_NS: u64 = 30_000_000_000;
 const EXTRA_RETENTION_BYTES_MAX: u64 = 256 << 20;
 
 struct OutgoingSnapshot<D: Disk> {
-    shard: ShardId,
-    to: StoreId,
+    key: ReplicaKey,
+    to: MemberId,
     tables: TableSet<D>,
     /// The encoded offer, which is resent until the first fetch arrives.
     offer: Vec<u8>,
@@ -49,7 +49,7 @@ struct OutgoingSnapshot<D: Disk> {
 }
 
 pub(super) struct IncomingSnapshot<D: Disk> {
-    pub(super) from: StoreId,
+    pub(super) from: MemberId,
     pub(super) snapshot: u64,
     pub(super) flush_point: FlushPoint,
     pub(super) tables: Vec<OfferedTable>,
@@ -63,13 +63,13 @@ pub(super) struct IncomingSnapshot<D: Disk> {
     writing: bool,
 }
 
-/// A store's outgoing snapshots, by snapshot id, and its incoming snapshots, by shard.
+/// A store's outgoing snapshots, by snapshot id, and its incoming snapshots, by replica.
 pub(super) struct SnapshotTransfers<D: Disk> {
     outgoing: BTreeMap<u64, OutgoingSnapshot<D>>,
-    pub(super) incoming: BTreeMap<ShardId, IncomingSnapshot<D>>,
+    pub(super) incoming: BTreeMap<ReplicaKey, IncomingSnapshot<D>>,
     /// Followers that were offered a snapshot and are not yet replicating normally, each with the snapshot's size in
     /// bytes.
-    lagging: BTreeMap<(ShardId, StoreId), u64>,
+    lagging: BTreeMap<(ReplicaKey, MemberId), u64>,
     /// Remote replicas that must not be offered leadership.
     pub(super) corrupt_peers: CorruptPeers,
 }
@@ -99,20 +99,20 @@ impl<D: Disk> SnapshotTransfers<D> {
         out.chain(inc).min().unwrap_or(u64::MAX)
     }
 
-    /// Returns whether `to` is actively fetching a snapshot of `shard` from this store.
-    fn is_being_fetched(&self, now: Now, shard: ShardId, to: StoreId) -> bool {
+    /// Returns whether `to` is actively fetching a snapshot from the replica `key`.
+    fn is_being_fetched(&self, now: Now, key: ReplicaKey, to: MemberId) -> bool {
         let is_active = |o: &OutgoingSnapshot<D>| o.fetch_started && now.boot_ns < o.last_active_ns + IDLE_TIMEOUT_NS;
-        self.outgoing.values().any(|o| (o.shard, o.to) == (shard, to) && is_active(o))
+        self.outgoing.values().any(|o| (o.key, o.to) == (key, to) && is_active(o))
     }
 
-    /// Returns the shards whose incoming snapshot is due for a retry.
-    fn stalled_fetches(&self, now: Now) -> Vec<ShardId> {
+    /// Returns the replicas whose incoming snapshot is due for a retry.
+    fn stalled_fetches(&self, now: Now) -> Vec<ReplicaKey> {
         self.incoming.iter().filter(|(_, i)| now.boot_ns >= i.requested_ns + RESEND_NS).map(|(&s, _)| s).collect()
     }
 
     /// Resends the offers to `to` after a reconnect, because that store may have restarted and lost them.
     pub(super) fn on_link_up(&mut self, now: Now, to: StoreId) {
-        for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to == to) {
+        for outgoing in self.outgoing.values_mut().filter(|outgoing| outgoing.to.store == to) {
             (outgoing.fetch_started, outgoing.offered_ns) = (false, now.boot_ns);
         }
     }
@@ -121,45 +121,58 @@ impl<D: Disk> SnapshotTransfers<D> {
 /// The result of a snapshot task. `Installed` ends a Raft snapshot, and `Replaced` ends a repair's tree replacement.
 pub(crate) enum SnapshotTaskResult {
     ChunkRead {
-        to: StoreId,
-        message: SnapshotMessage,
+        key: ReplicaKey,
+        to: MemberId,
+        snapshot: u64,
+        table: [u8; 16],
+        offset: u64,
         result: Result<Bytes, StorageError>,
     },
     ChunkWritten {
-        shard: ShardId,
+        key: ReplicaKey,
         snapshot: u64,
         result: Result<(), StorageError>,
     },
     Installed {
-        shard: ShardId,
+        key: ReplicaKey,
         at: FlushPoint,
-        from: StoreId,
+        from: MemberId,
         snapshot: u64,
         result: Result<Sessions, StorageError>,
     },
     Replaced {
-        shard: ShardId,
+        key: ReplicaKey,
         at: FlushPoint,
-        source: (StoreId, u64),
+        source: (MemberId, u64),
         new: bool,
         result: Result<Sessions, StorageError>,
     },
 }
 
 impl<H: Host> Store<H> {
-    pub(super) fn send_snapshot_message(&mut self, to: StoreId, message: &SnapshotMessage) -> bool {
-        let mut body = Vec::new();
-        message.encode(&mut body);
-        self.net.links.send_bulk(to, Kind::Snapshot, &body)
+    /// Sends `body` from the replica `key` to `to`. Does nothing if the store no longer has that replica.
+    pub(super) fn send_snapshot_message(&mut self, key: ReplicaKey, to: MemberId, snapshot: u64, body: SnapshotBody) {
+        if let Some(slot) = self.shards.slot_of(key) {
+            let bytes = self.encode_snapshot_message(slot, to, snapshot, body);
+            self.net.links.send_bulk(to.store, Kind::Snapshot, &bytes);
+        }
+    }
+
+    fn encode_snapshot_message(&self, slot: Slot, to: MemberId, snapshot: u64, body: SnapshotBody) -> Vec<u8> {
+        let state = &self.shards[slot];
+        let (shard, generation, from) = (state.shard, state.generation, state.replica.id());
+        let mut bytes = Vec::new();
+        SnapshotMessage { shard, generation, from, to: to.replica, snapshot, body }.encode(&mut bytes);
+        bytes
     }
 
     /// Pins the tree's tables and offers them to `to`. The tables cover all compacted entries, because the WAL discards
     /// only flushed entries. If there is nothing to offer, Raft is told that the transfer failed.
-    pub(super) fn offer_snapshot(&mut self, now: Now, slot: Slot, to: StoreId) {
+    pub(super) fn offer_snapshot(&mut self, now: Now, slot: Slot, to: MemberId) {
         self.check_corruption(now, slot);
         let state = &self.shards[slot];
-        let (shard, generation) = (state.shard, state.generation);
-        if self.consensus.snapshots.is_being_fetched(now, shard, to) {
+        let key = state.key();
+        if self.consensus.snapshots.is_being_fetched(now, key, to) {
             return; // Raft timed out, but the follower is still fetching. Keep its progress.
         }
         let tables = state.tree.tables();
@@ -167,11 +180,11 @@ impl<H: Host> Store<H> {
         let config = Configuration::decode(at.config.clone());
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (config, usable) else {
-            tracing::error!(%shard, index = at.index, "cannot offer snapshot: tables are corrupt or too old");
+            tracing::error!(shard = %key.shard, index = at.index, "cannot offer snapshot: tables are corrupt or too old");
             return self.step(slot, now, Input::SnapshotDone { to, index: 0 });
         };
         // This matches a follower that Raft wants to catch up, and not a peer that requested a repair.
-        let waits = |peer: &&PeerStatus| peer.store == to && peer.state == ProgressState::Snapshot;
+        let waits = |peer: &&PeerStatus| peer.member == to && peer.state == ProgressState::Snapshot;
         if state.replica.raft.status().peers.iter().find(waits).is_some_and(|peer| at.index <= peer.matched) {
             // The follower already has everything in the tables, so its next entries are corrupt in the WAL. Flush them
             // into tables first.
@@ -188,18 +201,17 @@ impl<H: Host> Store<H> {
             config,
             tables: tables.list(),
         };
-        let mut offer = Vec::new();
-        SnapshotMessage { shard, generation, snapshot, body }.encode(&mut offer);
-        self.net.links.send_bulk(to, Kind::Snapshot, &offer);
-        self.consensus.snapshots.outgoing.retain(|_, o| (o.shard, o.to) != (shard, to));
-        self.consensus.snapshots.lagging.insert((shard, to), tables.list().iter().map(|table| table.bytes).sum());
+        let offer = self.encode_snapshot_message(slot, to, snapshot, body);
+        self.net.links.send_bulk(to.store, Kind::Snapshot, &offer);
+        self.consensus.snapshots.outgoing.retain(|_, o| (o.key, o.to) != (key, to));
+        self.consensus.snapshots.lagging.insert((key, to), tables.list().iter().map(|table| table.bytes).sum());
         let (offered_ns, last_active_ns) = (now.boot_ns, now.boot_ns);
         self.consensus.snapshots.outgoing.insert(
             snapshot,
-            OutgoingSnapshot { shard, to, tables, offer, fetch_started: false, offered_ns, last_active_ns },
+            OutgoingSnapshot { key, to, tables, offer, fetch_started: false, offered_ns, last_active_ns },
         );
         self.counters.snapshots_sent += 1;
-        tracing::info!(store = %self.config.id, %shard, %to, index = at.index, "snapshot offered");
+        tracing::info!(store = %self.config.id, shard = %key.shard, %to, index = at.index, "snapshot offered");
     }
 
     /// Extends the WAL retention by the size of the snapshots that followers are fetching.
@@ -208,11 +220,11 @@ impl<H: Host> Store<H> {
     /// need one snapshot after another for as long as writes continue.
     pub(crate) fn retain_wal_for_followers(&mut self, now: Now) {
         let mut lagging = std::mem::take(&mut self.consensus.snapshots.lagging);
-        lagging.retain(|&(shard, to), _| {
+        lagging.retain(|&(key, to), _| {
             let peers =
-                self.shards.slot(shard).map(|slot| self.shards[slot].replica.raft.status().peers).unwrap_or_default();
+                self.shards.slot_of(key).map(|slot| self.shards[slot].replica.raft.status().peers).unwrap_or_default();
             let lagging = |peer: &PeerStatus| {
-                peer.store == to
+                peer.member == to
                     && peer.state != ProgressState::Replicate
                     && now.boot_ns < peer.last_contact_ns + FOLLOWER_TIMEOUT_NS
             };
@@ -229,33 +241,29 @@ impl<H: Host> Store<H> {
             self.host.close(conn);
             return;
         };
-        let Some(slot) = self.shards.slot(message.shard) else { return };
+        let (key, snapshot) = (ReplicaKey { shard: message.shard, id: message.to }, message.snapshot);
+        let from = MemberId { store: from, replica: message.from };
+        let Some(slot) = self.shards.slot_of(key) else { return };
         if !self.admission.is_admitted() || self.failed.is_some() || self.shards[slot].generation != message.generation
         {
             return;
         }
-        match &message.body {
-            SnapshotBody::Offer { .. } => self.on_snapshot_offer(now, slot, from, message),
+        match message.body {
+            offer @ SnapshotBody::Offer { .. } => self.on_snapshot_offer(now, slot, from, snapshot, offer),
             SnapshotBody::Fetch { table, offset, bytes } => {
-                let (table, offset, bytes) = (*table, *offset, *bytes);
-                self.on_chunk_request(now, from, message, table, offset, bytes);
+                self.on_chunk_request(now, key, (from, snapshot), table, offset, bytes);
             }
-            SnapshotBody::Chunk { table, offset, bytes } => {
-                let (table, offset, bytes) = (*table, *offset, bytes.clone());
-                self.on_chunk(message.shard, message.snapshot, table, offset, bytes);
-            }
-            SnapshotBody::RepairRequest { index } => self.on_repair_request(now, slot, from, &message, *index),
+            SnapshotBody::Chunk { table, offset, bytes } => self.on_chunk(key, snapshot, table, offset, bytes),
+            SnapshotBody::RepairRequest { index } => self.on_repair_request(now, slot, from, snapshot, index),
             SnapshotBody::Unavailable => {
-                self.on_snapshot_unavailable(now, slot, message.snapshot);
-                if self.consensus.snapshots.incoming.get(&message.shard).is_some_and(|i| i.snapshot == message.snapshot)
-                {
-                    self.abort_snapshot(message.shard);
+                self.on_snapshot_unavailable(now, slot, snapshot);
+                if self.consensus.snapshots.incoming.get(&key).is_some_and(|i| i.snapshot == snapshot) {
+                    self.abort_snapshot(key);
                 }
             }
             SnapshotBody::Installed { index } => {
-                let index = *index;
-                if self.consensus.snapshots.outgoing.get(&message.snapshot).is_some_and(|o| o.to == from) {
-                    self.consensus.snapshots.outgoing.remove(&message.snapshot);
+                if self.consensus.snapshots.outgoing.get(&snapshot).is_some_and(|o| (o.key, o.to) == (key, from)) {
+                    self.consensus.snapshots.outgoing.remove(&snapshot);
                     self.step(slot, now, Input::SnapshotDone { to: from, index });
                 }
             }
@@ -263,8 +271,8 @@ impl<H: Host> Store<H> {
     }
 
     /// Starts fetching an offered snapshot if Raft or a repair needs it.
-    fn on_snapshot_offer(&mut self, now: Now, slot: Slot, from: StoreId, message: SnapshotMessage) {
-        let SnapshotMessage { shard, generation, snapshot, body } = message;
+    fn on_snapshot_offer(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, body: SnapshotBody) {
+        let key = self.shards[slot].key();
         let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
             return;
         };
@@ -277,11 +285,11 @@ impl<H: Host> Store<H> {
         if !needed {
             // The log already holds the snapshot's last entry, applied or not. Replication can continue after it.
             let body = SnapshotBody::Installed { index: state.replica.applied.max(index) };
-            self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+            self.send_snapshot_message(key, from, snapshot, body);
             return;
         }
         // Ignore a repeated offer, and do not let another offer displace an active transfer.
-        let running = self.consensus.snapshots.incoming.get(&shard);
+        let running = self.consensus.snapshots.incoming.get(&key);
         if running.is_some_and(|i| i.snapshot == snapshot || now.boot_ns < i.requested_ns + 2 * RESEND_NS) {
             return;
         }
@@ -301,36 +309,33 @@ impl<H: Host> Store<H> {
             attempts: 0,
             writing: false,
         };
-        tracing::info!(store = %self.config.id, %shard, %from, index, "fetching snapshot");
-        if self.consensus.snapshots.incoming.insert(shard, incoming).is_some() {
+        tracing::info!(store = %self.config.id, shard = %key.shard, %from, index, "fetching snapshot");
+        if self.consensus.snapshots.incoming.insert(key, incoming).is_some() {
             self.counters.snapshots_interrupted += 1;
         }
-        self.fetch_next_chunk(now, shard);
+        self.fetch_next_chunk(now, key);
     }
 
     /// Abandons an incoming snapshot and notifies its sender.
-    fn abort_snapshot(&mut self, shard: ShardId) {
-        if let Some(incoming) = self.consensus.snapshots.incoming.remove(&shard) {
+    fn abort_snapshot(&mut self, key: ReplicaKey) {
+        if let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) {
             self.counters.snapshots_interrupted += 1;
-            self.send_snapshot_aborted(shard, incoming.from, incoming.snapshot);
+            self.send_snapshot_aborted(key, incoming.from, incoming.snapshot);
         }
     }
 
     /// Reports a failed transfer as `Installed` at index 0, so that the sender can make a new offer without waiting for
     /// its timeout.
-    pub(super) fn send_snapshot_aborted(&mut self, shard: ShardId, from: StoreId, snapshot: u64) {
-        if let Some(slot) = self.shards.slot(shard) {
-            let (generation, body) = (self.shards[slot].generation, SnapshotBody::Installed { index: 0 });
-            self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
-        }
+    pub(super) fn send_snapshot_aborted(&mut self, key: ReplicaKey, from: MemberId, snapshot: u64) {
+        self.send_snapshot_message(key, from, snapshot, SnapshotBody::Installed { index: 0 });
     }
 
     /// Requests the next chunk, or installs the snapshot if it is complete. Tables that the tree already has are
     /// skipped.
-    fn fetch_next_chunk(&mut self, now: Now, shard: ShardId) {
-        let Some(slot) = self.shards.slot(shard) else { return };
-        let (generation, compacting) = (self.shards[slot].generation, self.shards[slot].maintenance.is_compacting());
-        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
+    fn fetch_next_chunk(&mut self, now: Now, key: ReplicaKey) {
+        let Some(slot) = self.shards.slot_of(key) else { return };
+        let compacting = self.shards[slot].maintenance.is_compacting();
+        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { return };
         incoming.requested_ns = now.boot_ns;
         let is_complete = |i: &IncomingSnapshot<_>| {
             let received = |t: &OfferedTable| i.offset.max(i.receiver.received(t.id)) >= t.bytes;
@@ -348,44 +353,50 @@ impl<H: Host> Store<H> {
                 (incoming.table, incoming.offset) = (at, receiver.received(incoming.tables[at].id));
             }
         }
-        let Some(table) = incoming.tables.get(incoming.table) else { return self.install_snapshot(slot, shard) };
+        let Some(table) = incoming.tables.get(incoming.table) else { return self.install_snapshot(slot, key) };
         let bytes = (table.bytes - incoming.offset).min(CHUNK_BYTES_MAX as u64) as u32;
         let (to, snapshot) = (incoming.from, incoming.snapshot);
         let body = SnapshotBody::Fetch { table: table.id, offset: incoming.offset, bytes };
-        self.send_snapshot_message(to, &SnapshotMessage { shard, generation, snapshot, body });
+        self.send_snapshot_message(key, to, snapshot, body);
     }
 
     fn on_chunk_request(
         &mut self,
         now: Now,
-        from: StoreId,
-        m: SnapshotMessage,
+        key: ReplicaKey,
+        (from, snapshot): (MemberId, u64),
         table: [u8; 16],
         offset: u64,
         bytes: u32,
     ) {
-        let known =
-            self.consensus.snapshots.outgoing.get_mut(&m.snapshot).filter(|o| o.to == from && o.shard == m.shard);
+        let known = self.consensus.snapshots.outgoing.get_mut(&snapshot).filter(|o| o.to == from && o.key == key);
         let Some(outgoing) = known else {
-            self.send_snapshot_message(from, &SnapshotMessage { body: SnapshotBody::Unavailable, ..m });
+            self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
             return;
         };
         outgoing.last_active_ns = now.boot_ns;
         outgoing.fetch_started = true;
         let tables = outgoing.tables.clone();
         // Do not offer leadership to a peer that is fetching tables.
-        self.consensus.snapshots.corrupt_peers.insert((m.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
+        self.consensus.snapshots.corrupt_peers.insert((key.shard, from), now.boot_ns + CORRUPT_PEER_TTL_NS);
         let bytes = (bytes as usize).min(CHUNK_BYTES_MAX);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
             let result = tables.read(table, offset, bytes).await;
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { to: from, message: m, result }));
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkRead {
+                key,
+                to: from,
+                snapshot,
+                table,
+                offset,
+                result,
+            }));
         });
     }
 
     /// Writes a received chunk. Chunks that are duplicated, out of order or from another snapshot are ignored.
-    fn on_chunk(&mut self, shard: ShardId, snapshot: u64, table: [u8; 16], offset: u64, bytes: Bytes) {
-        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
+    fn on_chunk(&mut self, key: ReplicaKey, snapshot: u64, table: [u8; 16], offset: u64, bytes: Bytes) {
+        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { return };
         let expected = incoming.tables.get(incoming.table).copied();
         let fits = expected.is_some_and(|t| t.id == table && offset + bytes.len() as u64 <= t.bytes);
         if incoming.snapshot != snapshot || incoming.writing || !fits || offset != incoming.offset || bytes.is_empty() {
@@ -400,23 +411,23 @@ impl<H: Host> Store<H> {
         self.host.spawn(async move {
             let result = receiver.write(table, total, offset, &bytes).await;
             drop(receiver);
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkWritten { shard, snapshot, result }));
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunkWritten { key, snapshot, result }));
         });
     }
 
     /// Installs a completely received snapshot, as a Raft snapshot or as a repair. If another task is using the tree,
     /// [`Store::snapshot_tick`] retries later.
-    fn install_snapshot(&mut self, slot: Slot, shard: ShardId) {
+    fn install_snapshot(&mut self, slot: Slot, key: ReplicaKey) {
         let ShardState { maintenance, replica, .. } = &self.shards[slot];
         if maintenance.is_busy() || replica.is_busy() {
             return;
         }
-        let Some(incoming) = self.consensus.snapshots.incoming.remove(&shard) else { return };
+        let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
         let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
         let needed = replica.raft.needs_snapshot(index, term);
         if !needed && self.can_repair_from(slot, index, term) {
             if let Some(pending) = self.replace_tree(slot, incoming) {
-                self.consensus.snapshots.incoming.insert(shard, pending);
+                self.consensus.snapshots.incoming.insert(key, pending);
             }
             return;
         }
@@ -425,9 +436,9 @@ impl<H: Host> Store<H> {
         let state = &mut self.shards[slot];
         if !needed {
             let index = state.replica.applied.max(incoming.flush_point.index);
-            let (generation, body) = (state.generation, SnapshotBody::Installed { index });
+            let body = SnapshotBody::Installed { index };
             let snapshot = incoming.snapshot;
-            self.send_snapshot_message(incoming.from, &SnapshotMessage { shard, generation, snapshot, body });
+            self.send_snapshot_message(key, incoming.from, snapshot, body);
             return;
         }
         let tree = state.tree.clone();
@@ -442,46 +453,44 @@ impl<H: Host> Store<H> {
                 Ok(()) => load_sessions(&tree, budget).await,
                 Err(error) => Err(error),
             };
-            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { shard, at, from, snapshot, result }));
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { key, at, from, snapshot, result }));
         });
     }
 
     pub(crate) fn on_snapshot_task_result(&mut self, now: Now, task: SnapshotTaskResult) {
         match task {
-            SnapshotTaskResult::ChunkRead { to, message, result } => {
-                let SnapshotBody::Fetch { table, offset, .. } = message.body else { return };
+            SnapshotTaskResult::ChunkRead { key, to, snapshot, table, offset, result } => {
+                let Some(slot) = self.shards.slot_of(key) else { return };
                 let body = match result {
                     Ok(bytes) => SnapshotBody::Chunk { table, offset, bytes },
                     Err(error) => {
-                        tracing::error!(shard = %message.shard, %error, "cannot read a table for snapshot transfer");
-                        if let Some(slot) = self.shards.slot(message.shard) {
-                            self.check_corruption(now, slot);
-                        }
+                        tracing::error!(shard = %key.shard, %error, "cannot read a table for snapshot transfer");
+                        self.check_corruption(now, slot);
                         SnapshotBody::Unavailable
                     }
                 };
-                self.send_snapshot_message(to, &SnapshotMessage { body, ..message });
+                self.send_snapshot_message(key, to, snapshot, body);
             }
-            SnapshotTaskResult::ChunkWritten { shard, snapshot, result } => {
-                let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { return };
+            SnapshotTaskResult::ChunkWritten { key, snapshot, result } => {
+                let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { return };
                 if incoming.snapshot != snapshot {
                     return;
                 }
                 incoming.writing = false;
                 if let Err(error) = result {
-                    tracing::warn!(%shard, %error, "cannot write snapshot chunk; aborting the transfer");
-                    self.abort_snapshot(shard);
+                    tracing::warn!(shard = %key.shard, %error, "cannot write snapshot chunk; aborting the transfer");
+                    self.abort_snapshot(key);
                     return;
                 }
-                self.fetch_next_chunk(now, shard);
+                self.fetch_next_chunk(now, key);
             }
-            SnapshotTaskResult::Replaced { shard, at, source, new, result } => {
-                if let Some(slot) = self.shards.slot(shard) {
+            SnapshotTaskResult::Replaced { key, at, source, new, result } => {
+                if let Some(slot) = self.shards.slot_of(key) {
                     self.on_tree_replaced(slot, &at, source, new, result);
                 }
             }
-            SnapshotTaskResult::Installed { shard, at, from, snapshot, result } => {
-                self.on_snapshot_installed(now, shard, at, from, snapshot, result);
+            SnapshotTaskResult::Installed { key, at, from, snapshot, result } => {
+                self.on_snapshot_installed(now, key, at, from, snapshot, result);
             }
         }
     }
@@ -490,13 +499,13 @@ impl<H: Host> Store<H> {
     fn on_snapshot_installed(
         &mut self,
         now: Now,
-        shard: ShardId,
+        key: ReplicaKey,
         at: FlushPoint,
-        from: StoreId,
+        from: MemberId,
         snapshot: u64,
         result: Result<Sessions, StorageError>,
     ) {
-        let Some(slot) = self.shards.slot(shard) else { return };
+        let Some(slot) = self.shards.slot_of(key) else { return };
         let state = &mut self.shards[slot];
         assert!(state.replica.installing, "a snapshot installation finished without being started");
         state.replica.installing = false;
@@ -509,8 +518,8 @@ impl<H: Host> Store<H> {
             Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
-                tracing::warn!(%shard, %error, "cannot install snapshot; aborting the transfer");
-                return self.send_snapshot_aborted(shard, from, snapshot);
+                tracing::warn!(shard = %key.shard, %error, "cannot install snapshot; aborting the transfer");
+                return self.send_snapshot_aborted(key, from, snapshot);
             }
         };
         let Ok(config) = Configuration::decode(at.config.clone()) else { return };
@@ -520,10 +529,10 @@ impl<H: Host> Store<H> {
         (state.replica.last_delivered, state.replica.wal_flushed_index) = (at.index, at.index);
         self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
         state.replica.repair = Repair::default();
-        let generation = state.generation;
         let record = ShardRecord {
-            shard,
-            generation,
+            shard: key.shard,
+            generation: state.generation,
+            replica: key.id,
             state: ReplicaState::Voter,
             hard: HardState { term, vote },
             compacted_index: at.index,
@@ -538,47 +547,47 @@ impl<H: Host> Store<H> {
         let (index, config) = (at.index, (at.config_index, config));
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
         self.step(slot, now, input);
-        self.wal.storage.set_flushed_index(shard, index);
+        self.wal.storage.set_flushed_index(key.shard, index);
         if let Some(observer) = &self.observer {
-            observer.on_flush(shard, index);
+            observer.on_flush(key.shard, index);
         }
         self.counters.snapshots_installed += 1;
-        tracing::info!(store = %self.config.id, %shard, index, "snapshot installed");
+        tracing::info!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
         let body = SnapshotBody::Installed { index };
-        self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+        self.send_snapshot_message(key, from, snapshot, body);
     }
 
     /// Retries or aborts stalled fetches, resends unanswered offers, and releases idle snapshots.
     pub(crate) fn snapshot_tick(&mut self, now: Now) {
-        for shard in self.consensus.snapshots.stalled_fetches(now) {
-            let compacting = self.shards.slot(shard).is_some_and(|slot| self.shards[slot].maintenance.is_compacting());
-            let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&shard) else { continue };
+        for key in self.consensus.snapshots.stalled_fetches(now) {
+            let compacting = self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].maintenance.is_compacting());
+            let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { continue };
             // A complete snapshot waits for a running compaction without a time limit.
             incoming.attempts += u32::from(!compacting || incoming.table < incoming.tables.len());
             if incoming.attempts > FETCH_ATTEMPTS_MAX {
-                self.abort_snapshot(shard);
+                self.abort_snapshot(key);
             } else if incoming.writing {
                 incoming.requested_ns = now.boot_ns;
             } else {
-                self.fetch_next_chunk(now, shard);
+                self.fetch_next_chunk(now, key);
             }
         }
         let mut resend = Vec::new();
         let mut expired = Vec::new();
         for (&snapshot, outgoing) in &mut self.consensus.snapshots.outgoing {
             if now.boot_ns >= outgoing.last_active_ns + IDLE_TIMEOUT_NS {
-                expired.push((snapshot, outgoing.shard, outgoing.to));
+                expired.push((snapshot, outgoing.key, outgoing.to));
             } else if !outgoing.fetch_started && now.boot_ns >= outgoing.offered_ns + RESEND_NS {
                 outgoing.offered_ns = now.boot_ns;
                 resend.push((outgoing.to, outgoing.offer.clone()));
             }
         }
         for (to, offer) in resend {
-            self.net.links.send_bulk(to, Kind::Snapshot, &offer);
+            self.net.links.send_bulk(to.store, Kind::Snapshot, &offer);
         }
-        for (snapshot, shard, to) in expired {
+        for (snapshot, key, to) in expired {
             self.consensus.snapshots.outgoing.remove(&snapshot);
-            if let Some(slot) = self.shards.slot(shard) {
+            if let Some(slot) = self.shards.slot_of(key) {
                 self.step(slot, now, Input::SnapshotDone { to, index: 0 });
             }
         }

@@ -1,19 +1,24 @@
-//! Tests of how a store persists and recovers the membership of a Raft group.
+//! Tests of how a store persists and recovers the membership of a Raft group, and tells replicas apart.
 
 mod harness;
 
-use harness::{Harness, STORES};
+use crate::host::{ConnId, Host};
+use crate::store::TaskResult;
+use crate::store::slot::ReplicaKey;
+use harness::{Harness, SHARD, STORES, member};
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{Generation, MemberId, ReplicaId};
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
 
 fn initial() -> Configuration {
-    Configuration::from_voters(&STORES)
+    Configuration::from_voters(&[1, 2, 3].map(member))
 }
 
 /// Returns the configuration in which a fourth store has replaced the third.
 fn moved() -> Configuration {
-    Configuration::from_voters(&[STORES[0], STORES[1], StoreId::new(4, 0)])
+    Configuration::from_voters(&[1, 2, 4].map(member))
 }
 
 fn joint() -> Configuration {
@@ -44,4 +49,52 @@ fn flush_records_the_configuration_at_the_applied_index() {
     // This append commits the joint configuration, but not its own entry.
     harness.append_config(moved(), false);
     assert_eq!(harness.flush(), first);
+}
+
+/// The ID of a replica that the store under test does not have.
+const OTHER: ReplicaId = ReplicaId(7);
+
+#[test]
+fn stored_vote_names_the_replica_of_the_candidate() {
+    let mut harness = Harness::new();
+    // A replica grants no vote in its first 150 ms.
+    (0..3).for_each(|_| harness.run());
+    let body = PeerBody::Vote { last_index: 0, last_term: 0, transfer: false };
+    harness.deliver(&PeerMessage { from: OTHER, body, ..harness.next_append(EntryKind::Empty, Vec::new(), false) });
+    let vote = MemberId { store: STORES[1], replica: OTHER };
+    assert_eq!(harness.restart().shard().replica.raft.hard_state(), (1, Some(vote)));
+}
+
+#[test]
+fn messages_for_another_replica_are_ignored() {
+    for (to, accepted) in [(OTHER, 0), (ReplicaId::INITIAL, 1)] {
+        let mut harness = Harness::new();
+        harness.deliver(&PeerMessage { to, ..harness.next_append(EntryKind::Empty, Vec::new(), true) });
+        assert_eq!(harness.shard().replica.raft.last_index(), accepted);
+        let (config, tables) = (initial(), vec![OfferedTable { id: [1; 16], bytes: 4096 }]);
+        let body =
+            SnapshotBody::Offer { term: 1, index: 9, index_term: 1, log_time_ms: 0, config_index: 0, config, tables };
+        let (generation, from, mut frame) = (Generation(1), ReplicaId::INITIAL, Vec::new());
+        SnapshotMessage { shard: SHARD, generation, from, to, snapshot: 1, body }.encode(&mut frame);
+        harness.store.on_snapshot_message(harness.store.host.now(), ConnId(0), STORES[1], frame.into());
+        assert_eq!(harness.store.consensus.snapshots_in_flight() as u64, accepted);
+    }
+}
+
+#[test]
+fn io_completions_of_another_replica_are_ignored() {
+    let mut harness = Harness::new();
+    let (key, now) = (ReplicaKey { shard: SHARD, id: OTHER }, harness.store.host.now());
+    let mut frame = Vec::new();
+    harness.next_append(EntryKind::Empty, Vec::new(), false).encode(&mut frame);
+    harness.store.on_peer_messages(now, ConnId(0), STORES[1], frame.into());
+    harness.store.on_persisted(now, key, 1);
+    assert_eq!(harness.shard().replica.raft.status().durable_index, 0, "the entry has not been written yet");
+    harness.store.mailbox.post(TaskResult::Flushed { key, index: 9, result: Ok(()) });
+    harness.store.mailbox.post(TaskResult::Compacted { key, compacted: Ok(true) });
+    harness.store.mailbox.post(TaskResult::ReplayRead { key, result: Ok(Vec::new()) });
+    harness.run();
+    assert_eq!((harness.store.counters.flushes, harness.store.counters.compactions), (0, 0));
+    assert!(!harness.shard().replica.repair.is_corrupt());
+    assert_eq!(harness.shard().replica.raft.status().durable_index, 1);
 }

@@ -5,12 +5,13 @@
 //! a peer.
 
 use crate::host::Host;
+use crate::store::slot::ReplicaKey;
 use crate::store::wal::WalState;
 use crate::store::{Store, TaskResult};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::Record;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,7 +20,7 @@ use std::pin::Pin;
 #[derive(Default)]
 struct AfterSync {
     /// The sequence number to report as persisted to each shard's Raft replica.
-    persist_seqs: Vec<(ShardId, u64)>,
+    persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
     messages: Vec<(StoreId, PeerMessage)>,
     /// Flushes and tree replacements, which must not get ahead of the WAL.
@@ -88,9 +89,9 @@ impl<D: Disk> WalState<D> {
         self.batches.records.extend(records);
     }
 
-    /// Reports `persist_seq` to the replica of `shard` once this iteration's batch is durable.
-    pub(crate) fn notify_after_sync(&mut self, shard: ShardId, persist_seq: u64) {
-        self.batches.current.persist_seqs.push((shard, persist_seq));
+    /// Reports `persist_seq` to the replica `key` once this iteration's batch is durable.
+    pub(crate) fn notify_after_sync(&mut self, key: ReplicaKey, persist_seq: u64) {
+        self.batches.current.persist_seqs.push((key, persist_seq));
     }
 
     /// Sends `messages` once this iteration's batch and all earlier batches are durable.
@@ -154,8 +155,8 @@ impl<H: Host> Store<H> {
             for task in batch.tasks {
                 self.host.spawn(task);
             }
-            for (shard, persist_seq) in batch.persist_seqs {
-                self.on_persisted(now, shard, persist_seq);
+            for (key, persist_seq) in batch.persist_seqs {
+                self.on_persisted(now, key, persist_seq);
             }
         }
     }

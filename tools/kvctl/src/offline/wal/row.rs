@@ -3,7 +3,7 @@
 use ringkv_storage::wal::inspect::{DiskRecord, LocatedRecord, RecoveryPoint};
 use ringkv_storage::wal::{ReplicaState, ShardState};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, ShardId};
 use serde_json::{Map, Value, json};
 
 use crate::offline::unquoted;
@@ -133,8 +133,8 @@ fn shard_of(record: &DiskRecord) -> Option<ShardId> {
     }
 }
 
-fn vote(vote: Option<StoreId>) -> Value {
-    vote.map_or(json!("none"), |store| json!(store.to_string()))
+fn vote(vote: Option<MemberId>) -> Value {
+    vote.map_or(json!("none"), |member| json!(member.to_string()))
 }
 
 /// Returns the fields that are specific to the record's kind.
@@ -162,7 +162,8 @@ fn record_details(record: &DiskRecord) -> Value {
 
 fn state_details(shard: &ShardState, kept: u64) -> Value {
     json!({
-        "state": state_name(shard.state), "vote": vote(shard.hard.vote), "generation": shard.generation.0,
+        "replica": shard.replica.0, "state": state_name(shard.state), "vote": vote(shard.hard.vote),
+        "generation": shard.generation.0,
         "compacted_index": shard.compacted_index, "compacted_term": shard.compacted_term,
         "flushed": shard.flushed_index,
         "acknowledged": (shard.state == ReplicaState::Corrupt).then_some(shard.acknowledged_index),

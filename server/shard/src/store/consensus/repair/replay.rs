@@ -13,8 +13,8 @@ use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
+use ringkv_wire::ids::MemberId;
+use ringkv_wire::msg::snapshot::SnapshotBody;
 use std::rc::Rc;
 
 /// Encoded bytes of entries read from the WAL per replay step.
@@ -54,7 +54,7 @@ impl<H: Host> Store<H> {
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let receiver = Rc::into_inner(incoming.receiver)?;
         (state.replica.repair.apply_paused, state.replica.repair.task_running) = (true, true);
-        let (shard, tree) = (state.shard, state.tree.clone());
+        let (key, tree) = (state.key(), state.tree.clone());
         let budget = self.config.limits.session_bytes;
         let mailbox = self.mailbox.clone();
         // Wait until the tables' entries are durable in the WAL. Otherwise recovery would mistake the tables for an
@@ -67,7 +67,7 @@ impl<H: Host> Store<H> {
                 Err(error) => Err(error),
             };
             mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Replaced {
-                shard,
+                key,
                 at,
                 source: (from, snapshot),
                 new: installed_new,
@@ -84,12 +84,12 @@ impl<H: Host> Store<H> {
         &mut self,
         slot: Slot,
         at: &FlushPoint,
-        (from, snapshot): (StoreId, u64),
+        (from, snapshot): (MemberId, u64),
         installed_new: bool,
         result: Result<Sessions, StorageError>,
     ) {
         let state = &mut self.shards[slot];
-        let (shard, generation) = (state.shard, state.generation);
+        let (key, shard) = (state.key(), state.shard);
         state.replica.repair.task_running = false;
         if self.failed.is_some() {
             return; // The store acknowledges nothing now. Recovery will replay the missing entries.
@@ -107,14 +107,14 @@ impl<H: Host> Store<H> {
                 tracing::info!(store = %id, %shard, %from, index, "replaced corrupt tree with a peer's tables");
                 self.update_flushed_index(slot);
                 let body = SnapshotBody::Installed { index };
-                self.send_snapshot_message(from, &SnapshotMessage { shard, generation, snapshot, body });
+                self.send_snapshot_message(key, from, snapshot, body);
             }
             Err(error) => {
                 tracing::warn!(store = %self.config.id, %shard, %error, installed_new, "tree repair failed; retrying");
                 // If the tables were replaced, the state in memory no longer matches them. Only another repair can
                 // restore it.
                 state.replica.repair.state_lost |= installed_new;
-                self.send_snapshot_aborted(shard, from, snapshot);
+                self.send_snapshot_aborted(key, from, snapshot);
             }
         }
         self.catch_up(slot);
@@ -135,18 +135,18 @@ impl<H: Host> Store<H> {
         if !state.replica.repair.task_running {
             return self.shards.mark_dirty(slot);
         }
-        let (shard, is_corrupt) = (state.shard, state.replica.repair.is_corrupt());
+        let (key, is_corrupt) = (state.key(), state.replica.repair.is_corrupt());
         if self.is_memory_full() && !is_corrupt {
             // `repair_tick` resumes the replay after a flush has freed memory.
             self.shards[slot].replica.repair.task_running = false;
             return;
         }
         let replica = &self.shards[slot].replica;
-        let entries = self.wal.storage.read_entries(shard, replica.applied + 1, REPLAY_BATCH_BYTES);
+        let entries = self.wal.storage.read_entries(key.shard, replica.applied + 1, REPLAY_BATCH_BYTES);
         let mailbox = self.mailbox.clone();
         self.host.spawn(async move {
             let result = entries.await;
-            mailbox.post(TaskResult::ReplayRead { shard, result });
+            mailbox.post(TaskResult::ReplayRead { key, result });
         });
     }
 

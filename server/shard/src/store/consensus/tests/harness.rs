@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClusterId, Generation, Incarnation, Now, Position, ShardId, StoreId};
+use ringkv_wire::ids::{ClusterId, Generation, Incarnation, MemberId, Now, Position, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
@@ -25,6 +25,10 @@ use std::task::{Context, Waker};
 pub const SHARD: ShardId = ShardId::new(1, 0);
 /// The shard's replicas. The first is the store under test, and the test sends the messages of the second.
 pub const STORES: [StoreId; 3] = [StoreId::new(1, 0), StoreId::new(2, 0), StoreId::new(3, 0)];
+
+pub const fn member(node: u32) -> MemberId {
+    MemberId::initial(StoreId::new(node, 0))
+}
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -122,7 +126,7 @@ impl Harness {
         let entries = vec![Entry { shard, generation, term: 1, index, log_time_ms: 0, kind, body, body_crc }];
         let commit = if committed { index } else { prev_index };
         let body = PeerBody::Append { round: 1, prev_index, prev_term: prev_index.min(1), commit, entries };
-        PeerMessage { shard, generation, term: 1, body }
+        PeerMessage { shard, generation, from: ReplicaId::INITIAL, to: ReplicaId::INITIAL, term: 1, body }
     }
 
     /// Delivers a message from the leader, and runs the store.
