@@ -55,13 +55,13 @@ wait_for_port() {
 start_ringkv() {
     local i members=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
     printf '[memory]\nmemtable_mib = %d\ncache_mib = %d\n' "$mib" "$mib" >"$dir/data/kvnode.toml"
-    for i in $(seq 1 "$1"); do members+=(--member "$i@127.0.0.1:$((port + 2 * i))/1"); done
+    for i in $(seq 1 "$1"); do members+=(--member "$i@127.0.0.1:$((port + i))/1"); done
     for i in $(seq 1 "$1"); do
-        spawn "kvnode-$i" "$bin/kvnode" --node-id "$i" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + 2 * i))" --stores 1 \
+        spawn "kvnode-$i" "$bin/kvnode" --node-id "$i" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + i))" --stores 1 \
             --cores 1 --pin none --cluster 5a0c1d7e3b9f48268e11d2c4f6a7b809 "${members[@]}" --replicas "$1" --config "$dir/data/kvnode.toml"
     done
-    for i in $(seq 1 "$1"); do wait_for_port $((port + 2 * i)); done
-    target=(--seeds "127.0.0.1:$((port + 2))")
+    for i in $(seq 1 "$1"); do wait_for_port $((port + i)); done
+    target=(--seeds "127.0.0.1:$((port + 1))")
 }
 
 start_redis() {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use ringkv_benches::{KEYSPACE, key, scattered, value};
 use ringkv_session::{Actions, Call, ClientId, Command, ConnKey, NodeId, Now, Session, SessionConfig, StoreId};
+use ringkv_wire::address::Address;
 use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
@@ -25,14 +26,7 @@ const POLL_INTERVAL_NS: u64 = 50_000;
 
 /// Returns a map of 3 nodes with 1 store each, and 16 shards.
 fn map() -> ClusterMap {
-    let address = |node: u32, port| SocketAddr::from(([127, 0, 0, node as u8], port));
-    let member = |node: u32| Member {
-        id: NodeId(node),
-        address: address(node, 7000),
-        weight: 100,
-        rack: String::new(),
-        stores: vec![address(node, 7001)],
-    };
+    let member = |node: u32| Member::new(NodeId(node), SocketAddr::from(([127, 0, 0, node as u8], 7000)).into(), 1);
     let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
@@ -53,7 +47,7 @@ struct Harness {
 impl Harness {
     fn new() -> Harness {
         let map = map();
-        let config = SessionConfig::new(map.nodes.iter().map(|node| node.address).collect(), ClientId([9; 16]));
+        let config = SessionConfig::new(map.nodes.iter().map(|node| node.address.clone()).collect(), ClientId([9; 16]));
         let now = Now { boot_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 };
         Harness {
             session: Session::new(config, now, 7),
@@ -115,8 +109,8 @@ impl Harness {
         done
     }
 
-    fn connect(&mut self, key: ConnKey, address: SocketAddr, hello: Hello) {
-        let node = self.map.nodes.iter().find(|node| node.address == address || node.stores.contains(&address));
+    fn connect(&mut self, key: ConnKey, address: Address, hello: Hello) {
+        let node = self.map.nodes.iter().find(|node| node.address == address);
         let store = StoreId { node: node.expect("the address is in the cluster map").id, store: 0 };
         self.open.insert(key, Decoder::new(1 << 20));
         let accepted = Hello { status: HandshakeStatus::Accepted, from: store, cluster: self.map.cluster, ..hello };

@@ -12,6 +12,7 @@ use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_shard::store;
 use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_wire::address::Address;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::Hello;
@@ -77,7 +78,7 @@ impl Host for BenchHost {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.0.tasks.borrow_mut().push(Box::pin(task));
     }
-    fn connect(&self, _: SocketAddr, _: Hello) -> ConnId {
+    fn connect(&self, _: &Address, _: Hello) -> ConnId {
         ConnId(u64::MAX)
     }
     fn send(&self, _: ConnId, bytes: Bytes) {
@@ -113,7 +114,7 @@ struct Harness {
 impl Harness {
     fn new() -> Harness {
         let address: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let member = Member { id: NodeId(1), address, weight: 100, rack: String::new(), stores: vec![address] };
+        let member = Member::new(NodeId(1), address.into(), 1);
         let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
         let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS };
         let map = Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[member], &[keyspace], &[pool]));

@@ -3,14 +3,9 @@
 use crate::call_queue::CallSender;
 use crate::client::Client;
 use crate::driver;
-use ringkv_session::{Call, ClientId, Command, Completion, Error, Outcome, ReadLevel, SessionConfig};
-use std::net::SocketAddr;
+use ringkv_net::{DialError, Dialer};
+use ringkv_session::{Address, Call, ClientId, Command, Completion, Error, Outcome, ReadLevel, SessionConfig};
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
-
-/// How long the remaining DNS lookups may take after the first seed has resolved.
-const RESOLVE_GRACE: Duration = Duration::from_millis(300);
 
 /// Configures and connects a [`Client`]. Only [`Builder::seeds`] is required.
 ///
@@ -57,7 +52,10 @@ impl Builder {
     /// Adds the `host:port` addresses of any cluster nodes.
     ///
     /// The first seed that replies provides the map of the whole cluster. One seed is enough, but several let the
-    /// client connect while some nodes are down. Host names are resolved once, in [`Builder::connect`].
+    /// client connect while some nodes are down. The host is a name, an IPv4 address, or an IPv6 address in brackets.
+    ///
+    /// The client resolves a name anew for every connection, and tries all of its IP addresses. It returns to the seeds
+    /// whenever no known node answers, so it finds a cluster that has moved if a seed's name follows the nodes.
     pub fn seeds<S: ToString>(mut self, seeds: impl IntoIterator<Item = S>) -> Builder {
         self.seeds.extend(seeds.into_iter().map(|s| s.to_string()));
         self
@@ -116,25 +114,33 @@ impl Builder {
     /// The client spawns a task on the current tokio runtime. The task ends when the client's last clone is dropped.
     ///
     /// # Errors
-    /// - [`Error::Seed`] if no seed was given or none resolves to an address.
-    /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout.
+    /// - [`Error::Seed`] at once if no seed was given or a seed is malformed. After the connect timeout if every seed
+    ///   has a name that does not resolve, or speaks another protocol.
+    /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout for another reason.
     /// - [`Error::NoKeyspace`] if the keyspace does not exist.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime, or on a runtime without I/O and timers enabled.
     pub async fn connect(self) -> Result<Client, Error> {
-        let start = Instant::now();
-        let seeds = resolve(&self.seeds, start + self.connect_timeout).await;
-        let (calls, driver) = driver::start(self.config(seeds)?, self.spin);
+        let config = self.config()?;
+        let seeds = config.seeds.clone();
+        // The session enforces the timeout of each connect.
+        let dialer = Dialer::new(Duration::MAX);
+        let (calls, driver) = driver::start(config, dialer.clone(), self.spin);
         tokio::spawn(driver);
-        let completion = calls.submit(map_call(self.connect_timeout.saturating_sub(start.elapsed()))).await;
-        self.finish(calls, completion)
+        let completion = calls.submit(map_call(self.connect_timeout)).await;
+        self.finish(calls, completion).map_err(|error| match error {
+            Error::Deadline(_) => explain_unusable_seeds(&dialer, &seeds).map_or(error, Error::Seed),
+            other => other,
+        })
     }
 
-    fn config(&self, seeds: Vec<SocketAddr>) -> Result<SessionConfig, Error> {
-        if seeds.is_empty() {
-            return Err(Error::Seed(self.seeds.join(", ")));
+    fn config(&self) -> Result<SessionConfig, Error> {
+        if self.seeds.is_empty() {
+            return Err(Error::Seed("none was given; specify the host:port of at least one node".into()));
         }
+        let seeds: Result<Vec<Address>, _> = self.seeds.iter().map(|seed| seed.parse()).collect();
+        let seeds = seeds.map_err(|error| Error::Seed(error.to_string()))?;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         Ok(SessionConfig {
             call_timeout_ms: ms(self.call_timeout),
@@ -158,24 +164,13 @@ fn map_call(timeout: Duration) -> Call {
     Call { timeout_ms: Some(timeout_ms), ..Call::new(Command::Map) }
 }
 
-/// Resolves the seeds in parallel and returns the addresses found by `deadline`. Once a seed has resolved, an
-/// unresponsive DNS server delays the result by at most [`RESOLVE_GRACE`].
-async fn resolve(seeds: &[String], mut deadline: Instant) -> Vec<SocketAddr> {
-    let (mut lookups, mut resolved) = (JoinSet::new(), Vec::new());
-    for seed in seeds {
-        let seed = seed.clone();
-        lookups.spawn(async move {
-            let addresses = tokio::net::lookup_host(&seed).await.map(Vec::from_iter);
-            addresses.inspect_err(|error| tracing::warn!(%seed, %error, "cannot resolve seed")).unwrap_or_default()
-        });
-    }
-    while let Ok(Some(addresses)) = timeout_at(deadline, lookups.join_next()).await {
-        resolved.extend(addresses.unwrap_or_default());
-        if !resolved.is_empty() {
-            deadline = deadline.min(Instant::now() + RESOLVE_GRACE);
-        }
-    }
-    resolved
+/// Describes the last error of each seed. Returns `None` if a seed may merely be down or slow.
+fn explain_unusable_seeds(dialer: &Dialer, seeds: &[Address]) -> Option<String> {
+    let explain = |seed: &Address| match dialer.last_error(seed)? {
+        DialError::Io(_) => None,
+        error => Some(format!("{seed}: {error}")),
+    };
+    seeds.iter().map(explain).collect::<Option<Vec<_>>>().map(|errors| errors.join("; "))
 }
 
 #[cfg(test)]
@@ -185,8 +180,9 @@ mod tests {
     #[test]
     fn builder_settings_reach_the_session_config() {
         let builder = Client::builder().connections(7).read_level(ReadLevel::ReadIndex);
-        let builder = builder.call_timeout(Duration::from_secs(3)).attempt_timeout(Duration::from_micros(10));
-        let config = builder.config(vec![SocketAddr::from(([127, 0, 0, 1], 1))]).expect("a seed is given");
+        let builder =
+            builder.seeds(["db1:7400"]).call_timeout(Duration::from_secs(3)).attempt_timeout(Duration::from_micros(10));
+        let config = builder.config().expect("a seed is given");
         assert_eq!((config.connections, config.read_level), (7, ReadLevel::ReadIndex));
         assert_eq!((config.call_timeout_ms, config.attempt_timeout_ms), (3_000, 1));
     }

@@ -7,6 +7,7 @@ use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events};
 use crate::clock;
 use crate::socket::Socket;
 use bytes::Bytes;
+use ringkv_net::Dialer;
 use ringkv_session::{Actions, ConnKey, Now, Session, SessionConfig};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -32,11 +33,16 @@ const SLEEP_MAX: Duration = Duration::from_secs(3600);
 /// dropped.
 ///
 /// The driver busy-polls for `spin` before it sleeps; see [`crate::Builder::spin`].
-pub(crate) fn start(config: SessionConfig, spin: Duration) -> (CallSender, impl Future<Output = ()> + Send + 'static) {
+pub(crate) fn start(
+    config: SessionConfig,
+    dialer: Dialer,
+    spin: Duration,
+) -> (CallSender, impl Future<Output = ()> + Send + 'static) {
     let (calls, receiver) = call_queue::channel();
     let driver = Driver {
         session: Session::new(config, clock::now(), rand::random()),
         receiver,
+        dialer,
         sockets: BTreeMap::new(),
         actions: Actions::default(),
         spin,
@@ -69,6 +75,7 @@ fn overdue(calls: usize, elapsed_ns: u64) -> usize {
 struct Driver {
     session: Session,
     receiver: CallReceiver,
+    dialer: Dialer,
     sockets: BTreeMap<ConnKey, Socket>,
     actions: Actions,
     spin: Duration,
@@ -204,7 +211,8 @@ impl Driver {
         self.session.poll(now, rand::random(), &mut actions);
         for (key, address, hello) in actions.connect.drain(..) {
             tracing::debug!(conn = key.0, %address, "connecting");
-            self.sockets.insert(key, Socket::connect(address, hello, self.receiver.socket_waker(key)));
+            self.sockets
+                .insert(key, Socket::connect(self.dialer.clone(), address, hello, self.receiver.socket_waker(key)));
         }
         for (key, bytes) in actions.send.drain(..) {
             self.send(now, key, bytes);

@@ -78,7 +78,7 @@ pub use builder::Builder;
 pub use client::Client;
 pub use options::CallOptions;
 pub use ringkv_session::{
-    Advice, Cause, Error, Failure, KeyspaceId, LatencyBreakdown, MultiGetResults, NodeId, Outcome, ReadLevel,
+    Address, Advice, Cause, Error, Failure, KeyspaceId, LatencyBreakdown, MultiGetResults, NodeId, Outcome, ReadLevel,
     SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,
 };
 pub use ringkv_wire::ring::topology::ClusterMap;

@@ -1,19 +1,20 @@
 //! A non-blocking TCP connection to a store.
 //!
 //! The driver reads and writes every socket directly, because a task and a channel per connection would cost more than
-//! the I/O they hand over. Only the connect and the handshake run in a separate task.
+//! the I/O they hand over. Only the lookup, the connect and the handshake run in a separate task.
 
 use crate::call_queue::{ConnectResult, SocketWaker};
 use bytes::{Buf, Bytes, BytesMut};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_net::Dialer;
+use ringkv_wire::address::Address;
+use ringkv_wire::hello::Hello;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
@@ -48,9 +49,9 @@ impl Drop for Socket {
 
 impl Socket {
     /// Spawns a task that connects, performs the handshake and reports to `notifier`. The session enforces the timeout.
-    pub fn connect(to: SocketAddr, hello: Hello, notifier: Arc<SocketWaker>) -> Socket {
+    pub fn connect(dialer: Dialer, to: Address, hello: Hello, notifier: Arc<SocketWaker>) -> Socket {
         let waker = Waker::from(notifier.clone());
-        let connecting = tokio::spawn(async move { notifier.connected(open(to, &hello).await) });
+        let connecting = tokio::spawn(async move { notifier.connected(open(&dialer, &to, hello).await) });
         Socket { connecting, stream: None, waker, read: BytesMut::new(), unsent: VecDeque::new(), unsent_bytes: 0 }
     }
 
@@ -117,16 +118,11 @@ impl Socket {
     }
 }
 
-async fn open(to: SocketAddr, hello: &Hello) -> ConnectResult {
-    let mut stream = TcpStream::connect(to).await?;
-    stream.set_nodelay(true)?;
+async fn open(dialer: &Dialer, to: &Address, hello: Hello) -> ConnectResult {
+    let (stream, reply) = dialer.dial(to, hello).await.map_err(io::Error::other)?;
     if let Err(error) = set_tcp_user_timeout(&stream, USER_TIMEOUT_MS) {
         tracing::debug!(%to, %error, "cannot set TCP_USER_TIMEOUT; only attempt timeouts will detect a dead store");
     }
-    stream.write_all(&hello.encode()).await?;
-    let mut reply = [0; HELLO_BYTES];
-    stream.read_exact(&mut reply).await?;
-    let reply = Hello::decode(&reply).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     Ok((reply, stream))
 }
 
@@ -136,6 +132,7 @@ mod tests {
     use crate::call_queue;
     use ringkv_session::ConnKey;
     use std::time::Duration;
+    use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
     /// Returns both ends of a connection, and the queue that receives the socket's wake-ups.

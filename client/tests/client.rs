@@ -230,6 +230,37 @@ async fn connect_fails_without_a_reachable_seed() {
     assert_eq!((error.outcome(), error.advice()), (Outcome::NotApplied, Advice::Retry), "{error}");
 }
 
+#[tokio::test]
+async fn malformed_seed_is_rejected() {
+    let error = Client::builder().seeds(["127.0.0.1:1", "db1"]).connect().await.expect_err("db1 has no port");
+    assert!(matches!(&error, Error::Seed(text) if text.contains("\"db1\": the port is missing")), "{error}");
+}
+
+#[tokio::test]
+async fn named_seed_and_unlimited_timeouts_work() {
+    let fake = FakeCluster::start().await;
+    let builder = Client::builder().seeds([fake.seeds()[0].replace("127.0.0.1", "localhost")]);
+    let builder = builder.connect_timeout(Duration::MAX).call_timeout(Duration::MAX).attempt_timeout(Duration::MAX);
+    builder.connect().await.expect("connect").put("key", "1").await.expect("put");
+}
+
+#[tokio::test]
+async fn seed_with_another_protocol_version_is_reported() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
+    let builder = Client::builder().seeds([listener.local_addr().expect("local address")]);
+    tokio::spawn(async move {
+        let hello = ringkv_wire::hello::Hello::client(Default::default(), Default::default());
+        let reply = ringkv_wire::hello::Hello { versions: (99, 99), ..hello }.encode();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(&reply).await;
+            let _ = stream.read_exact(&mut [0; ringkv_wire::hello::HELLO_BYTES]).await;
+        }
+    });
+    let error = builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("the versions differ");
+    assert!(error.to_string().contains("the peer uses protocol version 99"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_the_last_clone_closes_connections() {
     let (fake, client) = connected().await;

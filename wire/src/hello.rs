@@ -165,11 +165,12 @@ impl Hello {
             return Err(WireError::BadMagic { got: layout.magic.get() });
         }
         check_crc("hello", layout.crc.get(), crc32c::crc32c(&bytes[..92]))?;
-        check_zeros(&layout.zero)?;
         let versions = (layout.version_low.get(), layout.version_high.get());
         if !(versions.0 <= limits::VERSION && limits::VERSION <= versions.1) {
             return Err(WireError::UnsupportedVersion { got: versions.1 });
         }
+        // Another version may use the reserved bytes, so the version check comes first.
+        check_zeros(&layout.zero)?;
         if layout.flags != 0 {
             return Err(WireError::InvalidValue { what: "hello flags", got: u64::from(layout.flags) });
         }

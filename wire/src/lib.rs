@@ -3,6 +3,7 @@
 //! `wire/PROTOCOL.md` is the specification, and comments cite its sections. Const assertions and golden tests check
 //! every layout against it. This crate performs no I/O and uses no runtime, clock or randomness.
 
+pub mod address;
 pub mod codec;
 pub mod entry;
 pub mod frame;

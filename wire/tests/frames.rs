@@ -7,6 +7,8 @@ use ringkv_wire::frame::{Decoder, FRAME_HEADER_BYTES, Kind, Message, encode, enc
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::limits;
 
+const VERSION: u8 = limits::VERSION as u8;
+
 /// Builds a frame with valid checksums and arbitrary header fields.
 fn frame(version: u8, kind: u8, flags: u8, message_bytes: u32, id: u64, body: &[u8]) -> Vec<u8> {
     let mut out = b"RKVF".to_vec();
@@ -113,53 +115,72 @@ fn interleaved_chunks_are_reassembled() {
 #[test]
 fn invalid_chunk_sequences_are_rejected() {
     let assert_rejected = |what: &str, frames: &[Vec<u8>]| assert!(feed(frames).is_err(), "{what}");
-    assert_rejected("continuation without a first chunk", &[frame(2, 1, 2, 4, 9, b"abcd")]);
-    assert_rejected("duplicate first chunk", &[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 1, 1, 8, 9, b"abcd")]);
-    assert_rejected("first chunk contains the whole message", &[frame(2, 1, 1, 4, 9, b"abcd")]);
-    assert_rejected("empty first chunk", &[frame(2, 1, 1, 4, 9, b"")]);
-    assert_rejected("empty middle chunk", &[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 1, 3, 8, 9, b"")]);
-    assert_rejected("more bytes than announced", &[frame(2, 1, 1, 6, 9, b"abcd"), frame(2, 1, 2, 6, 9, b"abcd")]);
-    assert_rejected("fewer bytes than announced", &[frame(2, 1, 1, 9, 9, b"abcd"), frame(2, 1, 2, 9, 9, b"abcd")]);
-    assert_rejected("last chunk has the more flag", &[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 1, 3, 8, 9, b"abcd")]);
-    assert_rejected("kind changes between chunks", &[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 3, 2, 8, 9, b"abcd")]);
-    assert_rejected("length changes between chunks", &[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 1, 2, 9, 9, b"abcd")]);
-    assert_rejected("unknown flag", &[frame(2, 1, 4, 4, 9, b"abcd")]);
-    assert_rejected("single frame with a wrong message length", &[frame(2, 1, 0, 5, 9, b"abcd")]);
-    assert_rejected("unknown kind", &[frame(2, 99, 0, 4, 9, b"abcd")]);
+    assert_rejected("continuation without a first chunk", &[frame(VERSION, 1, 2, 4, 9, b"abcd")]);
+    assert_rejected(
+        "duplicate first chunk",
+        &[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 1, 1, 8, 9, b"abcd")],
+    );
+    assert_rejected("first chunk contains the whole message", &[frame(VERSION, 1, 1, 4, 9, b"abcd")]);
+    assert_rejected("empty first chunk", &[frame(VERSION, 1, 1, 4, 9, b"")]);
+    assert_rejected("empty middle chunk", &[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 1, 3, 8, 9, b"")]);
+    assert_rejected(
+        "more bytes than announced",
+        &[frame(VERSION, 1, 1, 6, 9, b"abcd"), frame(VERSION, 1, 2, 6, 9, b"abcd")],
+    );
+    assert_rejected(
+        "fewer bytes than announced",
+        &[frame(VERSION, 1, 1, 9, 9, b"abcd"), frame(VERSION, 1, 2, 9, 9, b"abcd")],
+    );
+    assert_rejected(
+        "last chunk has the more flag",
+        &[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 1, 3, 8, 9, b"abcd")],
+    );
+    assert_rejected(
+        "kind changes between chunks",
+        &[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 3, 2, 8, 9, b"abcd")],
+    );
+    assert_rejected(
+        "length changes between chunks",
+        &[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 1, 2, 9, 9, b"abcd")],
+    );
+    assert_rejected("unknown flag", &[frame(VERSION, 1, 4, 4, 9, b"abcd")]);
+    assert_rejected("single frame with a wrong message length", &[frame(VERSION, 1, 0, 5, 9, b"abcd")]);
+    assert_rejected("unknown kind", &[frame(VERSION, 99, 0, 4, 9, b"abcd")]);
     assert_eq!(feed(&[frame(1, 1, 0, 4, 9, b"abcd")]), Err(WireError::UnsupportedVersion { got: 1 }));
-    let joined = feed(&[frame(2, 1, 1, 8, 9, b"abcd"), frame(2, 1, 2, 8, 9, b"efgh")]).expect("valid chunks");
+    let joined =
+        feed(&[frame(VERSION, 1, 1, 8, 9, b"abcd"), frame(VERSION, 1, 2, 8, 9, b"efgh")]).expect("valid chunks");
     assert_eq!(joined[0].body, Bytes::from_static(b"abcdefgh"));
 }
 
 #[test]
 fn oversized_frame_is_rejected_from_its_header() {
-    let mut long = frame(2, 1, 0, 0, 1, b"");
+    let mut long = frame(VERSION, 1, 0, 0, 1, b"");
     let body_bytes = (limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES + 1) as u32;
     long[8..12].copy_from_slice(&body_bytes.to_le_bytes());
     let crc = crc32c::crc32c(&long[..28]).to_le_bytes();
     long[28..32].copy_from_slice(&crc);
     assert!(matches!(feed(&[long]), Err(WireError::LimitExceeded { what: "frame body bytes", .. })));
-    let message = frame(2, 1, 1, limits::MESSAGE_BYTES_MAX as u32 + 1, 1, b"a");
+    let message = frame(VERSION, 1, 1, limits::MESSAGE_BYTES_MAX as u32 + 1, 1, b"a");
     assert!(matches!(feed(&[message]), Err(WireError::LimitExceeded { what: "message bytes", .. })));
 }
 
 #[test]
 fn partial_messages_are_limited_in_bytes_and_count() {
     let mut decoder = Decoder::new(1000);
-    decoder.feed(&frame(2, 1, 1, 600, 1, b"a"));
+    decoder.feed(&frame(VERSION, 1, 1, 600, 1, b"a"));
     assert_eq!(decoder.next(), Ok(None));
-    decoder.feed(&frame(2, 1, 1, 600, 2, b"a"));
+    decoder.feed(&frame(VERSION, 1, 1, 600, 2, b"a"));
     assert!(matches!(decoder.next(), Err(WireError::LimitExceeded { what: "partial message bytes", .. })));
 
-    let many: Vec<_> = (0..65).map(|id| frame(2, 1, 1, 2, id, b"a")).collect();
+    let many: Vec<_> = (0..65).map(|id| frame(VERSION, 1, 1, 2, id, b"a")).collect();
     assert!(feed(&many[..64]).is_ok());
     assert!(matches!(feed(&many), Err(WireError::LimitExceeded { what: "partial messages", .. })));
 
     // A completed message releases its share of the budget.
     let mut decoder = Decoder::new(10);
     for id in 0..100 {
-        decoder.feed(&frame(2, 1, 1, 8, id, b"abcd"));
-        decoder.feed(&frame(2, 1, 2, 8, id, b"efgh"));
+        decoder.feed(&frame(VERSION, 1, 1, 8, id, b"abcd"));
+        decoder.feed(&frame(VERSION, 1, 2, 8, id, b"efgh"));
         assert!(decoder.next().expect("within the budget").is_some());
     }
 }

@@ -2,6 +2,7 @@
 //! K/N of the K replicas when one of N nodes joins or leaves.
 
 use proptest::prelude::*;
+use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Position, StoreId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::placement::Ring;
@@ -9,14 +10,11 @@ use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
 use std::collections::BTreeMap;
 
 fn member(id: u32, stores: usize) -> Member {
-    let address = |port: usize| ([127, 0, 0, 1], (7000 + port) as u16).into();
-    Member {
-        id: NodeId(id),
-        address: address(0),
-        weight: 100,
-        rack: String::new(),
-        stores: (1..=stores).map(address).collect(),
-    }
+    Member::new(NodeId(id), address(&format!("db{id}:7000")), stores as u16)
+}
+
+fn address(text: &str) -> Address {
+    text.parse().expect("a valid address")
 }
 
 fn map_of(members: &[Member], replicas: u8, shard_bits: u8) -> ClusterMap {
@@ -33,7 +31,7 @@ fn uniform_members(nodes: std::ops::RangeInclusive<u32>) -> Vec<Member> {
 fn loads(map: &ClusterMap) -> BTreeMap<StoreId, (usize, usize)> {
     let mut loads = BTreeMap::new();
     for node in &map.nodes {
-        loads.extend((0..node.stores.len()).map(|s| (StoreId::new(node.id.0, s as u16), (0, 0))));
+        loads.extend(node.store_ids().map(|store| (store, (0, 0))));
     }
     for shard in &map.shards {
         for (at, replica) in shard.replicas.iter().enumerate() {
@@ -175,7 +173,8 @@ fn key_maps_to_the_shard_that_owns_its_hash_range() {
     }
     assert!(map.shard_of(KeyspaceId(2), b"a").is_none());
     assert_eq!(map.shards_on(StoreId::new(1, 0)).count(), 8);
-    assert_eq!(map.address(StoreId::new(2, 1)), Some(([127, 0, 0, 1], 7002).into()));
+    assert_eq!(map.address(StoreId::new(2, 1)), Some(&address("db2:7000")));
+    assert_eq!(map.client_address(StoreId::new(2, 1)), Some(&address("db2:7000")));
     assert_eq!(map.address(StoreId::new(2, 2)), None);
     assert_eq!(map.address(StoreId::new(4, 0)), None);
 }
@@ -192,7 +191,8 @@ fn shards_have_no_replicas_without_usable_nodes() {
 fn cluster_map_encoding_round_trips() {
     let mut members = uniform_members(1..=4);
     members[0].rack = "süd".into();
-    members[1].address = "[2001:db8::1]:7000".parse().expect("a valid address");
+    members[1].address = address("[2001:db8::1]:7000");
+    members[2].client_address = Some(address("10.0.0.1:17000"));
     let mut map = map_of(&members, 3, 5);
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(2), name: "p".into(), pool: 1, routing: Routing::Prefix(b'/') });
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(3), name: "t".into(), pool: 1, routing: Routing::HashTag });
@@ -219,11 +219,11 @@ fn cluster_map_encoding_round_trips() {
 fn settings_digest_ignores_addresses() {
     let mut members = uniform_members(1..=3);
     let digest = map_of(&members, 3, 4).settings_digest();
-    members[0].address = ([10, 0, 0, 1], 1).into();
-    members[2].stores[1] = ([10, 0, 0, 1], 2).into();
+    members[0].address = address("10.0.0.1:1");
+    members[2].client_address = Some(address("outside:2"));
     assert_eq!(map_of(&members, 3, 4).settings_digest(), digest);
     assert_ne!(map_of(&members, 2, 4).settings_digest(), digest);
-    members[0].stores.pop();
+    members[0].stores -= 1;
     assert_ne!(map_of(&members, 3, 4).settings_digest(), digest);
 }
 

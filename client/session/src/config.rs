@@ -1,14 +1,15 @@
 //! Session configuration.
 
+use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClientId, Now};
 use ringkv_wire::msg::client::ReadLevel;
-use std::net::SocketAddr;
 
 /// The settings of a [`crate::Session`], fixed at creation.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
-    /// Addresses of any nodes or stores. The first seed that replies provides the cluster map.
-    pub seeds: Vec<SocketAddr>,
+    /// Addresses of any nodes. The first seed that replies provides the cluster map. The session returns to the seeds
+    /// whenever it has no open connection.
+    pub seeds: Vec<Address>,
     /// The ID of this session in the stores' session tables. Must be 128 fresh random bits for each session.
     pub client: ClientId,
     /// Default timeout of a call in milliseconds, including retries.
@@ -36,7 +37,7 @@ pub struct SessionConfig {
 
 impl SessionConfig {
     /// Creates a configuration with the default settings.
-    pub fn new(seeds: Vec<SocketAddr>, client: ClientId) -> SessionConfig {
+    pub fn new(seeds: Vec<Address>, client: ClientId) -> SessionConfig {
         SessionConfig {
             seeds,
             client,

@@ -9,7 +9,6 @@ use ringkv_wire::frame::Decoder;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 
 /// Identifies a connection within its session. Keys are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,8 +20,8 @@ pub(crate) struct Conn {
     pub store: Option<StoreId>,
     /// The store's cluster, known after the handshake.
     pub cluster: ClusterId,
-    /// The seed's address, if the connection was opened to fetch the cluster map.
-    pub seed: Option<SocketAddr>,
+    /// Whether the connection was opened to fetch the cluster map, and has not joined its store's pool.
+    pub is_seed: bool,
     pub open: bool,
     /// The time at which an unfinished connect or handshake is abandoned.
     pub connect_deadline_ns: u64,
@@ -103,8 +102,8 @@ impl Conns {
         Conns { table: BTreeMap::new(), stores: BTreeMap::new(), last_key: 0 }
     }
 
-    /// Adds a connection in the connecting state.
-    pub fn add(&mut self, store: Option<StoreId>, seed: Option<SocketAddr>, connect_deadline_ns: u64) -> ConnKey {
+    /// Adds a connection in the connecting state. `store` is `None` for a seed.
+    pub fn add(&mut self, store: Option<StoreId>, connect_deadline_ns: u64) -> ConnKey {
         self.last_key += 1;
         let key = ConnKey(self.last_key);
         // Allow a partial reply of maximum size for each of the up to 64 requests in flight. The decoder allocates
@@ -113,7 +112,7 @@ impl Conns {
         let conn = Conn {
             store,
             cluster: ClusterId::default(),
-            seed,
+            is_seed: store.is_none(),
             open: false,
             connect_deadline_ns,
             decoder,

@@ -23,8 +23,9 @@ pub enum Error {
         /// The length of the value.
         bytes: usize,
     },
-    /// No seed was given, or none resolves to an address. Holds the seeds, separated by commas.
-    #[error("cannot resolve any of the seeds {0:?}; specify at least one valid host:port")]
+    /// No seed was given, a seed is not a valid `host:port`, or no seed has a name that resolves to a node with this
+    /// client's protocol version. Holds the explanation.
+    #[error("cannot use the seeds: {0}")]
     Seed(String),
     /// The cluster map has no keyspace with this name or ID. Nothing was sent.
     #[error("keyspace {0} does not exist in the cluster")]

@@ -41,6 +41,7 @@ pub use session::{Actions, Session};
 pub use stats::queue_depths::QueueDepths;
 pub use stats::{LatencyBreakdown, SessionStats};
 
+pub use ringkv_wire::address::Address;
 pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;
 pub use ringkv_wire::status::{Outcome, Status};

@@ -22,6 +22,7 @@ use crate::stats::SessionStats;
 use bytes::Bytes;
 use discovery::MapState;
 use requests::{Request, ShardState};
+use ringkv_wire::address::Address;
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
@@ -30,7 +31,6 @@ use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::{ClusterMap, ShardLocator};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_with;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Minimum interval between purges of the queued keys of cancelled or expired calls.
@@ -45,9 +45,9 @@ const KEY_OVERHEAD_BYTES: usize = 128;
 /// The output of [`Session::poll`]. The driver carries out the lists in field order and empties them.
 #[derive(Debug, Default)]
 pub struct Actions {
-    /// Connections to open. Connect to the address, send the [`Hello`] and wait for the peer's `Hello`. Then call
+    /// Connections to open. Resolve the address, connect, send the [`Hello`] and wait for the peer's `Hello`. Then call
     /// [`Session::opened`], or [`Session::closed`] on failure.
-    pub connect: Vec<(ConnKey, SocketAddr, Hello)>,
+    pub connect: Vec<(ConnKey, Address, Hello)>,
     /// Bytes to send, in order, on open connections.
     pub send: Vec<(ConnKey, Bytes)>,
     /// Connections to close or to stop connecting. The session has already removed them and needs no report.
@@ -296,12 +296,13 @@ impl Session {
 
     /// Reports that a connection is established and that the peer replied with `hello`.
     ///
-    /// The session closes the connection if the peer rejected the handshake, has an incompatible protocol version, or
-    /// belongs to another cluster. In another cluster, the same IDs would refer to different stores.
+    /// The session closes the connection if the peer rejected the handshake, has an incompatible protocol version, is
+    /// not the requested store, or belongs to another cluster. There, the same IDs would refer to different stores.
     pub fn opened(&mut self, now: Now, key: ConnKey, hello: &Hello) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let foreign = self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster);
-        if hello.status != HandshakeStatus::Accepted || !hello.is_version_compatible() || foreign {
+        let wrong_store = conn.store.is_some_and(|store| store != hello.from);
+        if hello.status != HandshakeStatus::Accepted || !hello.is_version_compatible() || foreign || wrong_store {
             if matches!(hello.status, HandshakeStatus::WrongCluster | HandshakeStatus::WrongStore) {
                 self.map.mark_stale(now);
             }
@@ -309,13 +310,13 @@ impl Session {
             return;
         }
         (conn.open, conn.last_received_ns, conn.cluster) = (true, now.boot_ns, hello.cluster);
-        if conn.seed.is_some() && hello.from.node.0 != 0 {
+        if conn.is_seed && hello.from.node.0 != 0 {
             conn.store = Some(hello.from);
         }
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
             (reach.failures, reach.retry_ns) = (0, 0);
         }
-        if conn.seed.is_some() && self.map.current.is_some() {
+        if conn.is_seed && self.map.current.is_some() {
             self.keep_or_close_seed(key);
         }
         self.expedite_map_refresh(now);

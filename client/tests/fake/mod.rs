@@ -81,8 +81,7 @@ impl FakeCluster {
         for id in 1..=3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
             let address = listener.local_addr().expect("local address");
-            let stores = vec![address];
-            members.push(Member { id: NodeId(id), address, weight: 100, rack: String::new(), stores });
+            members.push(Member::new(NodeId(id), address.into(), 1));
             listeners.push(listener);
         }
         let keyspace =

@@ -6,9 +6,9 @@ mod parse;
 
 pub use file::PoolConfig;
 pub use flags::Flags;
-pub use parse::store_addresses;
 
 use ringkv_shard::config::StoreLimits;
+use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::ring::shard_count::SHARD_BITS_MAX;
 use ringkv_wire::ring::topology::{KeyspaceInfo, Member};
@@ -18,6 +18,12 @@ use std::time::Duration;
 
 /// Maximum length of a keyspace or rack name. The cluster map's encoding sets this limit.
 const NAME_BYTES_MAX: usize = 255;
+/// Maximum number of stores of one node.
+const STORES_MAX: u16 = 1024;
+/// The defaults of a node without members and seeds. A member of a larger cluster must state these settings.
+const STANDALONE_NODE: u32 = 1;
+const STANDALONE_LISTEN: &str = "127.0.0.1:7400";
+const STANDALONE_DATA_DIR: &str = "ringkv-data";
 
 /// An invalid configuration, with a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -64,8 +70,12 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The ID of this node, at least 1.
     pub node: NodeId,
-    /// The address of the common port. Store `i` listens on port + 1 + `i`, unless the member list sets its address.
+    /// The local IP address and port to bind. All stores share this port.
     pub listen: SocketAddr,
+    /// The address at which others reach this node. If `None`, the member entry or else `listen` gives it.
+    pub advertise: Option<Address>,
+    /// The address at which clients reach this node, if it differs from the one for other nodes.
+    pub advertise_client: Option<Address>,
     /// The number of stores. It is fixed at the first boot; if `None`, the member entry or the data directory sets it.
     pub stores: Option<u16>,
     /// The core threads. `None` means one per allowed CPU.
@@ -77,7 +87,7 @@ pub struct Config {
     /// The requested I/O backend.
     pub io_backend: IoBackendChoice,
     /// The nodes to fetch the cluster map from if `members` is empty.
-    pub seeds: Vec<SocketAddr>,
+    pub seeds: Vec<Address>,
     /// Whether the node may listen on a non-loopback address, although traffic is not encrypted.
     pub insecure: bool,
     /// Whether the node shuts down when standard input closes.
@@ -114,19 +124,13 @@ impl Config {
         if self.node.0 == 0 {
             return invalid("the node id must be at least 1".into());
         }
-        if !self.insecure && !self.listen.ip().is_loopback() {
-            return invalid(format!(
-                "refusing to listen on {}: there is no encryption or authentication, so any client that can connect \
-                 can read and write; listen on 127.0.0.1 or pass --insecure",
-                self.listen
-            ));
+        self.validate_addresses()?;
+        if self.members.iter().any(|m| m.id.0 == 0) {
+            return invalid("a member's id must be at least 1".into());
         }
-        if self.listen.port() == 0 {
-            return invalid("listen needs a port other than 0, so that clients and peers can find the node".into());
-        }
-        if let Some(stores) = self.stores.filter(|_| self.members.is_empty()) {
-            // Check the store count now, before it is recorded in a new data directory.
-            store_addresses(self.listen, stores)?;
+        let mut store_counts = self.members.iter().map(|m| m.stores).chain(self.stores);
+        if let Some(stores) = store_counts.find(|stores| !(1..=STORES_MAX).contains(stores)) {
+            return invalid(format!("a node must have 1 to {STORES_MAX} stores, not {stores}"));
         }
         if !self.members.is_empty() {
             if self.cluster.is_none() {
@@ -163,6 +167,34 @@ impl Config {
         }
         Ok(())
     }
+
+    fn validate_addresses(&self) -> Result<(), ConfigError> {
+        let (listen, invalid) = (self.listen, |message: String| Err(ConfigError(message)));
+        if !self.insecure && !listen.ip().is_loopback() {
+            return invalid(format!(
+                "refusing to listen on {listen}: there is no encryption or authentication, so any client that can \
+                 connect can read and write; listen on 127.0.0.1 or pass --insecure"
+            ));
+        }
+        if listen.port() == 0 {
+            return invalid("listen needs a port other than 0, so that clients and peers can find the node".into());
+        }
+        let is_standalone = self.members.is_empty() && self.seeds.is_empty();
+        if is_standalone && self.advertise.is_none() && Address::from(listen).is_wildcard() {
+            return invalid(format!(
+                "clients cannot connect to the wildcard address {listen}; pass --advertise HOST:PORT with the address \
+                 at which they reach this node"
+            ));
+        }
+        let of_members = self.members.iter().flat_map(|m| std::iter::once(&m.address).chain(&m.client_address));
+        match of_members.chain(&self.advertise).chain(&self.advertise_client).find(|address| address.is_wildcard()) {
+            Some(wildcard) => invalid(format!(
+                "cannot advertise {wildcard}: only listen may be a wildcard; use the name or IP address at which \
+                 others reach the node"
+            )),
+            None => Ok(()),
+        }
+    }
 }
 
 fn check_unique<T: Ord + std::fmt::Display>(what: &str, ids: impl Iterator<Item = T>) -> Result<(), ConfigError> {
@@ -174,15 +206,21 @@ fn check_unique<T: Ord + std::fmt::Display>(what: &str, ids: impl Iterator<Item 
     }
 }
 
+fn required<T>(flag: &str, value: Option<T>, default: Option<T>) -> Result<T, ConfigError> {
+    let missing = || ConfigError(format!("{flag} is missing: pass --{flag} or set it in the --config file"));
+    value.or(default).ok_or_else(missing)
+}
+
 /// Merges the flags over the file and fills in defaults. A list given by flags replaces the file's list.
 fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigError> {
-    let missing = |what: &str| ConfigError(format!("{what} is missing: pass --{what} or set it in the --config file"));
     let text = |flag: Option<String>, in_file: Option<String>| flag.or(in_file);
-    let listen = flags.listen.or(file.listen).ok_or_else(|| missing("listen"))?;
+    let seeds = if flags.seeds.is_empty() { file.seeds } else { flags.seeds };
     let members = match flags.member.is_empty() {
         false => flags.member.iter().map(|m| parse::member(m)).collect::<Result<Vec<_>, _>>()?,
         true => file.member.into_iter().map(file::MemberEntry::resolve).collect::<Result<Vec<_>, _>>()?,
     };
+    let standalone = members.is_empty() && seeds.is_empty();
+    let default_listen = standalone.then(|| STANDALONE_LISTEN.to_owned());
     let mut pools = file.pool;
     if pools.is_empty() {
         pools.push(PoolConfig { id: 1, replicas: 3, shard_bits: None });
@@ -198,9 +236,17 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         keyspaces.push(file::default_keyspace(pools[0].id));
     }
     Ok(Config {
-        data_dir: flags.data_dir.or(file.data_dir).ok_or_else(|| missing("data-dir"))?,
-        node: NodeId(flags.node_id.or(file.node).ok_or_else(|| missing("node-id"))?),
-        listen,
+        data_dir: required(
+            "data-dir",
+            flags.data_dir.or(file.data_dir),
+            standalone.then(|| STANDALONE_DATA_DIR.into()),
+        )?,
+        node: NodeId(required("node-id", flags.node_id.or(file.node), standalone.then_some(STANDALONE_NODE))?),
+        listen: parse::listen(&required("listen", text(flags.listen, file.listen), default_listen)?)?,
+        advertise: text(flags.advertise, file.advertise).map(|a| parse::address("advertise", &a)).transpose()?,
+        advertise_client: text(flags.advertise_client, file.advertise_client)
+            .map(|a| parse::address("advertise-client", &a))
+            .transpose()?,
         stores: flags.stores.or(file.stores),
         cores: match (text(flags.cores, None), file.cores) {
             (Some(flag), _) => Some(parse::cores(&flag)?),
@@ -211,7 +257,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         spin: Duration::from_micros(flags.spin_us.or(file.spin_us).unwrap_or(0)),
         io_backend: text(flags.io_backend, file.io_backend)
             .map_or(Ok(IoBackendChoice::Auto), |b| parse::io_backend(&b))?,
-        seeds: if flags.seeds.is_empty() { file.seeds } else { flags.seeds },
+        seeds: seeds.iter().map(|seed| parse::address("seeds", seed)).collect::<Result<_, _>>()?,
         insecure: flags.insecure || file.insecure,
         exit_on_stdin_close: flags.exit_on_stdin_close,
         cluster: text(flags.cluster, file.cluster).map(|c| parse::cluster(&c)).transpose()?,

@@ -22,7 +22,7 @@ pub enum NodeError {
         /// The OS error.
         source: io::Error,
     },
-    /// A core thread, the main thread's runtime or the common port cannot be started.
+    /// A core thread, the main thread's runtime or the listener cannot be started.
     #[error("cannot start {what}: {source}")]
     Start {
         /// The component that failed to start.

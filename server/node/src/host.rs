@@ -4,6 +4,7 @@
 //! over [`Host`], so there is no dynamic dispatch. The other modules here are shared by both backends.
 
 pub mod core_thread;
+pub mod dial;
 pub mod epoll;
 pub mod glommio;
 pub mod listener;

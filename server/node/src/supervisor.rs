@@ -1,7 +1,8 @@
-//! The main thread of a running node: it serves the common port, handles signals and coordinates shutdown.
+//! The main thread of a running node: it accepts and opens connections, handles signals and coordinates shutdown.
 //!
-//! The supervisor reads the hello of each connection to the common port and hands the socket to a store's core. SIGTERM
-//! or SIGINT starts a graceful shutdown. A second signal, or a timeout of 10 s, ends the wait for the stores.
+//! The supervisor reads the hello of each connection to the node's port and hands the socket to a store's core. Its
+//! runtime also runs the stores' dials. SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of
+//! 10 s, ends the wait for the stores.
 
 use crate::boot::plan::CorePlan;
 use crate::data_dir::DataDir;
@@ -17,30 +18,33 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::LocalSet;
 
 /// How long the stores may take to shut down. Durability does not depend on a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of connections that wait for one core. A stalled core would otherwise use up all file descriptors.
+const HANDOVERS_MAX: usize = 1024;
 
 /// Supervises a node whose cores have been started.
 pub struct Supervisor {
     /// The data directory, which stays locked until the supervisor returns.
     pub dir: DataDir,
-    /// The non-blocking listener of the common port.
-    pub common_listener: TcpListener,
+    /// The non-blocking listener of the node's port.
+    pub listener: TcpListener,
     /// The assignment of stores to cores.
     pub cores: Vec<CorePlan>,
     /// The mailbox of each core, in the order of `cores`.
     pub mailboxes: Vec<Mailbox<CoreMessage>>,
-    /// The connection limits. Only `handshakes_max` applies to the common port.
+    /// The connection limits. Only `handshakes_max` applies to the listener.
     pub limits: ConnLimits,
     /// Whether the node shuts down when standard input closes.
     pub exit_on_stdin_close: bool,
 }
 
-/// Hands connections from the common port to stores.
+/// Hands accepted connections to stores.
 struct Dispatcher {
     /// The mailbox of each store's core, indexed by store number.
     stores: Vec<Mailbox<CoreMessage>>,
@@ -65,9 +69,14 @@ impl Dispatcher {
 
     fn dispatch(&self, stream: TcpStream, hello: Hello) {
         let Some(store) = self.pick(&hello) else { return };
+        let mailbox = &self.stores[usize::from(store)];
+        if mailbox.queued() >= HANDOVERS_MAX {
+            tracing::debug!(store, "closing a new connection: the store's core is not taking connections");
+            return;
+        }
         match stream.into_std() {
-            Ok(socket) => self.stores[usize::from(store)].post(CoreMessage::Adopt { store, socket, hello }),
-            Err(e) => tracing::warn!(error = %e, "cannot hand over a connection from the common port"),
+            Ok(socket) => mailbox.post(CoreMessage::Adopt { store, socket, hello }),
+            Err(e) => tracing::warn!(error = %e, "cannot hand over an accepted connection"),
         }
     }
 }
@@ -78,16 +87,15 @@ impl Supervisor {
     /// `opened` and `ended` receive one message per store when it opens and when it exits.
     ///
     /// # Errors
-    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Start`] if the runtime, the
-    /// common port or the signal handlers cannot be set up.
-    pub fn run(self, opened: UnboundedReceiver<u16>, ended: UnboundedReceiver<StoreExit>) -> Result<(), NodeError> {
-        let start = |source| NodeError::Start { what: "the main thread's runtime", source };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build().map_err(start)?;
-        let local = LocalSet::new();
-        let result = local.block_on(&runtime, self.serve(opened, ended));
-        // Do not wait for background threads: one may still be blocked on standard input.
-        runtime.shutdown_background();
-        result
+    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Start`] if the listener or
+    /// the signal handlers cannot be set up.
+    pub fn run(
+        self,
+        runtime: &Runtime,
+        opened: UnboundedReceiver<u16>,
+        ended: UnboundedReceiver<StoreExit>,
+    ) -> Result<(), NodeError> {
+        LocalSet::new().block_on(runtime, self.serve(opened, ended))
     }
 
     fn dispatcher(&self) -> Dispatcher {
@@ -102,16 +110,14 @@ impl Supervisor {
         mut opened: UnboundedReceiver<u16>,
         mut ended: UnboundedReceiver<StoreExit>,
     ) -> Result<(), NodeError> {
-        let start = |source| NodeError::Start { what: "the common port", source };
+        let start = |source| NodeError::Start { what: "the listener", source };
         let dispatcher = Rc::new(self.dispatcher());
         let mut unopened = dispatcher.running.borrow().clone();
-        let common =
-            tokio::net::TcpListener::from_std(self.common_listener.try_clone().map_err(start)?).map_err(start)?;
-        let handshakes_max = self.limits.handshakes_max;
+        let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(start)?;
         let acceptor = dispatcher.clone();
-        let accept_task = tokio::task::spawn_local(listener::accept_loop(common, handshakes_max, move |s, h| {
-            acceptor.dispatch(s, h)
-        }));
+        // The listener also runs during a shutdown, because a leadership transfer may need a new link.
+        let dispatch = move |stream, hello| acceptor.dispatch(stream, hello);
+        tokio::task::spawn_local(listener::accept_loop(socket, self.limits.handshakes_max, dispatch));
         let mut signals = ShutdownSignals::listen(self.exit_on_stdin_close).map_err(start)?;
 
         let (mut last_error, mut stopping) = (String::new(), false);
@@ -125,7 +131,6 @@ impl Supervisor {
                     }
                     tracing::info!("shutting down: {reason}");
                     stopping = true;
-                    accept_task.abort();
                     self.mailboxes.iter().for_each(|mailbox| mailbox.post(CoreMessage::Shutdown));
                     deadline.as_mut().reset(tokio::time::Instant::now() + SHUTDOWN_TIMEOUT);
                 }

@@ -383,8 +383,8 @@ fn dial_reports_opened_or_closed() {
     for kind in available_hosts() {
         let core = TestCore::start(kind, 2, ConnLimits::default());
         let mut client = Client::connect(core.addresses[0]);
-        // Dial another store: both ends report the connection.
-        client.send(Kind::Map, 1, core.addresses[1].to_string().as_bytes()).unwrap();
+        // Dial another store by name: both ends report the connection.
+        client.send(Kind::Map, 1, format!("localhost:{}", core.addresses[1].port()).as_bytes()).unwrap();
         client.receive().unwrap();
         wait_until(|| core.counters.opened.load(Ordering::SeqCst) == 3);
         // Dial a port without a listener.

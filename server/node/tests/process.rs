@@ -45,7 +45,7 @@ fn restarts_with_a_different_core_count() {
     ] {
         let node = Node::start(&env, &["--cores", cores, "--io-backend", io_backend]);
         for store in 0..2 {
-            let (_socket, reply) = handshake(env.store_address(store), StoreId::new(1, store)).unwrap();
+            let (_socket, reply) = handshake(env.address(), StoreId::new(1, store)).unwrap();
             assert_eq!(
                 (reply.status, reply.from),
                 (HandshakeStatus::Accepted, StoreId::new(1, store)),
@@ -60,17 +60,17 @@ fn restarts_with_a_different_core_count() {
 }
 
 #[test]
-fn common_port_reaches_every_store() {
+fn one_port_reaches_every_store() {
     for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(2);
         let node = Node::start(&env, &["--cores", "1", "--io-backend", io_backend]);
         for store in [0, 1] {
-            let (_socket, reply) = handshake(env.common_address(), StoreId::new(1, store)).unwrap();
+            let (_socket, reply) = handshake(env.address(), StoreId::new(1, store)).unwrap();
             assert_eq!((reply.status, reply.from), (HandshakeStatus::Accepted, StoreId::new(1, store)));
         }
-        let (_socket, reply) = handshake(env.common_address(), StoreId::new(0, ANY_STORE)).unwrap();
+        let (_socket, reply) = handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap();
         assert_eq!(reply.status, HandshakeStatus::Accepted);
-        let (_socket, reply) = handshake(env.common_address(), StoreId::new(1, 9)).unwrap();
+        let (_socket, reply) = handshake(env.address(), StoreId::new(1, 9)).unwrap();
         assert_eq!(reply.status, HandshakeStatus::WrongStore);
         let (code, log) = node.terminate();
         assert_eq!(code, 0, "{log}");
@@ -78,18 +78,18 @@ fn common_port_reaches_every_store() {
 }
 
 #[test]
-fn common_port_skips_exited_stores() {
+fn one_port_skips_exited_stores() {
     for io_backend in IO_BACKENDS {
         let env = NodeEnv::new(2);
         let args = ["--cores", "2", "--io-backend", io_backend];
         Node::start(&env, &args).terminate();
         std::fs::remove_dir_all(env.data_dir().join("store-0001/log")).unwrap();
         let node = Node::spawn(&env, &args);
-        while !node.log().contains("store 1 exited") || handshake(env.store_address(0), StoreId::new(1, 0)).is_none() {
+        while !node.log().contains("store 1 exited") || handshake(env.address(), StoreId::new(1, 0)).is_none() {
             std::thread::sleep(Duration::from_millis(20));
         }
         for _ in 0..4 {
-            let (_socket, reply) = handshake(env.common_address(), StoreId::new(0, ANY_STORE)).unwrap();
+            let (_socket, reply) = handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap();
             assert_eq!(reply.from, StoreId::new(1, 0));
         }
     }
@@ -98,15 +98,15 @@ fn common_port_skips_exited_stores() {
 #[test]
 fn a_node_learns_the_members_from_a_seed() {
     let (first, second) = (NodeEnv::new(1), NodeEnv::new(1));
-    let members = [format!("1@{}", first.common_address()), format!("2@{}", second.common_address())];
+    let members = [format!("1@{}", first.address()), format!("2@{}", second.address())];
     let mut args = vec!["--node-id", "1", "--cluster", CLUSTER, "--replicas", "2"];
     members.iter().for_each(|member| args.extend(["--member", member]));
     let one = Node::spawn_as(&first, &args);
-    let seed = first.common_address().to_string();
+    let seed = first.address().to_string();
     let two = Node::spawn_as(&second, &["--node-id", "2", "--seeds", &seed]);
     let mut reply = None;
     for _ in 0..400 {
-        reply = handshake(second.store_address(0), StoreId::new(2, 0)).map(|(_, hello)| hello);
+        reply = handshake(second.address(), StoreId::new(2, 0)).map(|(_, hello)| hello);
         if reply.is_some() {
             break;
         }
@@ -127,7 +127,7 @@ fn a_node_learns_the_members_from_a_seed() {
 fn two_processes_do_not_share_a_directory() {
     let env = NodeEnv::new(1);
     let node = Node::start(&env, &[]);
-    let (code, log) = Node::spawn(&env.with_other_ports(), &[]).wait();
+    let (code, log) = Node::spawn(&env.with_other_port(), &[]).wait();
     assert_eq!(code, 3, "{log}");
     assert!(log.contains("another process"), "{log}");
     node.terminate();
@@ -138,7 +138,7 @@ fn foreign_or_newer_directory_is_rejected() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
     let other = ["--cluster", "ffffffffffffffffffffffffffffffff", "--member"];
-    let member = format!("1@{}", env.common_address());
+    let member = format!("1@{}", env.address());
     let (code, log) = Node::spawn_standalone(&env, &[other[0], other[1], other[2], &member]).wait();
     assert_eq!(code, 3, "{log}");
     assert!(log.contains(CLUSTER) && log.contains("belongs to"), "{log}");
@@ -161,9 +161,12 @@ fn bad_settings_and_used_ports_are_rejected() {
     let (code, log) = Node::spawn_standalone(&env, &["--listen", "0.0.0.0:7000"]).wait();
     assert_eq!(code, 2, "{log}");
     assert!(log.contains("--insecure"), "{log}");
+    let (code, log) = Node::spawn(&env, &["--advertise", "elsewhere:7000"]).wait();
+    assert_eq!(code, 2, "{log}");
+    assert!(log.contains("advertise is elsewhere:7000, but the member list has"), "{log}");
     let (code, log) = Node::spawn_standalone(&env, &["--stores", "0"]).wait();
     assert_eq!((code, env.data_dir().exists()), (2, false), "invalid settings must not create the directory: {log}");
-    let taken = std::net::TcpListener::bind(env.store_address(0)).unwrap();
+    let taken = std::net::TcpListener::bind(env.address()).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
     assert_eq!(code, 1, "{log}");
     assert!(log.contains(&taken.local_addr().unwrap().to_string()), "{log}");
@@ -173,7 +176,7 @@ fn bad_settings_and_used_ports_are_rejected() {
 fn node_survives_fd_exhaustion() {
     let env = NodeEnv::new(1);
     let node = Node::start_with_fd_limit(&env, 64);
-    let idle_conns: Vec<TcpStream> = (0..150).map_while(|_| TcpStream::connect(env.store_address(0)).ok()).collect();
+    let idle_conns: Vec<TcpStream> = (0..150).map_while(|_| TcpStream::connect(env.address()).ok()).collect();
     std::thread::sleep(Duration::from_millis(300));
     let before = node.cpu_ticks();
     std::thread::sleep(Duration::from_millis(700));
@@ -184,7 +187,7 @@ fn node_survives_fd_exhaustion() {
     // Pending handshakes time out within 2 s, which frees their descriptors.
     let mut accepted = false;
     for _ in 0..100 {
-        match handshake(env.store_address(0), StoreId::new(1, 0)) {
+        match handshake(env.address(), StoreId::new(1, 0)) {
             Some((_, reply)) if reply.status == HandshakeStatus::Accepted => {
                 accepted = true;
                 break;

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
-use std::net::SocketAddr;
 
 /// The id of a connection. A host never reuses an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,8 +43,8 @@ pub enum NetEvent {
 /// The runtime environment of one store on one core. A `Host` is a handle that is cheap to clone.
 ///
 /// `server/node` implements it with glommio (io_uring) and with epoll, and `tools/kvsim` with a simulated world. The
-/// host listens on the store's address and reports a connection only after reading its hello. It allows 2 s for the
-/// hello and limits the number of connections that have not sent one.
+/// node has one listener for all its stores. It reads a connection's hello within 2 s, and then passes the connection to
+/// the host of the requested store.
 #[expect(async_fn_in_trait, reason = "a host runs on one thread, so its futures need not be Send")]
 pub trait Host: Clone + 'static {
     /// The disk that holds the store's files.
@@ -59,8 +59,8 @@ pub trait Host: Clone + 'static {
     /// Spawns a task on this core. It runs interleaved with the store's event loop.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
     /// Opens a connection and sends `hello`. The outcome arrives later, as [`NetEvent::Opened`] or
-    /// [`NetEvent::Closed`].
-    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId;
+    /// [`NetEvent::Closed`]. The host resolves a name anew for each call, without blocking the store.
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId;
     /// Queues `bytes` without blocking. They are sent in order, coalesced with the iteration's other output. Does
     /// nothing if the connection is closed.
     fn send(&self, conn: ConnId, bytes: Bytes);

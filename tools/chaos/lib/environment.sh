@@ -48,8 +48,15 @@ disk_create() {
 # all mounts, which would keep the loop disks in use.
 in_net() { local host=$1; shift; nsenter --net="/run/netns/$host" "$@"; }
 
-# Mounts a private /run/netns, so that the namespace names are invisible to the rest of the machine.
-net_init() { mkdir -p /run/netns; mount -t tmpfs -o mode=755 chaos /run/netns; }
+# Mounts a private /run/netns, so that the namespace names are invisible to the rest of the machine, and a private
+# /etc/hosts, which names the nodes n1 to n5.
+net_init() {
+    local i
+    mkdir -p /run/netns
+    mount -t tmpfs -o mode=755 chaos /run/netns
+    { echo "127.0.0.1 localhost"; for i in 1 2 3 4 5; do echo "$subnet.$i n$i"; done; } >"$tmp/hosts"
+    mount --bind "$tmp/hosts" /etc/hosts
+}
 
 # Creates a bridge, and one network namespace attached to it for each node and for the client.
 net_up() {

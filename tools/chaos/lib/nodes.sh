@@ -11,11 +11,11 @@ node_create() {
     mkdir -p "$dir/n$i"
     [ -z "$disks" ] || disk_create "$fs" "$dir/n$i.img" "$dir/n$i"
     {
-        printf 'node = %s\ndata_dir = "%s"\nlisten = "%s:7400"\ninsecure = true\n' "$i" "$dir/n$i/data" "$subnet.$i"
+        printf 'node = %s\ndata_dir = "%s"\nlisten = "0.0.0.0:7400"\ninsecure = true\n' "$i" "$dir/n$i/data"
         printf 'stores = 1\ncores = 1\npin = "none"\nspin_us = 0\n'
         printf 'io_backend = "%s"\ncluster = "%032x"\n' "$io_backend" "$((round_seed + 1))"
         for m in $(seq 1 "$nodes"); do
-            printf '[[member]]\nid = %s\naddress = "%s:7400"\nstores = 1\n' "$m" "$subnet.$m"
+            printf '[[member]]\nid = %s\naddress = "n%s:7400"\nstores = 1\n' "$m" "$m"
         done
         printf '[[pool]]\nid = 1\nreplicas = %s\nshard_bits = 3\n' "$replicas"
         printf '[[keyspace]]\nid = 1\nname = "default"\npool = 1\n'
@@ -65,7 +65,7 @@ disk_fill() {
 }
 disk_free() { rm -f "$dir/n$1"/filler-*; }
 
-seeds() { seq -f "$subnet.%g:7400" -s , 1 "$nodes"; }
+seeds() { seq -f "n%g:7400" -s , 1 "$nodes"; }
 
 # cluster_status [TIMEOUT_MS]: prints the JSON of `kvctl status`. Fails unless the cluster is healthy.
 cluster_status() {

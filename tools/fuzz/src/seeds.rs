@@ -212,15 +212,9 @@ fn snapshots() -> Vec<Vec<u8>> {
 
 fn cluster_map() -> ClusterMap {
     let member = |id: u32| {
-        let address = |port| ([127, 0, 0, 1], port).into();
-        let port = 7_000 + id as u16 * 10;
-        Member {
-            id: NodeId(id),
-            address: address(port),
-            weight: 100,
-            rack: "r".into(),
-            stores: vec![address(port + 1)],
-        }
+        let address = |port| std::net::SocketAddr::from(([127, 0, 0, id as u8], port)).into();
+        let client_address = format!("db{id}.example.com:7400").parse().ok();
+        Member { rack: "r".into(), client_address, ..Member::new(NodeId(id), address(7400), 1) }
     };
     let members = [member(1), member(2), member(3)];
     let keyspaces =

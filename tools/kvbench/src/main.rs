@@ -177,7 +177,7 @@ fn format_second(name: &str, rate: Option<f64>, second: &SecondReport) -> String
 
 /// Describes the cluster for the report. `connections_per_store` is the maximum across all clients.
 fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
-    let stores: usize = map.nodes.iter().map(|node| node.stores.len()).sum();
+    let stores: usize = map.nodes.iter().map(|node| usize::from(node.stores)).sum();
     let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),

@@ -139,7 +139,7 @@ impl StoreStatus {
 pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
     let of_node = |node: &NodeInfo| {
         let id = node.id;
-        (0..node.stores.len() as u16).map(move |store| StoreId { node: id, store }).collect::<Vec<_>>()
+        (0..node.stores).map(move |store| StoreId { node: id, store }).collect::<Vec<_>>()
     };
     map.nodes.iter().flat_map(of_node).collect()
 }

@@ -4,6 +4,7 @@
 //! overlap. Each has a sequential ID and its own RNG stream, so skipping one leaves the kinds and times of the others
 //! unchanged.
 
+mod address;
 mod clock;
 mod disk;
 pub mod id_set;
@@ -27,7 +28,8 @@ const MS: u64 = 1_000_000;
 /// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InjectedFault {
-    /// The fault's position in the seed's sequence of faults, counting skipped ones.
+    /// The fault's position in the seed's sequence of faults, counting skipped ones. An address fault that
+    /// accompanies another fault has the same ID.
     pub id: u32,
     /// The kind of fault.
     pub kind: FaultKind,
@@ -76,12 +78,21 @@ impl FaultInjector {
             if plan.skip_faults.contains(id) {
                 continue;
             }
-            exec.add_to_trace(0xfa17_0000 + kind as u64);
-            self.cluster.events.record(None, Event::Fault(id, kind));
-            self.injected.borrow_mut().push(InjectedFault { id, kind, at_ns: exec.now_ns() });
-            let fault = Fault { injector: self.clone(), kind, rng, until_ns };
-            exec.spawn(self.group, async move { fault.inject().await });
+            self.start(id, kind, rng, until_ns);
+            let rng = SimRng::new(plan.seed, Stream::AddressFault, u64::from(id));
+            if plan.address_faults && rng.ratio(1, 6) {
+                self.start(id, *rng.pick(&FaultKind::ADDRESS), rng, until_ns);
+            }
         }
+    }
+
+    fn start(self: &Rc<FaultInjector>, id: u32, kind: FaultKind, rng: SimRng, until_ns: u64) {
+        let exec = &self.cluster.exec;
+        exec.add_to_trace(0xfa17_0000 + kind as u64);
+        self.cluster.events.record(None, Event::Fault(id, kind));
+        self.injected.borrow_mut().push(InjectedFault { id, kind, at_ns: exec.now_ns() });
+        let fault = Fault { injector: self.clone(), kind, rng, until_ns };
+        exec.spawn(self.group, async move { fault.inject().await });
     }
 
     /// Returns the faults injected so far, in order.
@@ -89,8 +100,8 @@ impl FaultInjector {
         self.injected.borrow().clone()
     }
 
-    /// Cancels all active faults, heals links and disks, and restarts every node that is down or has failed. Clock
-    /// errors and corrupted data remain.
+    /// Cancels all active faults, heals links, names and disks, and restarts every node that is down or has failed.
+    /// Clock errors and corrupted data remain.
     pub fn stop(&self) {
         let cluster = &self.cluster;
         cluster.exec.kill(self.group);
@@ -103,6 +114,8 @@ impl FaultInjector {
             }
         }
         for (n, node) in cluster.nodes.iter().enumerate() {
+            cluster.update_record(n);
+            cluster.set_lookup_failure(n, None);
             node.disk().heal();
             node.latency.set_slow((0, 0));
             node.latency.hang_until(0);
@@ -125,6 +138,8 @@ impl Fault {
             ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault(),
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
             | OldMessages | BadLink | CorruptLink => self.inject_net_fault().await,
+            SwapAddresses => self.swap_addresses().await,
+            FailedLookup => self.fail_lookups().await,
             SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.inject_disk_fault().await,
             CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead => {
                 self.inject_silent_fault()

@@ -67,6 +67,9 @@ pub struct Plan {
     pub workload: Workload,
     /// The enabled fault kinds. If empty, no faults are injected.
     pub faults: Vec<FaultKind>,
+    /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
+    /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
+    pub address_faults: bool,
     /// IDs of faults to skip.
     pub skip_faults: IdSet,
     /// Whether faults outside the fault model are enabled. If so, lease reads and the recovery checks are disabled.
@@ -102,6 +105,7 @@ impl Plan {
             load_ns: options.seconds.unwrap_or(120) * 1_000 * MS,
             workload,
             faults: choose_faults(options, &rng),
+            address_faults: seed % 4 == 3 && options.faults.is_none(),
             skip_faults: options.skip_faults.clone(),
             beyond_fault_model,
             fault_gap_ns: (200 * MS, 1_000 * MS * *rng.pick(&[2, 4, 8])),
@@ -122,6 +126,7 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
     let allowed = FaultKind::value_variants()
         .iter()
         .copied()
+        .filter(|kind| !FaultKind::ADDRESS.contains(kind))
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let selected = allowed.filter(|_| rng.ratio(share, 10)).collect();
     if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
@@ -173,7 +178,8 @@ mod tests {
     fn seeds_cover_every_fault_and_many_cluster_shapes() {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
         for kind in FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model()) {
-            let n = plans.iter().filter(|plan| plan.faults.contains(kind)).count();
+            let is_address = FaultKind::ADDRESS.contains(kind);
+            let n = plans.iter().filter(|p| p.faults.contains(kind) || (is_address && p.address_faults)).count();
             assert!((20..180).contains(&n), "{kind:?}: {n} of 200");
         }
         assert!(plans.iter().any(|p| p.workload.hot_key) && plans.iter().any(|p| p.workload.keys >= 1_000));

@@ -59,6 +59,19 @@ fn skipping_a_fault_leaves_the_others_unchanged() {
     assert_ne!(fewer.trace, all.trace);
 }
 
+#[test]
+fn cluster_survives_address_faults() {
+    let options = Options { seconds: Some(10), faults: Some(FaultKind::ADDRESS.to_vec()), ..Options::default() };
+    let (mut failed_lookups, mut wrong_nodes) = (0, 0);
+    for seed in (0..).filter(has_frequent_faults).take(4) {
+        let outcome = run(seed, &options);
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+        failed_lookups += outcome.counters["lookups_failed"];
+        wrong_nodes += outcome.counters["wrong_node_handshakes"];
+    }
+    assert!(failed_lookups > 0 && wrong_nodes > 0, "{failed_lookups} and {wrong_nodes}");
+}
+
 /// Tiny limits must make flushes and compactions frequent.
 #[test]
 fn tiny_limits_cause_many_flushes_and_compactions() {

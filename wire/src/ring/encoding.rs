@@ -1,20 +1,19 @@
 //! Serialization of the cluster map (PROTOCOL.md §6.3), and the settings digest derived from it (§7).
 
+use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use crate::ring::hash::Routing;
 use crate::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
 use bytes::Bytes;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-const ADDRESS_BYTES: usize = 20;
-const NODE_BYTES_MIN: usize = 12 + ADDRESS_BYTES;
+const NODE_BYTES_MIN: usize = 16;
 const KEYSPACE_BYTES_MIN: usize = 8;
 const POOL_BYTES: usize = 4;
 const SHARD_BYTES_MIN: usize = 16;
 
 impl ClusterMap {
-    /// Appends the encoded map to `out`. The scope ID and flow info of IPv6 addresses are not encoded.
+    /// Appends the encoded map to `out`.
     ///
     /// # Panics
     /// If a rack name or keyspace name is longer than 255 bytes. The code that builds the map must validate names.
@@ -37,11 +36,12 @@ impl ClusterMap {
             assert!(node.rack.len() <= 255, "rack name too long: {} bytes", node.rack.len());
             out.put_u32(node.id.0);
             out.put_u16(node.weight);
-            out.put_u16(node.stores.len() as u16);
+            out.put_u16(node.stores);
             out.put_u32(node.rack.len() as u32);
             out.put(node.rack.as_bytes());
-            for address in [&node.address].into_iter().chain(&node.stores).filter(|_| addresses) {
-                put_address(address, out);
+            if addresses {
+                put_address(Some(&node.address), out);
+                put_address(node.client_address.as_ref(), out);
             }
         }
         out.put_u32(self.keyspaces.len() as u32);
@@ -138,9 +138,8 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
     let rack_bytes = r.u32()? as usize;
     crate::entry::check_limit("rack bytes", rack_bytes, 255)?;
     let rack = decode_string("rack", r.take(rack_bytes)?)?;
-    let address = decode_address(r)?;
-    let stores = (0..stores).map(|_| decode_address(r)).collect::<Result<_, _>>()?;
-    Ok(NodeInfo { id, address, weight, rack, stores })
+    let address = decode_address(r)?.ok_or(WireError::InvalidValue { what: "length of a node's address", got: 0 })?;
+    Ok(NodeInfo { id, address, client_address: decode_address(r)?, weight, rack, stores })
 }
 
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
@@ -173,37 +172,21 @@ fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
     Ok(ShardInfo { id, generation, start, replicas })
 }
 
-fn put_address(address: &SocketAddr, out: &mut Vec<u8>) {
-    let mut bytes = [0; 16];
-    let family = match address.ip() {
-        IpAddr::V4(ip) => {
-            bytes[..4].copy_from_slice(&ip.octets());
-            4
-        }
-        IpAddr::V6(ip) => {
-            bytes = ip.octets();
-            6
-        }
-    };
-    out.put(&[family, 0]);
-    out.put_u16(address.port());
-    out.put(&bytes);
+fn put_address(address: Option<&Address>, out: &mut Vec<u8>) {
+    let text = address.map(Address::to_string).unwrap_or_default();
+    out.put_u16(text.len() as u16);
+    out.put(text.as_bytes());
 }
 
-fn decode_address(r: &mut Reader) -> Result<SocketAddr, WireError> {
-    let family = r.u8()?;
-    r.expect_zeros(1)?;
-    let port = r.u16()?;
-    let ip = match family {
-        4 => {
-            let ip = IpAddr::V4(Ipv4Addr::from(r.layout::<[u8; 4]>()?));
-            r.expect_zeros(12)?;
-            ip
-        }
-        6 => IpAddr::V6(Ipv6Addr::from(r.layout::<[u8; 16]>()?)),
-        got => return Err(WireError::InvalidValue { what: "address family", got: u64::from(got) }),
-    };
-    Ok(SocketAddr::new(ip, port))
+fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
+    let length = r.u16()?;
+    if length == 0 {
+        return Ok(None);
+    }
+    let text = decode_string("address of length", r.take(usize::from(length))?)?;
+    // Only the canonical text is valid, so that equal maps have equal encodings.
+    let address = text.parse::<Address>().ok().filter(|address| address.to_string() == text);
+    address.map(Some).ok_or(WireError::InvalidValue { what: "address of length", got: u64::from(length) })
 }
 
 fn decode_string(what: &'static str, bytes: Bytes) -> Result<String, WireError> {

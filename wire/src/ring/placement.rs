@@ -25,7 +25,7 @@ impl Ring {
     ///
     /// Token `i` of a node is at the position of the `xxh3_64` hash of the node ID and `i`, both little-endian `u32`.
     pub fn new(nodes: &[NodeInfo]) -> Ring {
-        Ring::from_weights(nodes.iter().map(|node| (node.id, if node.stores.is_empty() { 0 } else { node.weight })))
+        Ring::from_weights(nodes.iter().map(|node| (node.id, if node.stores == 0 { 0 } else { node.weight })))
     }
 
     /// Builds the same ring as [`Ring::new`] from the ID and the weight of each node.
@@ -65,7 +65,7 @@ impl Ring {
 }
 
 fn is_usable(node: &NodeInfo) -> bool {
-    node.weight > 0 && !node.stores.is_empty()
+    node.weight > 0 && node.stores > 0
 }
 
 /// Returns the first position of hash range number `range` in a pool of 2^`shard_bits` shards.
@@ -269,7 +269,7 @@ fn shortest_path(
 fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>> {
     let mut load = vec![0usize; nodes.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
-    let mut taken: Vec<Vec<usize>> = nodes.iter().map(|n| vec![0; n.stores.len()]).collect();
+    let mut taken: Vec<Vec<usize>> = nodes.iter().map(|n| vec![0; usize::from(n.stores)]).collect();
     let mut assign_one = |range: usize, node: usize| {
         let stores = taken[node].len();
         // Every store takes `each` replicas, and `extra` stores take one more.

@@ -109,7 +109,7 @@ fn fits(nodes: &[NodeInfo], pools: &[PoolInfo]) -> bool {
 
 /// Returns the store count of each node that can host replicas.
 fn usable_nodes(nodes: &[NodeInfo]) -> impl Iterator<Item = u64> {
-    nodes.iter().filter(|node| node.weight > 0).map(|node| node.stores.len() as u64).filter(|&stores| stores > 0)
+    nodes.iter().filter(|node| node.weight > 0).map(|node| u64::from(node.stores)).filter(|&stores| stores > 0)
 }
 
 fn usable_stores(nodes: &[NodeInfo]) -> u64 {
@@ -128,15 +128,8 @@ mod tests {
     use crate::ids::NodeId;
 
     /// Returns one node for each store count.
-    fn nodes(stores: &[usize]) -> Vec<NodeInfo> {
-        let address = "127.0.0.1:7400".parse().unwrap();
-        let node = |(&stores, id)| NodeInfo {
-            id: NodeId(id),
-            address,
-            weight: 100,
-            rack: String::new(),
-            stores: vec![address; stores],
-        };
+    fn nodes(stores: &[u16]) -> Vec<NodeInfo> {
+        let node = |(&stores, id)| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), stores);
         stores.iter().zip(1..).map(node).collect()
     }
 

@@ -1,9 +1,9 @@
 //! The cluster map, which lists the nodes, keyspaces, pools and shards, and routes keys to shards.
 
+use crate::address::Address;
 use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
-use std::net::SocketAddr;
 use std::ops::Range;
 
 /// One version of the cluster map. A published map is immutable; an update replaces it as a whole.
@@ -28,14 +28,29 @@ pub struct ClusterMap {
 pub struct NodeInfo {
     /// The node ID.
     pub id: NodeId,
-    /// The node's shared address. Its listener reads the hello and passes the connection to the requested store.
-    pub address: SocketAddr,
+    /// The address at which other nodes reach this node. Its listener passes each connection to the requested store.
+    pub address: Address,
+    /// The address at which clients reach this node, if it differs from `address`.
+    pub client_address: Option<Address>,
     /// Relative share of the replicas. The standard weight is 100.
     pub weight: u16,
     /// The rack name, or empty for none. The replicas of a shard go to distinct racks where possible.
     pub rack: String,
-    /// The direct address of each store, indexed by store number.
-    pub stores: Vec<SocketAddr>,
+    /// The number of stores. They are numbered from 0.
+    pub stores: u16,
+}
+
+impl NodeInfo {
+    /// Returns a node with the standard weight, no rack and no separate client address.
+    pub fn new(id: NodeId, address: Address, stores: u16) -> NodeInfo {
+        NodeInfo { id, address, client_address: None, weight: 100, rack: String::new(), stores }
+    }
+
+    /// Returns the IDs of the node's stores.
+    pub fn store_ids(&self) -> impl Iterator<Item = StoreId> + use<> {
+        let node = self.id;
+        (0..self.stores).map(move |store| StoreId { node, store })
+    }
 }
 
 /// A node in the operator's member list: the input of [`ClusterMap::from_members`].
@@ -178,9 +193,18 @@ impl ClusterMap {
         self.nodes.binary_search_by_key(&id, |n| n.id).ok().and_then(|at| self.nodes.get(at))
     }
 
-    /// Returns the direct address of `store`.
-    pub fn address(&self, store: StoreId) -> Option<SocketAddr> {
-        self.node(store.node)?.stores.get(usize::from(store.store)).copied()
+    /// Returns the address at which other stores reach `store`, or `None` if the map has no such store.
+    pub fn address(&self, store: StoreId) -> Option<&Address> {
+        self.node_of(store).map(|node| &node.address)
+    }
+
+    /// Returns the address at which clients reach `store`, or `None` if the map has no such store.
+    pub fn client_address(&self, store: StoreId) -> Option<&Address> {
+        self.node_of(store).map(|node| node.client_address.as_ref().unwrap_or(&node.address))
+    }
+
+    fn node_of(&self, store: StoreId) -> Option<&NodeInfo> {
+        self.node(store.node).filter(|node| store.store < node.stores)
     }
 
     /// Returns the shards that have a replica on `store`.

@@ -101,14 +101,8 @@ fn configuration() -> Configuration {
 }
 
 fn map() -> ClusterMap {
-    let local = |port| ([127, 0, 0, 1], port).into();
-    let node = |id, address, weight, rack: &str, store| NodeInfo {
-        id: NodeId(id),
-        address,
-        weight,
-        rack: rack.into(),
-        stores: vec![local(store)],
-    };
+    let address = |text: &str| text.parse().expect("a valid address");
+    let node = |id, text| NodeInfo::new(NodeId(id), address(text), 1);
     let shard = |range, start, replicas: [u32; 2]| ShardInfo {
         id: ShardId::new(1, range),
         generation: Generation(1),
@@ -120,8 +114,8 @@ fn map() -> ClusterMap {
         cluster: ClusterId(series(0x10)),
         epoch: 1,
         nodes: vec![
-            node(1, local(7000), 100, "r", 7001),
-            node(2, "[2001:db8::1]:7000".parse().expect("a valid address"), 50, "", 7002),
+            NodeInfo { rack: "r".into(), client_address: Some(address("127.0.0.1:7001")), ..node(1, "db1:7000") },
+            NodeInfo { weight: 50, ..node(2, "[2001:db8::1]:7000") },
         ],
         keyspaces: vec![keyspace(1, "default", Routing::Whole), keyspace(2, "p", Routing::Prefix(b'/'))],
         pools: vec![PoolInfo { id: 1, replicas: 2, shard_bits: 1 }],
@@ -142,7 +136,7 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (1, 1),
+        versions: (2, 2),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,

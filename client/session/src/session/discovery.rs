@@ -7,6 +7,7 @@ use super::Session;
 use super::requests::{Request, RequestKind};
 use crate::call::Completion;
 use crate::conns::ConnKey;
+use crate::error::Cause;
 use crate::retry::backoff_ns;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::Kind;
@@ -104,13 +105,16 @@ impl Session {
             self.send_request(now, Request::new(conn, now, RequestKind::Map), Kind::Map, &body);
             return;
         }
-        let in_flight = self.conns.table.values().filter(|c| c.seed.is_some()).count();
+        // The nodes may have moved without a new epoch, so the seed must return its whole map.
+        self.map.force_refresh = true;
+        let cluster = self.map.current.as_ref().map(|map| map.cluster).unwrap_or_default();
+        let in_flight = self.conns.table.values().filter(|c| c.is_seed).count();
         for _ in in_flight..CONCURRENT_SEEDS.min(self.config.seeds.len()) {
-            let seed = self.config.seeds[self.map.next_seed % self.config.seeds.len()];
+            let seed = self.config.seeds[self.map.next_seed % self.config.seeds.len()].clone();
             self.map.next_seed = self.map.next_seed.wrapping_add(1);
             let any = StoreId { node: NodeId(0), store: ANY_STORE };
-            let hello = Hello::client(self.config.client, any);
-            let key = self.conns.add(None, Some(seed), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+            let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
+            let key = self.conns.add(None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
             self.out.connect.push((key, seed, hello));
         }
         // This is only a fallback: a seed that connects or fails resets the retry time.
@@ -149,6 +153,8 @@ impl Session {
         if let Some(map) = map.filter(newer) {
             self.install_map(now, map);
         }
+        let seeds: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| c.is_seed).map(|(&k, _)| k).collect();
+        seeds.into_iter().for_each(|key| self.keep_or_close_seed(key));
         Ok(())
     }
 
@@ -157,18 +163,25 @@ impl Session {
         let map = Arc::new(map);
         self.shard_slots = map.shards.iter().map(|shard| self.shard_for(shard)).collect();
         self.finder = map.shard_locator();
-        self.map.current = Some(map.clone());
+        let previous = self.map.current.replace(map.clone());
         self.complete_map_calls();
         self.reroute_removed_shards();
-        let seeds: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| c.seed.is_some()).map(|(&k, _)| k).collect();
-        seeds.into_iter().for_each(|key| self.keep_or_close_seed(key));
-        // Close the connections to stores that the new map does not list.
-        let moved = |c: &crate::conns::Conn| c.store.is_some_and(|store| map.address(store).is_none());
-        let removed: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| moved(c)).map(|(&k, _)| k).collect();
-        removed.into_iter().for_each(|key| self.close_conn(now, key, crate::error::Cause::Disconnected));
+        if let Some(previous) = previous {
+            self.disconnect_moved_stores(now, &previous, &map);
+        }
         for item in std::mem::take(&mut self.unrouted) {
             self.route(item);
         }
+    }
+
+    /// Closes the connections to the stores that `map` lists at another address than `previous`, or not at all.
+    fn disconnect_moved_stores(&mut self, now: Now, previous: &ClusterMap, map: &ClusterMap) {
+        let has_moved = |store: StoreId| previous.client_address(store) != map.client_address(store);
+        let pools = self.conns.stores.iter().filter(|(store, _)| has_moved(**store));
+        let keys: Vec<ConnKey> = pools.flat_map(|(_, reach)| reach.all()).collect();
+        keys.into_iter().for_each(|key| self.close_conn(now, key, Cause::Disconnected));
+        // Failures at the old address say nothing about the new one.
+        self.conns.stores.retain(|store, _| !has_moved(*store));
     }
 
     pub(super) fn complete_map_calls(&mut self) {
@@ -179,7 +192,7 @@ impl Session {
     }
 
     /// Makes a seed connection the primary connection of its store if possible. Otherwise closes it, unless it has a
-    /// request in flight.
+    /// request in flight or a pending refresh may need it.
     pub(super) fn keep_or_close_seed(&mut self, key: ConnKey) {
         let Some(map) = &self.map.current else { return };
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
@@ -189,11 +202,12 @@ impl Session {
             let reach = self.conns.stores.entry(store).or_default();
             if reach.primary.is_none() || reach.primary == Some(key) {
                 reach.primary = Some(key);
-                conn.seed = None;
+                conn.is_seed = false;
                 return;
             }
         }
-        if conn.requests == 0 {
+        // The store's primary connection may be connecting to an old address, and then cannot fetch the map.
+        if conn.requests == 0 && !(conn.open && self.map.needs_refresh) {
             self.conns.remove(key);
             self.out.close.push(key);
         }

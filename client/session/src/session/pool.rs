@@ -72,12 +72,12 @@ impl Session {
     /// Starts a connection to `store`. If the map has no address for it, requests a map refresh and returns `None`.
     fn connect(&mut self, now: Now, store: StoreId) -> Option<ConnKey> {
         let map = self.map.current.as_ref()?;
-        let Some(address) = map.address(store) else {
+        let Some(address) = map.client_address(store).cloned() else {
             self.map.refresh_if(true);
             return None;
         };
         let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
-        let key = self.conns.add(Some(store), None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        let key = self.conns.add(Some(store), now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
         self.out.connect.push((key, address, hello));
         Some(key)
     }
@@ -206,7 +206,7 @@ impl Session {
             reach.retry_ns = now.boot_ns + backoff_ns(reach.failures + 2, self.rng.next_u64());
             self.map.on_store_unreachable(now);
         }
-        if conn.seed.is_some() {
+        if conn.is_seed {
             self.map.on_seed_lost(now, self.rng.next_u64());
         }
         for &other in &others {

@@ -116,3 +116,60 @@ fn no_keys_are_sent_to_a_foreign_cluster() {
     w.advance_ms(200);
     assert!(w.get_result(calls[0]).is_err() && w.write_result(calls[1]).is_err());
 }
+
+/// The old addresses drop all packets, so the connects to them stay pending while the seed's connection opens.
+#[test]
+fn session_finds_moved_nodes_through_its_seed_without_a_new_epoch() {
+    let mut w = World::new(|config| config.seeds = vec![address("seed:7000")]);
+    w.aliases.insert(address("seed:7000"), address("db1:7000"));
+    w.auto_map_replies = true;
+    w.poll();
+    w.map.nodes.iter_mut().for_each(|node| node.address = address(&format!("new{}:7000", node.id.0)));
+    let open: Vec<_> = w.open.keys().copied().collect();
+    open.into_iter().for_each(|conn| w.disconnect(conn));
+    for n in 0..50 {
+        w.get(&format!("k{n}"));
+    }
+    w.poll();
+    w.advance_ms(3_000);
+    assert!(w.requests.is_empty());
+    w.aliases.insert(address("seed:7000"), address("new1:7000"));
+    w.advance_ms(1_300);
+    assert_eq!(w.session.map().map(|map| &**map), Some(&w.map));
+    let shards: std::collections::BTreeSet<_> = w.requests.iter().map(|request| request.read().header.shard).collect();
+    assert_eq!(shards.len(), 8, "every shard must be reached again");
+}
+
+#[test]
+fn new_client_address_replaces_only_that_nodes_connections() {
+    let mut w = World::ready();
+    let stores = [StoreId::new(2, 1), StoreId::new(3, 1)];
+    for store in stores {
+        w.submit(Command::Status { store });
+    }
+    w.get("key");
+    w.poll();
+    let conn_to =
+        |w: &World, store| w.requests.iter().find(|r| r.store == store && r.kind == Kind::Status).map(|r| r.conn);
+    let [moved, kept] = stores.map(|store| conn_to(&w, store).expect("a status request was sent"));
+    w.map.nodes[1].client_address = Some(address("outside:17000"));
+    let read = w.requests.iter().position(|r| r.kind == Kind::Read).and_then(|at| w.requests.remove(at));
+    w.reject(&read.expect("a read was sent"), Status::Moved, None);
+    w.dialed.clear();
+    w.advance_ms(200);
+    assert!(w.closed.contains(&moved) && !w.closed.contains(&kept), "{:?}", w.closed);
+    assert!(w.dialed.contains(&address("outside:17000")), "{:?}", w.dialed);
+}
+
+#[test]
+fn no_request_is_sent_to_another_node_at_a_reused_address() {
+    let mut w = World::ready();
+    w.aliases.insert(address("db2:7000"), address("db3:7000"));
+    w.submit(Command::Status { store: StoreId::new(2, 1) });
+    w.poll();
+    w.advance_ms(1_000);
+    assert!(w.requests.is_empty(), "{:?}", w.requests);
+    w.aliases.clear();
+    w.advance_ms(200);
+    assert_eq!(w.next_request().store, StoreId::new(2, 1));
+}

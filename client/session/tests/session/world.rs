@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use ringkv_session::{
-    Actions, Call, CallId, ClientId, Command, Completion, ConnKey, Error, KeyspaceId, NodeId, Now, Session,
+    Actions, Address, Call, CallId, ClientId, Command, Completion, ConnKey, Error, KeyspaceId, NodeId, Now, Session,
     SessionConfig, StoreId, Value, WriteAck,
 };
 use ringkv_wire::entry::Operations;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClusterId, Generation, ShardId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
@@ -16,7 +16,6 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
 use ringkv_wire::status::Status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub const CLIENT: ClientId = ClientId([9; 16]);
@@ -62,6 +61,10 @@ pub struct World {
     pub down: BTreeSet<StoreId>,
     /// Stores that never complete a connect.
     pub unresponsive: BTreeSet<StoreId>,
+    /// Further addresses of nodes, each with the node's address in the map.
+    pub aliases: BTreeMap<Address, Address>,
+    /// The address of every connect so far.
+    pub dialed: Vec<Address>,
     /// If true, `poll` replies to map requests automatically.
     pub auto_map_replies: bool,
     random: u64,
@@ -69,13 +72,7 @@ pub struct World {
 
 /// Returns a map with 3 nodes of 2 stores each, and 8 shards with 3 replicas each.
 pub fn map() -> ClusterMap {
-    let member = |id: u32| Member {
-        id: NodeId(id),
-        address: ([127, 0, 0, id as u8], 7000).into(),
-        weight: 100,
-        rack: String::new(),
-        stores: vec![([127, 0, 0, id as u8], 7001).into(), ([127, 0, 0, id as u8], 7002).into()],
-    };
+    let member = |id: u32| Member::new(NodeId(id), address(&format!("db{id}:7000")), 2);
     let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 3 };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
@@ -85,7 +82,7 @@ impl World {
     /// Creates a session that has not been polled yet. Its seeds are the node addresses.
     pub fn new(change: impl FnOnce(&mut SessionConfig)) -> World {
         let map = map();
-        let mut config = SessionConfig::new(map.nodes.iter().map(|n| n.address).collect(), CLIENT);
+        let mut config = SessionConfig::new(map.nodes.iter().map(|n| n.address.clone()).collect(), CLIENT);
         change(&mut config);
         let now = Now { boot_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 };
         World {
@@ -98,6 +95,8 @@ impl World {
             closed: Vec::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
+            aliases: BTreeMap::new(),
+            dialed: Vec::new(),
             auto_map_replies: false,
             random: 0,
         }
@@ -150,12 +149,14 @@ impl World {
         panic!("the session is still busy after 20 polls");
     }
 
-    fn connect(&mut self, key: ConnKey, address: SocketAddr, hello: Hello) {
-        let store = self.map.nodes.iter().find_map(|n| {
-            let own = n.stores.iter().position(|&s| s == address);
-            own.or((n.address == address).then_some(0)).map(|s| StoreId { node: n.id, store: s as u16 })
-        });
-        let store = store.expect("address is in the map");
+    /// Connects to the node that has `address` in `self.map`. Any other address does not answer.
+    fn connect(&mut self, key: ConnKey, address: Address, hello: Hello) {
+        self.dialed.push(address.clone());
+        let address = self.aliases.get(&address).unwrap_or(&address);
+        let node = self.map.nodes.iter().find(|n| n.client_address.as_ref().unwrap_or(&n.address) == address);
+        let Some(node) = node else { return };
+        let store =
+            StoreId { node: node.id, store: if hello.target.store == ANY_STORE { 0 } else { hello.target.store } };
         assert_eq!(hello.client, CLIENT);
         if self.unresponsive.contains(&store) {
             return;
@@ -248,7 +249,8 @@ impl World {
 
     pub fn reply_map(&mut self, request: &SentRequest) {
         let mut body = Vec::new();
-        node::encode_map_reply(&self.header(Status::Ok), Some(&self.map), &mut body);
+        let is_outdated = node::decode_map_request(request.body.clone()).expect("valid map request") < self.map.epoch;
+        node::encode_map_reply(&self.header(Status::Ok), is_outdated.then_some(&self.map), &mut body);
         self.reply(request, Kind::MapReply, &body);
     }
 
@@ -325,6 +327,10 @@ fn split_by_shard(body: Bytes) -> Vec<Bytes> {
     let shards: BTreeSet<ShardId> = parts.iter().map(|part| part.header.shard).collect();
     assert_eq!(shards.len(), parts.len(), "a read must have at most one part per shard");
     parts.into_iter().map(encode_part).collect()
+}
+
+pub fn address(text: &str) -> Address {
+    text.parse().expect("a valid address")
 }
 
 pub fn bytes(text: &str) -> Bytes {

@@ -136,7 +136,7 @@ impl Node {
 impl From<&NodeInfo> for Node {
     /// Describes a node of the cluster map as healthy and active.
     fn from(info: &NodeInfo) -> Node {
-        let stores = u16::try_from(info.stores.len()).unwrap_or(u16::MAX);
+        let stores = info.stores;
         Node { rack: info.rack.clone(), weight: info.weight, ..Node::new(info.id, stores) }
     }
 }

@@ -4,17 +4,13 @@ use crate::checker;
 use ringkv_core::planner::{Cluster, Move, Moving, Node, Plan, Pool, Reason, Shard, plan};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
-use std::net::SocketAddr;
 
 /// Returns a cluster with one node per (rack, weight), numbered from 1, and pool 1 in its initial placement.
 pub fn cluster_of(nodes: &[(&str, u16)], stores: usize, shard_bits: u8, replicas: u8) -> Cluster {
-    let address = SocketAddr::from(([127, 0, 0, 1], 7400));
     let infos = (1..).zip(nodes).map(|(id, &(rack, weight))| NodeInfo {
-        id: NodeId(id),
-        address,
         weight,
         rack: rack.into(),
-        stores: vec![address; stores],
+        ..NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), stores as u16)
     });
     let infos: Vec<NodeInfo> = infos.collect();
     let pool = Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits });

@@ -58,11 +58,16 @@ pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<Core
 
 /// Returns the locked-memory budget of each glommio executor, in bytes (at most 2 MiB).
 ///
-/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among all members that have this node's IP address. Each
-/// of them is assumed to run `executors` executors.
-pub fn memlock_per_core(probes: &Probes, members: &[Member], own: &Member, executors: usize) -> u64 {
+/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among the members on this machine, each of which is
+/// assumed to run `executors` executors. They are the members with a loopback address or with the IP address that this
+/// node binds. Names are not resolved, so the count may be too low. A core then fails to start on glommio.
+pub fn memlock_per_core(config: &Config, probes: &Probes, members: &[Member], executors: usize) -> u64 {
     let Some(limit) = probes.lockable_bytes else { return MEMLOCK_BYTES };
-    let colocated_nodes = members.iter().filter(|m| m.address.ip() == own.address.ip()).count().max(1);
+    let is_local = |member: &&Member| {
+        let ip = member.address.socket_addr().map(|address| address.ip());
+        member.id == config.node || member.address.is_loopback() || ip == Some(config.listen.ip())
+    };
+    let colocated_nodes = members.iter().filter(is_local).count().max(1);
     (limit / (colocated_nodes * executors.max(1)) as u64).min(MEMLOCK_BYTES)
 }
 
@@ -111,14 +116,16 @@ pub fn host(choice: IoBackendChoice, probes: &Probes, memlock_bytes: u64) -> Res
     Ok(HostPlan { kind, fallback_reason, may_fall_back: choice == IoBackendChoice::Auto && kind != HostKind::Epoll })
 }
 
-/// Returns per-store connection limits that fit the process's limit of `open_files` descriptors.
+/// Returns connection limits that fit the process's limit of `open_files` descriptors.
 ///
 /// Pending handshakes and clients each get half of a store's share, but at least 16 and at most the default.
+/// The node's listener gets the handshakes of all stores together.
 pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     let per_store = open_files.saturating_sub(DESCRIPTORS_RESERVED) / u64::from(stores.max(1));
     let limits = ConnLimits::default();
     let fit = |n: usize| usize::try_from(per_store / 2).unwrap_or(n).clamp(16, n);
-    ConnLimits { handshakes_max: fit(limits.handshakes_max), clients_max: fit(limits.clients_max), ..limits }
+    let handshakes_max = fit(limits.handshakes_max) * usize::from(stores.max(1));
+    ConnLimits { handshakes_max, clients_max: fit(limits.clients_max), ..limits }
 }
 
 #[cfg(test)]
@@ -159,18 +166,13 @@ mod tests {
 
     #[test]
     fn locked_memory_is_shared_by_the_nodes_of_a_machine() {
-        let member = |id: u32, ip: &str| Member {
-            id: ringkv_wire::ids::NodeId(id),
-            address: format!("{ip}:7000").parse().unwrap(),
-            weight: 100,
-            rack: String::new(),
-            stores: Vec::new(),
-        };
-        let members = [member(1, "127.0.0.1"), member(2, "127.0.0.1"), member(3, "10.0.0.1")];
+        let member = |id, address: &str| Member::new(ringkv_wire::ids::NodeId(id), address.parse().unwrap(), 1);
+        let members = [member(1, "db1:1"), member(2, "127.0.0.2:1"), member(3, "10.0.0.1:1"), member(4, "db1:2")];
+        let config = config("");
         let probes = |lockable_bytes| Probes { uring: Ok(()), direct_io: true, lockable_bytes };
-        assert_eq!(memlock_per_core(&probes(None), &members, &members[0], 2), MEMLOCK_BYTES);
-        assert_eq!(memlock_per_core(&probes(Some(8 << 20)), &members, &members[0], 2), 2 << 20);
-        assert_eq!(memlock_per_core(&probes(Some(2 << 20)), &members, &members[0], 2), 512 << 10);
+        assert_eq!(memlock_per_core(&config, &probes(None), &members, 2), MEMLOCK_BYTES);
+        assert_eq!(memlock_per_core(&config, &probes(Some(8 << 20)), &members, 2), 2 << 20);
+        assert_eq!(memlock_per_core(&config, &probes(Some(2 << 20)), &members, 2), 512 << 10);
         let low_memlock = host(IoBackendChoice::Auto, &probes(Some(64 << 10)), 64 << 10).unwrap();
         assert_eq!(low_memlock.kind, HostKind::Epoll);
         assert!(low_memlock.to_string().contains("because each core may lock only 64 KiB"), "{low_memlock}");

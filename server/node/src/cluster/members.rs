@@ -2,14 +2,15 @@
 
 use crate::boot::plan;
 use crate::cluster::{pools, seeds};
-use crate::config::{self, Config, ConfigError};
+use crate::config::{Config, ConfigError};
 use crate::data_dir::{ExpectedIdentity, Identity};
+use ringkv_net::Dialer;
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::ring::topology::{ClusterMap, Member, PoolInfo};
 use std::time::Duration;
 
-/// How long a node without a member list keeps trying its seeds.
-const SEEDS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node without a member list keeps trying its seeds. A new DNS record can take minutes to appear.
+const SEEDS_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The cluster's members, by the source that they came from.
 #[derive(Debug)]
@@ -23,21 +24,22 @@ pub enum Members {
 }
 
 impl Members {
-    /// Takes the members from the configuration or, if it lists none, from the seeds. May block for about 60 s.
+    /// Takes the members from the configuration or, if it lists none, from the seeds. May take about 5 minutes.
     ///
     /// # Errors
-    /// Fails if no seed returns the cluster map, or if this node is not a member.
-    pub fn resolve(config: &Config) -> Result<Members, ConfigError> {
+    /// Fails if no seed returns the cluster map, if this node is not a member, or if it advertises other addresses than
+    /// its member entry has.
+    pub async fn resolve(config: &Config, dialer: &Dialer) -> Result<Members, ConfigError> {
         let members = if !config.members.is_empty() {
             Members::Listed(config.members.clone())
         } else if config.seeds.is_empty() {
             return Ok(Members::Standalone);
         } else {
             tracing::info!("no members configured; fetching the cluster map from {} seeds", config.seeds.len());
-            Members::FromSeed(seeds::fetch(&config.seeds, SEEDS_TIMEOUT)?)
+            Members::FromSeed(seeds::fetch(dialer, &config.seeds, SEEDS_TIMEOUT).await?)
         };
         match members.own_entry(config) {
-            Some(_) => Ok(members),
+            Some(own) => check_advertised(config, own).map(|()| members),
             None => Err(ConfigError(format!("node {} is not among the cluster's members", config.node.0))),
         }
     }
@@ -49,18 +51,6 @@ impl Members {
             Members::Standalone => return None,
         };
         listed.iter().find(|m| m.id == config.node)
-    }
-
-    /// Returns this node's member entry. A standalone node gets `stores` consecutive ports after its common port.
-    ///
-    /// # Errors
-    /// Fails if `stores` is 0 or the ports would exceed 65535.
-    pub fn own_entry_or_default(&self, config: &Config, stores: u16) -> Result<Member, ConfigError> {
-        if let Some(own) = self.own_entry(config) {
-            return Ok(own.clone());
-        }
-        let stores = config::store_addresses(config.listen, stores)?;
-        Ok(Member { id: config.node, address: config.listen, weight: 100, rack: String::new(), stores })
     }
 
     /// Returns the pools with their shard counts. `existing` is the identity of the data directory, if it has one.
@@ -79,19 +69,19 @@ impl Members {
             Members::Listed(members) => pools::resolve(&config.pools, members, &recorded),
             Members::FromSeed(map) => Ok(map.pools.clone()),
             Members::Standalone => {
-                let own = self.own_entry_or_default(config, stores.unwrap_or(expected.stores_if_new))?;
+                let own = standalone_member(config, stores.unwrap_or(expected.stores_if_new));
                 pools::resolve(&config.pools, &[own], &recorded)
             }
         }
     }
 
-    /// Returns the cluster map. `own` is used only by a standalone node, and a seed's map is returned unchanged.
-    pub fn map(&self, config: &Config, cluster: ClusterId, own: &Member, pools: &[PoolInfo]) -> ClusterMap {
+    /// Returns the cluster map. `stores` is used only by a standalone node, and a seed's map is returned unchanged.
+    pub fn map(&self, config: &Config, cluster: ClusterId, stores: u16, pools: &[PoolInfo]) -> ClusterMap {
         let from = |members: &[Member]| ClusterMap::from_members(cluster, members, &config.keyspaces, pools);
         match self {
             Members::Listed(members) => from(members),
             Members::FromSeed(map) => map.clone(),
-            Members::Standalone => from(std::slice::from_ref(own)),
+            Members::Standalone => from(&[standalone_member(config, stores)]),
         }
     }
 
@@ -101,7 +91,7 @@ impl Members {
     /// Fails if the configured store count differs from this node's member entry, or if the configured cluster ID
     /// differs from the seed's.
     pub fn expected_identity(&self, config: &Config, allowed: &[usize]) -> Result<ExpectedIdentity, ConfigError> {
-        let listed = self.own_entry(config).map(|m| m.stores.len() as u16);
+        let listed = self.own_entry(config).map(|m| m.stores);
         if let (Some(stores), Some(listed)) = (config.stores, listed)
             && stores != listed
         {
@@ -122,4 +112,28 @@ impl Members {
             stores_if_new: cores.max(1),
         })
     }
+}
+
+/// Rejects an advertised address that contradicts the member entry `own`. Other nodes and their clients read only the
+/// member list, so the setting would have no effect on them.
+fn check_advertised(config: &Config, own: &Member) -> Result<(), ConfigError> {
+    let for_clients = own.client_address.as_ref().unwrap_or(&own.address);
+    let settings =
+        [("advertise", &config.advertise, &own.address), ("advertise-client", &config.advertise_client, for_clients)];
+    for (setting, advertised, listed) in settings {
+        if let Some(advertised) = advertised.as_ref().filter(|advertised| *advertised != listed) {
+            return Err(ConfigError(format!(
+                "{setting} is {advertised}, but the member list has {listed} for node {}; change the list on every \
+                 node, or remove {setting}",
+                own.id.0
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the only member of a single-node cluster.
+fn standalone_member(config: &Config, stores: u16) -> Member {
+    let address = config.advertise.clone().unwrap_or(config.listen.into());
+    Member { client_address: config.advertise_client.clone(), ..Member::new(config.node, address, stores) }
 }

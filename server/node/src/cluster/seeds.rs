@@ -1,32 +1,33 @@
-//! Fetches the cluster map from seed nodes with blocking I/O, for a node that has no member list.
+//! Fetches the cluster map from seed nodes, for a node that has no member list.
 
 use crate::config::ConfigError;
+use ringkv_net::Dialer;
+use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind};
-use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
-use ringkv_wire::limits::{HELLO_TIMEOUT_MS, MESSAGE_BYTES_MAX};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::node::{decode_map_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The pause between two passes over the seeds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-const IO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
-/// Deadline for a seed's entire reply, so that one slow seed cannot keep the others from being tried.
+/// Deadline for a seed's lookup and entire reply, so that one slow seed cannot keep the others from being tried.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tries the seeds in order, repeatedly, until one returns its cluster map. Blocks the thread.
+/// Tries the seeds in order, repeatedly, until one returns its cluster map. Each pass resolves their names again.
 ///
 /// # Errors
 /// Fails with each seed's last error once `timeout` has passed. The timeout is checked after each pass.
-pub fn fetch(seeds: &[SocketAddr], timeout: Duration) -> Result<ClusterMap, ConfigError> {
+pub async fn fetch(dialer: &Dialer, seeds: &[Address], timeout: Duration) -> Result<ClusterMap, ConfigError> {
     let deadline = Instant::now() + timeout;
     loop {
         let mut errors = Vec::new();
         for seed in seeds {
-            match request_map(*seed, REPLY_TIMEOUT) {
+            match request_map(dialer, seed, REPLY_TIMEOUT).await {
                 Ok(map) => return Ok(map),
                 Err(e) => errors.push(format!("{seed}: {e}")),
             }
@@ -36,43 +37,23 @@ pub fn fetch(seeds: &[SocketAddr], timeout: Duration) -> Result<ClusterMap, Conf
             return Err(ConfigError(format!("cannot fetch the cluster map from any seed: {errors}")));
         }
         tracing::debug!("cannot fetch the cluster map from any seed; retrying: {errors}");
-        std::thread::sleep(RETRY_INTERVAL);
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// A socket reader with an absolute deadline, which arriving bytes do not extend.
-struct DeadlineReader {
-    socket: TcpStream,
-    deadline: Instant,
+async fn request_map(dialer: &Dialer, seed: &Address, timeout: Duration) -> io::Result<ClusterMap> {
+    tokio::time::timeout(timeout, exchange(dialer, seed)).await?
 }
 
-impl Read for DeadlineReader {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        self.socket.set_read_timeout(Some(left.min(IO_TIMEOUT)))?;
-        self.socket.read(to)
-    }
-}
-
-fn request_map(seed: SocketAddr, timeout: Duration) -> io::Result<ClusterMap> {
-    let mut socket = TcpStream::connect_timeout(&seed, IO_TIMEOUT)?;
-    socket.set_write_timeout(Some(IO_TIMEOUT))?;
-    let any = StoreId::new(0, ANY_STORE);
-    let mut request = Hello::client(ClientId(rand::random()), any).encode().to_vec();
-    let mut body = Vec::new();
-    encode_map_request(0, &mut body);
-    frame::encode(Kind::Map, 1, &body, &mut request);
-    socket.write_all(&request)?;
-    let mut socket = DeadlineReader { socket, deadline: Instant::now() + timeout };
-    let mut hello = [0; HELLO_BYTES];
-    socket.read_exact(&mut hello)?;
-    let hello = Hello::decode(&hello).map_err(io::Error::other)?;
+async fn exchange(dialer: &Dialer, seed: &Address) -> io::Result<ClusterMap> {
+    let hello = Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE));
+    let (mut socket, hello) = dialer.dial(seed, hello).await.map_err(io::Error::other)?;
     if hello.status != HandshakeStatus::Accepted {
         return Err(io::Error::other(format!("handshake rejected with status {:?}", hello.status)));
     }
+    let mut request = Vec::new();
+    frame::encode_with(Kind::Map, 1, &mut request, |body| encode_map_request(0, body));
+    socket.write_all(&request).await?;
     let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
     let mut chunk = vec![0; 64 << 10];
     loop {
@@ -81,7 +62,7 @@ fn request_map(seed: SocketAddr, timeout: Duration) -> io::Result<ClusterMap> {
             return map
                 .ok_or_else(|| io::Error::other(format!("reply has no cluster map (status {:?})", header.status)));
         }
-        match socket.read(&mut chunk)? {
+        match socket.read(&mut chunk).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             n => decoder.feed(&chunk[..n]),
         }
@@ -91,26 +72,31 @@ fn request_map(seed: SocketAddr, timeout: Duration) -> io::Result<ClusterMap> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringkv_wire::hello::HELLO_BYTES;
     use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
     use ringkv_wire::msg::client::StatusHeader;
     use ringkv_wire::msg::node::encode_map_reply;
     use ringkv_wire::ring::hash::Routing;
     use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
+    fn dialer() -> Dialer {
+        Dialer::new(Duration::from_secs(20))
+    }
+
     fn map() -> ClusterMap {
-        let address = "127.0.0.1:7000".parse().unwrap();
-        let member = Member { id: NodeId(1), address, weight: 100, rack: String::new(), stores: vec![address] };
+        let member = Member::new(NodeId(1), "db1:7000".parse().unwrap(), 1);
         let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole };
         let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 10 };
         ClusterMap::from_members(ClusterId([1; 16]), &[member], &[keyspace], &[pool])
     }
 
-    #[test]
-    fn map_is_fetched_from_the_reachable_seed() {
+    #[tokio::test]
+    async fn map_is_fetched_from_the_reachable_seed() {
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let seeds = [unreachable, listener.local_addr().unwrap()];
+        let seeds = [unreachable, listener.local_addr().unwrap()].map(Address::from);
         let seed = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let mut hello = [0; HELLO_BYTES];
@@ -132,14 +118,14 @@ mod tests {
             frame::encode(Kind::MapReply, 1, &body, &mut out);
             socket.write_all(&out).unwrap();
             // Wait until the client disconnects.
-            let _ = socket.read(&mut [0; 1024]);
+            let _ = socket.read_to_end(&mut Vec::new());
         });
-        assert_eq!(fetch(&seeds, Duration::from_secs(20)).unwrap(), map());
+        assert_eq!(fetch(&dialer(), &seeds, Duration::from_secs(20)).await.unwrap(), map());
         seed.join().unwrap();
     }
 
-    #[test]
-    fn slow_seed_reply_times_out() {
+    #[tokio::test]
+    async fn slow_seed_reply_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let seed = std::thread::spawn(move || {
@@ -151,15 +137,15 @@ mod tests {
             });
             given.count()
         });
-        let error = request_map(address, Duration::from_millis(100)).unwrap_err();
-        assert!(matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock), "{error}");
+        let error = request_map(&dialer(), &address.into(), Duration::from_millis(100)).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}");
         assert!(seed.join().unwrap() < HELLO_BYTES, "the client waited for the entire hello");
     }
 
-    #[test]
-    fn error_names_unreachable_seeds() {
+    #[tokio::test]
+    async fn error_names_unreachable_seeds() {
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let message = fetch(&[unreachable], Duration::ZERO).unwrap_err().to_string();
+        let message = fetch(&dialer(), &[unreachable.into()], Duration::ZERO).await.unwrap_err().to_string();
         assert!(message.contains(&unreachable.to_string()), "{message}");
     }
 }

@@ -7,7 +7,6 @@ use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{KeyspaceInfo, Member};
 use serde::Deserialize;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The top level of the file. Every key is optional, and an unknown key is an error.
@@ -15,14 +14,16 @@ use std::path::{Path, PathBuf};
 #[serde(deny_unknown_fields, default)]
 pub struct ConfigFile {
     pub data_dir: Option<PathBuf>,
-    pub listen: Option<SocketAddr>,
+    pub listen: Option<String>,
+    pub advertise: Option<String>,
+    pub advertise_client: Option<String>,
     pub node: Option<u32>,
     pub stores: Option<u16>,
     pub cores: Option<CoresEntry>,
     pub pin: Option<String>,
     pub spin_us: Option<u64>,
     pub io_backend: Option<String>,
-    pub seeds: Vec<SocketAddr>,
+    pub seeds: Vec<String>,
     pub insecure: bool,
     pub cluster: Option<String>,
     pub member: Vec<MemberEntry>,
@@ -40,15 +41,14 @@ pub enum CoresEntry {
     List(String),
 }
 
-/// A `[[member]]` table. `store_addresses` takes precedence over `stores`, which uses the ports after the common port.
+/// A `[[member]]` table.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberEntry {
     id: u32,
-    address: SocketAddr,
+    address: String,
+    client_address: Option<String>,
     stores: Option<u16>,
-    #[serde(default)]
-    store_addresses: Vec<SocketAddr>,
     weight: Option<u16>,
     #[serde(default)]
     rack: String,
@@ -136,13 +136,10 @@ impl CoresEntry {
 
 impl MemberEntry {
     pub fn resolve(self) -> Result<Member, ConfigError> {
-        let stores = match (self.stores, self.store_addresses.is_empty()) {
-            (_, false) => self.store_addresses,
-            (Some(stores), true) => parse::store_addresses(self.address, stores)?,
-            (None, true) => parse::store_addresses(self.address, 1)?,
-        };
-        let weight = self.weight.unwrap_or(100);
-        Ok(Member { id: NodeId(self.id), address: self.address, weight, rack: self.rack, stores })
+        let address = |text: &str| parse::address(&format!("member {}", self.id), text);
+        let member = Member::new(NodeId(self.id), address(&self.address)?, self.stores.unwrap_or(1));
+        let client_address = self.client_address.as_deref().map(address).transpose()?;
+        Ok(Member { client_address, weight: self.weight.unwrap_or(member.weight), rack: self.rack, ..member })
     }
 }
 

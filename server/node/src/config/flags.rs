@@ -1,9 +1,8 @@
 //! Command-line flags. The docstrings are the `--help` text.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Runs one node of a ringkv cluster.
+/// Runs one node of a ringkv cluster. Without arguments, runs a single node on 127.0.0.1:7400.
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time; 2 if the configuration is
 /// invalid; 3 if the data directory is inaccessible, locked, belongs to another node or was created with other
@@ -15,13 +14,19 @@ pub struct Flags {
     /// TOML configuration file; flags override its settings
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory for all of this node's files
+    /// Directory for all of this node's files [default for a single node: ringkv-data]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address of the common port; store i listens on port + 1 + i
+    /// Local address to bind; the node needs only this port [default for a single node: 127.0.0.1:7400]
     #[arg(long, value_name = "IP:PORT")]
-    pub listen: Option<SocketAddr>,
-    /// ID of this node, at least 1
+    pub listen: Option<String>,
+    /// Address at which others reach this node [default: from the member entry, otherwise --listen unless a wildcard]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
+    /// Address at which clients reach this node [default: from the member entry, otherwise --advertise]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise_client: Option<String>,
+    /// ID of this node, at least 1 [default for a single node: 1]
     #[arg(long, value_name = "N")]
     pub node_id: Option<u32>,
     /// Number of stores, fixed at the first boot [default: from the member entry, otherwise one per core]
@@ -40,13 +45,13 @@ pub struct Flags {
     #[arg(long, value_name = "auto|glommio|epoll")]
     pub io_backend: Option<String>,
     /// Addresses of nodes to fetch the cluster map from if no members are listed
-    #[arg(long, value_name = "IP:PORT,..", value_delimiter = ',')]
-    pub seeds: Vec<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub seeds: Vec<String>,
     /// Cluster ID: 32 hex digits, the same on every member
     #[arg(long, value_name = "HEX")]
     pub cluster: Option<String>,
-    /// A cluster member; repeat the flag for every member, including this node
-    #[arg(long, value_name = "ID@IP:PORT[/STORES]")]
+    /// A cluster member; repeat the flag for every member, including this node. A second address is for clients
+    #[arg(long, value_name = "ID@HOST:PORT[,HOST:PORT][/STORES]")]
     pub member: Vec<String>,
     /// Replicas per shard in the first pool; fixed at the first boot [default: 3]
     #[arg(long, value_name = "N")]

@@ -1,6 +1,7 @@
 //! Parsers for the structured values that appear in flags and in the configuration file.
 
 use crate::config::{ConfigError, Cores, IoBackendChoice, Pin};
+use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::ring::topology::Member;
 use std::net::SocketAddr;
@@ -66,29 +67,28 @@ pub fn cluster(text: &str) -> Result<ClusterId, ConfigError> {
     }
 }
 
-/// Parses `ID@IP:PORT[/STORES]`. The store count defaults to 1.
-pub fn member(text: &str) -> Result<Member, ConfigError> {
-    let invalid = || ConfigError(format!("member {text:?} must have the form ID@IP:PORT[/STORES]"));
-    let (id, rest) = text.split_once('@').ok_or_else(invalid)?;
-    let (address, stores) = rest.split_once('/').unwrap_or((rest, "1"));
-    let address: SocketAddr = address.parse().map_err(|_| invalid())?;
-    let stores: u16 = stores.parse().map_err(|_| invalid())?;
-    let id: u32 = id.parse().ok().filter(|id| *id > 0).ok_or_else(invalid)?;
-    let stores = store_addresses(address, stores)?;
-    Ok(Member { id: NodeId(id), address, weight: 100, rack: String::new(), stores })
+/// Parses `HOST:PORT`. `setting` names the source in the error.
+pub fn address(setting: &str, text: &str) -> Result<Address, ConfigError> {
+    text.parse().map_err(|e| ConfigError(format!("{setting}: {e}")))
 }
 
-/// Returns the default store addresses: the `stores` consecutive ports after the common port.
-///
-/// # Errors
-/// Fails if `stores` is 0 or a port would exceed 65535.
-pub fn store_addresses(common: SocketAddr, stores: u16) -> Result<Vec<SocketAddr>, ConfigError> {
-    let port = |i| common.port().checked_add(1)?.checked_add(i);
-    let addresses: Option<Vec<_>> = (0..stores).map(|i| Some(SocketAddr::new(common.ip(), port(i)?))).collect();
-    match addresses {
-        Some(addresses) if !addresses.is_empty() => Ok(addresses),
-        _ => Err(ConfigError(format!(
-            "{common}: cannot assign ports to {stores} stores; at least 1 store is needed and ports end at 65535"
-        ))),
-    }
+/// Parses the address to bind. It selects a local interface, so it cannot be a name.
+pub fn listen(text: &str) -> Result<SocketAddr, ConfigError> {
+    text.parse().map_err(|_| {
+        ConfigError(format!(
+            "listen: {text:?} must be a local IP:PORT, such as 0.0.0.0:7400 or [::1]:7400; give a name to --advertise"
+        ))
+    })
+}
+
+/// Parses `ID@HOST:PORT[,HOST:PORT][/STORES]`. The second address is for clients. The store count defaults to 1.
+pub fn member(text: &str) -> Result<Member, ConfigError> {
+    let invalid = || ConfigError(format!("member {text:?} must have the form ID@HOST:PORT[,HOST:PORT][/STORES]"));
+    let (id, rest) = text.split_once('@').ok_or_else(invalid)?;
+    let (addresses, stores) = rest.split_once('/').unwrap_or((rest, "1"));
+    let (id, stores) = (id.parse().map_err(|_| invalid())?, stores.parse().map_err(|_| invalid())?);
+    let (for_nodes, for_clients) = addresses.split_once(',').map_or((addresses, None), |(a, b)| (a, Some(b)));
+    let address = |text| address(&format!("member {id}"), text);
+    let client_address = for_clients.map(address).transpose()?;
+    Ok(Member { client_address, ..Member::new(NodeId(id), address(for_nodes)?, stores) })
 }

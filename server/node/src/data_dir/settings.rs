@@ -27,7 +27,7 @@ impl FixedSettings {
         let mut set = |name: String, value: String| settings.insert(name, value);
         set("member IDs".into(), format!("{:?}", map.nodes.iter().map(|node| node.id.0).collect::<Vec<_>>()));
         for node in &map.nodes {
-            set(format!("member {} stores", node.id.0), node.stores.len().to_string());
+            set(format!("member {} stores", node.id.0), node.stores.to_string());
             set(format!("member {} weight", node.id.0), node.weight.to_string());
             set(format!("member {} rack", node.id.0), format!("\"{}\"", node.rack));
         }

@@ -1,9 +1,10 @@
 //! The backend-independent part of a core thread: it starts the stores, serves the mailbox and reports store exits.
 
+use crate::host::dial::{CoreDialer, Dialed};
 use crate::host::mailbox::Mailbox;
 use ringkv_shard::host::Host;
 use ringkv_wire::hello::{Hello, Role};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -26,8 +27,10 @@ pub struct CoreConfig {
     pub spin: Duration,
     /// The data directory, which is the root of every store's disk.
     pub data_dir: PathBuf,
-    /// The stores of this core, each with its number and its non-blocking listener.
-    pub stores: Vec<(u16, TcpListener)>,
+    /// The numbers of this core's stores.
+    pub stores: Vec<u16>,
+    /// Opens the stores' outbound connections.
+    pub dialer: CoreDialer,
     /// The mailbox through which other threads reach the core.
     pub mailbox: Mailbox<CoreMessage>,
     /// The connection limits of each store.
@@ -39,7 +42,7 @@ pub struct CoreConfig {
 /// The connection limits of one store.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnLimits {
-    /// Maximum number of connections that have not sent their hello. At the limit, the oldest one is closed.
+    /// Maximum number of the whole node's connections without a hello. At the limit, the oldest one is closed.
     pub handshakes_max: usize,
     /// Maximum number of client and admin connections. Further handshakes are rejected as `Busy`.
     pub clients_max: usize,
@@ -79,7 +82,7 @@ impl Default for ConnLimits {
 /// A message to a core thread.
 #[derive(Debug)]
 pub enum CoreMessage {
-    /// Hands over a connection from the node's common port. Exactly its hello has been read.
+    /// Hands over a connection from the node's listener. Exactly its hello has been read.
     Adopt {
         /// The store that receives the connection.
         store: u16,
@@ -88,6 +91,8 @@ pub enum CoreMessage {
         /// The hello that the remote end sent.
         hello: Hello,
     },
+    /// Reports the outcome of a dial that a store of the core started.
+    Dialed(Dialed),
     /// Shuts down all stores of the core gracefully.
     Shutdown,
     /// Reports that a store has exited. The core posts this to itself.
@@ -112,7 +117,7 @@ pub struct PanicGuard {
 impl PanicGuard {
     /// Creates a guard for the stores of `core`.
     pub fn new(core: &CoreConfig, exit_tx: tokio::sync::mpsc::UnboundedSender<StoreExit>) -> PanicGuard {
-        PanicGuard { stores: core.stores.iter().map(|(store, _)| *store).collect(), exit_tx }
+        PanicGuard { stores: core.stores.clone(), exit_tx }
     }
 
     /// Reports that all stores of the core have failed with `reason`.
@@ -150,7 +155,7 @@ pub trait StoreFactory: Clone + Send + 'static {
 pub trait OsHost: Host {
     /// Takes over a connection whose hello has already been read.
     fn adopt(&self, socket: TcpStream, hello: Hello);
-    /// Stops listening, waits up to 500 ms for queued bytes to be sent, and closes all connections.
+    /// Waits up to 500 ms for queued bytes to be sent, and closes all connections.
     fn shutdown(&self) -> impl Future<Output = ()> + 'static;
 }
 
@@ -180,6 +185,7 @@ pub async fn run<H: OsHost, T: StoreFactory>(
                     host.adopt(socket, hello);
                 }
             }
+            CoreMessage::Dialed(dialed) => dialed.deliver(),
             CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),
             CoreMessage::StoreExited(exit) => {
                 running.retain(|(s, _, _)| *s != exit.store);

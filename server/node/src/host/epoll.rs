@@ -6,25 +6,26 @@
 mod conn;
 mod dial;
 
+use crate::host::DRAIN_TIMEOUT;
 use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
+use crate::host::dial::CoreDialer;
 use crate::host::epoll::conn::Conn;
-use crate::host::{DRAIN_TIMEOUT, listener};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::task::{AbortHandle, LocalSet, spawn_local};
+use tokio::task::{LocalSet, spawn_local};
 
 /// One store's handle to its epoll core. Cloning is cheap.
 #[derive(Clone)]
@@ -32,6 +33,7 @@ pub struct EpollHost(Rc<Inner>);
 
 struct Inner {
     disk: PosixDisk,
+    dialer: CoreDialer,
     limits: ConnLimits,
     spin: Duration,
     events: RefCell<Vec<NetEvent>>,
@@ -49,7 +51,6 @@ struct Inner {
     next_conn: Cell<u64>,
     /// The read buffer. All sockets share it, so an idle connection holds no buffer.
     scratch: RefCell<BytesMut>,
-    accept_task: RefCell<Option<AbortHandle>>,
 }
 
 /// Starts a core thread that runs the stores in `core`.
@@ -74,24 +75,18 @@ pub fn start<T: StoreFactory>(
         }
         let local = LocalSet::new();
         local.block_on(&runtime, async move {
-            let mut hosts = Vec::new();
-            for ((store, listener), disk) in core.stores.into_iter().zip(disks) {
-                let host = EpollHost::new(disk, core.limits, core.spin);
-                match tokio::net::TcpListener::from_std(listener) {
-                    Ok(listener) => host.start_listener(listener),
-                    Err(e) => tracing::error!(store, error = %e, "cannot register the store's listener"),
-                }
-                hosts.push((store, host));
-            }
+            let host = |disk| EpollHost::new(disk, core.dialer.clone(), core.limits, core.spin);
+            let hosts = core.stores.iter().copied().zip(disks.into_iter().map(host)).collect();
             core_thread::run(hosts, factory, core.mailbox, exit_tx).await;
         });
     })
 }
 
 impl EpollHost {
-    fn new(disk: PosixDisk, limits: ConnLimits, spin: Duration) -> EpollHost {
+    fn new(disk: PosixDisk, dialer: CoreDialer, limits: ConnLimits, spin: Duration) -> EpollHost {
         EpollHost(Rc::new(Inner {
             disk,
+            dialer,
             limits,
             spin,
             events: RefCell::default(),
@@ -104,17 +99,7 @@ impl EpollHost {
             clients: Cell::new(0),
             next_conn: Cell::new(1),
             scratch: RefCell::default(),
-            accept_task: RefCell::default(),
         }))
-    }
-
-    fn start_listener(&self, listener: tokio::net::TcpListener) {
-        let host = self.clone();
-        let handshakes_max = self.0.limits.handshakes_max;
-        let accept_task = spawn_local(listener::accept_loop(listener, handshakes_max, move |stream, hello| {
-            host.admit(stream, hello)
-        }));
-        *self.0.accept_task.borrow_mut() = Some(accept_task.abort_handle());
     }
 
     /// Passes a connection that sent its hello to the store, or rejects it as `Busy` if a limit is reached.
@@ -134,16 +119,13 @@ impl OsHost for EpollHost {
     fn adopt(&self, socket: std::net::TcpStream, hello: Hello) {
         match tokio::net::TcpStream::from_std(socket) {
             Ok(stream) => self.admit(stream, hello),
-            Err(e) => tracing::warn!(error = %e, "cannot adopt a connection from the common port"),
+            Err(e) => tracing::warn!(error = %e, "cannot adopt an accepted connection"),
         }
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> + 'static {
         let inner = self.0.clone();
         async move {
-            if let Some(accept_task) = inner.accept_task.borrow_mut().take() {
-                accept_task.abort();
-            }
             let all = || -> Vec<Rc<Conn>> { inner.conns.borrow().values().cloned().collect() };
             all().iter().for_each(|conn| conn.close());
             let deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -217,10 +199,10 @@ impl Host for EpollHost {
         spawn_local(task);
     }
 
-    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
         let conn = self.0.new_conn(false);
         let id = conn.id;
-        spawn_local(dial::dial(self.0.clone(), conn, to, hello));
+        spawn_local(dial::dial(self.0.clone(), conn, to.clone(), hello));
         id
     }
 

@@ -9,15 +9,14 @@
 mod conn;
 mod dial;
 mod eventfd;
-mod listener;
 mod reactor;
 mod remote_waker;
 mod socket;
 
 use crate::host::DRAIN_TIMEOUT;
 use crate::host::core_thread::{self, ConnLimits, CoreConfig, OsHost, PanicGuard, StoreExit, StoreFactory};
+use crate::host::dial::CoreDialer;
 use crate::host::glommio::conn::Conn;
-use crate::host::glommio::listener::Listener;
 use crate::host::glommio::reactor::Reactor;
 use crate::host::glommio::remote_waker::RemoteWaker;
 use crate::host::glommio::socket::SharedFd;
@@ -28,14 +27,14 @@ use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
-use std::os::fd::OwnedFd;
+use std::net::TcpStream;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
 use std::task::{Poll, Waker};
@@ -69,6 +68,7 @@ pub struct GlommioHost(Rc<Inner>);
 struct Inner {
     reactor: Rc<Reactor>,
     disk: UringDisk,
+    dialer: CoreDialer,
     limits: ConnLimits,
     events: RefCell<Vec<NetEvent>>,
     /// Bytes received but not yet taken by the store, both in `events` and in the connections' inboxes.
@@ -90,7 +90,6 @@ struct Inner {
     conns: RefCell<BTreeMap<ConnId, Rc<Conn>>>,
     clients: Cell<usize>,
     next_conn: Cell<u64>,
-    listener: RefCell<Option<Rc<Listener>>>,
     /// Whether the store has exited. A closed host admits no connections.
     closed: Cell<bool>,
 }
@@ -157,13 +156,9 @@ async fn run_core<T: StoreFactory>(
 ) -> Result<(), UringError> {
     let reactor = Rc::new(reactor);
     let mut hosts = Vec::new();
-    for (store, listener) in config.stores {
+    for store in config.stores {
         let disk = UringDisk::with_root(root.clone(), reactor.uring.clone());
-        let host = GlommioHost::new(reactor.clone(), disk, config.limits);
-        match Listener::open(host.0.clone(), listener) {
-            Ok(listener) => *host.0.listener.borrow_mut() = Some(listener),
-            Err(e) => tracing::error!(store, error = %e, "cannot register the store's listener"),
-        }
+        let host = GlommioHost::new(reactor.clone(), disk, config.dialer.clone(), config.limits);
         hosts.push((store, host));
     }
     let all_hosts = hosts.clone();
@@ -196,10 +191,11 @@ async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> 
 }
 
 impl GlommioHost {
-    fn new(reactor: Rc<Reactor>, disk: UringDisk, limits: ConnLimits) -> GlommioHost {
+    fn new(reactor: Rc<Reactor>, disk: UringDisk, dialer: CoreDialer, limits: ConnLimits) -> GlommioHost {
         let inner = Rc::new(Inner {
             reactor,
             disk,
+            dialer,
             limits,
             events: RefCell::default(),
             received_bytes: Cell::new(0),
@@ -214,7 +210,6 @@ impl GlommioHost {
             conns: RefCell::default(),
             clients: Cell::new(0),
             next_conn: Cell::new(1),
-            listener: RefCell::default(),
             closed: Cell::new(false),
         });
         inner.reactor.add_store(&inner);
@@ -224,16 +219,15 @@ impl GlommioHost {
 
 impl OsHost for GlommioHost {
     fn adopt(&self, socket: TcpStream, hello: Hello) {
-        match socket.set_nonblocking(false) {
-            Ok(()) => self.0.admit(Rc::new(OwnedFd::from(socket)), hello),
-            Err(e) => tracing::warn!(error = %e, "cannot adopt a connection from the common port"),
+        match socket::adopt(socket) {
+            Ok(socket) => self.0.admit(socket, hello),
+            Err(e) => tracing::warn!(error = %e, "cannot adopt an accepted connection"),
         }
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> + 'static {
         let inner = self.0.clone();
         async move {
-            inner.close_listener();
             inner.all_conns().iter().for_each(Conn::close);
             let deadline = Instant::now() + DRAIN_TIMEOUT;
             while !inner.conns.borrow().is_empty() && Instant::now() < deadline {
@@ -268,16 +262,9 @@ impl Inner {
         conn
     }
 
-    fn close_listener(&self) {
-        if let Some(listener) = self.listener.borrow_mut().take() {
-            listener.close();
-        }
-    }
-
-    /// Closes the listener and all connections immediately, discarding unsent bytes.
+    /// Closes all connections immediately, discarding unsent bytes.
     fn abort_all(&self) {
         self.closed.set(true);
-        self.close_listener();
         self.all_conns().iter().for_each(|conn| conn.kill());
     }
 
@@ -369,10 +356,10 @@ impl Host for GlommioHost {
         glommio::spawn_local(tracked).detach();
     }
 
-    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
         let conn = self.0.new_conn(false);
         let id = conn.id;
-        glommio::spawn_local(dial::dial(self.0.clone(), conn, to, hello)).detach();
+        glommio::spawn_local(dial::dial(self.0.clone(), conn, to.clone(), hello)).detach();
         id
     }
 

@@ -1,15 +1,18 @@
 //! A tokio accept loop that reads each connection's hello with a timeout and limits pending handshakes.
 //!
-//! The common port and the epoll host use it. It must run on a `LocalSet`.
+//! It serves the node's only port, and must run on a `LocalSet`.
 
-use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use crate::host::LINGER_TIMEOUT;
+use ringkv_net::{DialError, read_hello};
+use ringkv_wire::codec::WireError;
+use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
@@ -22,6 +25,8 @@ pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 #[derive(Default)]
 struct PendingHandshakes {
     next_id: u64,
+    /// The number of hellos so far that had an unsupported protocol version.
+    unsupported: u64,
     tasks: BTreeMap<u64, AbortHandle>,
 }
 
@@ -62,7 +67,7 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
         list.next_id += 1;
         let (pending, on_hello) = (pending.clone(), on_hello.clone());
         let task = tokio::task::spawn_local(async move {
-            let hello = await_hello(stream).await;
+            let hello = await_hello(stream, &pending).await;
             pending.borrow_mut().tasks.remove(&id);
             match hello {
                 Ok((stream, hello)) => on_hello(stream, hello),
@@ -73,20 +78,29 @@ pub async fn accept_loop(listener: TcpListener, handshakes_max: usize, on_hello:
     }
 }
 
-async fn await_hello(mut stream: TcpStream) -> io::Result<(TcpStream, Hello)> {
-    let hello = tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await??;
-    if hello.status != HandshakeStatus::None {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "expected an initial hello, got a reply"));
+async fn await_hello(mut stream: TcpStream, pending: &RefCell<PendingHandshakes>) -> io::Result<(TcpStream, Hello)> {
+    match tokio::time::timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await? {
+        Ok(hello) if hello.status == HandshakeStatus::None => Ok((stream, hello)),
+        Ok(_) => Err(io::Error::other("expected an initial hello, got a reply")),
+        Err(error @ DialError::Protocol(WireError::UnsupportedVersion { .. })) => {
+            // Rate-limit this warning: a peer that reconnects in a loop would flood the log.
+            let total = pending.borrow().unsupported + 1;
+            pending.borrow_mut().unsupported = total;
+            if total.is_power_of_two() {
+                tracing::warn!(total, "rejected a connection from {}: {error}", stream.peer_addr()?);
+            }
+            tokio::time::timeout(LINGER_TIMEOUT, reject_version(&mut stream)).await??;
+            Err(io::Error::other(error))
+        }
+        Err(error) => Err(io::Error::other(error)),
     }
-    Ok((stream, hello))
 }
 
-/// Reads exactly one hello. Later bytes stay in the socket.
-///
-/// # Errors
-/// Fails on an I/O error or EOF, and with `InvalidData` if the bytes are not a valid hello.
-pub async fn read_hello(stream: &mut TcpStream) -> io::Result<Hello> {
-    let mut bytes = [0; HELLO_BYTES];
-    stream.read_exact(&mut bytes).await?;
-    Hello::decode(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+/// Tells the remote side which versions this build supports, and then waits for it to close the connection.
+async fn reject_version(stream: &mut TcpStream) -> io::Result<()> {
+    let (role, status) = (Role::Store, HandshakeStatus::UnsupportedVersion);
+    let reply = Hello { role, status, ..Hello::client(Default::default(), Default::default()) };
+    stream.write_all(&reply.encode()).await?;
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await.map(drop)
 }

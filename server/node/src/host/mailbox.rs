@@ -27,7 +27,7 @@ impl<M> Default for Mailbox<M> {
 
 impl<M> std::fmt::Debug for Mailbox<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Mailbox({} queued)", self.lock().messages.len())
+        write!(f, "Mailbox({} queued)", self.queued())
     }
 }
 
@@ -42,6 +42,11 @@ impl<M> Mailbox<M> {
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+
+    /// Returns the number of messages that the receiver has not taken yet.
+    pub fn queued(&self) -> usize {
+        self.lock().messages.len()
     }
 
     /// Waits for the next message, in FIFO order. Only one task may wait at a time.

@@ -110,7 +110,7 @@ fn garbage_input_closes_only_its_own_connection() {
     let mut raw_client = RawClient::new(&cluster, 9);
     raw_client.put(b"key", b"value", None);
     let store = StoreId::new(1, 0);
-    let address = raw_client.map.address(store).unwrap();
+    let address = cluster.address(1);
     let closed = |mut stream: TcpStream| {
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut rest = Vec::new();
@@ -118,13 +118,11 @@ fn garbage_input_closes_only_its_own_connection() {
         let _ = stream.read_to_end(&mut rest);
         rest.len()
     };
-    for port in [address, cluster.address(1)] {
-        let mut garbage = TcpStream::connect(port).unwrap();
-        garbage.write_all(&[0x5a; HELLO_BYTES]).unwrap();
-        assert!(closed(garbage) <= HELLO_BYTES);
-        let silent = TcpStream::connect(port).unwrap();
-        assert_eq!(closed(silent), 0, "a connection without a hello must be closed");
-    }
+    let mut garbage = TcpStream::connect(address).unwrap();
+    garbage.write_all(&[0x5a; HELLO_BYTES]).unwrap();
+    assert!(closed(garbage) <= HELLO_BYTES);
+    let silent = TcpStream::connect(address).unwrap();
+    assert_eq!(closed(silent), 0, "a connection without a hello must be closed");
     let mut wrong = raw_client.connect(store).unwrap();
     wrong.stream.write_all(&[0xff; 64]).unwrap();
     assert_eq!(closed(wrong.stream), 0);

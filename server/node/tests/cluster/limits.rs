@@ -2,7 +2,7 @@
 
 use crate::nodes::{Cluster, ClusterSpec, RawClient, TEST_TIMEOUT, decode_read};
 use ringkv_wire::frame::{self, Kind};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, VERSION};
 use ringkv_wire::msg::client::{ReadResult, decode_write_reply};
@@ -62,12 +62,17 @@ fn invalid_frames_close_the_connection() {
     let mut cluster = one_node("");
     let mut raw_client = RawClient::new(&cluster, 2);
     raw_client.put(b"key", b"value", None);
-    let address = raw_client.map.address(STORE).unwrap();
+    let address = cluster.address(1);
     let mut newer = Hello::client(Default::default(), STORE);
     newer.versions = (VERSION + 1, VERSION + 9);
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(&newer.encode()).unwrap();
-    assert!(bytes_until_close(stream) <= HELLO_BYTES, "a hello with a newer version must be rejected");
+    let mut reply = [0; HELLO_BYTES];
+    stream.read_exact(&mut reply).unwrap();
+    let reply = Hello::decode(&reply).unwrap();
+    assert_eq!((reply.status, reply.versions), (HandshakeStatus::UnsupportedVersion, (VERSION, VERSION)));
+    assert_eq!(bytes_until_close(stream), 0);
+    assert!(cluster.log(1).contains(&format!("the peer uses protocol version {}", VERSION + 9)));
     let mut valid = Vec::new();
     frame::encode(Kind::Read, 1, &raw_client.read_body(b"key"), &mut valid);
     for (what, at, bytes) in [

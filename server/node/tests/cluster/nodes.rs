@@ -65,7 +65,7 @@ impl Cluster {
     /// Chooses the directories and addresses, but starts no node.
     pub fn plan(spec: ClusterSpec) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let addresses = free_port_blocks(spec.nodes, spec.stores);
+        let addresses = free_addresses(spec.nodes);
         let children = (0..spec.nodes).map(|_| None).collect();
         Cluster { spec, dir, addresses, children }
     }
@@ -192,19 +192,18 @@ impl Drop for Cluster {
 /// The offset at which this process continues its search for free ports.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
-/// Returns the first address of one block of free ports per node.
+/// Returns one address with a free port per node.
 ///
-/// The ports are below the ephemeral range, and this process does not return the same block twice.
-fn free_port_blocks(nodes: u32, stores: u16) -> Vec<SocketAddr> {
+/// The ports are below the ephemeral range, and this process does not return the same port twice.
+fn free_addresses(nodes: u32) -> Vec<SocketAddr> {
     const FIRST: u16 = 12_000;
     const SPAN: u16 = 19_000;
     let start = (std::process::id() as u16 % 1_000) * 19;
     let mut addresses = Vec::new();
     while addresses.len() < nodes as usize {
-        let offset = NEXT_PORT.fetch_add(1 + stores, Ordering::Relaxed);
+        let offset = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
         let at = FIRST + (start + offset) % SPAN;
-        let held: Vec<_> = (at..at + 1 + stores).map(|port| TcpListener::bind(("127.0.0.1", port))).collect();
-        if held.iter().all(|listener| listener.is_ok()) {
+        if TcpListener::bind(("127.0.0.1", at)).is_ok() {
             addresses.push(SocketAddr::from(([127, 0, 0, 1], at)));
         }
     }
@@ -307,7 +306,7 @@ impl RawClient {
     }
 
     pub fn connect(&self, store: StoreId) -> std::io::Result<RawConn> {
-        RawConn::connect(self.map.address(store).unwrap(), store, self.client)
+        RawConn::connect(self.map.address(store).unwrap().socket_addr().unwrap(), store, self.client)
     }
 
     fn conn(&mut self, store: StoreId) -> std::io::Result<&mut RawConn> {

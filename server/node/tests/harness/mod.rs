@@ -4,8 +4,11 @@
 
 use bytes::Bytes;
 use kvnode::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, RunningStore, StoreExit, StoreFactory};
+use kvnode::host::dial::CoreDialer;
+use kvnode::host::listener::{HELLO_TIMEOUT, accept_loop};
 use kvnode::host::mailbox::Mailbox;
 use kvnode::host::{self, HostKind};
+use ringkv_net::Dialer;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello, Role};
@@ -115,7 +118,7 @@ fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
         Kind::Status => (Kind::StatusReply, vec![8; number()]),
         Kind::Map => {
             let to = std::str::from_utf8(&message.body).unwrap().parse().unwrap();
-            let dialled = host.connect(to, hello(Role::Store));
+            let dialled = host.connect(&to, hello(Role::Store));
             (Kind::MapReply, dialled.0.to_le_bytes().to_vec())
         }
         other => panic!("the echo store does not handle {other:?}"),
@@ -128,12 +131,13 @@ fn send_reply<H: Host>(host: &H, conn: ConnId, message: Message) {
     }
 }
 
-/// A running core thread with test stores.
+/// A running core thread with test stores. A second thread accepts and dials for it, with one port per store.
 pub struct TestCore {
     pub counters: Arc<Counters>,
     pub addresses: Vec<SocketAddr>,
     pub mailbox: Mailbox<CoreMessage>,
     thread: Option<JoinHandle<()>>,
+    _stop_listeners: tokio::sync::oneshot::Sender<()>,
     _dir: tempfile::TempDir,
     _exit_rx: tokio::sync::mpsc::UnboundedReceiver<StoreExit>,
 }
@@ -162,24 +166,56 @@ impl TestCore {
             listeners.push((store, listener));
         }
         let mailbox = Mailbox::default();
+        let (dialer, stop_listeners) = start_listeners(listeners, limits, mailbox.clone());
         let core = CoreConfig {
             number: 0,
             cpu: None,
             spin: Duration::ZERO,
             data_dir: dir.path().to_owned(),
-            stores: listeners,
+            stores: (0..stores).collect(),
+            dialer,
             mailbox: mailbox.clone(),
             limits,
             memlock_bytes: 1 << 20,
         };
         let (exit_tx, ended) = tokio::sync::mpsc::unbounded_channel();
         let thread = host::start(kind, core, factory, exit_tx).unwrap();
-        TestCore { counters, addresses, mailbox, thread: Some(thread), _dir: dir, _exit_rx: ended }
+        TestCore {
+            counters,
+            addresses,
+            mailbox,
+            thread: Some(thread),
+            _stop_listeners: stop_listeners,
+            _dir: dir,
+            _exit_rx: ended,
+        }
     }
 
     pub fn wait_closed(&self, n: u64) {
         wait_until(|| self.counters.closed.load(Ordering::SeqCst) >= n);
     }
+}
+
+/// Starts the thread that stands in for a node's main thread. It runs until the returned sender is dropped.
+fn start_listeners(
+    listeners: Vec<(u16, TcpListener)>,
+    limits: ConnLimits,
+    mailbox: Mailbox<CoreMessage>,
+) -> (CoreDialer, tokio::sync::oneshot::Sender<()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let dialer = CoreDialer::new(Dialer::new(HELLO_TIMEOUT), runtime.handle().clone(), mailbox.clone());
+    let (stop, stopped) = tokio::sync::oneshot::channel();
+    let serve = async move {
+        for (store, listener) in listeners {
+            let (listener, mailbox) = (tokio::net::TcpListener::from_std(listener).unwrap(), mailbox.clone());
+            tokio::task::spawn_local(accept_loop(listener, limits.handshakes_max, move |stream, hello| {
+                mailbox.post(CoreMessage::Adopt { store, socket: stream.into_std().unwrap(), hello });
+            }));
+        }
+        let _ = stopped.await;
+    };
+    std::thread::spawn(move || tokio::task::LocalSet::new().block_on(&runtime, serve));
+    (dialer, stop)
 }
 
 impl Drop for TestCore {

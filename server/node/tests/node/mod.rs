@@ -16,7 +16,7 @@ pub const IO_BACKENDS: [&str; 2] = ["epoll", "auto"];
 
 pub const CLUSTER: &str = "000102030405060708090a0b0c0d0e0f";
 
-/// A data directory and a free block of ports.
+/// A data directory and a free port.
 pub struct NodeEnv {
     dir: Rc<tempfile::TempDir>,
     port: u16,
@@ -27,14 +27,12 @@ impl NodeEnv {
     pub fn new(stores: u16) -> NodeEnv {
         // Stay below the ephemeral port range.
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        let port = std::iter::repeat_with(|| rand::random_range(10_000..30_000u16))
-            .find(|port| (0..=stores).all(|i| free(port + i)))
-            .unwrap();
+        let port = std::iter::repeat_with(|| rand::random_range(10_000..30_000u16)).find(|port| free(*port)).unwrap();
         NodeEnv { dir: Rc::new(tempfile::tempdir().unwrap()), port, stores }
     }
 
-    /// Returns an environment with the same directory and different ports.
-    pub fn with_other_ports(&self) -> NodeEnv {
+    /// Returns an environment with the same directory and a different port.
+    pub fn with_other_port(&self) -> NodeEnv {
         NodeEnv { dir: self.dir.clone(), ..NodeEnv::new(self.stores) }
     }
 
@@ -42,12 +40,8 @@ impl NodeEnv {
         self.dir.path().join("data")
     }
 
-    pub fn common_address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
-    }
-
-    pub fn store_address(&self, store: u16) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.port + 1 + store))
     }
 }
 
@@ -64,7 +58,7 @@ impl Node {
     }
 
     pub fn spawn(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
-        let member = format!("1@{}/{}", node_env.common_address(), node_env.stores);
+        let member = format!("1@{}/{}", node_env.address(), node_env.stores);
         let mut args = vec!["--cluster", CLUSTER, "--member", &member];
         args.extend(extra_args);
         Node::spawn_standalone(node_env, &args)
@@ -78,7 +72,7 @@ impl Node {
     /// Starts a node whose ID and cluster settings come from `args`.
     pub fn spawn_as(node_env: &NodeEnv, args: &[&str]) -> Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
-        command.args(["--listen", &node_env.common_address().to_string()]).arg("--data-dir").arg(node_env.data_dir());
+        command.args(["--listen", &node_env.address().to_string()]).arg("--data-dir").arg(node_env.data_dir());
         command.args(args).args(["--io-backend", "epoll", "--pin", "none", "--spin-us", "0"]);
         Node::start_process(command, node_env)
     }
@@ -87,7 +81,7 @@ impl Node {
     pub fn start_with_fd_limit(node_env: &NodeEnv, files: u32) -> Node {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        let member = format!("1@{}/{}", node_env.common_address(), node_env.stores);
+        let member = format!("1@{}/{}", node_env.address(), node_env.stores);
         Node::run(shell, node_env, &["--cluster", CLUSTER, "--member", &member]).wait_ready(node_env)
     }
 
@@ -98,7 +92,7 @@ impl Node {
             command.args(["--io-backend", "epoll"]);
         }
         if !extra_args.contains(&"--listen") {
-            command.arg("--listen").arg(node_env.common_address().to_string());
+            command.arg("--listen").arg(node_env.address().to_string());
         }
         command.args(extra_args);
         Node::start_process(command, node_env)
@@ -113,7 +107,7 @@ impl Node {
 
     fn wait_ready(mut self, node_env: &NodeEnv) -> Node {
         for _ in 0..1000 {
-            let up = |store| handshake(node_env.store_address(store), StoreId::new(1, store)).is_some();
+            let up = |store| handshake(node_env.address(), StoreId::new(1, store)).is_some();
             if (0..node_env.stores).all(up)
                 && node_env.data_dir().join("identity").exists()
                 && self.is_initialized(node_env)

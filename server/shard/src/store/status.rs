@@ -123,7 +123,7 @@ impl<H: Host> Store<H> {
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
         let now_ns = self.host.now().boot_ns;
         let follower = |peer: PeerStatus| FollowerJson {
-            store: peer.store.to_string(),
+            store: peer.member.store.to_string(),
             matched: peer.matched,
             silent_ms: now_ns.saturating_sub(peer.last_contact_ns) / 1_000_000,
             needs_snapshot: peer.state == ProgressState::Snapshot,

@@ -52,14 +52,14 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts all nodes, each with one store. A node uses 2 consecutive ports: its own and its store's.
+    /// Starts all nodes, each with one store, on consecutive ports.
     pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
         let program = kvnode_path()?;
-        let first = free_ports(config.nodes * 2)?;
+        let first = free_ports(config.nodes)?;
         let id = format!("{:032x}", rand::rng().random_range(1..u128::MAX));
         let nodes = (0..config.nodes).map(|at| Node {
             number: u32::from(at) + 1,
-            listen: SocketAddr::from(([127, 0, 0, 1], first + at * 2)),
+            listen: SocketAddr::from(([127, 0, 0, 1], first + at)),
             child: None,
         });
         let mut cluster = Cluster { kvnode_path: program, id, nodes: nodes.collect(), config };

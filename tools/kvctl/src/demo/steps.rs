@@ -77,7 +77,7 @@ pub(super) async fn connect_cluster<'a>(
         reply.context("the first write to a shard failed")?;
     }
     let seeds = cluster.seeds();
-    let ports = seeds.first().map(|first| first.port()).zip(seeds.last().map(|last| last.port() + 1));
+    let ports = seeds.first().map(|first| first.port()).zip(seeds.last().map(|last| last.port()));
     let (first, last) = ports.unwrap_or_default();
     let summary = Summary {
         nodes: args.nodes,

@@ -69,13 +69,7 @@ impl Server {
     fn node(&self) -> NodeInfo {
         // The ring uses only IDs and weights, but skips nodes without a store, so supply a placeholder address.
         let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        NodeInfo {
-            id: self.id(),
-            address: unspecified,
-            weight: self.weight,
-            rack: String::new(),
-            stores: vec![unspecified],
-        }
+        NodeInfo { weight: self.weight, ..NodeInfo::new(self.id(), unspecified.into(), 1) }
     }
 }
 

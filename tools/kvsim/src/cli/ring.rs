@@ -55,7 +55,7 @@ impl RingArgs {
         // Placement ignores the addresses.
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let rack = self.racks.map_or_else(String::new, |racks| format!("rack{}", (id - 1) % racks));
-        NodeInfo { id: NodeId(id), address, weight: 100, rack, stores: vec![address; self.stores.into()] }
+        NodeInfo { rack, ..NodeInfo::new(NodeId(id), address.into(), self.stores) }
     }
 }
 

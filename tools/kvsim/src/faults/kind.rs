@@ -79,6 +79,10 @@ pub enum FaultKind {
     MisdirectedWrite,
     /// A read of a table or the manifest returns data from the wrong offset.
     MisdirectedRead,
+    /// Two nodes or all nodes restart with each other's IP addresses, and their name records follow with a delay.
+    SwapAddresses,
+    /// The lookups of one node's name, or of all names, fail at once or after a delay.
+    FailedLookup,
     /// Outside the fault model: a boot-time clock runs at half or double speed.
     ClockRate,
     /// Outside the fault model: a boot-time clock jumps forward.
@@ -90,6 +94,9 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
+    /// The address faults. A seed does not select them together with the others; see [`crate::plan::Plan`].
+    pub const ADDRESS: [FaultKind; 2] = [FaultKind::SwapAddresses, FaultKind::FailedLookup];
+
     /// Returns the name used on the command line, such as `kill-process`.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())

@@ -17,7 +17,7 @@ const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
 /// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients and disks, and
 /// are matched by name; an unknown name counts as 0.
-const PROBES: [(&str, &[&str]); 35] = [
+const PROBES: [(&str, &[&str]); 37] = [
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote rejected", &["pre_votes_rejected"]),
@@ -33,6 +33,8 @@ const PROBES: [(&str, &[&str]); 35] = [
     ("expired operation rejected", &["expired"]),
     ("client returned an unknown outcome", &["client_unknown"]),
     ("client refetched the cluster map", &["client_map_refetches"]),
+    ("name lookup failed", &["lookups_failed"]),
+    ("handshake reached the wrong node", &["wrong_node_handshakes"]),
     ("client opened an extra connection", &["client_extra_connects"]),
     ("request rejected as busy", &["busy"]),
     ("client input deferred", &["ingress_deferred"]),

@@ -5,13 +5,12 @@
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use ringkv_session::{
-    Actions, Call, CallId, ClientId, Command, Completion, ConnKey, QueueDepths, ReadLevel, Session, SessionConfig,
-    SessionStats,
+    Actions, Address, Call, CallId, ClientId, Command, Completion, ConnKey, QueueDepths, ReadLevel, Session,
+    SessionConfig, SessionStats,
 };
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
@@ -49,7 +48,7 @@ pub struct Client(Rc<Inner>);
 impl Client {
     /// Creates a client with a new session, which runs on `host` until the host's task group is killed. If
     /// `attempt_timeout_ms` is `None`, the timeout and the request window are chosen at random.
-    pub fn new(host: VirtualHost, seeds: Vec<SocketAddr>, attempt_timeout_ms: Option<u64>) -> Client {
+    pub fn new(host: VirtualHost, seeds: Vec<Address>, attempt_timeout_ms: Option<u64>) -> Client {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&host.random().to_le_bytes());
         id[8..].copy_from_slice(&host.random().to_le_bytes());
@@ -125,7 +124,7 @@ impl Client {
     fn apply_actions(&self, conns: &mut ConnMap, actions: &mut Actions) {
         let host = &self.0.host;
         for (key, to, hello) in actions.connect.drain(..) {
-            let conn = host.connect(to, hello);
+            let conn = host.connect(&to, hello);
             conns.by_key.insert(key, conn);
             conns.by_conn.insert(conn, key);
         }

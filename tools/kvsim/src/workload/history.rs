@@ -102,7 +102,11 @@ impl History {
     pub fn check_sessions(&self) {
         for client in self.clients.borrow().iter() {
             let (depths, pending) = client.queue_depths();
-            self.checker.check_session(&depths, pending, self.map.nodes.iter().map(|node| node.stores.len()).sum());
+            self.checker.check_session(
+                &depths,
+                pending,
+                self.map.nodes.iter().map(|node| usize::from(node.stores)).sum(),
+            );
         }
     }
 

@@ -1,5 +1,6 @@
 //! The simulated cluster. It starts, observes, kills and restarts nodes, whose disks persist across restarts.
 
+mod addresses;
 mod disks;
 
 use crate::checker::{Checker, StoreRun};
@@ -17,6 +18,7 @@ use ringkv_shard::handle::{StoreHandle, StoreView};
 use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::{Fault, FaultDisk};
 use ringkv_storage::error::StorageError;
+use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, Incarnation, KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
@@ -29,6 +31,8 @@ use std::sync::Arc;
 
 /// The keyspace that all simulated clients use.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The port on which every node listens.
+const PORT: u16 = 7000;
 /// Time that a node has for a graceful shutdown before it is killed.
 const SHUTDOWN_TIMEOUT_NS: u64 = 3_000_000_000;
 
@@ -67,6 +71,8 @@ pub struct Node {
     pub clock: Rc<MachineClock>,
     /// The latency model of the node's disk.
     pub latency: Rc<DiskLatency>,
+    /// The IP address and port on which the process listens.
+    listen: Cell<SocketAddr>,
     disk: RefCell<FaultDisk>,
     stores: Vec<Store>,
     process: Cell<Option<TaskGroup>>,
@@ -122,17 +128,10 @@ pub struct Cluster {
     runner: StoreRunner,
 }
 
-fn address(node: usize, port: u16) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, node as u8 + 1], port))
-}
-
 fn cluster_map(plan: &Plan) -> ClusterMap {
-    let member = |node: usize| NodeInfo {
-        id: NodeId(node as u32 + 1),
-        address: address(node, 7000),
-        weight: 100,
-        rack: String::new(),
-        stores: (0..plan.stores).map(|store| address(node, 7001 + store as u16)).collect(),
+    let member = |node: usize| {
+        let name = format!("node{}:{PORT}", node + 1).parse().expect("the name is valid");
+        NodeInfo::new(NodeId(node as u32 + 1), name, plan.stores as u16)
     };
     let members: Vec<NodeInfo> = (0..plan.nodes).map(member).collect();
     let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
@@ -150,12 +149,15 @@ impl Cluster {
         let checker = Rc::new(Checker::new(exec.clone(), events.clone()));
         nodes.iter().for_each(|node| observe_syncs(node, &checker));
         let counters = RefCell::default();
-        Cluster { exec, net, map, plan, nodes, checker, events, counters, disk_errors_expected: Rc::default(), runner }
+        let disk_errors_expected = Rc::default();
+        let cluster = Cluster { exec, net, map, plan, nodes, checker, events, counters, disk_errors_expected, runner };
+        (0..cluster.nodes.len()).for_each(|n| cluster.update_record(n));
+        cluster
     }
 
     /// Returns the node addresses that clients use as seeds.
-    pub fn seeds(&self) -> Vec<SocketAddr> {
-        self.map.nodes.iter().map(|node| node.address).collect()
+    pub fn seeds(&self) -> Vec<Address> {
+        self.map.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
     /// Starts node `n`'s process, powering its machine on if necessary. Does nothing if the process is running.
@@ -187,10 +189,7 @@ impl Cluster {
             let running = self.run_store(host, store, (store.id, run_number));
             *store.running.borrow_mut() = Some(running);
         }
-        for (number, port) in &ports {
-            self.net.listen(address(n, 7001 + number), group, [(*number, port.clone())]);
-        }
-        self.net.listen(address(n, 7000), group, ports);
+        self.net.listen(node.listen.get(), group, ports);
     }
 
     fn run_store(&self, host: VirtualHost, store: &Store, store_run: StoreRun) -> RunningStore {
@@ -380,9 +379,10 @@ impl Cluster {
         }
     }
 
-    /// Returns the counters of the disks and of all store lifetimes that have ended.
+    /// Returns the counters of the network, of the disks and of all store lifetimes that have ended.
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
         let mut all = self.counters.borrow().clone();
+        all.extend(self.net.counters());
         for (fault, n) in self.nodes.iter().flat_map(|node| node.disk().fault_counts()) {
             if fault == Fault::FailedSync {
                 *all.entry("disk_failed_sync").or_default() += n;
@@ -461,6 +461,7 @@ fn new_node(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> 
         machine: net.add_machine(),
         clock: Rc::new(clock),
         latency,
+        listen: Cell::new(SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT))),
         disk: RefCell::new(disk),
         stores: (0..plan.stores).map(store).collect(),
         process: Cell::new(None),

@@ -9,11 +9,11 @@ use crate::world::rng::SimRng;
 use bytes::Bytes;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
 use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
@@ -153,7 +153,7 @@ impl Host for VirtualHost {
         self.0.parts.exec.spawn(self.0.parts.group, task);
     }
 
-    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
         let conn = self.0.parts.net.connect(self.port(), to, hello);
         if hello.role == Role::Store && self.0.send_hook.borrow().is_some() {
             self.0.stores.borrow_mut().insert(conn, hello.target);

@@ -8,10 +8,12 @@
 //!   s, the connection closes.
 //! - When a process dies, its kernel closes its connections. Bytes that were already sent still arrive.
 //! - When a machine loses power, its peers are not notified. They find out when they send, or through keepalive.
+//! - Every connect looks its name up again. A record can be stale, and a lookup can fail at once or after a delay.
 
 mod conn;
 mod connect;
 mod delivery;
+mod dns;
 mod inject;
 mod retransmit;
 

@@ -25,6 +25,8 @@ pub enum Stream {
     /// The time, kind, target and duration of a fault. Each fault ID has its own stream, so skipping one fault does not
     /// affect the others.
     Fault = 1 << 40,
+    /// The address fault that may accompany a fault, with one stream per fault ID.
+    AddressFault = 1 << 41,
 }
 
 /// One deterministic random number stream.

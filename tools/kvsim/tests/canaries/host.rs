@@ -9,6 +9,7 @@ use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::StoreConfig;
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_wire::address::Address;
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
@@ -16,7 +17,6 @@ use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 
 /// Returns a runner for the production store on a host with the flaws that `factory` creates.
@@ -182,7 +182,7 @@ impl Host for FlawedHost {
         self.0.host.spawn(task);
     }
 
-    fn connect(&self, to: SocketAddr, hello: Hello) -> ConnId {
+    fn connect(&self, to: &Address, hello: Hello) -> ConnId {
         self.0.host.connect(to, hello)
     }
 

@@ -108,7 +108,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    directory_never_synced, "directory never synced", (0, 9), &[LOST_ON_RESTART, STORE_EXITED],
+    directory_never_synced, "directory never synced", (0, 20), &[LOST_ON_RESTART, STORE_EXITED],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
@@ -140,11 +140,11 @@ canaries! {
     compacted_index_lost, "compacted index lost", (0, 26), &[STORE_EXITED],
         || edit_on_restart(data_at_rest::erase_compacted_index);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    snapshot_omits_a_table, "snapshot omits a table", (2, 30), &["replicas differ", "State Machine Safety"],
+    snapshot_omits_a_table, "snapshot omits a table", (4, 120), &["replicas differ", "State Machine Safety"],
         || always(|| OmitsSnapshotTable);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
         || edit_on_restart(data_at_rest::corrupt_values);
-    entries_reordered, "entries reordered", (0, 3), &["Log Matching"],
+    entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
         || on_node_1(SwapsAdjacentEntries);
 }

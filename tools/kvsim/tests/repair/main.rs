@@ -1,8 +1,9 @@
 //! Scripted cluster tests for table corruption. A store must detect it, never return corrupt data, and repair the
 //! tables from a peer.
 //!
-//! The submodules use the same harness to test flush scheduling, snapshot catch-up and long outages.
+//! The submodules use the same harness to test flush scheduling, snapshot catch-up, long outages and address changes.
 
+mod addresses;
 mod flush_schedule;
 mod harness;
 mod lagging_follower;

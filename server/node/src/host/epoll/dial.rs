@@ -2,37 +2,29 @@
 
 use crate::host::epoll::Inner;
 use crate::host::epoll::conn::{self, Conn};
-use crate::host::listener::{HELLO_TIMEOUT, read_hello};
+use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use ringkv_shard::host::NetEvent;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-/// Connects and exchanges hellos within `HELLO_TIMEOUT`, then runs the connection. A failure emits only `Closed`.
-pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
+/// Waits for the dialer, then runs the connection. A failure emits only `Closed`.
+pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: Hello) {
     let opened = tokio::select! {
         biased;
         () = conn.cancelled() => None,
-        opened = tokio::time::timeout(HELLO_TIMEOUT, open(to, hello)) => opened.ok().and_then(Result::ok),
+        opened = host.dialer.dial(to, hello) => opened,
     };
-    match opened {
+    match opened.and_then(|(socket, hello)| Some((TcpStream::from_std(socket).ok()?, hello))) {
         Some((stream, hello)) => {
             host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
             conn::run(host, conn, stream).await;
         }
         None => host.on_conn_closed(&conn),
     }
-}
-
-async fn open(to: SocketAddr, hello: Hello) -> io::Result<(TcpStream, Hello)> {
-    let mut stream = TcpStream::connect(to).await?;
-    stream.write_all(&hello.encode()).await?;
-    let reply = read_hello(&mut stream).await?;
-    Ok((stream, reply))
 }
 
 /// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.

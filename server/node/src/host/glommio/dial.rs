@@ -7,33 +7,24 @@ use crate::host::glommio::{Inner, with_timeout};
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::socket::rejection;
 use ringkv_shard::host::NetEvent;
-use ringkv_storage::disk::uring::driver::Uring;
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
 
-/// Connects and exchanges hellos within `HELLO_TIMEOUT`, then starts the connection. A failure emits only `Closed`.
-pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: SocketAddr, hello: Hello) {
+/// Waits for the dialer, then starts the connection. A failure emits only `Closed`.
+pub(super) async fn dial(host: Rc<Inner>, conn: Rc<Conn>, to: Address, hello: Hello) {
     let opened = tokio::select! {
         biased;
         () = conn.cancelled() => None,
-        opened = with_timeout(HELLO_TIMEOUT, open(&host.reactor.uring, to, hello)) => opened.and_then(Result::ok),
+        opened = host.dialer.dial(to, hello) => opened,
     };
-    match opened {
+    match opened.and_then(|(socket, hello)| Some((socket::adopt(socket).ok()?, hello))) {
         Some((socket, hello)) => {
             host.push_event(NetEvent::Opened { conn: conn.id, hello, inbound: false });
             conn.start(socket);
         }
         None => conn.kill(),
     }
-}
-
-async fn open(uring: &Uring, to: SocketAddr, hello: Hello) -> io::Result<(SharedFd, Hello)> {
-    let socket = socket::connect(uring, to).await?;
-    socket::write_hello(uring, &socket, hello).await?;
-    let reply = socket::read_hello(uring, &socket).await?;
-    Ok((socket, reply))
 }
 
 /// Replies to `hello` with the rejection `status`, on a best-effort basis, and closes the connection.

@@ -6,9 +6,8 @@ use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
 use ringkv_storage::disk::uring::driver::{CancelOnDrop, Uring};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
-use socket2::{SockAddr, Socket};
 use std::io;
-use std::net::SocketAddr;
+use std::net::TcpStream;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 
@@ -22,32 +21,10 @@ pub(super) fn fd(socket: &OwnedFd) -> types::Fd {
     types::Fd(socket.as_raw_fd())
 }
 
-/// Opens a TCP connection to `to`.
-pub(super) async fn connect(uring: &Uring, to: SocketAddr) -> io::Result<SharedFd> {
-    let kind = socket2::Type::STREAM.cloexec();
-    let socket = Socket::new(socket2::Domain::for_address(to), kind, Some(socket2::Protocol::TCP))?;
-    let keep = (Rc::new(OwnedFd::from(socket)), Box::new(SockAddr::from(to)));
-    // SAFETY: the operation owns the descriptor and the address, which is on the heap and does not move.
-    let connecting = unsafe {
-        uring.op(keep, |(socket, to)| opcode::Connect::new(fd(socket), to.as_ptr().cast(), to.len()).build())
-    };
-    let done = connecting.cancel_on_drop(uring).await;
-    let socket = done.resources.0.clone();
-    done.ok().map(|_| socket)
-}
-
-/// Reads exactly one hello. Later bytes stay in the socket.
-pub(super) async fn read_hello(uring: &Uring, socket: &SharedFd) -> io::Result<Hello> {
-    let mut bytes: Box<[u8]> = Box::new([0; HELLO_BYTES]);
-    let mut offset = 0;
-    while offset < HELLO_BYTES {
-        let (got, buffer) = transfer(uring, socket, bytes, offset, receive).await;
-        bytes = buffer;
-        offset += got?;
-    }
-    let mut hello = [0; HELLO_BYTES];
-    hello.copy_from_slice(&bytes);
-    Hello::decode(&hello).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+/// Takes over a socket from the main thread. It becomes blocking, so that io_uring waits instead of returning `EAGAIN`.
+pub(super) fn adopt(socket: TcpStream) -> io::Result<SharedFd> {
+    socket.set_nonblocking(false)?;
+    Ok(Rc::new(OwnedFd::from(socket)))
 }
 
 /// Sends a hello.

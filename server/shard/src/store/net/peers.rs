@@ -20,6 +20,8 @@ use std::collections::BTreeMap;
 const RETRY_MIN_NS: u64 = 20_000_000;
 /// Maximum reconnect backoff, ns.
 const RETRY_MAX_NS: u64 = 500_000_000;
+/// A link that keeps failing logs one rejected handshake in this many attempts, which is about one in 6 s.
+const FAILURES_PER_WARNING: u32 = 16;
 /// Unsent bytes above which a control link drops messages with entries, which Raft resends. This bounds the delay of
 /// votes and heartbeats.
 const CONTROL_BACKLOG_BYTES: usize = 1 << 20;
@@ -209,14 +211,17 @@ impl PeerLink {
 impl<H: Host> Store<H> {
     /// Handles the peer's reply to this store's hello.
     pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
-        let Some((peer, _)) = self.net.links.find_by_conn(conn) else {
+        let Some((peer, &mut PeerLink { failures, .. })) = self.net.links.find_by_conn(conn) else {
             self.host.close(conn);
             return;
         };
         let same_incarnation = self.admission.accepts(peer, hello.incarnation);
         if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same_incarnation {
-            let status = hello.status;
-            tracing::warn!(store = %self.config.id, %peer, ?status, same_incarnation, "peer handshake failed");
+            // Rate-limit this warning: the link is retried for as long as the peer's address leads to another node.
+            if failures % FAILURES_PER_WARNING == 0 {
+                let (store, status, reached) = (self.config.id, hello.status, hello.from);
+                tracing::warn!(%store, %peer, %reached, ?status, same_incarnation, "peer handshake failed");
+            }
             self.host.close(conn);
             self.net.links.on_closed(now, conn, self.host.random());
             return;

@@ -17,8 +17,7 @@ pub(crate) struct Scene {
 impl Scene {
     /// Returns a healthy cluster with one store per node, in which the first replica of each shard leads.
     pub fn new(nodes: u32, replicas: u8, shard_bits: u8) -> Scene {
-        let address = "127.0.0.1:7400".parse().unwrap();
-        let node = |id| NodeInfo { id: NodeId(id), address, weight: 100, rack: String::new(), stores: vec![address] };
+        let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), 1);
         let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
         let map =
             ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], &[PoolInfo { id: 1, replicas, shard_bits }]);

@@ -14,8 +14,8 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start() -> Cluster {
-        let port = free_ports(6);
-        let members = (0..3).map(|at| format!("{}@127.0.0.1:{}", at + 1, port + at * 2)).collect();
+        let port = free_ports(3);
+        let members = (0..3).map(|at| format!("{}@127.0.0.1:{}", at + 1, port + at)).collect();
         let id = format!("{:032x}", rand::random_range(1..u128::MAX));
         let mut cluster = Cluster { nodes: Vec::new(), members, dir: tempfile::tempdir().unwrap(), id };
         cluster.nodes = (0..3).map(|at| cluster.launch(at)).collect();

@@ -3,19 +3,19 @@
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 /// Delay before a closed connection is reopened.
 const RECONNECT_DELAY_NS: u64 = 100_000_000;
 
 struct Connection {
-    address: SocketAddr,
+    address: Address,
     conn: Option<ConnId>,
     open: bool,
     /// The earliest time of the next connection attempt, on the boot-time clock.
@@ -35,10 +35,10 @@ impl Connections {
     pub fn new(host: VirtualHost, map: &ClusterMap, client_id: ClientId) -> Connections {
         let mut conns = BTreeMap::new();
         for node in &map.nodes {
-            for (store, &address) in (0..).zip(&node.stores) {
-                let decoder = Decoder::new(MESSAGE_BYTES_MAX);
+            for store in node.store_ids() {
+                let (address, decoder) = (node.address.clone(), Decoder::new(MESSAGE_BYTES_MAX));
                 let link = Connection { address, conn: None, open: false, reconnect_at_ns: 0, decoder };
-                conns.insert(StoreId { node: node.id, store }, link);
+                conns.insert(store, link);
             }
         }
         Connections { host, client_id, conns }
@@ -50,7 +50,7 @@ impl Connections {
         let (now_ns, mut next_ns) = (self.host.now().boot_ns, u64::MAX);
         for (&store, link) in self.conns.iter_mut().filter(|(_, link)| link.conn.is_none()) {
             if link.reconnect_at_ns <= now_ns {
-                link.conn = Some(self.host.connect(link.address, Hello::client(self.client_id, store)));
+                link.conn = Some(self.host.connect(&link.address, Hello::client(self.client_id, store)));
             } else {
                 next_ns = next_ns.min(link.reconnect_at_ns);
             }

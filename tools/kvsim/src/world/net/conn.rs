@@ -2,6 +2,7 @@
 //!
 //! A connection has two sides: side 0 connected, and side 1 accepted.
 
+use super::dns::Dns;
 use super::retransmit::Unacked;
 use super::{LinkQuality, Machine};
 use crate::world::executor::{Executor, TaskGroup};
@@ -92,7 +93,8 @@ impl Endpoint {
 pub struct Conn {
     /// The connecting end, and the accepting end once the connection has been accepted.
     pub ends: [Option<Endpoint>; 2],
-    pub to: SocketAddr,
+    /// The result of the lookup; `None` if it failed.
+    pub to: Option<SocketAddr>,
     pub hello: Hello,
 }
 
@@ -111,6 +113,8 @@ pub struct State {
     pub up: Vec<bool>,
     pub machine_by_addr: BTreeMap<SocketAddr, Machine>,
     pub listeners: BTreeMap<SocketAddr, Listener>,
+    pub dns: Dns,
+    pub wrong_node_handshakes: u64,
     pub cut: BTreeSet<(Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
     pub default_quality: LinkQuality,
@@ -142,6 +146,8 @@ impl Net {
             up: Vec::new(),
             machine_by_addr: BTreeMap::new(),
             listeners: BTreeMap::new(),
+            dns: Dns::default(),
+            wrong_node_handshakes: 0,
             cut: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,

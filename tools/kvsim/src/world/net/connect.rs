@@ -5,8 +5,8 @@ use super::Machine;
 use super::conn::{Conn, Endpoint, EventSink, Net, State, conn_id};
 use bytes::BytesMut;
 use ringkv_shard::host::{ConnId, NetEvent};
+use ringkv_wire::address::Address;
 use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, Hello};
-use std::net::SocketAddr;
 use std::rc::Rc;
 
 /// Timeout for the whole handshake, from the first SYN until the peer's hello arrives.
@@ -16,15 +16,23 @@ const SYN_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl Net {
     /// Opens a connection whose events go to `port` (see [`ringkv_shard::host::Host::connect`]).
-    pub fn connect(&self, port: Rc<dyn EventSink>, to: SocketAddr, hello: Hello) -> ConnId {
+    pub fn connect(&self, port: Rc<dyn EventSink>, to: &Address, hello: Hello) -> ConnId {
         let from = port.machine();
         let (id, server) = {
             let mut state = self.0.state.borrow_mut();
             let id = state.next_id;
             state.next_id += 1;
             let end = Endpoint::new(port, Some(BytesMut::new()));
-            state.conns.insert(id, Conn { ends: [Some(end), None], to, hello });
-            (id, state.machine_by_addr.get(&to).copied())
+            let to = state.dns.resolve(to);
+            state.conns.insert(id, Conn { ends: [Some(end), None], to: to.ok(), hello });
+            (id, to.map(|to| state.machine_by_addr.get(&to).copied()))
+        };
+        let server = match server {
+            Ok(server) => server,
+            Err(after_ns) => {
+                self.run_after(after_ns, move |net| net.abort(id, 0));
+                return conn_id(id, 0);
+            }
         };
         let delay = server.map_or(SYN_INTERVAL_NS, |server| self.delay_ns(from, server, HELLO_BYTES));
         self.run_after(delay, move |net| net.on_syn(id));
@@ -37,7 +45,8 @@ impl Net {
         let mut state = self.0.state.borrow_mut();
         let Some(conn) = state.conns.get(&id) else { return };
         let Some(from) = conn.ends[0].as_ref().filter(|end| end.sink.is_some()).map(|end| end.machine) else { return };
-        let server = state.machine_by_addr.get(&conn.to).copied().filter(|server| state.is_reachable(from, *server));
+        let Some(to) = conn.to else { return };
+        let server = state.machine_by_addr.get(&to).copied().filter(|server| state.is_reachable(from, *server));
         let Some(server) = server else {
             drop(state);
             return self.run_after(SYN_INTERVAL_NS, move |net| net.on_syn(id));
@@ -45,7 +54,7 @@ impl Net {
         let State { conns, listeners, dirty, .. } = &mut *state;
         let Some(conn) = conns.get_mut(&id) else { return };
         let wanted = conn.hello.target.store;
-        let port = listeners.get(&conn.to).and_then(|listener| {
+        let port = listeners.get(&to).and_then(|listener| {
             if wanted == ANY_STORE { listener.stores.values().next() } else { listener.stores.get(&wanted) }
         });
         let Some(port) = port.cloned() else {

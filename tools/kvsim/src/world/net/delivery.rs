@@ -4,7 +4,7 @@ use super::conn::{EventSink, Net, State, conn_id};
 use super::{LinkQuality, Machine};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 
 impl State {
     /// Returns the quality of the link from `from` to `to`.
@@ -115,6 +115,8 @@ impl Net {
                 Err(_) => end.hello = Some(hello),
             }
         }
+        let is_wrong_node = matches!(opened, Some(Ok(Hello { status: HandshakeStatus::WrongStore, .. })));
+        state.wrong_node_handshakes += u64::from(is_wrong_node);
         drop(state);
         self.acknowledge(id, 1 - side);
         match opened {

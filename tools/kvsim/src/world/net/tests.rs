@@ -80,7 +80,7 @@ impl TestNet {
     fn client(&self) -> (VirtualHost, ConnId) {
         let host = self.host(self.client);
         let hello = Hello::client(ClientId([7; 16]), StoreId::new(0, ANY_STORE));
-        let conn = host.connect(address(), hello);
+        let conn = host.connect(&address().into(), hello);
         (host, conn)
     }
 

@@ -9,6 +9,7 @@ use crate::store::slot::Slot;
 use crate::store::{Store, open};
 use bytes::Bytes;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
+use ringkv_wire::address::Address;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClusterId, Generation, Incarnation, MemberId, Now, Position, ReplicaId, ShardId, StoreId};
@@ -16,7 +17,6 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use std::cell::{Cell, RefCell};
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Host for ManualHost {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.tasks.borrow_mut().push(Box::pin(task));
     }
-    fn connect(&self, _: SocketAddr, _: Hello) -> ConnId {
+    fn connect(&self, _: &Address, _: Hello) -> ConnId {
         ConnId(0)
     }
     fn send(&self, _: ConnId, _: Bytes) {}

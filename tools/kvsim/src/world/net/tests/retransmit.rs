@@ -79,7 +79,7 @@ fn user_timeout_uses_the_senders_clock() {
         disk: FaultDisk::new(0),
         rng: SimRng::new(3, Stream::Store, 9),
     });
-    let conn = host.connect(address(), Hello::client(ClientId([7; 16]), StoreId::new(0, ANY_STORE)));
+    let conn = host.connect(&address().into(), Hello::client(ClientId([7; 16]), StoreId::new(0, ANY_STORE)));
     world.run(50 * MS);
     assert!(take_observed(&host).0);
     world.cut(true, true);

@@ -1,0 +1,225 @@
+//! The [`Dialer`], which resolves an address and races its results, as in Happy Eyeballs (RFC 8305 §5).
+
+use crate::resolver::Resolver;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rand::seq::SliceRandom;
+use ringkv_wire::address::Address;
+use ringkv_wire::codec::WireError;
+use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fmt, io};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// How long an attempt runs before the dialer also tries the name's next result (RFC 8305 §5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of addresses whose last error is kept.
+const ERRORS_MAX: usize = 4096;
+
+/// The reason why a connection could not be opened. A later attempt may succeed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DialError {
+    /// The host name has no address. Holds the resolver's message.
+    #[error("cannot resolve the name: {0}; check its spelling and its DNS record")]
+    Lookup(String),
+    /// The remote side sent an invalid hello, or uses another protocol version.
+    #[error(transparent)]
+    Protocol(#[from] WireError),
+    /// The connection was refused, was closed or timed out. Holds the operating system's message.
+    #[error("{0}; is kvnode running?")]
+    Io(String),
+}
+
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> DialError {
+        DialError::Io(error.to_string())
+    }
+}
+
+/// Opens connections to nodes. Clones share one resolver, which runs at most 16 lookups at a time.
+///
+/// ```no_run
+/// # async fn example(hello: ringkv_wire::hello::Hello) -> Result<(), Box<dyn std::error::Error>> {
+/// let dialer = ringkv_net::Dialer::new(std::time::Duration::from_secs(2));
+/// let (stream, reply) = dialer.dial(&"db1:7400".parse()?, hello).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Dialer {
+    resolver: Resolver,
+    timeout: Duration,
+    /// The error of each address whose last dial failed.
+    errors: Arc<Mutex<BTreeMap<Address, DialError>>>,
+}
+
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dialer").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}
+
+impl Dialer {
+    /// Creates a dialer. `timeout` limits the connect and the handshake of each IP address, but not the lookup.
+    pub fn new(timeout: Duration) -> Dialer {
+        Dialer { resolver: Resolver::system(), timeout, errors: Arc::default() }
+    }
+
+    /// Resolves `to`, connects with `TCP_NODELAY`, and sends `hello`. Returns the connection and the reply.
+    ///
+    /// If the name has several IP addresses, the first one that accepts the hello wins. The reply is a rejection only
+    /// if none accepts it. The call is cancel-safe, and needs a tokio runtime with I/O and timers.
+    ///
+    /// # Errors
+    /// Fails if the name does not resolve, or if none of its IP addresses replies with a valid hello.
+    pub async fn dial(&self, to: &Address, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
+        let result = match self.resolver.resolve(to).await {
+            Ok(candidates) => self.race(candidates, hello).await,
+            Err(message) => Err(DialError::Lookup(message)),
+        };
+        self.record(to, result.as_ref().err());
+        result
+    }
+
+    /// Returns the error of the last finished dial to `address`, or `None` if it succeeded or there was none.
+    pub fn last_error(&self, address: &Address) -> Option<DialError> {
+        self.errors().get(address).cloned()
+    }
+
+    async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
+        // A caller may give up before the last candidate starts. In random order, its retries still reach them all.
+        candidates.shuffle(&mut rand::rng());
+        let mut attempts = FuturesUnordered::new();
+        let mut outcome = Err(DialError::Lookup("the name has no IP address".into()));
+        loop {
+            attempts.extend(candidates.pop().map(|to| tokio::time::timeout(self.timeout, handshake(to, hello))));
+            let finished = tokio::select! {
+                finished = attempts.next() => finished,
+                () = tokio::time::sleep(ATTEMPT_DELAY), if !candidates.is_empty() => continue,
+            };
+            let Some(finished) = finished else { return outcome };
+            match finished.unwrap_or_else(|_| Err(DialError::Io("the connection timed out".into()))) {
+                Ok((stream, reply)) if reply.status == HandshakeStatus::Accepted => return Ok((stream, reply)),
+                // A reply from another candidate tells the caller more than an I/O error does.
+                Err(DialError::Io(_)) if matches!(outcome, Ok(_) | Err(DialError::Protocol(_))) => {}
+                other => outcome = other,
+            }
+        }
+    }
+
+    /// Stores the outcome of a dial. Callers retry in a loop, so only a new kind of error is logged.
+    fn record(&self, to: &Address, error: Option<&DialError>) {
+        let mut errors = self.errors();
+        let Some(error) = error else {
+            errors.remove(to);
+            return;
+        };
+        if errors.len() >= ERRORS_MAX {
+            errors.pop_first();
+        }
+        let previous = errors.insert(to.clone(), error.clone());
+        drop(errors);
+        match error {
+            _ if previous.is_some_and(|previous| discriminant(&previous) == discriminant(error)) => {}
+            // Nodes restart in normal operation.
+            DialError::Io(_) => tracing::info!("cannot connect to {to}: {error}"),
+            _ => tracing::warn!("cannot connect to {to}: {error}"),
+        }
+    }
+
+    fn errors(&self) -> MutexGuard<'_, BTreeMap<Address, DialError>> {
+        // Poisoning is harmless: a panic under this lock cannot leave a partial update.
+        self.errors.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn handshake(to: SocketAddr, hello: Hello) -> Result<(TcpStream, Hello), DialError> {
+    let mut stream = TcpStream::connect(to).await?;
+    stream.set_nodelay(true)?;
+    stream.write_all(&hello.encode()).await?;
+    let reply = read_hello(&mut stream).await?;
+    Ok((stream, reply))
+}
+
+/// Reads exactly one hello. Later bytes stay in the socket.
+///
+/// # Errors
+/// [`DialError::Io`] on an I/O error or EOF, and [`DialError::Protocol`] if the bytes are not a valid hello.
+pub async fn read_hello(stream: &mut TcpStream) -> Result<Hello, DialError> {
+    let mut bytes = [0; HELLO_BYTES];
+    match stream.read_exact(&mut bytes).await {
+        Ok(_) => Ok(Hello::decode(&bytes)?),
+        Err(e) => Err(DialError::Io(format!("the connection ended during the handshake ({e})"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_wire::limits::VERSION;
+    use tokio::net::TcpListener;
+
+    fn hello() -> Hello {
+        Hello::client(Default::default(), Default::default())
+    }
+
+    fn name() -> Address {
+        "db1:7400".parse().unwrap()
+    }
+
+    /// Starts a server that answers every hello with `reply`.
+    async fn server(reply: Hello) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = read_hello(&mut stream).await;
+                let _ = stream.write_all(&reply.encode()).await;
+            }
+        });
+        address
+    }
+
+    /// Returns a dialer without a timeout, for which every name has the addresses in `results`.
+    fn dialer(results: &Arc<Mutex<Vec<SocketAddr>>>) -> Dialer {
+        let results = results.clone();
+        Dialer { resolver: Resolver::new(move |_| Ok(results.lock().unwrap().clone())), ..Dialer::new(Duration::MAX) }
+    }
+
+    #[tokio::test]
+    async fn accepting_result_wins_over_refusing_silent_and_rejecting_ones() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let refusing = SocketAddr::from(([127, 0, 0, 2], silent.local_addr().unwrap().port()));
+        let rejecting = server(Hello { status: HandshakeStatus::WrongStore, ..hello() }).await;
+        let accepting = server(Hello { status: HandshakeStatus::Accepted, ..hello() }).await;
+        let results = Arc::new(Mutex::new(vec![silent.local_addr().unwrap(), refusing, rejecting, accepting]));
+        let dialer = dialer(&results);
+        for _ in 0..8 {
+            assert_eq!(dialer.dial(&name(), hello()).await.unwrap().0.peer_addr().unwrap(), accepting);
+        }
+        *results.lock().unwrap() = vec![refusing, rejecting];
+        for _ in 0..8 {
+            assert_eq!(dialer.dial(&name(), hello()).await.unwrap().1.status, HandshakeStatus::WrongStore);
+        }
+    }
+
+    #[tokio::test]
+    async fn last_error_follows_the_name() {
+        let results = Arc::default();
+        let dialer = dialer(&results);
+        assert!(dialer.dial(&name(), hello()).await.is_err());
+        assert!(matches!(dialer.last_error(&name()), Some(DialError::Lookup(_))));
+        let newer = server(Hello { versions: (VERSION + 1, VERSION + 1), ..hello() }).await;
+        *results.lock().unwrap() = vec![newer];
+        let message = dialer.dial(&name(), hello()).await.unwrap_err().to_string();
+        assert!(message.contains(&format!("protocol version {}", VERSION + 1)), "{message}");
+        let accepting = server(Hello { status: HandshakeStatus::Accepted, ..hello() }).await;
+        *results.lock().unwrap() = vec![accepting];
+        assert!(dialer.dial(&name(), hello()).await.is_ok());
+        assert_eq!(dialer.last_error(&name()), None);
+    }
+}

@@ -1,0 +1,57 @@
+//! Outbound connections of a core. The main thread resolves, connects and shakes hands, and the core gets the socket.
+
+use crate::host::core_thread::CoreMessage;
+use crate::host::mailbox::Mailbox;
+use ringkv_net::Dialer;
+use ringkv_wire::address::Address;
+use ringkv_wire::hello::Hello;
+use std::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// A non-blocking socket and the remote side's hello, or `None` if the dial failed.
+type Outcome = Option<(TcpStream, Hello)>;
+
+/// One core's access to the node's dialer. A store has at most one dial per link, which bounds the pending dials.
+#[derive(Clone, Debug)]
+pub struct CoreDialer {
+    dialer: Dialer,
+    runtime: Handle,
+    mailbox: Mailbox<CoreMessage>,
+}
+
+/// The outcome of a dial on its way to the core.
+///
+/// It travels through the mailbox, because only the mailbox's waker interrupts a core that is parked in io_uring.
+#[derive(Debug)]
+pub struct Dialed {
+    outcome: Outcome,
+    waiter: oneshot::Sender<Outcome>,
+}
+
+impl Dialed {
+    /// Wakes the task that started the dial. The core calls this on its own thread.
+    pub fn deliver(self) {
+        // If the connection was closed in the meantime, the socket is dropped.
+        let _ = self.waiter.send(self.outcome);
+    }
+}
+
+impl CoreDialer {
+    /// Creates a dialer that runs on `runtime` and reports to the core with `mailbox`.
+    pub fn new(dialer: Dialer, runtime: Handle, mailbox: Mailbox<CoreMessage>) -> CoreDialer {
+        CoreDialer { dialer, runtime, mailbox }
+    }
+
+    /// Connects to `to` and exchanges hellos. The dialer logs the cause of a failure.
+    pub(super) async fn dial(&self, to: Address, hello: Hello) -> Outcome {
+        let (waiter, outcome) = oneshot::channel();
+        let (dialer, mailbox) = (self.dialer.clone(), self.mailbox.clone());
+        self.runtime.spawn(async move {
+            let dialed = dialer.dial(&to, hello).await.ok();
+            let outcome = dialed.and_then(|(stream, reply)| Some((stream.into_std().ok()?, reply)));
+            mailbox.post(CoreMessage::Dialed(Dialed { outcome, waiter }));
+        });
+        outcome.await.ok().flatten()
+    }
+}
