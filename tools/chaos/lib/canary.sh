@@ -11,7 +11,8 @@ run_canary() {
     : >"$dir/faults.txt"
     say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
     cluster_up || { say "canary: the cluster did not start"; return 1; }
-    load 2 mixed verify
+    # lincheck assumes that every key starts absent, so the two histories must use different keys.
+    key_prefix=valid load 2 mixed verify
     "$bin/lincheck" "$dir/history.jsonl" >"$dir/verdict.txt" || {
         say "$(cat "$dir/verdict.txt")"
         say "canary: lincheck did not accept the fault-free history"

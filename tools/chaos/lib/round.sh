@@ -19,7 +19,7 @@ cluster_down() { stop_nodes; net_down; rm -f "$dir"/n*.pid; }
 load() {
     local duration=$1; shift
     in_net client timeout --kill-after=5 $((duration + 60)) "$bin/kvbench" "$@" --seeds "$(seeds)" \
-        --prefix r --keys 24 --clients 4 --tasks 16 --think-time-ms 4 --reads-percent 50 --deletes-percent 12 \
+        --prefix "${key_prefix:-r}" --keys 24 --clients 4 --tasks 16 --think-time-ms 4 --reads-percent 50 --deletes-percent 12 \
         --value-bytes 4000 --seconds "$duration" --timeout-ms 2000 --seed "$round_seed" --probe-dir "$dir" \
         --history "$dir/history.jsonl" --json "$dir/bench.json" \
         >"$dir/bench.log" 2>&1 3>&- || [ $? = 1 ] # Exit code 1 means that some calls failed, which is expected.
