@@ -157,13 +157,14 @@ impl fmt::Display for Failure {
         if let Some(store) = self.store {
             write!(f, ", store {store}")?;
         }
-        write!(f, ", {} attempts, ", self.attempts)?;
+        write!(f, ", {} attempt{}, ", self.attempts, if self.attempts == 1 { "" } else { "s" })?;
         match self.cause {
-            Cause::NotSent => write!(f, "never sent"),
+            Cause::NotSent => write!(f, "never sent, because no replica was reachable or all were busy"),
             Cause::NoMap => write!(f, "no seed provided the cluster map"),
             Cause::NoReply => write!(f, "no reply yet"),
             Cause::TimedOut => write!(f, "last attempt timed out"),
             Cause::Disconnected => write!(f, "connection lost"),
+            Cause::Replied(Status::NotLeader) => write!(f, "found no leader; check the cluster with `kvctl status`"),
             Cause::Replied(status) => write!(f, "store replied {status:?}"),
         }
     }

@@ -6,6 +6,7 @@ use clap::Parser;
 use kvnode::boot;
 use kvnode::config::{Config, Flags};
 use kvnode::error::NodeError;
+use std::io::IsTerminal;
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
 
@@ -17,7 +18,7 @@ fn main() -> ExitCode {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false);
     // Drop log lines that cannot be written. Reporting the failure on the same stream would panic and abort the node,
     // for example when the disk is full.
-    log.log_internal_errors(false).init();
+    log.log_internal_errors(false).with_ansi(std::io::stderr().is_terminal()).init();
     abort_on_panic();
     let result = Config::load(flags).map_err(NodeError::from).and_then(boot::run);
     match result {

@@ -63,10 +63,9 @@ pub struct ShardStatus {
     /// Index of the last log entry.
     pub last: u64,
     /// Compacted index. The Raft log starts after it.
-    #[serde(rename = "floor")]
     pub compacted_index: u64,
     /// Description of the corruption in the replica's tables, if any.
-    #[serde(rename = "damage", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub corruption: Option<String>,
     /// Log time at the applied index, in ms.
     pub log_time_ms: u64,
@@ -232,13 +231,13 @@ mod tests {
             "memory_budget_bytes":1000,"disk_full":false,"settings":"00000000000000ff",
             "engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
             "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,
-                       "floor":0,"log_time_ms":9,"rebuilding":false,
+                       "compacted_index":0,"log_time_ms":9,"rebuilding":false,
                        "followers":[{"store":"n2/0","matched":5,"silent_ms":3,"needs_snapshot":false}]},
                       {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,
-                       "floor":0,"damage":"a block","log_time_ms":9,"rebuilding":false,"followers":[]}]}"#;
+                       "compacted_index":0,"corruption":"a block","log_time_ms":9,"rebuilding":false,"followers":[]}]}"#;
         let status: StoreStatus = serde_json::from_str(text).unwrap();
         assert_eq!((status.leader_count(), status.writes()), (1, 7));
-        assert!(serde_json::to_string(&status).unwrap().contains(r#""damage":"a block""#));
+        assert!(serde_json::to_string(&status).unwrap().contains(r#""corruption":"a block""#));
         let replies = Replies::from([(StoreId::new(1, 0), Ok(status)), (StoreId::new(2, 0), Err("gone".to_owned()))]);
         let engine = render::metrics_table(&replies, "engine", StoreStatus::engine).to_string();
         let has = |name: &str, value: &str| engine.lines().any(|line| line.contains(name) && line.contains(value));

@@ -151,11 +151,11 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
     json!({
         "seed": seed,
         "trace": format!("{:016x}", outcome.trace),
-        "wrong": outcome.violations,
+        "violations": outcome.violations,
         "events": outcome.events,
         "command": command_line("run", seed, options),
         "counted": coverage::is_eligible(outcome),
-        "marks": coverage::probe_hits(outcome),
+        "probes": coverage::probe_hits(outcome),
         "faults": faults,
         "operations": { "asked": outcome.operations.0, "acknowledged": outcome.operations.1 },
         "virtual_s": outcome.virtual_ns as f64 / 1e9,
@@ -178,8 +178,8 @@ pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
         "summary": true,
         "seeds": totals.seeds,
         "counted": totals.eligible,
-        "wrong": totals.failed_seeds,
-        "marks": probes,
+        "failed_seeds": totals.failed_seeds,
+        "probes": probes,
         "faults": totals.faults,
         "operations": { "asked": totals.operations.0, "acknowledged": totals.operations.1 },
         "virtual_s": totals.virtual_ns as f64 / 1e9,
@@ -216,11 +216,11 @@ mod tests {
         let text = json(3, &Options::default(), &outcome, 1_500_000).to_string();
         let parsed: Value = serde_json::from_str(&text).unwrap_or_default();
         assert_eq!((&parsed["seed"], &parsed["cpu_ms"]), (&json!(3), &json!(1.5)));
-        assert_eq!(parsed["wrong"][0], "at 1 ms: \"quoted\"\nlines");
-        assert_eq!(parsed["marks"]["flush"], 0);
+        assert_eq!(parsed["violations"][0], "at 1 ms: \"quoted\"\nlines");
+        assert_eq!(parsed["probes"]["flush"], 0);
         let mut totals = Totals::default();
         totals.add(3, &outcome, 2, 1);
         let parsed: Value = serde_json::from_str(&summary_json(&totals, 0.5).to_string()).unwrap_or_default();
-        assert_eq!((&parsed["wrong"][0], &parsed["marks"]["flush"]["missing"]), (&json!(3), &json!(true)));
+        assert_eq!((&parsed["failed_seeds"][0], &parsed["probes"]["flush"]["missing"]), (&json!(3), &json!(true)));
     }
 }

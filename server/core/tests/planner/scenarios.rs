@@ -246,9 +246,9 @@ fn moves_in_progress_count_and_are_cancelled_if_their_destination_dies() {
 #[test]
 fn degenerate_input_is_reported() {
     assert_eq!(plan(&Cluster::default()), Default::default());
-    let obstacle = |damage: fn(&mut Cluster)| {
+    let obstacle = |change: fn(&mut Cluster)| {
         let mut cluster = equal(3, 1, 1);
-        damage(&mut cluster);
+        change(&mut cluster);
         let plan = plan(&cluster);
         assert_eq!(plan.moves, []);
         plan.obstacles[0].clone()

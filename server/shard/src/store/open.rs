@@ -111,7 +111,6 @@ async fn recover<H: Host>(
     disk.create_dir(&config.dir).await?;
     let engine = Engine::open(disk.clone(), &config.dir, engine_options(config, host.random())).await?;
     let (wal, recovered) = Wal::open(disk, &format!("{}/log", config.dir), wal_options(config)).await?;
-    tracing::info!(store = %config.id, report = ?recovered.report, "WAL recovered");
     Ok((engine, wal, recovered))
 }
 

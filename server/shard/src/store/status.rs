@@ -24,10 +24,10 @@ struct ShardJson {
     applied: u64,
     last: u64,
     /// The compacted index of the Raft log.
-    floor: u64,
+    compacted_index: u64,
     /// The corruption found in the shard's tree, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
-    damage: Option<String>,
+    corruption: Option<String>,
     /// The log time at `applied`, ms.
     log_time_ms: u64,
     /// The tree is being replaced or repaired.
@@ -60,7 +60,7 @@ struct StoreJson {
     connections: usize,
     memtable_bytes: usize,
     memory_budget_bytes: usize,
-    log: String,
+    wal: String,
     engine: CounterMap,
     counters: CounterMap,
     shards: Vec<ShardJson>,
@@ -138,8 +138,8 @@ impl<H: Host> Store<H> {
                 commit: status.commit,
                 applied: status.applied,
                 last: status.last_index,
-                floor: status.compacted_index,
-                damage: status.corruption.map(|e| e.to_string()),
+                compacted_index: status.compacted_index,
+                corruption: status.corruption.map(|e| e.to_string()),
                 log_time_ms: status.log_time_ms,
                 rebuilding: state.replica.is_rebuilding(),
                 followers: state.replica.followers().into_iter().map(follower).collect(),
@@ -156,7 +156,7 @@ impl<H: Host> Store<H> {
             connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),
-            log: format!("{:?}", self.wal.storage.stats()),
+            wal: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),
             shards: shards.collect(),
