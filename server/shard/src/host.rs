@@ -43,8 +43,8 @@ pub enum NetEvent {
 /// The runtime environment of one store on one core. A `Host` is a handle that is cheap to clone.
 ///
 /// `server/node` implements it with glommio (io_uring) and with epoll, and `tools/kvsim` with a simulated world. The
-/// node has one listener for all its stores. It reads a connection's hello within 2 s, and then passes the connection to
-/// the host of the requested store.
+/// node has one listener for all its stores. It reads a connection's hello within 2 s, and then passes the connection
+/// to the host of the requested store.
 #[expect(async_fn_in_trait, reason = "a host runs on one thread, so its futures need not be Send")]
 pub trait Host: Clone + 'static {
     /// The disk that holds the store's files.
