@@ -7,11 +7,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Maximum length of a host name and of one of its labels, in bytes (RFC 1035 §2.3.4).
-const NAME_BYTES_MAX: usize = 253;
+/// Maximum length of one label of a host name, in bytes (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// A host and a TCP port. The host is a DNS name, an IPv4 address, or an IPv6 address in brackets.
+/// A host and a port. The host is a DNS name, an IPv4 address, or an IPv6 address in brackets.
 ///
 /// This type never resolves a name. Cloning is cheap.
 ///
@@ -41,6 +40,17 @@ pub struct AddressError {
 }
 
 impl Address {
+    /// Maximum length of the text, in bytes. A gossip record stores the length in one byte.
+    pub const BYTES_MAX: usize = 255;
+
+    /// Returns the length of the text that `Display` writes, in bytes.
+    pub(crate) fn text_bytes(&self) -> usize {
+        match &self.0 {
+            Repr::Ip(address) => address.to_string().len(),
+            Repr::Name(name, port) => name.len() + 2 + port.ilog10() as usize,
+        }
+    }
+
     /// Returns the IP address and port, or `None` if the host is a name.
     pub fn socket_addr(&self) -> Option<SocketAddr> {
         match self.0 {
@@ -72,7 +82,7 @@ impl From<SocketAddr> for Address {
 impl FromStr for Address {
     type Err = AddressError;
 
-    /// Parses `host:port`. The port is 1 to 65535. A name has at most 253 bytes: letters, digits, `-`, `_` and dots.
+    /// Parses `host:port`, of at most 255 bytes. The port is 1 to 65535. A name has letters, digits, `-`, `_` and dots.
     fn from_str(text: &str) -> Result<Address, AddressError> {
         let invalid = |reason| AddressError { text: text.to_owned(), reason };
         let split = text.rsplit_once(':').filter(|_| !text.ends_with(']'));
@@ -90,6 +100,9 @@ impl FromStr for Address {
         if !is_host_name(host) {
             return Err(invalid("the host is neither a DNS name nor an IP address"));
         }
+        if text.len() > Address::BYTES_MAX {
+            return Err(invalid("it is longer than 255 bytes"));
+        }
         Ok(Address(Repr::Name(host.into(), port)))
     }
 }
@@ -103,7 +116,7 @@ fn is_host_name(host: &str) -> bool {
     };
     // The C library reads `10.1` or `0` as an IP address. Such a host is a typing error and not a name.
     let is_numeric = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label) && !is_numeric
+    name.split('.').all(is_label) && !is_numeric
 }
 
 impl fmt::Display for Address {
@@ -127,9 +140,10 @@ mod tests {
 
     #[test]
     fn valid_addresses_round_trip() {
-        let longest = format!("{0}.{0}.{0}.{1}:65535", "a".repeat(63), "b".repeat(61));
+        let longest = format!("{0}.{0}.{0}.{1}:65535", "a".repeat(63), "b".repeat(57));
         for text in ["db1:1", "kv-0.kv.svc.:7400", "my_db:7400", "10.0.0.1:7400", "[fe80::1%2]:7400", &longest] {
-            assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
+            let address = text.parse::<Address>().unwrap();
+            assert_eq!((address.to_string().as_str(), address.text_bytes()), (text, text.len()));
         }
     }
 
@@ -141,7 +155,8 @@ mod tests {
             ("1 to 65535", &["db1:", "db1:0", "db1:65536", "db1:http", "10.0.0.1:0", "[::1]:0"]),
             ("brackets", &["::1", "fd00::1:7400", "http://db1:7400"]),
             ("neither", &[":1", ".:1", "a..b:1", "a b:1", "a\0:1", "süd:1", "0:1", "10.0.0.256:1", "[db1]:1"]),
-            ("neither", &[&long_label, &long_name]),
+            ("neither", &[&long_label]),
+            ("longer than 255", &[&long_name]),
         ] {
             for text in texts {
                 let message = text.parse::<Address>().unwrap_err().to_string();

@@ -1,9 +1,7 @@
 //! The gossip datagram, which carries liveness and addresses between nodes over UDP (PROTOCOL.md §9).
 
-mod address;
 mod record;
 
-pub use address::Address;
 pub use record::{Details, Record, StoreSet};
 
 use crate::codec::{Put, Reader, WireError};

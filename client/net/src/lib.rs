@@ -6,3 +6,4 @@ mod dialer;
 mod resolver;
 
 pub use dialer::{DialError, Dialer, read_hello};
+pub use resolver::Resolver;

@@ -21,10 +21,16 @@ type LookupFn = dyn Fn(&Address) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// Resolves names. Clones share their lookups and the bound.
 #[derive(Clone)]
-pub(crate) struct Resolver {
+pub struct Resolver {
     lookup_fn: Arc<LookupFn>,
     permits: Arc<Semaphore>,
     running: Arc<Mutex<BTreeMap<Address, Lookup>>>,
+}
+
+impl std::fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
 }
 
 impl Resolver {
@@ -40,6 +46,9 @@ impl Resolver {
     }
 
     /// Returns the socket addresses of `address`. An IP address needs no lookup. Cancel-safe.
+    ///
+    /// # Errors
+    /// Returns the system resolver's message if the lookup fails.
     pub async fn resolve(&self, address: &Address) -> Answer {
         if let Some(literal) = address.socket_addr() {
             return Ok(vec![literal]);

@@ -19,7 +19,8 @@ pub use output::{Counters, Event, NodeStatus, Output, State};
 
 use members::Members;
 use monitor::Monitor;
-use ringkv_wire::gossip::{Address, Datagram, Details, Kind, Record};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::{Datagram, Details, Kind, Record};
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ use std::collections::BTreeMap;
 ///
 /// ```
 /// use ringkv_core::gossip::{Gossip, Identity, Output, Settings, State};
-/// use ringkv_wire::gossip::{Address, Details};
+/// use ringkv_wire::address::Address;
+/// use ringkv_wire::gossip::Details;
 /// use ringkv_wire::ids::{ClusterId, NodeId, Now};
 ///
 /// let members: [(NodeId, Address); 2] = [(NodeId(1), "kv-1:7400".parse()?), (NodeId(2), "kv-2:7400".parse()?)];

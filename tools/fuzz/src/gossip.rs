@@ -1,7 +1,8 @@
 //! The fuzz target for gossip datagrams and for the state machine that receives them.
 
 use ringkv_core::gossip::{Gossip, Identity, Output, Settings};
-use ringkv_wire::gossip::{Address, Datagram, Details, Digest, Kind, Record, StoreSet};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::{Datagram, Details, Digest, Kind, Record, StoreSet};
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);

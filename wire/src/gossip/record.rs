@@ -1,6 +1,7 @@
 //! The gossip record: what the cluster knows about one node (PROTOCOL.md §9).
 
-use super::{Address, invalid};
+use super::invalid;
+use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
@@ -57,12 +58,6 @@ impl Details {
     pub fn new(address: Address) -> Details {
         Details { address, client_address: None, failed_stores: StoreSet::default() }
     }
-
-    /// Returns the variable-length fields in wire order.
-    fn fields(&self) -> [&[u8]; 3] {
-        let client_address = self.client_address.as_ref().map_or("", Address::as_str);
-        [self.address.as_str().as_bytes(), client_address.as_bytes(), &self.failed_stores.bitmap]
-    }
 }
 
 /// The state of one node. Of two records for a node, the one with the greater [`Record::rank`] is newer.
@@ -96,7 +91,9 @@ impl Record {
 
     /// Returns the size of the encoded record, in bytes.
     pub fn encoded_bytes(&self) -> usize {
-        FIXED_BYTES + self.details.fields().iter().map(|field| 1 + field.len()).sum::<usize>()
+        let Details { address, client_address, failed_stores } = &self.details;
+        let addresses = address.text_bytes() + client_address.as_ref().map_or(0, Address::text_bytes);
+        FIXED_BYTES + 3 + addresses + failed_stores.bitmap.len()
     }
 
     fn fixed_part(&self) -> [u8; FIXED_BYTES] {
@@ -109,7 +106,9 @@ impl Record {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put(&self.fixed_part());
-        for field in self.details.fields() {
+        let address = self.details.address.to_string();
+        let client_address = self.details.client_address.as_ref().map_or_else(String::new, Address::to_string);
+        for field in [address.as_bytes(), client_address.as_bytes(), &self.details.failed_stores.bitmap] {
             out.put_u8(field.len() as u8);
             out.put(field);
         }
@@ -128,14 +127,33 @@ impl Record {
         if bitmap.len() > BITMAP_BYTES_MAX || bitmap.last() == Some(&0) {
             return Err(invalid("length of the failed-store bitmap", bitmap.len() as u64));
         }
-        let parse = |bytes: &[u8]| {
-            str::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).ok_or(invalid("address of node", node))
-        };
+        let parse = |bytes: &[u8]| parse_canonical(bytes).ok_or(invalid("address of node", node));
         let details = Details {
             address: parse(&address)?,
             client_address: if client_address.is_empty() { None } else { Some(parse(&client_address)?) },
             failed_stores: StoreSet { bitmap: bitmap[..].into() },
         };
         Ok(Record { node: NodeId(node), boot, version, suspect: state == 1, details })
+    }
+}
+
+/// Parses an address, and rejects other spellings than its own, such as `a:07`. Each record thus has one encoding.
+fn parse_canonical(bytes: &[u8]) -> Option<Address> {
+    let text = str::from_utf8(bytes).ok()?;
+    text.parse().ok().filter(|address: &Address| address.to_string() == text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_canonical_addresses_are_decoded() {
+        for text in ["a:7", "10.0.0.1:7", "[fd00::1]:7"] {
+            assert!(parse_canonical(text.as_bytes()).is_some(), "{text}");
+        }
+        for text in ["a:07", "a:+7", "10.0.0.1:07", "[FD00::1]:7", "[fd00:0::1]:7", "[fd00::1%0]:7"] {
+            assert!(text.parse::<Address>().is_ok() && parse_canonical(text.as_bytes()).is_none(), "{text}");
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! The member table: the newest record and the state of each member, and the queue of changes to spread.
 
 use super::{Event, Output, State};
-use ringkv_wire::gossip::{Address, Details, Digest, Record, monitor_order};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::{Details, Digest, Record, monitor_order};
 use ringkv_wire::ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;

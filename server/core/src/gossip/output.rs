@@ -1,6 +1,7 @@
 //! What gossip reports: datagrams to send, events, the status of each member, and counters.
 
-use ringkv_wire::gossip::{Address, Details};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::Details;
 use ringkv_wire::ids::NodeId;
 
 /// The work that a call leaves to the caller. Calls append to it, and the caller drains it.
@@ -22,8 +23,8 @@ pub enum Event {
     DetailsChanged(NodeId),
     /// A cluster map with this epoch exists, and the caller should fetch it. Each epoch is reported at most once.
     NewerEpoch(u64),
-    /// Another process has run with this node's ID, so one data directory is a copy of the other. Gossip has stopped,
-    /// and the caller must stop the node.
+    /// Another process has run with this node's ID, so one data directory is a copy of the other. Gossip has stopped.
+    /// Datagrams are not authenticated, so the evidence may be forged.
     CloneDetected {
         /// The boot count of the other process.
         boot: u32,

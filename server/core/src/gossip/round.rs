@@ -2,7 +2,8 @@
 
 use super::monitor::Monitor;
 use super::{Gossip, Output, State};
-use ringkv_wire::gossip::{ANY_NODE, Address, Kind, Record};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::{ANY_NODE, Kind, Record};
 use ringkv_wire::ids::{NodeId, Now};
 
 /// Number of monitors of each node.

@@ -5,7 +5,8 @@ use super::checker::Checker;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use ringkv_core::gossip::{Gossip, Identity, Output};
-use ringkv_wire::gossip::{Address, Datagram, Details};
+use ringkv_wire::address::Address;
+use ringkv_wire::gossip::{Datagram, Details};
 use ringkv_wire::ids::{ClusterId, NodeId, Now};
 use std::collections::BTreeMap;
 
