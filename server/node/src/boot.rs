@@ -47,7 +47,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let pools = members.pools(&config, &expected, Identity::read(&config.data_dir)?)?;
     let mut dir = DataDir::open(&config.data_dir, &expected)?;
     let stores = dir.identity().stores;
-    let map = members.map(&config, dir.identity().cluster, stores, &pools);
+    let map = Arc::new(members.map(&config, dir.identity().cluster, stores, &pools));
     dir.check_settings(&map)?;
 
     let probes = Probes::run(dir.path());
@@ -56,6 +56,7 @@ pub fn run(config: Config) -> Result<(), NodeError> {
     let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
     let listener = listen(config.listen, BIND_TIMEOUT)?;
     log_startup_summary(&config, &map, &dir, &probes, &host, &cores);
+    let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot());
 
     let (opened_tx, opened_rx) = unbounded_channel();
     let (exit_tx, exit_rx) = unbounded_channel();
@@ -64,10 +65,11 @@ pub fn run(config: Config) -> Result<(), NodeError> {
         factory: NodeStoreFactory {
             node: config.node,
             incarnation: dir.identity().incarnation,
-            map: Arc::new(map),
+            map,
             initialized: dir.identity().initialized,
             limits: config.store_limits,
             opened_tx,
+            gossip,
         },
         data_dir: dir.path(),
         host,

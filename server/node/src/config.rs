@@ -7,6 +7,7 @@ mod parse;
 pub use file::PoolConfig;
 pub use flags::Flags;
 
+use ringkv_core::gossip;
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, NodeId};
@@ -102,6 +103,8 @@ pub struct Config {
     pub pools: Vec<PoolConfig>,
     /// Memory and file sizes of each store.
     pub store_limits: StoreLimits,
+    /// The gossip interval and fan-out.
+    pub gossip: gossip::Settings,
 }
 
 impl Config {
@@ -165,7 +168,7 @@ impl Config {
         if self.store_limits.session_bytes == 0 {
             return invalid("memory.session_mib must be at least 1: every write needs a session entry".into());
         }
-        Ok(())
+        self.gossip.validate().map_err(|e| ConfigError(e.to_string()))
     }
 
     fn validate_addresses(&self) -> Result<(), ConfigError> {
@@ -265,6 +268,7 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
         keyspaces,
         pools,
         store_limits: file.tables.apply(file.memory.resolve()),
+        gossip: file.gossip.resolve(),
     })
 }
 

@@ -125,6 +125,7 @@ impl DataDir {
                     stores: expected.stores.unwrap_or(expected.stores_if_new),
                     incarnation: ringkv_wire::ids::Incarnation(rand::random_range(1..=u64::MAX)),
                     initialized: false,
+                    boots: 0,
                     settings: FixedSettings::default(),
                 };
                 identity.write(&path).map_err(fail("write the identity file", &path))?;
@@ -158,6 +159,18 @@ impl DataDir {
         updated.write(&self.path)?;
         self.identity = updated;
         Ok(())
+    }
+
+    /// Durably increments the boot count and returns it. The first start has the count 1.
+    ///
+    /// # Errors
+    /// Fails if the identity file cannot be written, or if the count is at its maximum.
+    pub fn count_boot(&mut self) -> io::Result<u32> {
+        let boots = self.identity.boots.checked_add(1).ok_or_else(|| io::Error::other("`boots` is at its maximum"))?;
+        let updated = Identity { boots, ..self.identity.clone() };
+        updated.write(&self.path)?;
+        self.identity = updated;
+        Ok(boots)
     }
 
     /// Checks that `map` keeps every key where earlier boots stored it, and records its [`FixedSettings`].

@@ -67,6 +67,7 @@ fn mutated_identity_round_trips_or_is_rejected() {
         stores: 2,
         incarnation: Incarnation(0x1122_3344_5566_7788),
         initialized: true,
+        boots: 3,
         settings: FixedSettings([("pool 1 shard_bits".to_owned(), "4".to_owned())].into()),
     };
     good.write(dir.path()).unwrap();

@@ -85,6 +85,8 @@ struct Shared {
     final_counters: RefCell<CounterMap>,
     observer: RefCell<Option<Rc<dyn StoreObserver>>>,
     on_open: RefCell<Option<Box<dyn FnOnce()>>>,
+    on_failure: RefCell<Option<Box<dyn FnOnce()>>>,
+    gossip_view: RefCell<Option<Box<dyn Fn() -> serde_json::Value>>>,
 }
 
 /// Stops and inspects one store. Clones share their state.
@@ -148,6 +150,27 @@ impl StoreHandle {
     /// running the store.
     pub fn on_open(&self, callback: impl FnOnce() + 'static) {
         *self.0.on_open.borrow_mut() = Some(Box::new(callback));
+    }
+
+    /// Registers `callback` to run if a fatal storage error stops the open store from serving. It runs inside the event
+    /// loop, so it must not use the handle.
+    pub fn on_failure(&self, callback: impl FnOnce() + 'static) {
+        *self.0.on_failure.borrow_mut() = Some(Box::new(callback));
+    }
+
+    pub(crate) fn report_failure(&self) {
+        if let Some(callback) = self.0.on_failure.take() {
+            callback();
+        }
+    }
+
+    /// Sets the source of the `gossip` field of the status reply. The store calls it only for a status request.
+    pub fn set_gossip_view(&self, view: impl Fn() -> serde_json::Value + 'static) {
+        *self.0.gossip_view.borrow_mut() = Some(Box::new(view));
+    }
+
+    pub(crate) fn gossip_view(&self) -> Option<serde_json::Value> {
+        self.0.gossip_view.borrow().as_ref().map(|view| view())
     }
 
     /// Returns whether [`StoreHandle::shutdown`] was called.

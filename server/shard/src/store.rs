@@ -273,6 +273,7 @@ impl<H: Host> Store<H> {
         tracing::error!(store = %self.config.id, %error, "fatal storage error; not serving until restarted");
         self.failed = Some(error);
         self.counters.failed += 1;
+        self.handle.report_failure();
         self.stop_replicas(now);
     }
 

@@ -2,6 +2,7 @@
 
 mod demo;
 mod kv;
+mod node;
 mod offline;
 mod ring;
 mod status;
@@ -74,6 +75,9 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Inspect the cluster's nodes.
+    #[command(subcommand)]
+    Node(node::NodeCommand),
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
@@ -127,6 +131,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Del { cluster, key } => kv::delete(&cluster, key).await,
         Command::Status { cluster, json, sections } => status::show(&cluster, json, &sections).await,
         Command::Ring { cluster, json } => ring::show(&cluster, json).await,
+        Command::Node(command) => node::run(command).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,
@@ -206,6 +211,7 @@ mod tests {
             "get key",
             "status",
             "ring --json",
+            "node list --counters",
             "get --seeds 127.0.0.1:1,localhost:2,[::1]:3 key",
             "put --seeds 127.0.0.1:1 key -",
             "delete --seeds 127.0.0.1:1 key",

@@ -1,8 +1,8 @@
-//! Tests of `kvctl status` and `kvctl ring` on three `kvnode` processes. Build `kvnode` first.
+//! Tests of `kvctl status`, `ring` and `node list` on three `kvnode` processes. Build `kvnode` first.
 
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 /// Three nodes on loopback. Dropping the cluster kills them.
 struct Cluster {
     dir: tempfile::TempDir,
+    /// Random, so that a node drops the gossip of another test's cluster that used its port before.
+    id: String,
     addresses: Vec<String>,
     nodes: [Option<Child>; 3],
 }
@@ -19,10 +21,12 @@ struct Cluster {
 impl Cluster {
     fn new() -> Cluster {
         // The ports are below the ephemeral range, and each node may use a block of two.
-        let is_free = |first: &u16| (*first..first + 6).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+        let binds = |port| TcpListener::bind(("127.0.0.1", port)).and(UdpSocket::bind(("127.0.0.1", port))).is_ok();
+        let is_free = |first: &u16| (*first..first + 6).all(binds);
         let first = std::iter::repeat_with(|| rand::random_range(10_000..30_000)).find(is_free).unwrap();
         let addresses = (0..3).map(|at| format!("127.0.0.1:{}", first + 2 * at)).collect();
-        Cluster { dir: tempfile::tempdir().unwrap(), addresses, nodes: [None, None, None] }
+        let id = format!("{:032x}", rand::random_range(1..u128::MAX));
+        Cluster { dir: tempfile::tempdir().unwrap(), id, addresses, nodes: [None, None, None] }
     }
 
     fn start(&mut self, node: usize, extra_args: &[&str]) {
@@ -30,7 +34,7 @@ impl Cluster {
         let mut command = Command::new(kvnode);
         command.arg("--data-dir").arg(self.dir.path().join(node.to_string()));
         command.args(["--node-id", &node.to_string(), "--listen", &self.addresses[node - 1]]);
-        command.args(["--cluster", "00112233445566778899aabbccddeeff", "--exit-on-stdin-close"]);
+        command.args(["--cluster", &self.id, "--exit-on-stdin-close"]);
         command.args(["--pin", "none", "--io-backend", "epoll"]).args(extra_args);
         for (address, id) in self.addresses.iter().zip(1..) {
             command.args(["--member", &format!("{id}@{address}")]);
@@ -52,6 +56,20 @@ impl Cluster {
         command.env("RINGKV_SEEDS", &self.addresses[0]).args(args).args(["--timeout-ms", "1000"]);
         let output = command.output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    }
+
+    /// Waits until `node list` has the exit code `code` and shows the nodes in `states`. Returns the nodes' JSON.
+    fn wait_for_nodes(&self, code: i32, states: [&str; 3]) -> Value {
+        let start = Instant::now();
+        loop {
+            let (got, text) = self.kvctl(&["node", "list", "--json"]);
+            let nodes = serde_json::from_str::<Value>(&text).unwrap_or_default()["nodes"].clone();
+            if got == code && (0..3).all(|at| nodes[at]["state"] == states[at]) {
+                return nodes;
+            }
+            assert!(start.elapsed() < Duration::from_secs(60), "not {states:?}: exit code {got}: {text}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
 
     /// Waits until all 16 shards are in `state` for exactly these `causes`. Returns the exit code and the JSON.
@@ -106,4 +124,25 @@ fn status_and_ring_follow_the_loss_and_return_of_nodes() {
     assert_eq!(cluster.wait_for("unavailable", &["no_answer", "no_quorum"]).0, 3);
     (2..=3).for_each(|node| cluster.start(node, &[]));
     assert_eq!(cluster.wait_for("available", &[]).0, 0);
+}
+
+#[test]
+fn node_list_follows_the_loss_and_return_of_a_node() {
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.kvctl(&["node", "list"]).0, 2);
+    let config = cluster.dir.path().join("node.toml");
+    std::fs::write(&config, "[gossip]\ninterval_ms = 100\n").unwrap();
+    let args = ["--config", config.to_str().unwrap()];
+    (1..=3).for_each(|node| cluster.start(node, &args));
+    let last = &cluster.wait_for_nodes(0, ["alive"; 3])[2];
+    assert_eq!((&last["replicas"], &last["boot"], &last["views"]), (&json!(16), &json!(1), &json!({"alive": 2})));
+
+    cluster.kill(3);
+    let last = &cluster.wait_for_nodes(1, ["alive", "alive", "down"])[2];
+    assert!(last["answers"] == false && last["phi"].is_number(), "{last}");
+    let (code, text) = cluster.kvctl(&["node", "list", "--counters"]);
+    assert!(code == 1 && text.contains("n3 does not answer") && text.contains("dropped_corrupt"), "{text}");
+
+    cluster.start(3, &args);
+    assert_eq!(cluster.wait_for_nodes(0, ["alive"; 3])[2]["boot"], 2);
 }

@@ -1,5 +1,6 @@
 //! The production [`StoreFactory`], which runs a `ringkv_shard` store on a host.
 
+use crate::gossip::GossipHandle;
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use ringkv_shard::config::{StoreConfig, StoreLimits};
 use ringkv_shard::handle::StoreHandle;
@@ -24,6 +25,8 @@ pub struct NodeStoreFactory {
     pub limits: StoreLimits,
     /// Receives the number of each store when it has opened.
     pub opened_tx: UnboundedSender<u16>,
+    /// Announces failed stores, and provides the node's view for status replies.
+    pub gossip: GossipHandle,
 }
 
 impl StoreFactory for NodeStoreFactory {
@@ -42,9 +45,14 @@ impl StoreFactory for NodeStoreFactory {
             // The receiver is gone if the node is already shutting down.
             let _ = opened.send(store);
         });
+        let [for_view, for_failure, for_exit] = [(); 3].map(|()| self.gossip.clone());
+        handle.set_gossip_view(move || serde_json::to_value(&*for_view.view()).unwrap_or_default());
+        handle.on_failure(move || for_failure.report_failed_store(store));
         let task = ringkv_shard::store::run(host, config, handle.clone());
         RunningStore {
-            run: Box::pin(async move { task.await.map_err(|e| e.to_string()) }),
+            run: Box::pin(async move {
+                task.await.inspect_err(|_| for_exit.report_failed_store(store)).map_err(|e| e.to_string())
+            }),
             stop: Box::new(move || handle.shutdown()),
         }
     }

@@ -1,6 +1,7 @@
 //! The schema of the TOML configuration file, and its conversion to configuration types.
 
 use crate::config::{ConfigError, Cores, parse};
+use ringkv_core::gossip;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::ids::{KeyspaceId, NodeId};
@@ -31,6 +32,7 @@ pub struct ConfigFile {
     pub keyspace: Vec<KeyspaceEntry>,
     pub memory: MemoryEntry,
     pub tables: TablesEntry,
+    pub gossip: GossipEntry,
 }
 
 /// The `cores` key: a count (`cores = 2`) or a CPU list (`cores = "0,2"`).
@@ -94,6 +96,14 @@ pub struct TablesEntry {
     compression: Option<CompressionEntry>,
 }
 
+/// The `[gossip]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct GossipEntry {
+    interval_ms: Option<u64>,
+    fanout: Option<usize>,
+}
+
 /// The compression of last-level SSTables.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -101,6 +111,14 @@ enum CompressionEntry {
     None,
     Lz4,
     Zstd,
+}
+
+impl GossipEntry {
+    pub fn resolve(&self) -> gossip::Settings {
+        let default = gossip::Settings::default();
+        let interval_ms = self.interval_ms.unwrap_or(default.interval_ms);
+        gossip::Settings { interval_ms, fanout: self.fanout.unwrap_or(default.fanout) }
+    }
 }
 
 impl TablesEntry {

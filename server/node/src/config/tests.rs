@@ -160,3 +160,15 @@ fn example_config_is_valid() {
         assert_eq!((own.address.socket_addr(), own.stores), (Some(config.listen), 2));
     }
 }
+
+#[test]
+fn gossip_settings_are_read_and_checked() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with = |keys: &str| {
+        std::fs::write(file.path(), format!("[gossip]\n{keys}")).unwrap();
+        load(&format!("--config {}", file.path().display())).map(|config| config.gossip).map_err(|e| e.to_string())
+    };
+    assert_eq!(with("fanout = 5"), Ok(gossip::Settings { interval_ms: 500, fanout: 5 }));
+    assert!(with("interval_ms = 0").unwrap_err().contains("50 to 10000"));
+    assert!(with("fanout = 0").unwrap_err().contains("1 to 16"));
+}

@@ -25,6 +25,8 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Whether every store has created its WAL.
     pub initialized: bool,
+    /// The number of times that the node has started. Gossip orders the node's records by it.
+    pub boots: u32,
     /// The settings that determine where keys are stored. Empty until the first map is recorded.
     pub settings: FixedSettings,
 }
@@ -38,6 +40,8 @@ struct IdentityFile {
     incarnation: String,
     #[serde(rename = "made")]
     initialized: bool,
+    #[serde(default)]
+    boots: u32,
     settings: FixedSettings,
 }
 
@@ -76,7 +80,7 @@ impl Identity {
             return Err(corrupt("node and stores must be at least 1".into()));
         }
         let (node, stores, initialized, settings) = (NodeId(text.node), text.stores, text.initialized, text.settings);
-        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, settings }))
+        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, boots: text.boots, settings }))
     }
 
     /// Replaces the identity file in `dir` atomically and durably: write, fsync, rename, fsync the directory.
@@ -91,6 +95,7 @@ impl Identity {
             stores: self.stores,
             incarnation: format!("{:016x}", self.incarnation.0),
             initialized: self.initialized,
+            boots: self.boots,
             settings: self.settings.clone(),
         };
         let text = toml::to_string(&text).map_err(io::Error::other)?;

@@ -12,12 +12,13 @@ fn identity_survives_restart() {
     assert_eq!((first.identity().stores, first.identity().initialized), (2, false));
     let incarnation = first.identity().incarnation;
     assert_ne!(incarnation.0, 0);
+    assert_eq!([first.count_boot().unwrap(), first.count_boot().unwrap()], [1, 2]);
     first.mark_initialized().unwrap();
     drop(first);
     let reopened =
         DataDir::open(&path, &ExpectedIdentity { stores: Some(2), stores_if_new: 9, ..expected(1) }).unwrap();
     assert_eq!(reopened.identity().incarnation, incarnation);
-    assert!(reopened.identity().initialized);
+    assert_eq!((reopened.identity().initialized, reopened.identity().boots), (true, 2));
     // Without a configured cluster ID, the directory's ID is used.
     drop(reopened);
     let reopened = DataDir::open(&path, &ExpectedIdentity { cluster: None, ..expected(1) }).unwrap();

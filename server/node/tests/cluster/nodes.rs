@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello};
-use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId, StoreId};
+use ringkv_wire::ids::{ClientId, ClusterId, KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
     self, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
 };
@@ -14,14 +14,13 @@ use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
-const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 /// Upper bound for any wait in these tests, long enough for a slow machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,6 +55,8 @@ impl Default for ClusterSpec {
 /// The node processes of one test. Dropping the cluster kills them.
 pub struct Cluster {
     pub spec: ClusterSpec,
+    /// Random, so that a node drops the gossip of another test's cluster that used its port before.
+    pub id: ClusterId,
     dir: tempfile::TempDir,
     addresses: Vec<SocketAddr>,
     children: Vec<Option<Child>>,
@@ -67,7 +68,7 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let addresses = free_addresses(spec.nodes);
         let children = (0..spec.nodes).map(|_| None).collect();
-        Cluster { spec, dir, addresses, children }
+        Cluster { spec, id: ClusterId(rand::random()), dir, addresses, children }
     }
 
     /// Gives every node a new address, which takes effect at its next boot.
@@ -101,7 +102,7 @@ impl Cluster {
         std::fs::write(&file, &self.spec.extra_config).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
         command
-            .args(["--pin", "none", "--spin-us", "0", "--exit-on-stdin-close", "--cluster", CLUSTER])
+            .args(["--pin", "none", "--spin-us", "0", "--exit-on-stdin-close", "--cluster", &self.id.to_string()])
             .args(["--io-backend", self.spec.io_backend])
             .arg("--config")
             .arg(file)
@@ -203,7 +204,7 @@ fn free_addresses(nodes: u32) -> Vec<SocketAddr> {
     while addresses.len() < nodes as usize {
         let offset = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
         let at = FIRST + (start + offset) % SPAN;
-        if TcpListener::bind(("127.0.0.1", at)).is_ok() {
+        if TcpListener::bind(("127.0.0.1", at)).is_ok() && UdpSocket::bind(("127.0.0.1", at)).is_ok() {
             addresses.push(SocketAddr::from(([127, 0, 0, 1], at)));
         }
     }

@@ -64,6 +64,8 @@ struct StoreJson {
     engine: CounterMap,
     counters: CounterMap,
     shards: Vec<ShardJson>,
+    /// The node's gossip view, which is the same for all its stores.
+    gossip: Option<serde_json::Value>,
 }
 
 impl<H: Host> Store<H> {
@@ -159,6 +161,7 @@ impl<H: Host> Store<H> {
             wal: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),
+            gossip: self.handle.gossip_view(),
             shards: shards.collect(),
         };
         let mut body = Vec::new();

@@ -1,0 +1,233 @@
+//! The node's gossip task, which drives [`ringkv_core::gossip`] over UDP on the main thread's runtime.
+//!
+//! The task shares two values with the stores: they add to the set of failed stores, and they read the [`View`] for a
+//! status reply. Nothing else depends on the task, so a failure of gossip is logged and never stops the node.
+//! `docs/design/gossip.md` explains the design.
+
+mod names;
+mod view;
+
+pub use view::View;
+
+use crate::config::Config;
+use crate::sys::clock;
+use names::Names;
+use ringkv_core::gossip::{Event, Gossip, Identity, Output, State};
+use ringkv_net::Resolver;
+use ringkv_wire::gossip::{Details, StoreSet};
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UdpSocket;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// The pause between attempts to bind the UDP port.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed receive. An immediate retry could spin.
+const RECEIVE_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The stores' access to the gossip task. Clones share their state, and any thread may use them.
+#[derive(Clone, Debug)]
+pub struct GossipHandle {
+    view: watch::Sender<Arc<View>>,
+    failed_stores: watch::Sender<BTreeSet<u16>>,
+}
+
+impl GossipHandle {
+    /// Returns the view as of the last round.
+    pub fn view(&self) -> Arc<View> {
+        self.view.borrow().clone()
+    }
+
+    /// Announces, from the next round on, that `store` has failed.
+    pub fn report_failed_store(&self, store: u16) {
+        self.failed_stores.send_modify(|stores| _ = stores.insert(store));
+    }
+
+    fn publish(&self, view: View) {
+        self.view.send_replace(Arc::new(view));
+    }
+
+    fn publish_stop(&self, reason: String) {
+        tracing::warn!("gossip is not running: {reason}; this node keeps serving, but other nodes report it as down");
+        self.publish(View::stopped(reason));
+    }
+}
+
+/// Starts gossip on `runtime`, unless this node is the only member of `map`.
+///
+/// `boot` is the durable boot count of this start, or the reason why it could not be written. Without it, the node does
+/// not gossip. The handle's view then holds the reason.
+pub fn start(runtime: &Handle, config: &Config, map: Arc<ClusterMap>, boot: io::Result<u32>) -> GossipHandle {
+    let handle = GossipHandle { view: watch::Sender::default(), failed_stores: watch::Sender::default() };
+    let Some(own) = map.node(config.node).filter(|_| map.nodes.len() > 1) else {
+        handle.publish(View::stopped("the cluster has only one node".into()));
+        return handle;
+    };
+    let details = Details { client_address: own.client_address.clone(), ..Details::new(own.address.clone()) };
+    let boot = boot.map_err(|e| format!("cannot write the boot count: {e}; check the disk and restart the node"));
+    let gossip = boot.and_then(|boot| {
+        let identity = Identity { cluster: map.cluster, node: config.node, boot };
+        Gossip::new(identity, details.clone(), config.gossip).map_err(|e| e.to_string())
+    });
+    match gossip {
+        Ok(mut gossip) => {
+            gossip.set_members(map.epoch, map.nodes.iter().map(|node| (node.id, node.address.clone())));
+            gossip.set_seeds(config.seeds.clone());
+            let (listen, handle) = (config.listen, handle.clone());
+            runtime.spawn(async move {
+                let socket = bind(listen, &handle).await;
+                // With the dialer's resolver, names that hang would use up the lookups that the stores need.
+                let names = Names::new(Resolver::system(), listen.is_ipv6());
+                Task { gossip, details, map, socket, names, handle, socket_errors: 0 }.run().await;
+            });
+        }
+        Err(reason) => handle.publish_stop(reason),
+    }
+    handle
+}
+
+/// Binds the UDP port, and retries until that succeeds.
+async fn bind(address: SocketAddr, handle: &GossipHandle) -> UdpSocket {
+    let mut reported = false;
+    loop {
+        match UdpSocket::bind(address).await {
+            Ok(socket) => {
+                // `try_send_to` fails until the runtime has seen that the socket is writable.
+                let _ = socket.writable().await;
+                tracing::info!("gossiping on UDP {address}");
+                return socket;
+            }
+            Err(e) if !reported => {
+                handle.publish_stop(format!("cannot bind UDP {address}: {e}; free the port, and gossip will start"));
+                reported = true;
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+    }
+}
+
+struct Task {
+    gossip: Gossip,
+    /// This node's addresses.
+    details: Details,
+    map: Arc<ClusterMap>,
+    socket: UdpSocket,
+    names: Names,
+    handle: GossipHandle,
+    socket_errors: u64,
+}
+
+impl Task {
+    /// Runs until the runtime is dropped or a clone is detected.
+    async fn run(mut self) {
+        // The extra byte reveals an oversized datagram.
+        let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
+        let mut out = Output::default();
+        loop {
+            let wait = Duration::from_nanos(self.gossip.next_deadline_ns().saturating_sub(clock::now().boot_ns));
+            tokio::select! {
+                received = self.socket.recv(&mut buffer) => match received {
+                    Ok(len) => self.gossip.receive(clock::now(), &buffer[..len], &mut out),
+                    Err(e) => {
+                        self.on_socket_error(format_args!("cannot receive a gossip datagram: {e}"));
+                        tokio::time::sleep(RECEIVE_BACKOFF).await;
+                    }
+                },
+                Some((targets, bytes)) = self.names.next_resolved() => self.send(&targets, &bytes),
+                () = tokio::time::sleep(wait) => {}
+            }
+            let now = clock::now();
+            if now.boot_ns >= self.gossip.next_deadline_ns() {
+                self.announce_failed_stores();
+                self.gossip.tick(now, rand::random(), &mut out);
+                self.handle.publish(View::of(&self.gossip, now, self.socket_errors));
+            }
+            for (address, bytes) in out.datagrams.drain(..) {
+                let targets = self.names.targets(now, &address, &bytes);
+                self.send(&targets, &bytes);
+            }
+            for event in out.events.drain(..) {
+                match event {
+                    Event::StateChanged(node, state) => self.log_state(node, state),
+                    Event::DetailsChanged(node) => self.log_details(node),
+                    // The map never changes while the node runs, so there is none to fetch.
+                    Event::NewerEpoch(_) => {}
+                    Event::CloneDetected { boot } => return self.stop_as_clone(boot),
+                }
+            }
+        }
+    }
+
+    fn announce_failed_stores(&mut self) {
+        // A record can name only the stores 0 to 255.
+        let failed_stores = StoreSet::new(self.handle.failed_stores.borrow().range(..256).copied()).unwrap_or_default();
+        self.gossip.set_details(Details { failed_stores, ..self.details.clone() });
+    }
+
+    /// Sends without waiting. The protocol tolerates the loss of a datagram that does not fit the socket's buffer.
+    fn send(&mut self, targets: &[SocketAddr], bytes: &[u8]) {
+        for &to in targets {
+            if let Err(e) = self.socket.try_send_to(bytes, to) {
+                self.on_socket_error(format_args!("cannot send a gossip datagram to {to}: {e}"));
+            }
+        }
+    }
+
+    fn on_socket_error(&mut self, message: std::fmt::Arguments<'_>) {
+        self.socket_errors += 1;
+        // Rate-limit this warning: a firewall fails every send.
+        if self.socket_errors.is_power_of_two() {
+            tracing::warn!(count = self.socket_errors, "{message}; check the routes and the firewall's UDP rules");
+        }
+    }
+
+    fn log_state(&self, node: NodeId, state: State) {
+        let Some(status) = self.gossip.node(clock::now(), node) else { return };
+        let (id, address) = (node.0, &status.details.address);
+        match state {
+            State::Unknown => {}
+            State::Alive => tracing::info!("node {id} at {address} is alive"),
+            State::Suspect => tracing::info!("node {id} at {address} is suspect: its gossip heartbeats are missing"),
+            State::Down => tracing::warn!(
+                "node {id} at {address} is down: it does not answer gossip; start it, or if it is running, allow UDP \
+                 to and from its port"
+            ),
+        }
+    }
+
+    fn log_details(&self, node: NodeId) {
+        let (Some(status), Some(listed)) = (self.gossip.node(clock::now(), node), self.map.node(node)) else { return };
+        let (id, address) = (node.0, &status.details.address);
+        let failed: Vec<u16> = status.details.failed_stores.iter().collect();
+        if failed.is_empty() {
+            tracing::info!("node {id} at {address} has boot count {}", status.boot);
+        } else {
+            tracing::warn!("node {id} at {address} has the failed stores {failed:?}; see its log and check its disk");
+        }
+        if *address != listed.address {
+            tracing::warn!(
+                "node {id} announces the address {address}, but this node's stores connect to {}; if the node has \
+                 moved, update the member list and restart this node",
+                listed.address
+            );
+        }
+    }
+
+    /// Stops gossip, but not the node: one forged datagram would otherwise suffice to stop any node.
+    fn stop_as_clone(&self, boot: u32) {
+        let reason = format!(
+            "another process has run with this node's ID and boot count {boot}; this data directory was copied, \
+             restored or recreated, or a datagram was forged; see \"Gossip\" in docs/operations.md"
+        );
+        tracing::error!("gossip has stopped: {reason}");
+        self.handle.publish(View::stopped(reason));
+    }
+}

@@ -1,0 +1,222 @@
+//! `kvctl node list`: merges the gossip views of all nodes that answer into one row per node.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use comfy_table::{Table, TableStyle};
+use ringkv::ClusterMap;
+use ringkv_wire::ring::topology::NodeInfo;
+use serde::{Deserialize, Serialize};
+
+use crate::ClusterArgs;
+use crate::kv::connect;
+use crate::status::{self, Replies};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum NodeCommand {
+    /// List the nodes with their gossip state and phi, as the other nodes see them.
+    ///
+    /// Exit code: 0 if every node answers, has no failed store and is alive in every view, 1 if not, 2 if the cluster
+    /// cannot be reached.
+    List {
+        #[command(flatten)]
+        cluster: ClusterArgs,
+        /// Print JSON instead of tables, including the counters.
+        #[arg(long)]
+        json: bool,
+        /// Also show each node's gossip counters, such as its dropped datagrams.
+        #[arg(long)]
+        counters: bool,
+    },
+}
+
+/// The `gossip` field of a store's report.
+#[derive(Debug, Default, Deserialize)]
+struct View {
+    stopped: Option<String>,
+    nodes: Vec<Seen>,
+    counters: BTreeMap<String, u64>,
+}
+
+/// One node's view of one member.
+#[derive(Debug, Deserialize)]
+struct Seen {
+    node: u32,
+    state: State,
+    boot: u32,
+    failed_stores: Vec<u16>,
+    phi: Option<f64>,
+}
+
+/// A gossip state. If two states are equally frequent among the views, the greater one is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Unknown,
+    Down,
+    Suspect,
+    Alive,
+}
+
+/// The merged views of one node. `docs/operations.md` describes the fields.
+#[derive(Debug, Serialize)]
+struct Row {
+    node: u32,
+    address: String,
+    rack: String,
+    stores: u16,
+    replicas: usize,
+    answers: bool,
+    state: State,
+    views: BTreeMap<State, usize>,
+    phi: Option<f64>,
+    boot: Option<u32>,
+    failed_stores: Vec<u16>,
+    problems: Vec<String>,
+    counters: BTreeMap<String, u64>,
+}
+
+/// Returns the view of each node that has a store which answered.
+fn views(replies: &Replies) -> BTreeMap<u32, View> {
+    let mut views = BTreeMap::new();
+    for report in replies.values().flatten() {
+        let view = || report.more.get("gossip").and_then(|view| View::deserialize(view).ok()).unwrap_or_default();
+        views.entry(report.node).or_insert_with(view);
+    }
+    views
+}
+
+fn row(map: &ClusterMap, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Row {
+    let (node, is_alone) = (info.id.0, map.nodes.len() == 1);
+    let own = all_views.get(&node);
+    let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
+    // A node always sees itself as alive, so its own view says nothing about its state.
+    let mut views = BTreeMap::new();
+    seen().filter(|(by, _)| *by != node).for_each(|(_, seen)| *views.entry(seen.state).or_default() += 1);
+    let without_views = if is_alone && own.is_some() { State::Alive } else { State::Unknown };
+    let state = views.iter().max_by_key(|&(state, count)| (count, state)).map_or(without_views, |(&state, _)| state);
+    // Within one boot, a store that has failed stays failed.
+    let newest = seen().map(|(_, seen)| seen).max_by_key(|seen| (seen.boot, seen.failed_stores.len()));
+    let failed_stores = newest.map(|seen| seen.failed_stores.clone()).unwrap_or_default();
+
+    let mut problems = Vec::new();
+    match own.map(|view| &view.stopped) {
+        None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),
+        Some(Some(reason)) if !is_alone => problems.push(format!("does not gossip: {reason}")),
+        Some(_) if state != State::Alive || views.len() > 1 => {
+            problems.push("answers kvctl, but is not alive in every view; if this lasts, check UDP".to_owned());
+        }
+        Some(_) => {}
+    }
+    if !failed_stores.is_empty() {
+        problems.push(format!("has the failed stores {failed_stores:?}; see its log and check its disk"));
+    }
+    Row {
+        node,
+        address: info.address.to_string(),
+        rack: info.rack.clone(),
+        stores: info.stores,
+        replicas: map.shards.iter().flat_map(|shard| &shard.replicas).filter(|store| store.node == info.id).count(),
+        answers: own.is_some(),
+        state,
+        views,
+        // A monitor that is cut off has a high phi for every node, so the lowest one says the most.
+        phi: seen().filter_map(|(_, seen)| seen.phi).reduce(f64::min),
+        boot: newest.map(|seen| seen.boot).filter(|boot| *boot > 0),
+        failed_stores,
+        problems,
+        counters: own.map(|view| view.counters.clone()).unwrap_or_default(),
+    }
+}
+
+fn or_dash(text: Option<impl ToString>) -> String {
+    text.map_or_else(|| "-".to_owned(), |text| text.to_string())
+}
+
+fn nodes_table(rows: &[Row]) -> Table {
+    let mut table = Table::new();
+    let header = ["node", "address", "rack", "stores", "replicas", "state", "seen so by", "phi", "boot"];
+    table.load_style(TableStyle::new()).set_header(header);
+    for row in rows {
+        let all: usize = row.views.values().sum();
+        table.add_row([
+            format!("n{}", row.node),
+            row.address.clone(),
+            or_dash(Some(&row.rack).filter(|rack| !rack.is_empty())),
+            row.stores.to_string(),
+            row.replicas.to_string(),
+            format!("{:?}", row.state).to_lowercase(),
+            or_dash(row.views.get(&row.state).map(|count| format!("{count} of {all}"))),
+            or_dash(row.phi.map(|phi| format!("{phi:.1}"))),
+            or_dash(row.boot),
+        ]);
+    }
+    table
+}
+
+fn counters_table(rows: &[Row]) -> Table {
+    let mut table = Table::new();
+    let header = std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| format!("n{}", row.node)));
+    table.load_style(TableStyle::new()).set_header(header);
+    let names: std::collections::BTreeSet<_> = rows.iter().flat_map(|row| row.counters.keys()).collect();
+    for name in names {
+        table.add_row(std::iter::once(name.clone()).chain(rows.iter().map(|row| or_dash(row.counters.get(name)))));
+    }
+    table
+}
+
+/// Runs `kvctl node`.
+pub async fn run(NodeCommand::List { cluster, json, counters }: NodeCommand) -> anyhow::Result<ExitCode> {
+    let client = connect(&cluster).await?;
+    let map = client.map().await?;
+    let views = views(&status::fetch_all(&client, status::stores(&map)).await);
+    let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, info, &views)).collect();
+    let problems = rows.iter().flat_map(|row| row.problems.iter().map(|problem| format!("n{} {problem}", row.node)));
+    let problems: Vec<String> = problems.collect();
+    let mut parts = Vec::new();
+    if json {
+        parts.push(format!("{:#}", serde_json::json!({ "nodes": rows })));
+    } else {
+        parts.push(nodes_table(&rows).trim_fmt());
+        parts.extend((!problems.is_empty()).then(|| problems.join("\n")));
+        parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
+    }
+    // A closed pipe must not turn the exit code into 0.
+    crate::print_best_effort(parts.join("\n\n"));
+    Ok(ExitCode::from(u8::from(!problems.is_empty())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::State::{Alive, Down};
+    use super::*;
+    use ringkv_wire::ids::{ClusterId, NodeId};
+    use ringkv_wire::ring::topology::Member;
+
+    /// Merges the views of a cluster in which node `i + 1` sees node `j + 1` as `states[i][j]`.
+    fn merge(states: &[&[State]]) -> Vec<Row> {
+        let member = |id| Member::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1);
+        let members: Vec<_> = (1..=states.len() as u32).map(member).collect();
+        let map = ClusterMap::from_members(ClusterId([1; 16]), &members, &[], &[]);
+        let seen = |(node, &state): (u32, &State)| {
+            let phi = Some(if state == Alive { 0.5 } else { 100.0 });
+            Seen { node, state, boot: 1, failed_stores: Vec::new(), phi }
+        };
+        let view = |states: &&[State]| View { nodes: (1..).zip(*states).map(seen).collect(), ..View::default() };
+        let views = (1..).zip(states.iter().map(view)).collect();
+        map.nodes.iter().map(|info| row(&map, info, &views)).collect()
+    }
+
+    #[test]
+    fn node_without_udp_does_not_make_the_others_look_down() {
+        let rows = merge(&[&[Alive, Alive, Down], &[Alive, Alive, Down], &[Down, Down, Alive]]);
+        assert_eq!(rows.iter().map(|row| row.state).collect::<Vec<_>>(), [Alive, Alive, Down]);
+        assert_eq!((rows[0].phi, rows[0].problems.len()), (Some(0.5), 1));
+    }
+
+    #[test]
+    fn single_node_is_alive_without_gossip() {
+        let rows = merge(&[&[]]);
+        assert_eq!((rows[0].state, rows[0].problems.len()), (Alive, 0));
+    }
+}
