@@ -10,7 +10,7 @@ pub fn cluster_of(nodes: &[(&str, u16)], stores: usize, shard_bits: u8, replicas
     let infos = (1..).zip(nodes).map(|(id, &(rack, weight))| NodeInfo {
         weight,
         rack: rack.into(),
-        ..NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), stores as u16)
+        ..NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().expect("a valid address"), stores as u16)
     });
     let infos: Vec<NodeInfo> = infos.collect();
     let pool = Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits });
