@@ -147,7 +147,13 @@ impl Session {
         self.map.force_refresh = false;
         self.map.retry_ns = now.boot_ns + REFRESH_INTERVAL_NS;
         let newer = |map: &ClusterMap| match &self.map.current {
-            Some(current) => map.epoch >= current.epoch && map.cluster == current.cluster && *map != **current,
+            Some(current) if map.cluster != current.cluster => false,
+            // Within an epoch, only addresses and keyspaces change. Another placement comes from a misconfigured node,
+            // whose shards do not hold the data.
+            Some(current) if map.epoch == current.epoch => {
+                map.pools == current.pools && map.shards == current.shards && *map != **current
+            }
+            Some(current) => map.epoch > current.epoch,
             None => true,
         };
         if let Some(map) = map.filter(newer) {

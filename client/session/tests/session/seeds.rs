@@ -173,3 +173,17 @@ fn no_request_is_sent_to_another_node_at_a_reused_address() {
     w.advance_ms(200);
     assert_eq!(w.next_request().store, StoreId::new(2, 1));
 }
+
+#[test]
+fn map_with_another_placement_in_the_same_epoch_is_ignored() {
+    let mut w = World::ready();
+    let original = w.map.clone();
+    w.get("key");
+    w.poll();
+    w.map.pools[0].replicas = 1;
+    let read = w.next_request();
+    w.reject(&read, Status::Moved, None);
+    w.advance_ms(200);
+    assert_eq!(w.session.stats().map_refetches, 1);
+    assert_eq!(w.session.map().map(|map| &**map), Some(&original));
+}
