@@ -36,7 +36,9 @@ impl Members {
             return Ok(Members::Standalone);
         } else {
             tracing::info!("no members configured; fetching the cluster map from {} seeds", config.seeds.len());
-            Members::FromSeed(seeds::fetch(dialer, &config.seeds, SEEDS_TIMEOUT).await?)
+            // An unreadable identity file is reported when the data directory is opened.
+            let recorded = Identity::read(&config.data_dir).ok().flatten().map(|identity| identity.cluster);
+            Members::FromSeed(seeds::fetch(dialer, &config.seeds, config.cluster.or(recorded), SEEDS_TIMEOUT).await?)
         };
         match members.own_entry(config) {
             Some(own) => check_advertised(config, own).map(|()| members),

@@ -5,7 +5,7 @@ use ringkv_net::Dialer;
 use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
-use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::node::{decode_map_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -20,15 +20,31 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tries the seeds in order, repeatedly, until one returns its cluster map. Each pass resolves their names again.
 ///
+/// An outdated seed may lead to another cluster. If `cluster` is known, a map of another cluster is therefore returned
+/// only if every seed gave one, so that the caller can report the mismatch.
+///
 /// # Errors
 /// Fails with each seed's last error once `timeout` has passed. The timeout is checked after each pass.
-pub async fn fetch(dialer: &Dialer, seeds: &[Address], timeout: Duration) -> Result<ClusterMap, ConfigError> {
+pub async fn fetch(
+    dialer: &Dialer,
+    seeds: &[Address],
+    cluster: Option<ClusterId>,
+    timeout: Duration,
+) -> Result<ClusterMap, ConfigError> {
     let deadline = Instant::now() + timeout;
     loop {
         let mut errors = Vec::new();
+        let mut foreign = 0;
         for seed in seeds {
             match request_map(dialer, seed, REPLY_TIMEOUT).await {
-                Ok(map) => return Ok(map),
+                Ok(map) if cluster.is_none_or(|cluster| cluster == map.cluster) => return Ok(map),
+                Ok(map) => {
+                    foreign += 1;
+                    if foreign == seeds.len() {
+                        return Ok(map);
+                    }
+                    errors.push(format!("{seed}: the node belongs to another cluster"));
+                }
                 Err(e) => errors.push(format!("{seed}: {e}")),
             }
         }
@@ -73,7 +89,7 @@ async fn exchange(dialer: &Dialer, seed: &Address) -> io::Result<ClusterMap> {
 mod tests {
     use super::*;
     use ringkv_wire::hello::HELLO_BYTES;
-    use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
+    use ringkv_wire::ids::{KeyspaceId, NodeId};
     use ringkv_wire::msg::client::StatusHeader;
     use ringkv_wire::msg::node::encode_map_reply;
     use ringkv_wire::ring::hash::Routing;
@@ -92,12 +108,11 @@ mod tests {
         ClusterMap::from_members(ClusterId([1; 16]), &[member], &[keyspace], &[pool])
     }
 
-    #[tokio::test]
-    async fn map_is_fetched_from_the_reachable_seed() {
-        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    /// Starts a seed that answers one request with `map`.
+    fn serve_once(map: ClusterMap) -> Address {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let seeds = [unreachable, listener.local_addr().unwrap()].map(Address::from);
-        let seed = std::thread::spawn(move || {
+        let address = listener.local_addr().unwrap().into();
+        std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let mut hello = [0; HELLO_BYTES];
             socket.read_exact(&mut hello).unwrap();
@@ -114,14 +129,28 @@ mod tests {
                 store_us: 0,
             };
             let (mut body, mut out) = (Vec::new(), answer.encode().to_vec());
-            encode_map_reply(&header, Some(&map()), &mut body);
+            encode_map_reply(&header, Some(&map), &mut body);
             frame::encode(Kind::MapReply, 1, &body, &mut out);
             socket.write_all(&out).unwrap();
             // Wait until the client disconnects.
             let _ = socket.read_to_end(&mut Vec::new());
         });
-        assert_eq!(fetch(&dialer(), &seeds, Duration::from_secs(20)).await.unwrap(), map());
-        seed.join().unwrap();
+        address
+    }
+
+    #[tokio::test]
+    async fn map_is_fetched_from_the_reachable_seed() {
+        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let seeds = [unreachable.into(), serve_once(map())];
+        assert_eq!(fetch(&dialer(), &seeds, None, Duration::from_secs(20)).await.unwrap(), map());
+    }
+
+    #[tokio::test]
+    async fn seed_of_another_cluster_is_used_only_if_all_seeds_are_foreign() {
+        let (own, foreign) = (Some(map().cluster), ClusterMap { cluster: ClusterId([2; 16]), ..map() });
+        let seeds = [serve_once(foreign.clone()), serve_once(map())];
+        assert_eq!(fetch(&dialer(), &seeds, own, Duration::ZERO).await.unwrap(), map());
+        assert_eq!(fetch(&dialer(), &[serve_once(foreign.clone())], own, Duration::ZERO).await.unwrap(), foreign);
     }
 
     #[tokio::test]
@@ -145,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn error_names_unreachable_seeds() {
         let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let message = fetch(&dialer(), &[unreachable.into()], Duration::ZERO).await.unwrap_err().to_string();
+        let message = fetch(&dialer(), &[unreachable.into()], None, Duration::ZERO).await.unwrap_err().to_string();
         assert!(message.contains(&unreachable.to_string()), "{message}");
     }
 }
