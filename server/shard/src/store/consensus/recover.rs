@@ -14,7 +14,7 @@ use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
-use ringkv_storage::wal::{HardState, Record, RecoveredShard, ReplicaState, ShardState as ShardRecord, Wal};
+use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{MemberId, Now, Position};
 use ringkv_wire::msg::config::Configuration;
@@ -141,17 +141,5 @@ fn initial_shard_state(me: MemberId, info: &ShardInfo) -> ShardRecord {
     let mut config = Vec::new();
     let voters: Vec<_> = info.replicas.iter().copied().map(MemberId::initial).collect();
     Configuration::from_voters(&voters).encode(&mut config);
-    ShardRecord {
-        shard: info.id,
-        generation: info.generation,
-        replica: me.replica,
-        state: ReplicaState::Voter,
-        hard: HardState::default(),
-        compacted_index: 0,
-        compacted_term: 0,
-        flushed_index: 0,
-        acknowledged_index: 0,
-        config_index: 0,
-        config: Bytes::from(config),
-    }
+    ShardRecord { replica: me.replica, config: Bytes::from(config), ..ShardRecord::new_voter(info.id, info.generation) }
 }
