@@ -57,6 +57,23 @@ pub enum WireError {
         /// The value that was found.
         got: u64,
     },
+    /// A JSON body is malformed or has the wrong shape.
+    #[error("invalid JSON message near byte {column}")]
+    InvalidJson {
+        /// The position of the error in its line, starting at 1.
+        column: usize,
+    },
+}
+
+/// Appends the JSON text of `message` to `out`.
+pub(crate) fn encode_json(message: &impl serde::Serialize, out: &mut Vec<u8>) {
+    serde_json::to_writer(out, message)
+        .expect("messages have no maps with non-string keys, and a Vec accepts any write");
+}
+
+/// Decodes a JSON message, which must take up all of `bytes`.
+pub(crate) fn decode_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    serde_json::from_slice(bytes).map_err(|error| WireError::InvalidJson { column: error.column() })
 }
 
 /// A bounds-checked cursor over a message. The slices that it returns share the message's memory.

@@ -41,10 +41,16 @@ pub enum Kind {
     StatusReply = 8,
     /// The rejection of a whole request. The body is only a status header.
     Refused = 9,
+    /// A command that changes or inspects the cluster, as JSON.
+    Admin = 10,
+    /// The outcome of a command, as JSON.
+    AdminReply = 11,
     /// Raft messages between stores.
     Peer = 16,
     /// Snapshot messages between stores.
     Snapshot = 17,
+    /// A cluster map, a report or a forwarded command, between stores.
+    Meta = 18,
 }
 
 impl Kind {
@@ -59,8 +65,11 @@ impl Kind {
             7 => Kind::Status,
             8 => Kind::StatusReply,
             9 => Kind::Refused,
+            10 => Kind::Admin,
+            11 => Kind::AdminReply,
             16 => Kind::Peer,
             17 => Kind::Snapshot,
+            18 => Kind::Meta,
             got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }

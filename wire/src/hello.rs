@@ -2,7 +2,7 @@
 
 use crate::codec::{WireError, check_zeros};
 use crate::entry::check_crc;
-use crate::ids::{ClientId, ClusterId, Incarnation, NodeId, StoreId};
+use crate::ids::{ClientId, ClusterId, NodeId, StoreId};
 use crate::limits;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -31,7 +31,7 @@ pub enum Role {
 pub enum Link {
     /// Raft messages: votes, heartbeats and appends.
     Control = 0,
-    /// Snapshot messages.
+    /// Snapshot and meta messages.
     Bulk = 1,
 }
 
@@ -49,10 +49,10 @@ pub enum HandshakeStatus {
     WrongCluster = 3,
     /// The connection did not reach the requested node or store.
     WrongStore = 4,
-    /// The sender's store ID is known with a different incarnation, so its data directory was wiped or replaced.
-    UnknownIncarnation = 5,
-    /// The settings digests differ (PROTOCOL.md §7).
-    SettingsMismatch = 6,
+    /// The sender's node was removed from the cluster.
+    Removed = 5,
+    /// The accepting node has not founded or joined a cluster yet.
+    NoCluster = 6,
     /// The accepting side has too many connections.
     Busy = 7,
     /// The accepting side is still starting.
@@ -76,14 +76,10 @@ pub struct Hello {
     pub from: StoreId,
     /// The requested store. Node 0 means any node, and [`ANY_STORE`] means any store.
     pub target: StoreId,
-    /// The sending store's incarnation.
-    pub incarnation: Incarnation,
     /// The sending client's ID.
     pub client: ClientId,
     /// Epoch of the sender's cluster map; 0 if it has none.
     pub epoch: u64,
-    /// Digest of the settings that all stores must share (PROTOCOL.md §7).
-    pub settings: u64,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -101,11 +97,9 @@ struct HelloLayout {
     from_store: U16,
     target_store: U16,
     target_node: U32,
-    incarnation: U64,
     client: [u8; 16],
     epoch: U64,
-    settings: U64,
-    zero: [u8; 12],
+    zero: [u8; 28],
     crc: U32,
 }
 const _: () = assert!(size_of::<HelloLayout>() == HELLO_BYTES);
@@ -121,10 +115,8 @@ impl Hello {
             link: Link::Control,
             from: StoreId::default(),
             target,
-            incarnation: Incarnation(0),
             client,
             epoch: 0,
-            settings: 0,
         }
     }
 
@@ -143,11 +135,9 @@ impl Hello {
             from_store: U16::new(self.from.store),
             target_store: U16::new(self.target.store),
             target_node: U32::new(self.target.node.0),
-            incarnation: U64::new(self.incarnation.0),
             client: self.client.0,
             epoch: U64::new(self.epoch),
-            settings: U64::new(self.settings),
-            zero: [0; 12],
+            zero: [0; 28],
             crc: U32::new(0),
         };
         layout.crc = U32::new(crc32c::crc32c(&layout.as_bytes()[..92]));
@@ -189,8 +179,8 @@ impl Hello {
                 2 => HandshakeStatus::UnsupportedVersion,
                 3 => HandshakeStatus::WrongCluster,
                 4 => HandshakeStatus::WrongStore,
-                5 => HandshakeStatus::UnknownIncarnation,
-                6 => HandshakeStatus::SettingsMismatch,
+                5 => HandshakeStatus::Removed,
+                6 => HandshakeStatus::NoCluster,
                 7 => HandshakeStatus::Busy,
                 8 => HandshakeStatus::Starting,
                 got => return Err(WireError::InvalidValue { what: "handshake status", got: u64::from(got) }),
@@ -202,10 +192,8 @@ impl Hello {
             },
             from: StoreId { node: NodeId(layout.from_node.get()), store: layout.from_store.get() },
             target: StoreId { node: NodeId(layout.target_node.get()), store: layout.target_store.get() },
-            incarnation: Incarnation(layout.incarnation.get()),
             client: ClientId(layout.client),
             epoch: layout.epoch.get(),
-            settings: layout.settings.get(),
         })
     }
 

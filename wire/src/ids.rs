@@ -1,13 +1,15 @@
 //! Identifier newtypes, and the time value passed to protocol code.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Identifies a node, which is one server process. The operator numbers nodes from 1; 0 means none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies a node, which is one server process. The cluster numbers its nodes from 1 and never reuses an ID.
+/// 0 means none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u32);
 
 /// Identifies a store: one WAL and the shard replicas that share it. A store is the unit of persistence in a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StoreId {
     /// The node that hosts the store.
     pub node: NodeId,
@@ -17,7 +19,7 @@ pub struct StoreId {
 
 /// Distinguishes the replicas of one shard that a store hosts over time. It is the epoch of the cluster map that placed
 /// the replica, so a replica that is deleted and created again has a higher ID.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId(pub u64);
 
 /// Identifies a member of a Raft group. Votes, acknowledgments and messages belong to a member, not to its store.
@@ -32,7 +34,7 @@ pub struct MemberId {
 /// Identifies a shard, which owns one hash range in one pool.
 ///
 /// The top 8 bits are the pool ID. The low 24 bits are the index of the range at the time the pool was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ShardId(pub u32);
 
 /// Version of a shard's hash range and placement rule, starting at 1. A split, a merge or a rule change increments it.
@@ -55,9 +57,9 @@ pub struct ClientId(pub [u8; 16]);
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// A random value created with a data directory. It distinguishes a wiped or replaced node from its predecessor with
-/// the same ID. 0 means unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A random value created with a data directory. A repeated join with the same value gets the same node ID, and a WAL
+/// opens only under the value that created it. 0 means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
 /// The current time. Protocol code receives it as an argument and never reads a clock.
@@ -70,6 +72,9 @@ pub struct Now {
 }
 
 impl ShardId {
+    /// The only shard of pool 0. Its Raft group, the *meta group*, replicates the cluster map.
+    pub const META: ShardId = ShardId::new(0, 0);
+
     /// Returns the ID of the shard with the initial hash range `range_index` in `pool`.
     ///
     /// # Panics
@@ -96,7 +101,7 @@ impl StoreId {
 }
 
 impl ReplicaId {
-    /// The ID of the replicas that the first cluster map places. A map built from a member list has no others.
+    /// The ID of the replicas that the first cluster map places.
     pub const INITIAL: ReplicaId = ReplicaId(1);
 }
 

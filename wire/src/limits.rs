@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The only protocol version that this build supports.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.
@@ -24,3 +24,11 @@ pub const EXPIRY_DEFAULT_MS: u64 = 60_000;
 pub const HELLO_TIMEOUT_MS: u64 = 2_000;
 /// Number of virtual nodes on the hash ring for a node of weight 100.
 pub const VIRTUAL_NODES: u32 = 150;
+/// Maximum length of the name of a node, a rack or a keyspace, in bytes.
+pub const NAME_BYTES_MAX: usize = 255;
+/// Maximum number of stores of one node.
+pub const STORES_MAX: u16 = 1024;
+/// Maximum replica count of a pool.
+pub const REPLICAS_MAX: u8 = 9;
+/// Maximum size of an admin request, in bytes.
+pub const ADMIN_REQUEST_BYTES_MAX: usize = 64 << 10;

@@ -1,7 +1,9 @@
 //! Encoding and decoding of message bodies (PROTOCOL.md §6).
 
+pub mod admin;
 pub mod client;
 pub mod config;
+pub mod meta;
 pub mod node;
 pub mod peer;
 pub mod snapshot;

@@ -2,6 +2,8 @@
 
 mod encoding;
 pub mod hash;
+mod node;
 pub mod placement;
+mod shard;
 pub mod shard_count;
 pub mod topology;

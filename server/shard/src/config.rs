@@ -3,8 +3,9 @@
 use ringkv_storage::error::StorageError;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_storage::wal::store_identity;
-use ringkv_wire::ids::{Incarnation, StoreId};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
 
 /// The configuration of one store. It does not change while the store runs.
@@ -12,13 +13,16 @@ use std::sync::Arc;
 pub struct StoreConfig {
     /// The id of this store.
     pub id: StoreId,
-    /// The incarnation of the node's data directory. A wiped directory gets a new one.
-    pub incarnation: Incarnation,
-    /// The cluster map. The store holds a replica of every shard that lists `id`.
+    /// The node's current settings. The store asks the meta leader to copy them into the cluster map.
+    pub profile: NodeProfile,
+    /// The address at which the stores of this node reach each other. The advertised address may not work from here.
+    pub local_address: Address,
+    /// A committed cluster map that lists this node. The store uses the map in its own files unless this one is newer.
     pub map: Arc<ClusterMap>,
-    /// The store's directory, relative to the disk's root, for example `store-0000`.
+    /// The store's directory, relative to the disk's root, for example `store-0000`. It is also the prefix of the
+    /// store's map files and of its directories after a reset.
     pub dir: String,
-    /// Whether the store has been opened before. If so, a missing WAL is corruption and not a first boot.
+    /// Whether the store has been opened before. If so, missing map files mean that its state is lost.
     pub initialized: bool,
     /// Memory, file size and queue limits.
     pub limits: StoreLimits,
@@ -27,7 +31,7 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// Returns the identity that binds the WAL to this store and incarnation. A WAL with another identity is rejected.
     pub fn wal_identity(&self) -> [u8; 16] {
-        store_identity(self.id, self.incarnation)
+        store_identity(self.id, self.profile.incarnation)
     }
 }
 
@@ -98,7 +102,7 @@ impl Default for StoreLimits {
     }
 }
 
-/// The reason why a store could not be opened.
+/// The reason why a store could not be opened, or has stopped for good.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The store's files are unreadable, unwritable or corrupt.
@@ -116,5 +120,11 @@ pub enum StoreError {
         store: StoreId,
         /// A description of the mismatch.
         what: String,
+    },
+    /// The store's node was removed from the cluster.
+    #[error("node {} was removed from the cluster; delete its data directory to join again as a new node", .store.node)]
+    Removed {
+        /// The store that has stopped.
+        store: StoreId,
     },
 }

@@ -5,11 +5,14 @@
 
 use crate::counters::CounterMap;
 use crate::digest::{DigestFn, DigestFuture};
+use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::raft::Role;
-use ringkv_wire::ids::{Generation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// A copy of the state of one shard replica.
 #[derive(Clone, Debug)]
@@ -18,6 +21,8 @@ pub struct ShardView {
     pub shard: ShardId,
     /// The shard's generation.
     pub generation: Generation,
+    /// The replica's ID.
+    pub replica: ReplicaId,
     /// The replica's Raft role.
     pub role: Role,
     /// The replica's current term.
@@ -60,15 +65,17 @@ pub struct StoreQueues {
 pub struct StoreView {
     /// The store's id.
     pub id: StoreId,
-    /// Whether all peers have recorded the store's incarnation, so that it may vote.
-    pub admitted: bool,
+    /// The store's cluster map.
+    pub map: Arc<ClusterMap>,
+    /// Whether the store's files are corrupt, so that it hosts nothing until the meta leader resets it.
+    pub awaiting_reset: bool,
     /// Whether a fatal storage error has stopped the store from serving.
     pub failed: bool,
     /// Memory used by all memtables, bytes.
     pub memtable_bytes: usize,
     /// The depths of the store's queues.
     pub queues: StoreQueues,
-    /// The store's replicas, in the order of the cluster map.
+    /// The store's replicas, in the order of their shard IDs.
     pub shards: Vec<ShardView>,
 }
 
@@ -86,7 +93,7 @@ struct Shared {
     observer: RefCell<Option<Rc<dyn StoreObserver>>>,
     on_open: RefCell<Option<Box<dyn FnOnce()>>>,
     on_failure: RefCell<Option<Box<dyn FnOnce()>>>,
-    gossip_view: RefCell<Option<Box<dyn Fn() -> serde_json::Value>>>,
+    context: RefCell<Option<Rc<dyn NodeContext>>>,
 }
 
 /// Stops and inspects one store. Clones share their state.
@@ -164,13 +171,13 @@ impl StoreHandle {
         }
     }
 
-    /// Sets the source of the `gossip` field of the status reply. The store calls it only for a status request.
-    pub fn set_gossip_view(&self, view: impl Fn() -> serde_json::Value + 'static) {
-        *self.0.gossip_view.borrow_mut() = Some(Box::new(view));
+    /// Connects the store to its node. Call this before running the store.
+    pub fn set_context(&self, context: Rc<dyn NodeContext>) {
+        *self.0.context.borrow_mut() = Some(context);
     }
 
-    pub(crate) fn gossip_view(&self) -> Option<serde_json::Value> {
-        self.0.gossip_view.borrow().as_ref().map(|view| view())
+    pub(crate) fn context(&self) -> Option<Rc<dyn NodeContext>> {
+        self.0.context.borrow().clone()
     }
 
     /// Returns whether [`StoreHandle::shutdown`] was called.

@@ -15,5 +15,6 @@ pub mod counters;
 pub mod digest;
 pub mod handle;
 pub mod host;
+pub mod node_context;
 pub mod observer;
 pub mod store;

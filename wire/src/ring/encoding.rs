@@ -1,126 +1,181 @@
-//! Serialization of the cluster map (PROTOCOL.md §6.3), and the settings digest derived from it (§7).
+//! Serialization of the cluster map (PROTOCOL.md §6.3).
 
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
-use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
+use crate::entry::check_limit;
+use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
+use crate::limits::NAME_BYTES_MAX;
 use crate::ring::hash::Routing;
-use crate::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
+use crate::ring::topology::{
+    ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
+    ShardInfo, ShardState, StoreReset,
+};
 use bytes::Bytes;
 
-const NODE_BYTES_MIN: usize = 16;
+const NODE_BYTES_MIN: usize = 25;
+const RESET_BYTES: usize = 18;
 const KEYSPACE_BYTES_MIN: usize = 8;
 const POOL_BYTES: usize = 4;
-const SHARD_BYTES_MIN: usize = 16;
+const SHARD_BYTES_MIN: usize = 25;
+const REPLICA_BYTES: usize = 15;
+/// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
+const EPOCH_MAX: u64 = 1 << 60;
+/// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
+const SHARD_REPLICAS_MAX: usize = 127;
 
 impl ClusterMap {
     /// Appends the encoded map to `out`.
     ///
     /// # Panics
-    /// If a rack name or keyspace name is longer than 255 bytes. The code that builds the map must validate names.
+    /// If the name of a node, rack or keyspace is longer than 255 bytes. The code that builds the map must check that.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.encode_parts(true, out);
-    }
-
-    /// Returns the digest that stores compare in the handshake: `xxh3_64` of the map, encoded without addresses.
-    pub fn settings_digest(&self) -> u64 {
-        let mut bytes = Vec::new();
-        self.encode_parts(false, &mut bytes);
-        xxhash_rust::xxh3::xxh3_64(&bytes)
-    }
-
-    fn encode_parts(&self, addresses: bool, out: &mut Vec<u8>) {
         out.put(&self.cluster.0);
         out.put_u64(self.epoch);
-        out.put_u32(self.nodes.len() as u32);
-        for node in &self.nodes {
-            assert!(node.rack.len() <= 255, "rack name too long: {} bytes", node.rack.len());
-            out.put_u32(node.id.0);
-            out.put_u16(node.weight);
-            out.put_u16(node.stores);
-            out.put_u32(node.rack.len() as u32);
-            out.put(node.rack.as_bytes());
-            if addresses {
-                put_address(Some(&node.address), out);
-                put_address(node.client_address.as_ref(), out);
-            }
-        }
-        out.put_u32(self.keyspaces.len() as u32);
-        for keyspace in &self.keyspaces {
-            assert!(keyspace.name.len() <= 255, "keyspace name too long: {} bytes", keyspace.name.len());
-            let (routing, delimiter) = match keyspace.routing {
-                Routing::Whole => (1, 0),
-                Routing::Prefix(delimiter) => (2, delimiter),
-                Routing::HashTag => (3, 0),
-            };
-            out.put_u32(keyspace.id.0);
-            out.put(&[keyspace.pool, routing, delimiter, keyspace.name.len() as u8]);
-            out.put(keyspace.name.as_bytes());
-        }
-        out.put_u32(self.pools.len() as u32);
-        for pool in &self.pools {
-            out.put(&[pool.id, pool.replicas, pool.shard_bits, 0]);
-        }
-        out.put_u32(self.shards.len() as u32);
-        for shard in &self.shards {
-            out.put_u32(shard.id.0);
-            out.put_u32(shard.generation.0);
-            out.put_u32(shard.start.0);
-            out.put_u32(shard.replicas.len() as u32);
-            for replica in &shard.replicas {
-                out.put_u32(replica.node.0);
-                out.put_u16(replica.store);
-                out.put_u16(0);
-            }
-        }
+        out.put_u64(self.settings.replace_after_ms);
+        out.put_u64(self.settings.move_bytes_per_s);
+        out.put(&[self.settings.paused.into(), self.last_pool]);
+        out.put_u32(self.next_node.0);
+        out.put_u32(self.next_keyspace.0);
+        put_list(&self.requests, out, |id, out| out.put_u64(*id));
+        put_list(&self.nodes, out, put_node);
+        put_list(&self.keyspaces, out, put_keyspace);
+        put_list(&self.pools, out, |pool, out| out.put(&[pool.id, pool.replicas, pool.shard_bits, 0]));
+        put_list(&self.shards, out, put_shard);
     }
 
     /// Decodes and validates a map, which must take up all of `bytes`. Memory use is bounded by the input size.
     ///
     /// # Errors
     /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose first hash
-    /// range does not start at 0, or a shard with two replicas on one node.
+    /// range does not start at 0, or a shard with two wanted replicas on one node.
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
-        let (cluster, epoch) = (ClusterId(r.layout()?), r.u64()?);
-        let nodes = decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?;
-        let keyspaces = decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?;
-        let pools = decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?;
-        let shards = decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?;
+        let (cluster, epoch, replace_after_ms, move_bytes_per_s) =
+            (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?);
+        let paused = decode_variant(&mut r, "pause flag", [false, true], u8::from)?;
+        let map = ClusterMap {
+            cluster,
+            epoch,
+            settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused },
+            last_pool: r.u8()?,
+            next_node: NodeId(r.u32()?),
+            next_keyspace: KeyspaceId(r.u32()?),
+            requests: decode_list(&mut r, "requests", 8, Reader::u64)?,
+            nodes: decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?,
+            keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,
+            pools: decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?,
+            shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?,
+        };
         r.finish()?;
-        let map = ClusterMap { cluster, epoch, nodes, keyspaces, pools, shards };
         map.validate()?;
         Ok(map)
     }
 
     fn validate(&self) -> Result<(), WireError> {
-        let ensure = |condition: bool, what: &'static str, got: u64| {
-            if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
-        };
+        ensure(self.epoch <= EPOCH_MAX, "epoch", self.epoch)?;
+        ensure(self.nodes.iter().all(|node| node.id < self.next_node), "next node ID", self.next_node.0.into())?;
         ensure(self.nodes.is_sorted_by(|a, b| a.id < b.id), "order of nodes", 0)?;
         ensure(self.keyspaces.is_sorted_by(|a, b| a.id < b.id), "order of keyspaces", 0)?;
         ensure(self.pools.is_sorted_by(|a, b| a.id < b.id), "order of pools", 0)?;
         let sort_key = |s: &ShardInfo| (s.id.pool(), s.start);
-        ensure(self.shards.is_sorted_by(|a, b| sort_key(a) < sort_key(b)), "order of shards", 0)?;
+        ensure(self.shards.is_sorted_by(|a, b| sort_key(a) < sort_key(b) && a.id < b.id), "order of shards", 0)?;
         for keyspace in &self.keyspaces {
             let known = self.pools.binary_search_by_key(&keyspace.pool, |p| p.id).is_ok();
-            ensure(known, "pool of a keyspace", u64::from(keyspace.pool))?;
+            ensure(known && keyspace.pool != META_POOL, "pool of a keyspace", u64::from(keyspace.pool))?;
+            ensure(keyspace.id < self.next_keyspace, "keyspace ID", keyspace.id.0.into())?;
         }
         for pool in &self.pools {
             let first = self.shards.partition_point(|s| s.id.pool() < pool.id);
             let starts_at_zero = self.shards.get(first).is_some_and(|s| s.id.pool() == pool.id && s.start.0 == 0);
             ensure(starts_at_zero, "first shard of pool", u64::from(pool.id))?;
         }
-        for shard in &self.shards {
-            let known = self.pools.binary_search_by_key(&shard.id.pool(), |p| p.id).is_ok();
-            ensure(known, "pool of a shard", u64::from(shard.id.0))?;
-            for (at, replica) in shard.replicas.iter().enumerate() {
-                ensure(self.address(*replica).is_some(), "node of a replica", u64::from(replica.node.0))?;
-                let duplicate = shard.replicas.iter().take(at).any(|r| r.node == replica.node);
-                ensure(!duplicate, "duplicate replica on node", u64::from(replica.node.0))?;
-            }
+        self.shards.iter().try_for_each(|shard| self.validate_shard(shard))
+    }
+
+    fn validate_shard(&self, shard: &ShardInfo) -> Result<(), WireError> {
+        let known = self.pools.binary_search_by_key(&shard.id.pool(), |p| p.id).is_ok();
+        ensure(known, "pool of a shard", u64::from(shard.id.0))?;
+        check_limit("replicas", shard.replicas.len(), SHARD_REPLICAS_MAX)?;
+        for (at, replica) in shard.replicas.iter().enumerate() {
+            let node = replica.store.node;
+            ensure(self.address(replica.store).is_some(), "node of a replica", node.0.into())?;
+            let is_wanted = |other: &ReplicaInfo| other.role != ReplicaRole::Leaving;
+            let conflicts = |other: &ReplicaInfo| {
+                let both_hosted = other.store == replica.store && !self.is_lost(other) && !self.is_lost(replica);
+                both_hosted || (other.store.node == node && is_wanted(other) && is_wanted(replica))
+            };
+            ensure(!shard.replicas[..at].iter().any(conflicts), "duplicate replica on node", node.0.into())?;
         }
         Ok(())
     }
+}
+
+fn ensure(condition: bool, what: &'static str, got: u64) -> Result<(), WireError> {
+    if condition { Ok(()) } else { Err(WireError::InvalidValue { what, got }) }
+}
+
+fn put_list<T>(items: &[T], out: &mut Vec<u8>, put_item: impl Fn(&T, &mut Vec<u8>)) {
+    out.put_u32(items.len() as u32);
+    items.iter().for_each(|item| put_item(item, out));
+}
+
+fn put_text(text: &str, out: &mut Vec<u8>) {
+    assert!(text.len() <= NAME_BYTES_MAX, "name too long: {} bytes", text.len());
+    out.put_u8(text.len() as u8);
+    out.put(text.as_bytes());
+}
+
+fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
+    out.put_u32(node.id.0);
+    out.put_u64(node.incarnation.0);
+    out.put_u8(node.state as u8);
+    out.put_u16(node.weight);
+    out.put_u16(node.stores);
+    put_text(&node.name, out);
+    put_text(&node.rack, out);
+    put_text(&node.address.to_string(), out);
+    put_text(&node.client_address.as_ref().map(Address::to_string).unwrap_or_default(), out);
+    put_list(&node.resets, out, |reset, out| {
+        out.put_u16(reset.store);
+        out.put_u64(reset.epoch);
+        out.put_u64(reset.token);
+    });
+}
+
+fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
+    let (routing, delimiter) = match keyspace.routing {
+        Routing::Whole => (1, 0),
+        Routing::Prefix(delimiter) => (2, delimiter),
+        Routing::HashTag => (3, 0),
+    };
+    out.put_u32(keyspace.id.0);
+    out.put(&[keyspace.pool, routing, delimiter]);
+    put_text(&keyspace.name, out);
+}
+
+fn put_shard(shard: &ShardInfo, out: &mut Vec<u8>) {
+    out.put_u32(shard.id.0);
+    out.put_u32(shard.generation.0);
+    out.put_u32(shard.start.0);
+    out.put_u64(shard.revision);
+    out.put_u8(shard.state as u8);
+    put_list(&shard.replicas, out, |replica, out| {
+        out.put_u32(replica.store.node.0);
+        out.put_u16(replica.store.store);
+        out.put_u64(replica.id.0);
+        out.put_u8(replica.role as u8);
+    });
+}
+
+/// Reads one byte, and returns the variant that has this code.
+fn decode_variant<T: Copy, const N: usize>(
+    r: &mut Reader,
+    what: &'static str,
+    variants: [T; N],
+    code: impl Fn(T) -> u8,
+) -> Result<T, WireError> {
+    let got = r.u8()?;
+    variants.into_iter().find(|&variant| code(variant) == got).ok_or(WireError::InvalidValue { what, got: got.into() })
 }
 
 fn decode_list<T>(
@@ -134,61 +189,74 @@ fn decode_list<T>(
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
-    let (id, weight, stores) = (NodeId(r.u32()?), r.u16()?, r.u16()?);
-    let rack_bytes = r.u32()? as usize;
-    crate::entry::check_limit("rack bytes", rack_bytes, 255)?;
-    let rack = decode_string("rack", r.take(rack_bytes)?)?;
-    let address = decode_address(r)?.ok_or(WireError::InvalidValue { what: "length of a node's address", got: 0 })?;
-    Ok(NodeInfo { id, address, client_address: decode_address(r)?, weight, rack, stores })
+    let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced];
+    let decode_reset = |r: &mut Reader| Ok(StoreReset { store: r.u16()?, epoch: r.u64()?, token: r.u64()? });
+    Ok(NodeInfo {
+        id: NodeId(r.u32()?),
+        incarnation: Incarnation(r.u64()?),
+        state: decode_variant(r, "node state", states, |state| state as u8)?,
+        weight: r.u16()?,
+        stores: r.u16()?,
+        name: decode_text(r, "node name")?,
+        rack: decode_text(r, "rack")?,
+        address: decode_address(r)?.ok_or(WireError::InvalidValue { what: "length of a node's address", got: 0 })?,
+        client_address: decode_address(r)?,
+        resets: decode_list(r, "resets", RESET_BYTES, decode_reset)?,
+    })
 }
 
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
     let (id, pool) = (KeyspaceId(r.u32()?), r.u8()?);
-    let (routing, delimiter, name_bytes) = (r.u8()?, r.u8()?, usize::from(r.u8()?));
+    let (routing, delimiter) = (r.u8()?, r.u8()?);
     let routing = match (routing, delimiter) {
         (1, 0) => Routing::Whole,
         (2, delimiter) => Routing::Prefix(delimiter),
         (3, 0) => Routing::HashTag,
         _ => return Err(WireError::InvalidValue { what: "routing", got: u64::from(routing) }),
     };
-    Ok(KeyspaceInfo { id, pool, routing, name: decode_string("keyspace name", r.take(name_bytes)?)? })
+    Ok(KeyspaceInfo { id, pool, routing, name: decode_text(r, "keyspace name")? })
 }
 
 fn decode_pool(r: &mut Reader) -> Result<PoolInfo, WireError> {
     let pool = PoolInfo { id: r.u8()?, replicas: r.u8()?, shard_bits: r.u8()? };
     r.expect_zeros(1)?;
-    crate::entry::check_limit("shard bits", usize::from(pool.shard_bits), 24)?;
+    check_limit("shard bits", usize::from(pool.shard_bits), 24)?;
     Ok(pool)
 }
 
 fn decode_shard(r: &mut Reader) -> Result<ShardInfo, WireError> {
-    let (id, generation, start) = (ShardId(r.u32()?), Generation(r.u32()?), Position(r.u32()?));
-    let count = r.count("replicas", 8)?;
-    let mut replicas = Vec::with_capacity(count);
-    for _ in 0..count {
-        replicas.push(StoreId { node: NodeId(r.u32()?), store: r.u16()? });
-        r.expect_zeros(2)?;
-    }
-    Ok(ShardInfo { id, generation, start, replicas })
+    let states = [ShardState::New, ShardState::Moving, ShardState::Settled];
+    Ok(ShardInfo {
+        id: ShardId(r.u32()?),
+        generation: Generation(r.u32()?),
+        start: Position(r.u32()?),
+        revision: r.u64()?,
+        state: decode_variant(r, "shard state", states, |state| state as u8)?,
+        replicas: decode_list(r, "replicas", REPLICA_BYTES, decode_replica)?,
+    })
 }
 
-fn put_address(address: Option<&Address>, out: &mut Vec<u8>) {
-    let text = address.map(Address::to_string).unwrap_or_default();
-    out.put_u16(text.len() as u16);
-    out.put(text.as_bytes());
+fn decode_replica(r: &mut Reader) -> Result<ReplicaInfo, WireError> {
+    let roles = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving];
+    Ok(ReplicaInfo {
+        store: StoreId { node: NodeId(r.u32()?), store: r.u16()? },
+        id: ReplicaId(r.u64()?),
+        role: decode_variant(r, "replica role", roles, |role| role as u8)?,
+    })
 }
 
 fn decode_address(r: &mut Reader) -> Result<Option<Address>, WireError> {
-    let length = r.u16()?;
-    if length == 0 {
+    let text = decode_text(r, "address of length")?;
+    if text.is_empty() {
         return Ok(None);
     }
-    let text = decode_string("address of length", r.take(usize::from(length))?)?;
     // Only the canonical text is valid, so that equal maps have equal encodings.
     let address = text.parse::<Address>().ok().filter(|address| address.to_string() == text);
-    address.map(Some).ok_or(WireError::InvalidValue { what: "address of length", got: u64::from(length) })
+    address.map(Some).ok_or(WireError::InvalidValue { what: "address of length", got: text.len() as u64 })
 }
 
-fn decode_string(what: &'static str, bytes: Bytes) -> Result<String, WireError> {
-    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::InvalidValue { what, got: bytes.len() as u64 })
+fn decode_text(r: &mut Reader, what: &'static str) -> Result<String, WireError> {
+    let length = r.u8()?;
+    let bytes = r.take(length.into())?;
+    String::from_utf8(bytes.to_vec()).map_err(|_| WireError::InvalidValue { what, got: length.into() })
 }

@@ -3,18 +3,20 @@
 //! Stored data depends on this mapping, so it must never change.
 
 use crate::ids::{KeyspaceId, Position};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// Selects the *routing key*, the part of a key that is hashed. It is fixed when the keyspace is created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Routing {
     /// The whole key.
-    #[default]
     Whole,
     /// The bytes before the first occurrence of this delimiter, or the whole key if it has no delimiter.
     Prefix(u8),
     /// The bytes between the first `{` and the next `}`, as in Redis Cluster. The whole key if that tag is missing or
     /// empty.
+    #[default]
     HashTag,
 }
 

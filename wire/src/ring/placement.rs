@@ -288,8 +288,8 @@ fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>>
 }
 
 /// Moves a preferred leader to the front of each shard, so that every store leads `1 / replicas` of the shards that it
-/// hosts, rounded up or down.
-fn balance_leaders(table: &mut [Vec<StoreId>]) {
+/// hosts, rounded up or down. All shards must have the same number of replicas, at least 1.
+pub fn balance_leaders(table: &mut [Vec<StoreId>]) {
     let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
     table.iter().flatten().for_each(|&store| *load.entry(store).or_default() += 1);
     let stores: Vec<StoreId> = load.keys().copied().collect();

@@ -1,10 +1,20 @@
 //! The cluster map, which lists the nodes, keyspaces, pools and shards, and routes keys to shards.
 
+pub use super::node::{NodeInfo, NodeProfile, NodeState, StoreReset};
+pub use super::shard::{ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
+
 use crate::address::Address;
-use crate::ids::{ClusterId, Generation, KeyspaceId, NodeId, Position, ShardId, StoreId};
+use crate::ids::{ClusterId, KeyspaceId, NodeId, Position, ShardId, StoreId};
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
 use std::ops::Range;
+
+/// The ID of the pool whose only shard is [`ShardId::META`]. It has no keyspaces.
+pub const META_POOL: u8 = 0;
+/// The ID of the pool that is created with the cluster.
+pub const DEFAULT_POOL: u8 = 1;
+/// The name of the keyspace that is created with the cluster.
+pub const DEFAULT_KEYSPACE: &str = "default";
 
 /// One version of the cluster map. A published map is immutable; an update replaces it as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,48 +23,42 @@ pub struct ClusterMap {
     pub cluster: ClusterId,
     /// Version of the map, starting at 1.
     pub epoch: u64,
+    /// The settings that apply to all nodes.
+    pub settings: ClusterSettings,
+    /// The ID of the next node that joins. A lower ID that the map does not list belongs to a removed node.
+    pub next_node: NodeId,
+    /// The ID of the next keyspace. A lower ID that the map does not list belongs to a dropped keyspace.
+    pub next_keyspace: KeyspaceId,
+    /// The ID of the pool that was created last.
+    pub last_pool: u8,
+    /// The IDs of the most recent admin requests that changed the map, oldest first. They make a retry harmless.
+    pub requests: Vec<u64>,
     /// The nodes, sorted by ID.
     pub nodes: Vec<NodeInfo>,
     /// The keyspaces, sorted by ID.
     pub keyspaces: Vec<KeyspaceInfo>,
     /// The pools, sorted by ID.
     pub pools: Vec<PoolInfo>,
-    /// The shards, sorted by (pool, start).
+    /// The shards, sorted by (pool, start), which is also the order of their IDs.
     pub shards: Vec<ShardInfo>,
 }
 
-/// A node and its stores.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeInfo {
-    /// The node ID.
-    pub id: NodeId,
-    /// The address at which other nodes reach this node. Its listener passes each connection to the requested store.
-    pub address: Address,
-    /// The address at which clients reach this node, if it differs from `address`.
-    pub client_address: Option<Address>,
-    /// Relative share of the replicas. The standard weight is 100.
-    pub weight: u16,
-    /// The rack name, or empty for none. The replicas of a shard go to distinct racks where possible.
-    pub rack: String,
-    /// The number of stores. They are numbered from 0.
-    pub stores: u16,
+/// The settings that apply to all nodes of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterSettings {
+    /// The time for which a node must be down before its replicas are rebuilt elsewhere, ms. Default: 10 minutes.
+    pub replace_after_ms: u64,
+    /// The rate at which one node receives the data of new replicas; 0 means no limit. Default: 64 MiB/s.
+    pub move_bytes_per_s: u64,
+    /// Whether the operator has paused replica moves.
+    pub paused: bool,
 }
 
-impl NodeInfo {
-    /// Returns a node with the standard weight, no rack and no separate client address.
-    pub fn new(id: NodeId, address: Address, stores: u16) -> NodeInfo {
-        NodeInfo { id, address, client_address: None, weight: 100, rack: String::new(), stores }
-    }
-
-    /// Returns the IDs of the node's stores.
-    pub fn store_ids(&self) -> impl Iterator<Item = StoreId> + use<> {
-        let node = self.id;
-        (0..self.stores).map(move |store| StoreId { node, store })
+impl Default for ClusterSettings {
+    fn default() -> ClusterSettings {
+        ClusterSettings { replace_after_ms: 600_000, move_bytes_per_s: 64 << 20, paused: false }
     }
 }
-
-/// A node in the operator's member list: the input of [`ClusterMap::from_members`].
-pub type Member = NodeInfo;
 
 /// A keyspace: a named namespace of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,23 +78,23 @@ pub struct KeyspaceInfo {
 pub struct PoolInfo {
     /// The pool ID.
     pub id: u8,
-    /// Number of replicas of each shard.
+    /// Number of replicas of each shard, if the cluster has that many nodes; see [`ClusterMap::wanted_replicas`].
     pub replicas: u8,
     /// Base-2 logarithm of the pool's initial number of shards.
     pub shard_bits: u8,
 }
 
-/// A shard. It owns the hash range from `start` to the start of the pool's next shard, or to the end of the ring.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShardInfo {
-    /// The shard ID.
-    pub id: ShardId,
-    /// The shard's generation.
-    pub generation: Generation,
-    /// First position of the hash range.
-    pub start: Position,
-    /// The stores that host the replicas. The first one is the preferred leader.
-    pub replicas: Vec<StoreId>,
+impl PoolInfo {
+    /// Returns the shards with which the map of `epoch` creates this pool on `nodes`.
+    ///
+    /// # Panics
+    /// If `shard_bits` is greater than 24.
+    pub fn place(&self, nodes: &[NodeInfo], epoch: u64) -> Vec<ShardInfo> {
+        let shard = |(range, stores)| {
+            ShardInfo::new(ShardId::new(self.id, range), placement::range_start(range, self.shard_bits), epoch, stores)
+        };
+        (0..).zip(placement::shard_table(nodes, self)).map(shard).collect()
+    }
 }
 
 /// A compact index of a map's hash ranges, for fast key-to-shard lookups. Built by [`ClusterMap::shard_locator`].
@@ -117,7 +121,7 @@ impl ShardLocator {
 }
 
 impl ClusterMap {
-    /// Builds the map for a static member list, with epoch 1 and all shards in generation 1.
+    /// Builds a map of epoch 1 whose shards are all new. It has a meta group only if `pools` includes [`META_POOL`].
     ///
     /// [`placement::shard_table`] places the replicas. The order of the input lists does not matter.
     ///
@@ -126,7 +130,7 @@ impl ClusterMap {
     /// validate its configuration first.
     pub fn from_members(
         cluster: ClusterId,
-        members: &[Member],
+        members: &[NodeInfo],
         keyspaces: &[KeyspaceInfo],
         pools: &[PoolInfo],
     ) -> ClusterMap {
@@ -138,18 +142,62 @@ impl ClusterMap {
         assert!(keyspaces.is_sorted_by(|a, b| a.id < b.id), "duplicate keyspace ID");
         assert!(pools.is_sorted_by(|a, b| a.id < b.id), "duplicate pool ID");
         assert!(keyspaces.iter().all(|k| pools.iter().any(|p| p.id == k.pool)), "a keyspace refers to a missing pool");
-        let mut shards = Vec::new();
-        for pool in &pools {
-            for (range, replicas) in placement::shard_table(&nodes, pool).into_iter().enumerate() {
-                shards.push(ShardInfo {
-                    id: ShardId::new(pool.id, range as u32),
-                    generation: Generation(1),
-                    start: placement::range_start(range as u32, pool.shard_bits),
-                    replicas,
-                });
-            }
+        ClusterMap {
+            cluster,
+            epoch: 1,
+            settings: ClusterSettings::default(),
+            next_node: NodeId(nodes.last().map_or(0, |node| node.id.0).saturating_add(1)),
+            next_keyspace: KeyspaceId(keyspaces.last().map_or(0, |keyspace| keyspace.id.0).saturating_add(1)),
+            last_pool: pools.last().map_or(META_POOL, |pool| pool.id),
+            requests: Vec::new(),
+            shards: pools.iter().flat_map(|pool| pool.place(&nodes, 1)).collect(),
+            nodes,
+            keyspaces,
+            pools,
         }
-        ClusterMap { cluster, epoch: 1, nodes, keyspaces, pools, shards }
+    }
+
+    /// Returns the pool with this ID.
+    pub fn pool(&self, id: u8) -> Option<&PoolInfo> {
+        self.pools.iter().find(|pool| pool.id == id)
+    }
+
+    /// Returns the number of replicas that each shard of `pool` should have now: the pool's replica count, or the
+    /// number of active and dead nodes if that is lower. A single node therefore needs one replica.
+    pub fn wanted_replicas(&self, pool: &PoolInfo) -> u8 {
+        let nodes = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Dead));
+        nodes.take(pool.replicas.into()).count().max(1) as u8
+    }
+
+    /// Returns whether `node` was a member and has been removed.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        node.0 != 0 && node < self.next_node && self.node(node).is_none()
+    }
+
+    /// Returns whether `keyspace` existed and has been dropped.
+    pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
+        let is_listed = || self.keyspaces.binary_search_by_key(&keyspace, |info| info.id).is_ok();
+        keyspace.0 != 0 && keyspace < self.next_keyspace && !is_listed()
+    }
+
+    /// Returns the last reset of `store`, if it has had one.
+    pub fn last_reset(&self, store: StoreId) -> Option<&StoreReset> {
+        self.node(store.node)?.resets.iter().find(|reset| reset.store == store.store)
+    }
+
+    /// Returns the epoch of the last reset of `store`, or 0 if it has had none.
+    pub fn reset_epoch(&self, store: StoreId) -> u64 {
+        self.last_reset(store).map_or(0, |reset| reset.epoch)
+    }
+
+    /// Returns whether the store of `replica` was reset after the replica was placed. No store hosts a lost replica.
+    pub fn is_lost(&self, replica: &ReplicaInfo) -> bool {
+        replica.id.0 < self.reset_epoch(replica.store)
+    }
+
+    /// Returns the replica of `shard` that `store` must host, if any.
+    pub fn replica_on<'s>(&self, shard: &'s ShardInfo, store: StoreId) -> Option<&'s ReplicaInfo> {
+        shard.replicas.iter().find(|replica| replica.store == store && !self.is_lost(replica))
     }
 
     /// Returns the keyspace named `name`.
@@ -185,7 +233,12 @@ impl ClusterMap {
 
     /// Returns the shard with this ID.
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
-        self.shards.iter().find(|s| s.id == id)
+        self.shard_index(id).map(|at| &self.shards[at])
+    }
+
+    /// Returns the index in [`ClusterMap::shards`] of the shard with this ID.
+    pub fn shard_index(&self, id: ShardId) -> Option<usize> {
+        self.shards.binary_search_by_key(&id, |shard| shard.id).ok()
     }
 
     /// Returns the node with this ID.
@@ -207,9 +260,9 @@ impl ClusterMap {
         self.node(store.node).filter(|node| store.store < node.stores)
     }
 
-    /// Returns the shards that have a replica on `store`.
+    /// Returns the shards of which `store` must host a replica.
     pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardInfo> {
-        self.shards.iter().filter(move |s| s.replicas.contains(&store))
+        self.shards.iter().filter(move |s| self.replica_on(s, store).is_some())
     }
 
     /// Returns the number of replicas that a change to the map `newer` must copy between nodes: those on a node that
@@ -217,7 +270,7 @@ impl ClusterMap {
     pub fn moved_replicas(&self, newer: &ClusterMap) -> usize {
         let moved = |shard: &ShardInfo| {
             let before = self.shard(shard.id).map_or(&[][..], |s| &s.replicas);
-            shard.replicas.iter().filter(|r| before.iter().all(|b| b.node != r.node)).count()
+            shard.replicas.iter().filter(|r| before.iter().all(|b| b.store.node != r.store.node)).count()
         };
         newer.shards.iter().map(moved).sum()
     }

@@ -1,0 +1,167 @@
+//! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
+//!
+//! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group.
+
+use crate::codec::{WireError, decode_json, encode_json};
+use crate::entry::check_limit;
+use crate::ids::{NodeId, ShardId, StoreId};
+use crate::limits::ADMIN_REQUEST_BYTES_MAX;
+use crate::ring::hash::Routing;
+use crate::ring::topology::NodeProfile;
+use serde::{Deserialize, Serialize};
+
+/// The body of a [`Kind::Admin`](crate::frame::Kind::Admin) message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdminRequest {
+    /// 64 random bits. A retry repeats them, and the cluster then applies the command only once.
+    pub id: u64,
+    /// The command.
+    pub command: Command,
+}
+
+/// A command. A command that is refused changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Command {
+    /// Founds a cluster. Only a node without a cluster accepts it.
+    Init(InitOptions),
+    /// Adds a node. The node finds its ID in the map by its incarnation. A repeated join changes nothing.
+    Join(NodeProfile),
+    /// Moves all replicas off a node. Refused if fewer nodes would remain than a pool has replicas.
+    Drain(NodeId),
+    /// Cancels a drain.
+    Activate(NodeId),
+    /// Removes a node that has no replicas. The node can never return under its ID.
+    Remove(NodeId),
+    /// Creates an empty keyspace, in the first pool that has the requested counts or else in a new pool.
+    CreateKeyspace {
+        /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
+        name: String,
+        /// Selects the part of a key that is hashed.
+        routing: Routing,
+        /// The replica count, from 1 to 9. `None` means that of the default pool.
+        replicas: Option<u8>,
+        /// The shard count, a power of two. `None` accepts any count.
+        shards: Option<u32>,
+    },
+    /// Changes the replica count of a keyspace's pool.
+    AlterKeyspace {
+        /// The keyspace.
+        name: String,
+        /// The new replica count, from 1 to 9 and at most the number of active nodes.
+        replicas: u8,
+        /// Confirms the change for the other keyspaces of the pool. Without it, the refusal names them.
+        whole_pool: bool,
+    },
+    /// Deletes a keyspace and its data. A pool other than the default pool is deleted with its last keyspace.
+    DropKeyspace {
+        /// The keyspace.
+        name: String,
+    },
+    /// Changes the cluster's settings.
+    Configure(SettingsChange),
+    /// Returns the moves that would follow these commands, and changes nothing. The list may be empty.
+    Plan(Vec<Command>),
+}
+
+/// The options of a new cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitOptions {
+    /// The number of nodes to wait for. If `None`, the founder waits briefly for the nodes that are starting.
+    pub nodes: Option<u32>,
+    /// The replica count of the default pool, from 1 to 9. Default: 3.
+    pub replicas: Option<u8>,
+    /// The shard count of the default pool, a power of two. The default follows the number of stores.
+    pub shards: Option<u32>,
+    /// The settings that differ from their defaults.
+    pub settings: SettingsChange,
+}
+
+/// New values for the fields of [`ClusterSettings`](crate::ring::topology::ClusterSettings). `None` keeps a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the fields are documented on `ClusterSettings`")]
+pub struct SettingsChange {
+    pub replace_after_ms: Option<u64>,
+    pub move_bytes_per_s: Option<u64>,
+    pub paused: Option<bool>,
+}
+
+/// The body of a [`Kind::AdminReply`](crate::frame::Kind::AdminReply) message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AdminReply {
+    /// The command is applied. All stores that are up normally have the new map.
+    Done {
+        /// The epoch of a map that reflects the command.
+        epoch: u64,
+    },
+    /// The result of [`Command::Plan`].
+    Plan(PlanReport),
+    /// The command was not applied, and a retry will not help. The text gives the cause and a remedy.
+    Refused(String),
+    /// The outcome is unknown, for the given reason. The sender should retry with the same request ID.
+    Unavailable(String),
+    /// The node has not founded or joined a cluster yet. The command was not applied.
+    NoCluster,
+}
+
+/// The replica moves of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanReport {
+    /// The epoch of the map on which the plan is based.
+    pub epoch: u64,
+    /// Whether moves are paused.
+    pub paused: bool,
+    /// The number of shards that are new or moving.
+    pub unsettled: usize,
+    /// The moves in progress.
+    pub running: Vec<MoveReport>,
+    /// The moves that have not started, the most urgent first.
+    pub pending: Vec<MoveReport>,
+    /// The nodes that have a store which does not report. They receive no replicas.
+    pub down: Vec<NodeId>,
+    /// The work that cannot be done now, each with its cause and a remedy.
+    pub obstacles: Vec<String>,
+}
+
+/// The addition, removal or replacement of one replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveReport {
+    /// The shard.
+    pub shard: ShardId,
+    /// The store that loses its replica, if any.
+    pub from: Option<StoreId>,
+    /// The store that receives a replica, if any.
+    pub to: Option<StoreId>,
+    /// Why the replica moves: `cancel`, `lost`, `missing`, `surplus`, `drain`, `rack` or `balance`.
+    pub reason: String,
+    /// The estimated number of bytes to copy.
+    pub bytes: u64,
+    /// The number of bytes copied so far, at most `bytes`.
+    pub copied_bytes: u64,
+}
+
+impl AdminRequest {
+    /// Appends the encoded request to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        encode_json(self, out);
+    }
+
+    /// Decodes a request of at most [`ADMIN_REQUEST_BYTES_MAX`] bytes.
+    pub fn decode(body: &[u8]) -> Result<AdminRequest, WireError> {
+        check_limit("admin request bytes", body.len(), ADMIN_REQUEST_BYTES_MAX)?;
+        decode_json(body)
+    }
+}
+
+impl AdminReply {
+    /// Appends the encoded reply to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        encode_json(self, out);
+    }
+
+    /// Decodes a reply.
+    pub fn decode(body: &[u8]) -> Result<AdminReply, WireError> {
+        decode_json(body)
+    }
+}

@@ -1,0 +1,72 @@
+//! Messages with which stores spread the cluster map and talk to the meta leader (PROTOCOL.md §6.8).
+//!
+//! Any message may be lost or repeated. The senders retry.
+
+use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
+use crate::ids::{ShardId, StoreId};
+use crate::msg::admin::{AdminReply, AdminRequest};
+use crate::ring::topology::{ClusterMap, NodeProfile};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const BINARY_MAP: u8 = 1;
+const JSON: u8 = 2;
+
+/// The body of a [`Kind::Meta`](crate::frame::Kind::Meta) message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MetaMessage {
+    /// A committed cluster map. It has a binary encoding; the other messages are JSON.
+    #[serde(skip)]
+    Map(Arc<ClusterMap>),
+    /// The epoch of the sender's map. A receiver with a newer map sends it, and one with an older map sends its epoch.
+    Epoch(u64),
+    /// A store's periodic report to the meta leader.
+    Report(StoreReport),
+    /// The reply to a report: the meta leader, as far as the sender knows.
+    Leader(Option<StoreId>),
+    /// An admin request that the sender has received from a client.
+    Request(AdminRequest),
+    /// The reply to the request with this ID.
+    Reply(u64, AdminReply),
+}
+
+/// The state of one store. Reports are not logged: a new meta leader collects them again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreReport {
+    /// The epoch of the store's map.
+    pub epoch: u64,
+    /// The current settings of the store's node, if they differ from the store's map.
+    pub profile: Option<NodeProfile>,
+    /// A random token if the store's files are corrupt. The store then hosts nothing and asks for a reset.
+    pub reset_token: Option<u64>,
+    /// The revisions that groups led by the store have reached, and that the store's map does not show as settled.
+    pub settled: Vec<(ShardId, u64)>,
+    /// The size in bytes of each shard that the store leads.
+    pub sizes: Vec<(ShardId, u64)>,
+    /// The bytes received so far of each snapshot that the store is fetching, and the snapshot's size.
+    pub incoming: Vec<(ShardId, u64, u64)>,
+}
+
+impl MetaMessage {
+    /// Appends the encoded message to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        if let MetaMessage::Map(map) = self {
+            out.put_u8(BINARY_MAP);
+            return map.encode(out);
+        }
+        out.put_u8(JSON);
+        encode_json(self, out);
+    }
+
+    /// Decodes a message, which must take up all of `body`.
+    pub fn decode(body: Bytes) -> Result<MetaMessage, WireError> {
+        let mut r = Reader::new(body);
+        match r.u8()? {
+            BINARY_MAP => Ok(MetaMessage::Map(Arc::new(ClusterMap::decode(r.into_remaining())?))),
+            JSON => decode_json(&r.into_remaining()),
+            got => Err(WireError::InvalidValue { what: "meta message encoding", got: got.into() }),
+        }
+    }
+}
