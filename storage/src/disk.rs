@@ -19,6 +19,7 @@ pub mod uring;
 use crate::error::DiskError;
 use bytes::Bytes;
 use std::cell::RefCell;
+use std::io::ErrorKind;
 use std::ops::{Deref, Range, RangeInclusive};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
@@ -85,6 +86,8 @@ pub trait Disk: Clone + 'static {
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
     /// Removes a file. Open handles can still read it.
     async fn remove(&self, path: &str) -> Result<(), DiskError>;
+    /// Removes an empty directory. The removal is durable after [`Disk::sync_dir`] on the parent.
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError>;
     /// Returns the names in a directory, sorted, without `.` and `..`.
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError>;
     /// Loads `range` of an immutable file into memory and checks it once with `verify`.
@@ -100,6 +103,41 @@ pub trait Disk: Clone + 'static {
         range: Range<u64>,
         verify: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Mapped, DiskError>;
+}
+
+/// Durably removes the directory `path` and everything in it. Succeeds if the directory does not exist.
+///
+/// The removal is not atomic: after an error or a crash, any subset of the files may remain. The caller must therefore
+/// record elsewhere that the directory is no longer valid, and repeat the call. Symbolic links are not followed, except
+/// in `path` itself.
+///
+/// # Errors
+/// Fails if `path` is the root, or on a disk error.
+pub async fn remove_dir_all<D: Disk>(disk: &D, path: &str) -> Result<(), DiskError> {
+    if path.is_empty() {
+        return Err(DiskError::io(path, "remove the root directory", ErrorKind::InvalidInput.into()));
+    }
+    let ignore_absent = |result| if matches!(result, Err(DiskError::NotFound { .. })) { Ok(()) } else { result };
+    let (mut unlisted, mut emptied) = (vec![path.to_owned()], Vec::new());
+    while let Some(dir) = unlisted.pop() {
+        let names = match disk.list(&dir).await {
+            Err(DiskError::NotFound { .. }) => continue,
+            names => names?,
+        };
+        for entry in names.iter().map(|name| format!("{dir}/{name}")) {
+            match disk.remove(&entry).await {
+                Err(DiskError::Io { source, .. }) if source.kind() == ErrorKind::IsADirectory => unlisted.push(entry),
+                removed => ignore_absent(removed)?,
+            }
+        }
+        disk.sync_dir(&dir).await?;
+        emptied.push(dir);
+    }
+    for dir in emptied.iter().rev() {
+        disk.remove_dir(dir).await?;
+    }
+    // The parent is synced even if the directory was absent, because an earlier call may have failed at this step.
+    ignore_absent(disk.sync_dir(path.rsplit_once('/').map_or("", |(parent, _)| parent)).await)
 }
 
 /// A verified section of a file. It stays in memory until the last clone is dropped.

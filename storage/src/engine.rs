@@ -4,6 +4,7 @@
 //! polls the resulting futures. The engine tracks the memory and the compaction debt of all trees, which are inputs of
 //! the [throttle](crate::throttle). See `docs/design/storage-engine.md`.
 
+mod drop_tree;
 mod pinning;
 pub(crate) mod table_factory;
 
@@ -416,7 +417,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Whether any obsolete files await deletion.
-    pub(crate) fn has_obsolete_files(&self) -> bool {
+    pub fn has_obsolete_files(&self) -> bool {
         !self.0.context.obsolete.is_empty()
     }
 

@@ -20,7 +20,7 @@ use current::Current;
 use ringkv_wire::ids::ShardId;
 use sector::SECTOR_BYTES;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// The manifest is rewritten when its later edits exceed the size of its first edit by this many bytes.
@@ -43,6 +43,8 @@ struct Inner<D: Disk> {
 struct State<D: Disk> {
     /// The state of all trees after the last acknowledged edit.
     trees: BTreeMap<ShardId, TreeRecord>,
+    /// The trees of the edits that have failed since then. Recovery may still find those edits.
+    in_doubt: BTreeSet<ShardId>,
     /// The active file, or `None` if the next edit must go to a new file.
     open: Option<OpenManifest<D>>,
     /// The highest manifest number used in this directory.
@@ -113,7 +115,15 @@ impl<D: Disk> Manifest<D> {
             counter += 1;
             new_id(counter)
         });
-        let state = State { trees: trees.clone(), open: None, number, new_id, switching: false, files };
+        let state = State {
+            trees: trees.clone(),
+            in_doubt: BTreeSet::new(),
+            open: None,
+            number,
+            new_id,
+            switching: false,
+            files,
+        };
         let inner = Inner { disk, dir: dir.to_owned(), lock: AsyncMutex::default(), state: RefCell::new(state) };
         match (inner.rewrite(trees).await, loaded) {
             (Err(StorageError::Disk(DiskError::NoSpace { .. })), Some(loaded)) => {
@@ -163,6 +173,29 @@ impl<D: Disk> Edit<D> {
     /// crash may find the edit. [`StorageError::Interrupted`] if an earlier edit was canceled while replacing
     /// `CURRENT`.
     pub async fn apply(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
+        self.write(shard, Some(record)).await
+    }
+
+    /// Durably removes the tree of `shard`. Writes nothing if recovery cannot find the tree.
+    ///
+    /// # Errors
+    /// As for [`Edit::apply`].
+    pub async fn remove(&self, shard: ShardId) -> Result<(), StorageError> {
+        let may_exist = {
+            let state = self.manifest.state.borrow();
+            state.trees.contains_key(&shard) || state.in_doubt.contains(&shard)
+        };
+        if may_exist { self.write(shard, None).await } else { Ok(()) }
+    }
+
+    async fn write(&self, shard: ShardId, record: Option<TreeRecord>) -> Result<(), StorageError> {
+        self.manifest.state.borrow_mut().in_doubt.insert(shard);
+        self.append_or_rewrite(shard, record).await?;
+        self.manifest.state.borrow_mut().in_doubt.clear();
+        Ok(())
+    }
+
+    async fn append_or_rewrite(&self, shard: ShardId, record: Option<TreeRecord>) -> Result<(), StorageError> {
         let inner = &self.manifest;
         if inner.state.borrow().switching {
             return Err(StorageError::Interrupted { what: "a manifest switch" });
@@ -171,7 +204,7 @@ impl<D: Disk> Edit<D> {
             inner.state.borrow().open.as_ref().is_none_or(|open| open.end >= open.first_edit_bytes * 2 + REWRITE_BYTES);
         if full {
             let mut trees = inner.state.borrow().trees.clone();
-            trees.insert(shard, record.clone());
+            set_tree(&mut trees, shard, record.clone());
             let rewritten = inner.rewrite(trees).await;
             // If the rewrite failed but the old file is still usable, fall back to appending.
             if rewritten.is_ok() || inner.state.borrow().open.is_none() {
@@ -183,7 +216,7 @@ impl<D: Disk> Edit<D> {
 }
 
 impl<D: Disk> Inner<D> {
-    async fn append(&self, shard: ShardId, record: TreeRecord) -> Result<(), StorageError> {
+    async fn append(&self, shard: ShardId, record: Option<TreeRecord>) -> Result<(), StorageError> {
         // Take the file out of the state. If the write fails or this future is dropped, the next edit uses a new file.
         let taken = self.state.borrow_mut().open.take();
         let Some(mut open) = taken else { return Err(StorageError::Interrupted { what: "a manifest edit" }) };
@@ -191,7 +224,7 @@ impl<D: Disk> Inner<D> {
             open.current.seed(),
             open.next_edit,
             sector_index(open.end),
-            [(&shard, &record)].into_iter(),
+            [(shard, record.as_ref())].into_iter(),
         );
         let bytes = buf.len() as u64;
         if open.end + bytes > open.size {
@@ -208,7 +241,7 @@ impl<D: Disk> Inner<D> {
         open.next_edit += 1;
         let mut state = self.state.borrow_mut();
         state.open = Some(open);
-        state.trees.insert(shard, record);
+        set_tree(&mut state.trees, shard, record);
         Ok(())
     }
 
@@ -271,7 +304,7 @@ impl<D: Disk> Inner<D> {
         next: &str,
         trees: &BTreeMap<ShardId, TreeRecord>,
     ) -> Result<OpenManifest<D>, StorageError> {
-        let first = record::encode_edit(current.seed(), 1, 0, trees.iter());
+        let first = record::encode_edit(current.seed(), 1, 0, trees.iter().map(|(shard, tree)| (*shard, Some(tree))));
         let end = first.len() as u64;
         let size = end + GROW_BYTES;
         let file = self.disk.open(&self.manifest_path(current.number), OpenMode::Create).await?;
@@ -347,6 +380,14 @@ async fn read_file<D: Disk>(disk: &D, path: &str) -> Result<DiskBuf, StorageErro
         ));
     }
     Ok(buf)
+}
+
+/// Replaces the state of `shard` in `trees`, or removes it if `record` is `None`.
+fn set_tree(trees: &mut BTreeMap<ShardId, TreeRecord>, shard: ShardId, record: Option<TreeRecord>) {
+    match record {
+        Some(record) => trees.insert(shard, record),
+        None => trees.remove(&shard),
+    };
 }
 
 fn sector_index(offset: u64) -> u32 {

@@ -203,6 +203,14 @@ impl<D: Disk> TreeState<D> {
         self.version.replace(Rc::new(version));
     }
 
+    /// Takes the tree out of the engine's accounts, and marks its tables obsolete. Old handles can still read it.
+    pub(crate) fn retire(&self, engine: &EngineState<D>) {
+        let frozen: usize = self.frozen.borrow().iter().map(|frozen| frozen.memtable.bytes()).sum();
+        engine.count_memtable(-((self.active.borrow().bytes() + frozen) as isize));
+        engine.update_level_sizes(self.level_sizes.take(), LevelSizes::default());
+        self.version().mark_obsolete(engine, |_| true);
+    }
+
     /// Freezes the active memtable unless it is empty. Returns the number of the most recently frozen memtable, even if
     /// that one is already flushed.
     fn freeze(&self) -> u64 {
@@ -503,6 +511,11 @@ impl<D: Disk> Tree<D> {
     /// Returns the number of durable tables.
     pub fn table_count(&self) -> usize {
         self.state.version.borrow().live_tables().count()
+    }
+
+    /// Returns the total size of the durable tables, in bytes.
+    pub fn table_bytes(&self) -> u64 {
+        self.state.level_sizes.get().total
     }
 
     /// Returns the number of sorted runs, which is the most tables that a point lookup may search.

@@ -140,17 +140,8 @@ pub enum Record {
     /// snapshot was installed. Later entries are then kept only if the log has an entry with that index and term (Raft
     /// §7). A lower compacted index or flushed index than before is ignored.
     ShardState(ShardState),
-    /// Removes the shard's state and entries from this store.
+    /// Removes the shard's state and entries from this store. A later [`Record::ShardState`] starts a new replica.
     ShardRemoved(ShardId),
-    /// Records the incarnation of a peer store.
-    Peer {
-        /// The peer store.
-        store: StoreId,
-        /// The peer's incarnation.
-        incarnation: Incarnation,
-    },
-    /// Records that every peer has persisted this store's incarnation, so this store may vote.
-    Admitted,
 }
 
 /// Options for [`Wal::open`].
@@ -189,10 +180,6 @@ pub fn store_identity(store: StoreId, incarnation: Incarnation) -> [u8; 16] {
 pub struct Recovered {
     /// The shards, ordered by ID.
     pub shards: Vec<RecoveredShard>,
-    /// The recorded incarnation of each peer store.
-    pub peers: Vec<(StoreId, Incarnation)>,
-    /// Whether [`Record::Admitted`] was appended, so that this store may vote.
-    pub admitted: bool,
     /// A summary of the recovery.
     pub report: RecoveryReport,
 }

@@ -188,6 +188,10 @@ impl<D: Disk> Disk for CountingDisk<D> {
         Ok(())
     }
 
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        self.disk.remove_dir(path).await
+    }
+
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.disk.list(path).await
     }

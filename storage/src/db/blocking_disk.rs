@@ -83,6 +83,9 @@ impl Disk for BlockingDisk {
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         read_only_error(path)
     }
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        read_only_error(path)
+    }
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.0.list(path)
     }

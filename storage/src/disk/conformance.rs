@@ -1,6 +1,6 @@
 //! Conformance suite that every [`Disk`] backed by a real file system must pass.
 
-use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
+use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode, remove_dir_all};
 use crate::error::DiskError;
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -70,6 +70,11 @@ async fn check_namespace<D: Disk>(disk: &D) {
     assert!(not_found(disk.remove("names/none").await));
     assert!(not_found(disk.list("none").await.map(drop)));
     assert!(not_found(disk.sync_dir("none").await));
+    assert!(not_found(disk.remove_dir("none").await));
+    assert!(disk.remove_dir("names/deep").await.is_err(), "a directory with a file must stay");
+    remove_dir_all(disk, "names").await.unwrap();
+    remove_dir_all(disk, "names").await.unwrap();
+    assert!(not_found(disk.list("names").await.map(drop)));
     for outside in ["/etc/passwd", "..", "a/../../b", "a//b"] {
         assert!(disk.open(outside, OpenMode::Read).await.is_err(), "{outside}");
     }

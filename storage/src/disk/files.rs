@@ -136,6 +136,12 @@ impl Root {
         std::fs::remove_file(self.join_writable(path, "remove")?).map_err(|e| DiskError::io(path, "remove", e))
     }
 
+    /// Removes an empty directory.
+    pub fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        std::fs::remove_dir(self.join_writable(path, "remove directory")?)
+            .map_err(|e| DiskError::io(path, "remove directory", e))
+    }
+
     /// Returns the names in a directory, sorted. Names that are not UTF-8 cannot be ringkv's and are skipped.
     pub fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         let failed = |e| DiskError::io(path, "list", e);

@@ -192,6 +192,11 @@ impl Disk for PosixDisk {
         self.run(path, move |root| root.remove(&name)).await
     }
 
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        let name = path.to_owned();
+        self.run(path, move |root| root.remove_dir(&name)).await
+    }
+
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         let name = path.to_owned();
         self.run(path, move |root| root.list(&name)).await

@@ -283,6 +283,10 @@ impl Disk for UringDisk {
         removed.await
     }
 
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        self.root.remove_dir(path)
+    }
+
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.root.list(path)
     }

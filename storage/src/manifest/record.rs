@@ -23,6 +23,8 @@ const TABLE_ENTRY_BYTES_V1: usize = 32;
 /// Maximum stored length of a key bound.
 const BOUND_BYTES_MAX: usize = 1024;
 const LARGEST_TRUNCATED: u8 = 1;
+/// Flag of a record that removes its tree.
+const TREE_REMOVED: u32 = 1;
 /// Maximum run or file number. Numbers count up from 1, so this limit leaves headroom against overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
@@ -184,8 +186,11 @@ pub struct TreeRecord {
     pub tables: Vec<TableEntry>,
 }
 
+/// The new state of a tree, or `None` if the tree is removed.
+pub(super) type TreeChange = (ShardId, Option<TreeRecord>);
+
 impl TreeRecord {
-    fn encode(&self, shard: ShardId, out: &mut Vec<u8>) {
+    fn encode(&self, shard: ShardId, flags: u32, out: &mut Vec<u8>) {
         out.put_u32(shard.0);
         out.put_u32(self.tables.len() as u32);
         for number in
@@ -194,16 +199,16 @@ impl TreeRecord {
             out.put_u64(number);
         }
         out.put_u32(self.flush_point.config.len() as u32);
-        out.put_u32(0);
+        out.put_u32(flags);
         out.put(&self.flush_point.config);
         self.tables.iter().for_each(|table| table.encode(out));
     }
 
-    fn decode(r: &mut Reader, version: u16) -> Result<(ShardId, TreeRecord), WireError> {
+    fn decode(r: &mut Reader, version: u16) -> Result<TreeChange, WireError> {
         let (shard, count) = (ShardId(r.u32()?), r.u32()? as usize);
         let (index, term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
         let config_bytes = r.u32()? as usize;
-        r.u32()?;
+        let flags = r.u32()?;
         // Copy the bytes, so that the record does not keep the whole edit's buffer alive.
         let config = Bytes::copy_from_slice(&r.take(config_bytes)?);
         let max_tables = r.remaining() / if version == 1 { TABLE_ENTRY_BYTES_V1 } else { TABLE_ENTRY_BYTES };
@@ -215,7 +220,8 @@ impl TreeRecord {
             let table = if version == 1 { TableEntry::decode_v1(r, at, count)? } else { TableEntry::decode(r)? };
             tables.push(table);
         }
-        Ok((shard, TreeRecord { flush_point: FlushPoint { index, term, log_time_ms, config_index, config }, tables }))
+        let record = TreeRecord { flush_point: FlushPoint { index, term, log_time_ms, config_index, config }, tables };
+        Ok((shard, (flags & TREE_REMOVED == 0).then_some(record)))
     }
 }
 
@@ -224,11 +230,14 @@ pub(super) fn encode_edit<'r>(
     seed: u32,
     number: u64,
     index: u32,
-    records: impl Iterator<Item = (&'r ShardId, &'r TreeRecord)>,
+    records: impl Iterator<Item = (ShardId, Option<&'r TreeRecord>)>,
 ) -> DiskBuf {
     let (mut body, mut count) = (Vec::new(), 0);
     for (shard, record) in records {
-        record.encode(*shard, &mut body);
+        match record {
+            Some(record) => record.encode(shard, 0, &mut body),
+            None => TreeRecord::default().encode(shard, TREE_REMOVED, &mut body),
+        }
         count += 1;
     }
     let sectors = (EDIT_HEADER_BYTES + body.len()).div_ceil(PAYLOAD_BYTES).next_multiple_of(SECTORS_PER_PAGE);
@@ -268,7 +277,7 @@ impl EditHeader {
 }
 
 /// Decodes the `count` records of an edit's body.
-pub(super) fn decode_records(body: Vec<u8>, count: u32, version: u16) -> Result<Vec<(ShardId, TreeRecord)>, WireError> {
+pub(super) fn decode_records(body: Vec<u8>, count: u32, version: u16) -> Result<Vec<TreeChange>, WireError> {
     let mut r = Reader::new(Bytes::from(body));
     let mut records = Vec::new();
     for _ in 0..count {

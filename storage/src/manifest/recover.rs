@@ -4,6 +4,7 @@ use crate::disk::ALIGN;
 use crate::error::{StorageError, corruption};
 use crate::manifest::record::{self, EDIT_HEADER_BYTES, EDIT_MAGIC, EditHeader, MANIFEST_VERSION, TreeRecord};
 use crate::manifest::sector::{self, SECTOR_BYTES, Sector};
+use crate::manifest::set_tree;
 use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
@@ -23,7 +24,9 @@ pub(super) fn recover(bytes: &[u8], seed: u32, path: &str) -> Result<Recovered, 
     let mut recovered = Recovered::default();
     let mut at = 0;
     while let Some((end, records)) = read_edit(bytes, at, seed, recovered.last_edit + 1, path)? {
-        recovered.trees.extend(records);
+        for (shard, record) in records {
+            set_tree(&mut recovered.trees, shard, record);
+        }
         recovered.last_edit += 1;
         recovered.last_range = at..end;
         at = end;
@@ -35,7 +38,7 @@ pub(super) fn recover(bytes: &[u8], seed: u32, path: &str) -> Result<Recovered, 
     Ok(recovered)
 }
 
-type Records = Vec<(ShardId, TreeRecord)>;
+type Records = Vec<record::TreeChange>;
 
 /// Reads edit `number` at offset `at`. Returns its end offset and records, or `None` if the edit is incomplete.
 fn read_edit(

@@ -244,7 +244,7 @@ fn out_of_range_levels_runs_and_files_are_corruption() {
     let read = |change: &dyn Fn(&mut TableEntry)| {
         let mut record = record(10, 3);
         change(&mut record.tables[1]);
-        let buf = record::encode_edit(crc32c::crc32c(&[1; 16]), 1, 0, [(&ShardId(1), &record)].into_iter());
+        let buf = record::encode_edit(crc32c::crc32c(&[1; 16]), 1, 0, [(ShardId(1), Some(&record))].into_iter());
         recovered(&buf).map(|recovered| recovered.trees.len())
     };
     assert_eq!(read(&|_| ()).expect("the unmodified record is valid"), 1);

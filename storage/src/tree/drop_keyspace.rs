@@ -17,7 +17,16 @@ impl<D: Disk> Tree<D> {
     ///
     /// The caller must already have excluded the keyspaces with [`Tree::restrict_keys`] and recorded that durably,
     /// because the data cannot be restored. A corrupt table that may hold other keyspaces is kept.
-    pub(crate) async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+    ///
+    /// Returns whether any table was deleted or rewritten. If no table's key range includes a dropped keyspace, the
+    /// call returns at once, without I/O and without waiting for a compaction.
+    ///
+    /// # Errors
+    /// Fails on a disk error or on newly found corruption. Retrying is safe.
+    pub async fn drop_keyspaces(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+        if !self.may_hold_keyspaces(dropped) {
+            return Ok(false);
+        }
         let _guard = self.state.compaction_lock.lock().await;
         let running = self.engine.shares.begin(JobKind::Compaction);
         let result = self.drop_keyspaces_locked(dropped).await;
@@ -26,8 +35,14 @@ impl<D: Disk> Tree<D> {
         result
     }
 
-    async fn drop_keyspaces_locked(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
-        self.drop_covered_tables(dropped).await?;
+    /// Whether the key range of any table includes one of `keyspaces`. The check does no I/O, so it may be true for a
+    /// table that has only keys of lower and higher keyspaces.
+    pub fn may_hold_keyspaces(&self, keyspaces: &BTreeSet<KeyspaceId>) -> bool {
+        self.state.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
+    }
+
+    async fn drop_keyspaces_locked(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
+        let mut changed = self.drop_covered_tables(dropped).await?;
         let mixed: Vec<LiveTable<D>> = {
             let version = self.state.version();
             version
@@ -39,24 +54,25 @@ impl<D: Disk> Tree<D> {
         for live in mixed {
             if holds_dropped(&live, dropped).await? {
                 self.rewrite_table(&live).await?;
+                changed = true;
             }
         }
-        Ok(())
+        Ok(changed)
     }
 
-    async fn drop_covered_tables(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<(), StorageError> {
+    async fn drop_covered_tables(&self, dropped: &BTreeSet<KeyspaceId>) -> Result<bool, StorageError> {
         let edit = self.engine.manifest.edit().await;
         let current = self.state.version();
         let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
         let covered: Vec<u64> = covered.map(|live| live.entry.file.number).collect();
         if covered.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         let version = current.with_edit(current.flush_point.clone(), &covered, Vec::new());
         edit.apply(self.state.shard, version.to_record()).await?;
         self.install_version(version);
         current.mark_obsolete(&self.engine, |number| covered.contains(&number));
-        Ok(())
+        Ok(true)
     }
 
     /// Rewrites a table within its level and run, without the keys that the tree no longer owns.

@@ -163,7 +163,7 @@ impl DurableModel {
                 }
             }
             DiskRecord::ShardRemoved(shard) => drop(self.shards.remove(&shard)),
-            DiskRecord::Entry(_) | DiskRecord::Peer { .. } | DiskRecord::Store { .. } => {}
+            DiskRecord::Entry(_) => {}
             DiskRecord::RecoveryPoint(_) | DiskRecord::HeaderEnd { .. } | DiskRecord::OldestSegment(_) => {}
         }
     }

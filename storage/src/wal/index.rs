@@ -8,7 +8,7 @@ pub(crate) use spans::Span;
 
 use super::record::DiskRecord;
 use super::{HardState, ShardState};
-use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
+use ringkv_wire::ids::ShardId;
 use spans::Spans;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -132,12 +132,10 @@ impl ShardLog {
     }
 }
 
-/// The state of all shards, peers and the store. Every segment header repeats this state.
+/// The state of all shards. Every segment header repeats this state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogMetadata {
     pub(crate) shards: BTreeMap<ShardId, ShardLog>,
-    pub(crate) peers: BTreeMap<StoreId, Incarnation>,
-    pub(crate) admitted: bool,
 }
 
 impl LogMetadata {
@@ -156,10 +154,6 @@ impl LogMetadata {
             DiskRecord::ShardRemoved(shard) => {
                 self.shards.remove(shard);
             }
-            DiskRecord::Peer { store, incarnation } => {
-                self.peers.insert(*store, *incarnation);
-            }
-            DiskRecord::Store { admitted } => self.admitted = *admitted,
             DiskRecord::Compacted { shard, index, term } => match self.shards.get_mut(shard) {
                 Some(log) => log.compact_to(*index, *term),
                 None => return false,

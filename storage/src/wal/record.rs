@@ -4,7 +4,7 @@ use super::{HardState, ReplicaState, ShardState};
 use bytes::{Bytes, BytesMut};
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{Generation, Incarnation, MemberId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, MemberId, ReplicaId, ShardId, StoreId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -69,16 +69,6 @@ const _: () = assert!(std::mem::offset_of!(ShardStateLayout, kept_index) == 80);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct PeerLayout {
-    node: U32,
-    store: U16,
-    zero: U16,
-    incarnation: U64,
-}
-const _: () = assert!(size_of::<PeerLayout>() == 16);
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
 struct RecoveryPointLayout {
     batch: U64,
     segment: U64,
@@ -131,18 +121,6 @@ pub enum DiskRecord {
     },
     /// Removes the shard's state and entries.
     ShardRemoved(ShardId),
-    /// The incarnation of a peer store.
-    Peer {
-        /// The peer store.
-        store: StoreId,
-        /// The peer's incarnation.
-        incarnation: Incarnation,
-    },
-    /// The state of this store.
-    Store {
-        /// Whether the store may vote.
-        admitted: bool,
-    },
     /// The point in the older segments from which this segment continues. Written only by recovery.
     RecoveryPoint(RecoveryPoint),
     /// The last record of a segment header.
@@ -196,8 +174,6 @@ impl DiskRecord {
             DiskRecord::HardState { .. } => 2,
             DiskRecord::Shard { .. } => 3,
             DiskRecord::ShardRemoved(_) => 4,
-            DiskRecord::Peer { .. } => 5,
-            DiskRecord::Store { .. } => 6,
             DiskRecord::RecoveryPoint(_) => 7,
             DiskRecord::HeaderEnd { .. } => 8,
             DiskRecord::Compacted { .. } => 9,
@@ -228,13 +204,6 @@ impl DiskRecord {
             }
             DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
             DiskRecord::ShardRemoved(shard) => out.put_u32(shard.0),
-            DiskRecord::Peer { store, incarnation } => out.put_layout(&PeerLayout {
-                node: U32::new(store.node.0),
-                store: U16::new(store.store),
-                zero: U16::ZERO,
-                incarnation: U64::new(incarnation.0),
-            }),
-            DiskRecord::Store { admitted } => out.put_u64(u64::from(*admitted)),
             DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
                 out.put_layout(&RecoveryPointLayout {
                     batch: U64::new(*batch),
@@ -271,12 +240,6 @@ impl DiskRecord {
             }
             3 => decode_state(&mut r)?,
             4 => DiskRecord::ShardRemoved(ShardId(r.u32()?)),
-            5 => {
-                let l: PeerLayout = r.layout()?;
-                let store = StoreId::new(l.node.get(), l.store.get());
-                DiskRecord::Peer { store, incarnation: Incarnation(l.incarnation.get()) }
-            }
-            6 => DiskRecord::Store { admitted: r.u64()? & 1 != 0 },
             7 => {
                 let l: RecoveryPointLayout = r.layout()?;
                 DiskRecord::RecoveryPoint(RecoveryPoint {

@@ -225,10 +225,5 @@ fn build_recovered(
         state: log.state.clone(),
         entries: entries.remove(shard).unwrap_or_default().into_iter().map(|(entry, _)| entry).collect(),
     });
-    Recovered {
-        shards: shards.collect(),
-        peers: metadata.peers.iter().map(|(store, incarnation)| (*store, *incarnation)).collect(),
-        admitted: metadata.admitted,
-        report,
-    }
+    Recovered { shards: shards.collect(), report }
 }

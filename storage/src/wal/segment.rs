@@ -60,8 +60,6 @@ pub(crate) fn header_records(
     kept: impl Fn(ShardId) -> u64,
 ) -> Vec<DiskRecord> {
     let mut out: Vec<DiskRecord> = recovery_point.map(DiskRecord::RecoveryPoint).into_iter().collect();
-    out.push(DiskRecord::Store { admitted: metadata.admitted });
-    out.extend(metadata.peers.iter().map(|(&store, &incarnation)| DiskRecord::Peer { store, incarnation }));
     out.extend(
         metadata
             .shards

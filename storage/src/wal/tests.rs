@@ -5,6 +5,7 @@ mod crash;
 mod inspect;
 mod model;
 mod order;
+mod removal;
 mod space;
 
 use super::testing::*;
@@ -24,10 +25,6 @@ fn wal_survives_many_segments_restarts_and_truncations() {
     }
     // Truncate the log of shard 2 at index 150.
     block_on(wal.append(vec![entry_record(2, 150, 9, 10), entry_record(2, 151, 9, 10)])).unwrap();
-    block_on(
-        wal.append(vec![Record::Peer { store: StoreId::new(2, 1), incarnation: Incarnation(77) }, Record::Admitted]),
-    )
-    .unwrap();
     assert!(wal.stats().segments > 5, "{:?}", wal.stats());
     let (mut disk, mut wal) = (disk, wal);
     for _ in 0..3 {
@@ -39,7 +36,6 @@ fn wal_survives_many_segments_restarts_and_truncations() {
         assert_eq!(indexes(&recovered, 2), (1..150).map(|i| (i, 1)).chain([(150, 9), (151, 9)]).collect::<Vec<_>>());
         assert_eq!(recovered.shards[2].entries[299], entry(3, 300, 1, 1000));
         assert_eq!(recovered.shards[2].state.hard, HardState { term: 300, vote: Some(super::testing::CANDIDATE) });
-        assert_eq!((recovered.admitted, &recovered.peers[..]), (true, &[(StoreId::new(2, 1), Incarnation(77))][..]));
     }
     for (shard, from) in [(1, 1), (3, 290), (2, 100)] {
         let read = block_on(wal.read_entries(ShardId(shard), from, 20_000)).unwrap();

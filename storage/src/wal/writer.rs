@@ -426,8 +426,6 @@ impl<D: Disk> State<D> {
             }
             Record::ShardState(state) => self.validate_state(state)?,
             Record::ShardRemoved(shard) => DiskRecord::ShardRemoved(*shard),
-            Record::Peer { store, incarnation } => DiskRecord::Peer { store: *store, incarnation: *incarnation },
-            Record::Admitted => DiskRecord::Store { admitted: true },
         })
     }
 

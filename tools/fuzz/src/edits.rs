@@ -36,7 +36,7 @@ pub fn encode_edit(file: u8, offset: u32, flags: u8, bytes: &[u8]) -> Vec<u8> {
 pub fn sample_edits() -> Vec<Vec<u8>> {
     vec![
         encode_edit(0, 0, 0, b"x"),
-        encode_edit(0, 4096, 1, b"RKLB\x02\0\x03\0"),
+        encode_edit(0, 4096, 1, b"RKLB\x03\0\x03\0"),
         encode_edit(0, 4096 + 496, 1, &9u64.to_le_bytes()),
         [encode_edit(0, 8192 + 64, 1, &[2, 3, 0, 0, 255, 255, 0, 0]), encode_edit(0, 8192 + 48, 1, &[0; 4])].concat(),
         encode_edit(1, 100, 0, &[0; 64]),

@@ -21,7 +21,7 @@ pub enum OpKind {
     CreateDir,
     /// `rename`.
     Rename,
-    /// `remove`.
+    /// `remove` and `remove_dir`.
     Remove,
     /// `list`.
     List,

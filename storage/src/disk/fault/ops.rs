@@ -276,7 +276,17 @@ impl Disk for FaultDisk {
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
+        if self.state.borrow().has_dir(path) {
+            return Err(io_error(path, "remove", io::ErrorKind::IsADirectory));
+        }
         self.run_change(OpKind::Remove, self.boot, path, Change::Remove { path: path.to_owned() }).await
+    }
+
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        if self.state.borrow().has_entries(path) {
+            return Err(io_error(path, "remove directory", io::ErrorKind::DirectoryNotEmpty));
+        }
+        self.run_change(OpKind::Remove, self.boot, path, Change::RemoveDir { path: path.to_owned() }).await
     }
 
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {

@@ -32,6 +32,7 @@ pub(super) enum Change {
     Rename { from: String, to: String },
     Remove { path: String },
     CreateDir { path: String },
+    RemoveDir { path: String },
     SyncDir { path: String },
 }
 
@@ -42,6 +43,7 @@ enum NameChange {
     Move { from: String, to: String, inode: u64 },
     Unset { path: String },
     Dir { path: String },
+    UnsetDir { path: String },
 }
 
 pub(super) struct State {
@@ -81,7 +83,10 @@ pub(super) fn parent(path: &str) -> &str {
 impl NameChange {
     fn in_dir(&self, dir: &str) -> bool {
         match self {
-            NameChange::Set { path, .. } | NameChange::Unset { path } | NameChange::Dir { path } => parent(path) == dir,
+            NameChange::Set { path, .. }
+            | NameChange::Unset { path }
+            | NameChange::Dir { path }
+            | NameChange::UnsetDir { path } => parent(path) == dir,
             NameChange::Move { from, to, .. } => parent(from) == dir || parent(to) == dir,
         }
     }
@@ -151,6 +156,10 @@ impl State {
 
     pub(super) fn has_dir(&self, path: &str) -> bool {
         path.is_empty() || self.dirs.contains(path)
+    }
+
+    pub(super) fn has_entries(&self, dir: &str) -> bool {
+        self.names.keys().chain(&self.dirs).any(|name| parent(name) == dir)
     }
 
     pub(super) fn used_by_prefix(&self, path: &str) -> u64 {
@@ -266,6 +275,12 @@ impl State {
                 self.unsynced_names.push(NameChange::Unset { path });
             }
             Change::CreateDir { path } => self.make_dir(&path),
+            Change::RemoveDir { path } => {
+                if !self.dirs.remove(&path) {
+                    return Err(DiskError::NotFound { path });
+                }
+                self.unsynced_names.push(NameChange::UnsetDir { path });
+            }
             Change::SyncDir { path } => {
                 let (now, later): (Vec<_>, Vec<_>) =
                     std::mem::take(&mut self.unsynced_names).into_iter().partition(|change| change.in_dir(&path));
@@ -329,6 +344,13 @@ impl State {
             }
             NameChange::Dir { path } => {
                 self.durable_dirs.insert(path);
+                return;
+            }
+            NameChange::UnsetDir { path } => {
+                // The entries go with their directory, so a new directory of the same name starts empty.
+                let prefix = format!("{path}/");
+                self.durable_names.retain(|name, _| !name.starts_with(&prefix));
+                self.durable_dirs.retain(|dir| *dir != path && !dir.starts_with(&prefix));
                 return;
             }
         };

@@ -15,7 +15,7 @@ pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Alignment of the start and end of a batch.
 pub(crate) const PAGE_BYTES: usize = 4096;
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const VERSION: u16 = 2;
+pub(crate) const VERSION: u16 = 3;
 /// The batch is part of its segment's header.
 pub(crate) const FLAG_HEADER: u16 = 1;
 /// The batch is the first of its segment.

@@ -209,9 +209,9 @@ fn wal_of_another_store_or_version_is_rejected() {
         assert!(disk.poke(&file, 0, &sector));
         open(&disk).map(|_| ()).unwrap_err()
     };
-    let (older, newer) = (open_as(1), open_as(3));
-    assert!(matches!(older, StorageError::ObsoleteVersion { got: 1, known: 2, .. }), "{older}");
-    assert!(matches!(newer, StorageError::UnsupportedVersion { got: 3, known: 2, .. }), "{newer}");
+    let (older, newer) = (open_as(2), open_as(4));
+    assert!(matches!(older, StorageError::ObsoleteVersion { got: 2, known: 3, .. }), "{older}");
+    assert!(matches!(newer, StorageError::UnsupportedVersion { got: 4, known: 3, .. }), "{newer}");
 }
 
 #[test]

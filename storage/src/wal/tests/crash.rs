@@ -8,7 +8,7 @@ use crate::wal::testing::{entry, open, segments, shard_state};
 use crate::wal::{HardState, Record, ShardState, Wal};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
-use ringkv_wire::ids::{Generation, Incarnation, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, ShardId};
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
@@ -30,9 +30,7 @@ fn random_record(history: &History, rng: &mut TestRng) -> Record {
     let term = model.hard.term.max(model.compacted.1);
     match rng.below(100) {
         0 => Record::ShardRemoved(shard),
-        1 => Record::Admitted,
-        2..4 => Record::Peer { store: StoreId::new(2, 0), incarnation: Incarnation(rng.below(9)) },
-        4..14 => {
+        1..14 => {
             let hard = HardState { term: term + 1, vote: (term % 2 == 0).then_some(crate::wal::testing::CANDIDATE) };
             Record::HardState { shard, generation: Generation(1), hard }
         }
@@ -268,8 +266,7 @@ fn run_script(disk: &FaultDisk, history: &mut History) {
         }
         done
     };
-    if !append(history, vec![Record::ShardState(shard_state(1)), Record::ShardState(shard_state(2)), Record::Admitted])
-    {
+    if !append(history, vec![Record::ShardState(shard_state(1)), Record::ShardState(shard_state(2))]) {
         return;
     }
     for index in 1..=8 {
@@ -339,6 +336,9 @@ impl Disk for NoSync {
     }
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
         self.0.remove(path).await
+    }
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        self.0.remove_dir(path).await
     }
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.0.list(path).await

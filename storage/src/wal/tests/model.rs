@@ -5,7 +5,7 @@
 
 use crate::wal::testing::entry;
 use crate::wal::{HardState, Record, Recovered, ShardState};
-use ringkv_wire::ids::{Incarnation, ShardId, StoreId};
+use ringkv_wire::ids::ShardId;
 use std::collections::BTreeMap;
 
 /// The expected state of one shard.
@@ -35,8 +35,6 @@ impl ShardModel {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct WalModel {
     pub(super) shards: BTreeMap<ShardId, ShardModel>,
-    peers: BTreeMap<StoreId, Incarnation>,
-    admitted: bool,
 }
 
 impl WalModel {
@@ -52,10 +50,6 @@ impl WalModel {
             }
             Record::ShardState(state) => self.apply_state(state),
             Record::ShardRemoved(shard) => drop(self.shards.remove(shard)),
-            Record::Peer { store, incarnation } => {
-                self.peers.insert(*store, *incarnation);
-            }
-            Record::Admitted => self.admitted = true,
         }
     }
 
@@ -79,11 +73,6 @@ impl WalModel {
         let actual: Vec<ShardId> = recovered.shards.iter().map(|shard| shard.state.shard).collect();
         if !self.shards.keys().eq(actual.iter()) {
             return Some(format!("shards {actual:?}"));
-        }
-        if !self.peers.iter().map(|(s, i)| (*s, *i)).eq(recovered.peers.iter().copied())
-            || self.admitted != recovered.admitted
-        {
-            return Some("peers".to_owned());
         }
         recovered.shards.iter().find_map(|actual| {
             let (id, expected) = (actual.state.shard, self.shards.get(&actual.state.shard)?);

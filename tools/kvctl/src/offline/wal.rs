@@ -172,7 +172,6 @@ fn summary_json(dir: &StoreDir, inspected: &Inspection) -> Value {
         "kind": "wal", "store": dir.id.to_string(), "segments": report.segments,
         "unused_files": inspected.unused_segments.len(), "batches": report.batches, "entries": report.entries,
         "last_batch": inspected.last_batch, "synced": inspected.synced_batch,
-        "admitted": inspected.recovered.admitted, "peers": inspected.recovered.peers.len(),
     })
 }
 

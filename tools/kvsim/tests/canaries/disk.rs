@@ -100,6 +100,10 @@ impl Disk for FlawedDisk {
         self.inner.remove(path).await
     }
 
+    async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {
+        self.inner.remove_dir(path).await
+    }
+
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.inner.list(path).await
     }

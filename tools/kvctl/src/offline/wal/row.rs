@@ -113,8 +113,6 @@ fn kind(record: &DiskRecord) -> &'static str {
         DiskRecord::HardState { .. } => "hard state",
         DiskRecord::Shard { .. } => "shard state",
         DiskRecord::ShardRemoved(_) => "shard removed",
-        DiskRecord::Peer { .. } => "peer",
-        DiskRecord::Store { .. } => "store state",
         DiskRecord::RecoveryPoint(_) => "recovery point",
         DiskRecord::HeaderEnd { .. } => "header end",
         DiskRecord::Compacted { .. } => "compacted",
@@ -145,10 +143,6 @@ fn record_details(record: &DiskRecord) -> Value {
             json!({ "vote": vote(hard.vote), "generation": generation.0 })
         }
         DiskRecord::Shard { state, kept_index } => state_details(state, *kept_index),
-        DiskRecord::Peer { store, incarnation } => {
-            json!({ "store": store.to_string(), "incarnation": format!("{:016x}", incarnation.0) })
-        }
-        DiskRecord::Store { admitted } => json!({ "admitted": admitted }),
         DiskRecord::RecoveryPoint(RecoveryPoint { batch, segment, chain }) => {
             json!({ "after_batch": batch, "after_segment": segment, "chain": format!("{chain:08x}") })
         }
