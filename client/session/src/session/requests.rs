@@ -81,8 +81,8 @@ impl ShardState {
         ShardState {
             id: info.id,
             generation: info.generation,
-            replicas: info.replicas.clone(),
-            target: info.replicas.first().copied().unwrap_or_default(),
+            replicas: info.stores().collect(),
+            target: info.stores().next().unwrap_or_default(),
             reads: KeyQueue::default(),
             writes: KeyQueue::default(),
             writes_conn: None,
@@ -175,9 +175,9 @@ impl Session {
         if let Some(&s) = self.shard_of_id.get(&info.id) {
             let shard = &mut self.shards[s];
             (shard.generation, shard.removed) = (info.generation, false);
-            shard.replicas.clone_from(&info.replicas);
+            shard.replicas = info.stores().collect();
             if !shard.replicas.contains(&shard.target) {
-                shard.target = info.replicas.first().copied().unwrap_or_default();
+                shard.target = info.stores().next().unwrap_or_default();
             }
             return s;
         }
