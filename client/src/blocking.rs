@@ -13,7 +13,7 @@
 //! ```
 
 use crate::{
-    Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value,
+    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value,
     WriteAck, client,
 };
 use std::sync::Arc;
@@ -75,6 +75,16 @@ impl Client {
     pub fn keyspace(&self, name: &str) -> Result<Client, Error> {
         let inner = self.runtime.block_on(self.inner.keyspace(name))?;
         Ok(Client { inner, runtime: self.runtime.clone() })
+    }
+
+    /// Creates an empty keyspace. See [`crate::Client::create_keyspace`].
+    pub fn create_keyspace(&self, name: &str) -> Result<(), AdminError> {
+        self.runtime.block_on(self.inner.create_keyspace(name))
+    }
+
+    /// Drops a keyspace and its data. See [`crate::Client::drop_keyspace`].
+    pub fn drop_keyspace(&self, name: &str) -> Result<(), AdminError> {
+        self.runtime.block_on(self.inner.drop_keyspace(name))
     }
 
     /// Reads a key. See [`crate::Client::get`].
@@ -146,6 +156,11 @@ impl Client {
     /// Returns the cached cluster map. See [`crate::Client::map`].
     pub fn map(&self) -> Result<Arc<ClusterMap>, Error> {
         self.runtime.block_on(self.inner.map())
+    }
+
+    /// Asks a store for a newer cluster map. See [`crate::Client::refresh_map`].
+    pub fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error> {
+        self.runtime.block_on(self.inner.refresh_map())
     }
 
     /// Returns the client's counters. See [`crate::Client::stats`].

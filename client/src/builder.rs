@@ -1,11 +1,15 @@
 //! Client configuration and the initial connection to the cluster.
 
-use crate::call_queue::CallSender;
+use crate::admin::AdminSettings;
 use crate::client::Client;
 use crate::driver;
 use ringkv_net::{DialError, Dialer};
-use ringkv_session::{Address, Call, ClientId, Command, Completion, Error, Outcome, ReadLevel, SessionConfig};
+use ringkv_session::{Address, Call, Cause, ClientId, Command, Completion, Error, KeyspaceId, Outcome, ReadLevel, SessionConfig};
+use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use std::time::Duration;
+
+/// The ID that [`DEFAULT_KEYSPACE`] has in a new cluster.
+const FIRST_KEYSPACE: KeyspaceId = KeyspaceId(1);
 
 /// Configures and connects a [`Client`]. Only [`Builder::seeds`] is required.
 ///
@@ -24,7 +28,7 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Builder {
     seeds: Vec<String>,
-    keyspace: String,
+    keyspace: Option<String>,
     connect_timeout: Duration,
     call_timeout: Duration,
     attempt_timeout: Duration,
@@ -37,7 +41,7 @@ impl Default for Builder {
     fn default() -> Builder {
         Builder {
             seeds: Vec::new(),
-            keyspace: "default".into(),
+            keyspace: None,
             connect_timeout: Duration::from_secs(10),
             call_timeout: Duration::from_secs(10),
             attempt_timeout: Duration::from_secs(1),
@@ -62,8 +66,11 @@ impl Builder {
     }
 
     /// Sets the keyspace. The default is `"default"`.
+    ///
+    /// If this method is not called, the client connects even if `"default"` was dropped. Its reads and writes then fail
+    /// with [`Error::KeyspaceDropped`], but it can look up and create other keyspaces.
     pub fn keyspace(self, name: impl Into<String>) -> Builder {
-        Builder { keyspace: name.into(), ..self }
+        Builder { keyspace: Some(name.into()), ..self }
     }
 
     /// Sets how long [`Builder::connect`] may take to resolve the seeds and fetch the cluster map. The default is 10 s.
@@ -116,8 +123,9 @@ impl Builder {
     /// # Errors
     /// - [`Error::Seed`] at once if no seed was given or a seed is malformed. After the connect timeout if every seed
     ///   has a name that does not resolve, or speaks another protocol.
+    /// - [`Error::NoCluster`] after the connect timeout if the seeds still wait for `kvctl cluster init`.
     /// - [`Error::Deadline`] if no seed provides the cluster map within the connect timeout for another reason.
-    /// - [`Error::NoKeyspace`] if the keyspace does not exist.
+    /// - [`Error::NoKeyspace`] if the keyspace that [`Builder::keyspace`] has set does not exist.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime, or on a runtime without I/O and timers enabled.
@@ -129,10 +137,19 @@ impl Builder {
         let (calls, driver) = driver::start(config, dialer.clone(), self.spin);
         tokio::spawn(driver);
         let completion = calls.submit(map_call(self.connect_timeout)).await;
-        self.finish(calls, completion).map_err(|error| match error {
+        let Some(Completion::Map(map)) = completion else { return Err(Error::Closed { outcome: Outcome::NotApplied }) };
+        let map = map.map_err(|error| match &error {
+            Error::Deadline(failure) if failure.cause == Cause::NoCluster => Error::NoCluster,
             Error::Deadline(_) => explain_unusable_seeds(&dialer, &seeds).map_or(error, Error::Seed),
-            other => other,
-        })
+            _ => error,
+        })?;
+        let default = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
+        let admin = AdminSettings { seeds, connect_timeout: self.attempt_timeout, call_timeout: self.call_timeout };
+        let client = Client::new(calls, default, admin);
+        match &self.keyspace {
+            Some(name) => client.keyspace(name).await,
+            None => Ok(client),
+        }
     }
 
     fn config(&self) -> Result<SessionConfig, Error> {
@@ -149,13 +166,6 @@ impl Builder {
             connections: self.connections,
             ..SessionConfig::new(seeds, ClientId(rand::random()))
         })
-    }
-
-    fn finish(&self, calls: CallSender, completion: Option<Completion>) -> Result<Client, Error> {
-        let Some(Completion::Map(map)) = completion else { return Err(Error::Closed { outcome: Outcome::NotApplied }) };
-        let map = map?;
-        let Some(keyspace) = map.keyspace(&self.keyspace) else { return Err(Error::NoKeyspace(self.keyspace.clone())) };
-        Ok(Client::new(calls, keyspace.id))
     }
 }
 

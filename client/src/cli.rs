@@ -65,6 +65,7 @@ impl Seeds {
         let reason = match error {
             Error::Deadline(_) => format!("no node answered in time; is kvnode running? Start it, or {remedy}"),
             Error::NoKeyspace(_) => format!("{error}; choose another with --keyspace, or {remedy}"),
+            Error::NoCluster => format!("{error}, or {remedy}"),
             _ => format!("{error}; {remedy}"),
         };
         format!("cannot connect to {} ({source}): {reason}", self.addresses.join(", "))

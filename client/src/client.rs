@@ -1,5 +1,6 @@
 //! The async client handle.
 
+use crate::admin::AdminSettings;
 use crate::bytes::IntoBytes;
 use crate::call_queue::{CallFuture, CallSender};
 use crate::options::CallOptions;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 pub struct Client {
     calls: CallSender,
     keyspace: KeyspaceId,
+    pub(crate) admin: Arc<AdminSettings>,
 }
 
 impl Client {
@@ -35,11 +37,15 @@ impl Client {
         Builder::default()
     }
 
-    pub(crate) fn new(calls: CallSender, keyspace: KeyspaceId) -> Client {
-        Client { calls, keyspace }
+    pub(crate) fn new(calls: CallSender, keyspace: KeyspaceId, admin: AdminSettings) -> Client {
+        Client { calls, keyspace, admin: Arc::new(admin) }
     }
 
     /// Returns a client for the keyspace `name` that shares this client's connections.
+    ///
+    /// The call contacts the cluster only if the cached map lacks the name. The new client stays bound to the keyspace
+    /// that it found. Once that keyspace is dropped, its calls fail with [`Error::KeyspaceDropped`], even if another
+    /// keyspace takes the name. Call this method again to use the new keyspace.
     ///
     /// ```no_run
     /// # async fn example(client: ringkv::Client) -> Result<(), ringkv::Error> {
@@ -49,11 +55,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::NoKeyspace`] if the cached cluster map has no keyspace with this name.
+    /// [`Error::NoKeyspace`] if the cluster has no keyspace with this name, and the errors of [`Client::refresh_map`].
     pub async fn keyspace(&self, name: &str) -> Result<Client, Error> {
-        let map = self.map().await?;
+        let mut map = self.map().await?;
+        if map.keyspace(name).is_none() {
+            map = self.refresh_map().await?;
+        }
         let found = map.keyspace(name).ok_or_else(|| Error::NoKeyspace(name.into()))?;
-        Ok(Client { calls: self.calls.clone(), keyspace: found.id })
+        Ok(Client { keyspace: found.id, ..self.clone() })
     }
 
     // The single-key methods are not `async fn`, to keep their futures small. See `CallFuture`.
@@ -75,6 +84,7 @@ impl Client {
     /// - [`Error::KeySize`] unless the key is 1 to 65,535 bytes long.
     /// - [`Error::Deadline`] if no leader served the read before the timeout.
     /// - [`Error::Rejected`] if the store cannot serve the read, for example because the data is unreadable.
+    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
     /// - [`Error::Closed`] if the client's runtime has shut down.
     pub fn get(&self, key: impl IntoBytes) -> impl Future<Output = Result<Option<Value>, Error>> {
@@ -110,6 +120,7 @@ impl Client {
     /// - [`Error::Deadline`] if no leader acknowledged the write before the timeout.
     /// - [`Error::Rejected`] if the store rejected the write and an internal retry cannot help.
     /// - [`Error::ResultEvicted`] if the write was applied but its version is no longer known.
+    /// - [`Error::KeyspaceDropped`] if the keyspace was dropped.
     /// - [`Error::Overloaded`] if the client's pending calls exceed its memory limit.
     /// - [`Error::Closed`] if the client's runtime has shut down.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> impl Future<Output = Result<WriteAck, Error>> {
@@ -231,6 +242,21 @@ impl Client {
     /// [`Error::Closed`] if the client's runtime has shut down.
     pub async fn map(&self) -> Result<Arc<ClusterMap>, Error> {
         map(self.submit(Command::Map, &CallOptions::new()).await)
+    }
+
+    /// Asks a store for its cluster map, and returns the newer of that map and the cached one.
+    ///
+    /// The client refreshes its map by itself whenever its calls need that. Use this method to watch the cluster change.
+    ///
+    /// # Errors
+    /// [`Error::Deadline`] if no store replies before the call timeout, and the error of [`Client::map`].
+    pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, Error> {
+        self.map_since(0).await
+    }
+
+    /// Refreshes the map until it has at least the epoch `min_epoch`.
+    pub(crate) async fn map_since(&self, min_epoch: u64) -> Result<Arc<ClusterMap>, Error> {
+        map(self.submit(Command::RefreshMap { min_epoch }, &CallOptions::new()).await)
     }
 
     /// Returns the counters and latency breakdown of this client and all of its clones.

@@ -14,7 +14,11 @@
 //!
 //! A cluster divides its keys into *shards*. Each shard is a Raft group whose replicas live in *stores*, and a node
 //! runs one or more stores. The client caches the cluster map, hashes each key, and sends it directly to the store that
-//! leads the key's shard.
+//! leads the key's shard. It follows the map when nodes join or leave and replicas move.
+//!
+//! By default, only the *hash tag* of a key is hashed if it has one: `{user:42}.name` and `{user:42}.mail` are in the
+//! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as JSON
+//! objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
 //!
 //! # Throughput
 //! **For high throughput, make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`].** The client
@@ -61,6 +65,7 @@
 //!   A single larger call is accepted if no other call is pending.
 //! - The cluster does not yet support scans, compare-and-set, TTLs, transactions or authentication.
 
+mod admin;
 pub mod blocking;
 mod builder;
 mod bytes;
@@ -77,6 +82,7 @@ pub use ::bytes::Bytes;
 pub use builder::Builder;
 pub use client::Client;
 pub use options::CallOptions;
+pub use ringkv_net::admin::AdminError;
 pub use ringkv_session::{
     Address, Advice, Cause, Error, Failure, KeyspaceId, LatencyBreakdown, MultiGetResults, NodeId, Outcome, ReadLevel,
     SessionStats, ShardId, Status, StoreId, Value, ValueRef, WriteAck,

@@ -4,6 +4,9 @@ mod samples;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use ringkv_wire::codec::WireError;
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::ClusterMap;
 
 #[test]
 fn encoders_produce_the_golden_bytes() {
@@ -72,6 +75,40 @@ fn trailing_bytes_are_rejected() {
         long.push(0);
         assert!((sample.round_trip)(long.into()).is_err(), "{}", sample.name);
     }
+}
+
+#[test]
+fn inconsistent_maps_are_rejected() {
+    type Change = fn(&mut ClusterMap);
+    let cases: [(&str, Change); 14] = [
+        ("epoch", |map| map.epoch = u64::MAX),
+        ("next node ID", |map| map.next_node.0 = 2),
+        ("keyspace ID", |map| map.next_keyspace.0 = 2),
+        ("order of nodes", |map| map.nodes.reverse()),
+        ("order of keyspaces", |map| map.keyspaces.reverse()),
+        ("order of pools", |map| map.pools.reverse()),
+        ("order of shards", |map| map.shards.swap(1, 2)),
+        ("pool of a keyspace", |map| map.keyspaces[0].pool = 0),
+        ("pool of a keyspace", |map| map.keyspaces[0].pool = 2),
+        ("first shard of pool", |map| map.shards[1].start.0 = 1),
+        ("pool of a shard", |map| _ = map.pools.remove(0)),
+        ("node of a replica", |map| map.shards[0].replicas[0].store.store = 1),
+        ("duplicate replica on node", |map| map.shards[1].replicas[0].store = StoreId::new(2, 1)),
+        ("duplicate replica on node", |map| map.shards[2].replicas[0].store = StoreId::new(1, 0)),
+    ];
+    let decode_changed = |change: Change| {
+        let (mut map, mut bytes) = (samples::map(), Vec::new());
+        change(&mut map);
+        map.encode(&mut bytes);
+        ClusterMap::decode(bytes.into())
+    };
+    for (expected, change) in cases {
+        let result = decode_changed(change);
+        assert!(matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected), "{expected}: {result:?}");
+    }
+    // A replica may move between the stores of one node, and a reset store may replace its own lost replica.
+    assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 0)).is_ok());
+    assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 1)).is_ok());
 }
 
 proptest! {

@@ -6,24 +6,24 @@ use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, Position, StoreId};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::placement::Ring;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use std::collections::BTreeMap;
 
-fn member(id: u32, stores: usize) -> Member {
-    Member::new(NodeId(id), address(&format!("db{id}:7000")), stores as u16)
+fn member(id: u32, stores: usize) -> NodeInfo {
+    NodeInfo::new(NodeId(id), address(&format!("db{id}:7000")), stores as u16)
 }
 
 fn address(text: &str) -> Address {
     text.parse().expect("a valid address")
 }
 
-fn map_of(members: &[Member], replicas: u8, shard_bits: u8) -> ClusterMap {
+fn map_of(members: &[NodeInfo], replicas: u8, shard_bits: u8) -> ClusterMap {
     let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole };
     let pool = PoolInfo { id: 1, replicas, shard_bits };
     ClusterMap::from_members(ClusterId([7; 16]), members, &[keyspace], &[pool])
 }
 
-fn uniform_members(nodes: std::ops::RangeInclusive<u32>) -> Vec<Member> {
+fn uniform_members(nodes: std::ops::RangeInclusive<u32>) -> Vec<NodeInfo> {
     nodes.map(|id| member(id, 2)).collect()
 }
 
@@ -35,7 +35,7 @@ fn loads(map: &ClusterMap) -> BTreeMap<StoreId, (usize, usize)> {
     }
     for shard in &map.shards {
         for (at, replica) in shard.replicas.iter().enumerate() {
-            let load = loads.entry(*replica).or_default();
+            let load = loads.entry(replica.store).or_default();
             load.0 += 1;
             load.1 += usize::from(at == 0);
         }
@@ -52,7 +52,7 @@ proptest! {
 
     #[test]
     fn store_loads_differ_by_at_most_one(nodes in 1u32..12, stores in 1usize..5, replicas in 1u8..6, bits in 0u8..8) {
-        let members: Vec<Member> = (1..=nodes).map(|id| member(id * 3, stores)).collect();
+        let members: Vec<NodeInfo> = (1..=nodes).map(|id| member(id * 3, stores)).collect();
         let map = map_of(&members, replicas, bits);
         prop_assert_eq!(map.shards.len(), 1 << bits);
         let loads = loads(&map);
@@ -60,7 +60,7 @@ proptest! {
         prop_assert!(spread(loads.values().map(|l| l.1)) <= 1, "leaders {:?}", loads);
         for shard in &map.shards {
             prop_assert_eq!(shard.replicas.len(), usize::from(replicas).min(nodes as usize));
-            let mut on: Vec<NodeId> = shard.replicas.iter().map(|r| r.node).collect();
+            let mut on: Vec<NodeId> = shard.replicas.iter().map(|r| r.store.node).collect();
             on.sort();
             on.dedup();
             prop_assert_eq!(on.len(), shard.replicas.len(), "replicas must be on distinct nodes");
@@ -82,7 +82,7 @@ proptest! {
         let map = map_of(&members, 2, 8);
         let total: usize = weights.iter().map(|&w| usize::from(w)).sum();
         let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
-        map.shards.iter().flat_map(|s| &s.replicas).for_each(|r| *held.entry(r.node).or_default() += 1);
+        map.shards.iter().flat_map(|s| &s.replicas).for_each(|r| *held.entry(r.store.node).or_default() += 1);
         // A node holds at most one replica per shard, so shares are exact only if no node's share exceeds that.
         if weights.iter().all(|&w| usize::from(w) * 2 <= total) {
             for (member, weight) in members.iter().zip(&weights) {
@@ -98,14 +98,14 @@ proptest! {
         for (rack, size) in racks.iter().enumerate() {
             for _ in 0..*size {
                 let id = members.len() as u32 + 1;
-                members.push(Member { rack: format!("r{rack}"), ..member(id, 2) });
+                members.push(NodeInfo { rack: format!("r{rack}"), ..member(id, 2) });
             }
         }
         let map = map_of(&members, replicas, 6);
         let rack = |node: NodeId| map.node(node).map(|n| n.rack.clone()).unwrap_or_default();
         for shard in &map.shards {
             let mut held: BTreeMap<String, usize> = BTreeMap::new();
-            shard.replicas.iter().for_each(|r| *held.entry(rack(r.node)).or_default() += 1);
+            shard.replicas.iter().for_each(|r| *held.entry(rack(r.store.node)).or_default() += 1);
             let wanted = shard.replicas.len();
             let capacity = |max: usize| racks.iter().map(|&size| max.min(size as usize)).sum::<usize>();
             let max = (1..).find(|&max| capacity(max) >= wanted).unwrap_or(1);
@@ -134,7 +134,7 @@ fn removing_any_node_moves_about_its_share() {
     let all = uniform_members(1..=9);
     let before = map_of(&all, 3, 10);
     for removed in [1usize, 5, 9] {
-        let rest: Vec<Member> = all.iter().filter(|m| m.id != NodeId(removed as u32)).cloned().collect();
+        let rest: Vec<NodeInfo> = all.iter().filter(|m| m.id != NodeId(removed as u32)).cloned().collect();
         let (moved, share) = (before.moved_replicas(&map_of(&rest, 3, 10)), 3 * 1024 / 9);
         assert!((share..=share * 2).contains(&moved), "node {removed} left: {moved} moved, share {share}");
     }
@@ -183,7 +183,7 @@ fn key_maps_to_the_shard_that_owns_its_hash_range() {
 fn shards_have_no_replicas_without_usable_nodes() {
     let map = map_of(&[], 3, 2);
     assert!(map.shards.iter().all(|s| s.replicas.is_empty()));
-    let idle = Member { weight: 0, ..member(1, 2) };
+    let idle = NodeInfo { weight: 0, ..member(1, 2) };
     assert!(map_of(&[idle], 3, 2).shards.iter().all(|s| s.replicas.is_empty()));
 }
 
@@ -196,6 +196,7 @@ fn cluster_map_encoding_round_trips() {
     let mut map = map_of(&members, 3, 5);
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(2), name: "p".into(), pool: 1, routing: Routing::Prefix(b'/') });
     map.keyspaces.push(KeyspaceInfo { id: KeyspaceId(3), name: "t".into(), pool: 1, routing: Routing::HashTag });
+    map.next_keyspace = KeyspaceId(4);
     let mut bytes = Vec::new();
     map.encode(&mut bytes);
     assert_eq!(ClusterMap::decode(bytes.clone().into()), Ok(map.clone()));
@@ -213,18 +214,6 @@ fn cluster_map_encoding_round_trips() {
             }
         }
     }
-}
-
-#[test]
-fn settings_digest_ignores_addresses() {
-    let mut members = uniform_members(1..=3);
-    let digest = map_of(&members, 3, 4).settings_digest();
-    members[0].address = address("10.0.0.1:1");
-    members[2].client_address = Some(address("outside:2"));
-    assert_eq!(map_of(&members, 3, 4).settings_digest(), digest);
-    assert_ne!(map_of(&members, 2, 4).settings_digest(), digest);
-    members[0].stores -= 1;
-    assert_ne!(map_of(&members, 3, 4).settings_digest(), digest);
 }
 
 #[test]

@@ -72,15 +72,24 @@ pub async fn call(
     command: Command,
     timeout: Duration,
 ) -> Result<AdminReply, AdminError> {
+    call_cluster(dialer, seeds, ClusterId::default(), &AdminRequest { id, command }, timeout).await
+}
+
+/// Like [`call`], but skips the seeds that do not belong to `cluster`. Zero means the first cluster that answers.
+pub async fn call_cluster(
+    dialer: &Dialer,
+    mut seeds: &[Address],
+    mut cluster: ClusterId,
+    request: &AdminRequest,
+    timeout: Duration,
+) -> Result<AdminReply, AdminError> {
     let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-    let request = AdminRequest { id, command };
-    let (mut seeds, mut cluster) = (seeds, ClusterId::default());
     let mut worst = AdminError::Unreachable("the cluster, because no seed was given".into());
     while !seeds.is_empty() {
         let mut without_cluster = 0;
         for seed in seeds {
             let limit = deadline.min(Instant::now() + attempt_timeout(&request.command));
-            let error = match attempt(dialer, seed, &mut cluster, &request, limit).await {
+            let error = match attempt(dialer, seed, &mut cluster, request, limit).await {
                 Ok(reply @ (AdminReply::Done { .. } | AdminReply::Plan(_))) => return Ok(reply),
                 Ok(AdminReply::Refused(reason)) => return Err(AdminError::Refused(reason)),
                 Ok(AdminReply::Unavailable(reason)) => AdminError::OutcomeUnknown(format!("{seed}: {reason}")),

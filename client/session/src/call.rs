@@ -81,6 +81,11 @@ pub enum Command {
     },
     /// Returns the cached cluster map, waiting for the first map if necessary.
     Map,
+    /// Asks a store for a newer map, and returns the cached map after the reply. Stores are asked at most every 50 ms.
+    RefreshMap {
+        /// The session keeps asking until its map has at least this epoch. With 0, any reply is enough.
+        min_epoch: u64,
+    },
     /// Returns the session's counters.
     Stats,
     /// Fetches a store's status report as JSON text.
@@ -104,7 +109,7 @@ impl Command {
             Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } => 1,
             Command::GetMany { keys, .. } => keys.len(),
             Command::PutMany { pairs, .. } => pairs.len(),
-            Command::Map | Command::Stats | Command::Status { .. } => 0,
+            Command::Map | Command::RefreshMap { .. } | Command::Stats | Command::Status { .. } => 0,
         }
     }
 }
@@ -143,7 +148,7 @@ pub enum Completion {
     Write(Result<WriteAck, Error>),
     /// Results of [`Command::PutMany`]: one per pair, in input order.
     WriteMany(Vec<Result<WriteAck, Error>>),
-    /// Result of [`Command::Map`].
+    /// Result of [`Command::Map`] or [`Command::RefreshMap`].
     Map(Result<Arc<ClusterMap>, Error>),
     /// Result of [`Command::Stats`].
     Stats(Result<Box<SessionStats>, Error>),

@@ -8,7 +8,7 @@ use ringkv_wire::msg::client::ReadLevel;
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
     /// Addresses of any nodes. The first seed that replies provides the cluster map. The session returns to the seeds
-    /// whenever it has no open connection.
+    /// whenever it has no open connection, or its stores have no newer map although it needs one.
     pub seeds: Vec<Address>,
     /// The ID of this session in the stores' session tables. Must be 128 fresh random bits for each session.
     pub client: ClientId,

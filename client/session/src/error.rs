@@ -1,6 +1,6 @@
 //! Client errors. Every error has an outcome (applied, not applied or unknown) and a recommended action.
 
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::status::{Outcome, Status};
 use std::fmt;
@@ -30,6 +30,21 @@ pub enum Error {
     /// The cluster map has no keyspace with this name or ID. Nothing was sent.
     #[error("keyspace {0} does not exist in the cluster")]
     NoKeyspace(String),
+    /// The keyspace was dropped. A keyspace that is created under the same name has a new ID and needs a new handle.
+    #[error(
+        "the keyspace with ID {} was dropped ({}); if it was created again, look up its name again",
+        keyspace.0,
+        outcome_text(*outcome)
+    )]
+    KeyspaceDropped {
+        /// The keyspace's ID.
+        keyspace: KeyspaceId,
+        /// Unknown for a write that may have been applied before the drop. Its data is gone either way.
+        outcome: Outcome,
+    },
+    /// The seeds that replied before the connect timeout have not founded or joined a cluster.
+    #[error("the node belongs to no cluster yet; run `kvctl cluster init` once to found one")]
+    NoCluster,
     /// The client's pending calls exceed its memory limit. Nothing was sent.
     #[error("client overloaded: pending calls hold {held} bytes, above the limit of {limit}; retry later")]
     Overloaded {
@@ -78,6 +93,8 @@ pub enum Cause {
     NotSent,
     /// No seed has provided the cluster map.
     NoMap,
+    /// No seed has provided the cluster map, and at least one has not founded or joined a cluster.
+    NoCluster,
     /// The request was still waiting for its reply.
     NoReply,
     /// No reply arrived within the attempt timeout.
@@ -110,7 +127,7 @@ impl Error {
     pub fn outcome(&self) -> Outcome {
         match self {
             Error::Deadline(f) | Error::Rejected(f) | Error::ResultEvicted(f) => f.outcome,
-            Error::Closed { outcome } => *outcome,
+            Error::Closed { outcome } | Error::KeyspaceDropped { outcome, .. } => *outcome,
             _ => Outcome::NotApplied,
         }
     }
@@ -123,8 +140,9 @@ impl Error {
             (Error::KeySize { .. } | Error::ValueSize { .. } | Error::Seed(_) | Error::NoKeyspace(_), _) => {
                 Advice::FixRequest
             }
+            (Error::KeyspaceDropped { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
-                Cause::Replied(Status::Malformed | Status::TooLarge | Status::UnknownKeyspace) => Advice::FixRequest,
+                Cause::Replied(Status::Malformed | Status::TooLarge) => Advice::FixRequest,
                 _ => Advice::Retry,
             },
             _ => Advice::Retry,
@@ -161,6 +179,7 @@ impl fmt::Display for Failure {
         match self.cause {
             Cause::NotSent => write!(f, "never sent, because no replica was reachable or all were busy"),
             Cause::NoMap => write!(f, "no seed provided the cluster map"),
+            Cause::NoCluster => write!(f, "{}", Error::NoCluster),
             Cause::NoReply => write!(f, "no reply yet"),
             Cause::TimedOut => write!(f, "last attempt timed out"),
             Cause::Disconnected => write!(f, "connection lost"),

@@ -2,6 +2,9 @@
 
 use ringkv_wire::status::Status;
 
+/// The number of failed connects after which a node is dialed less often.
+const QUICK_CONNECTS: u32 = 24;
+
 /// The next step for a key whose reply did not contain its result.
 ///
 /// The order of the variants matters: if the keys of one shard get different decisions, the greatest one applies.
@@ -13,7 +16,7 @@ pub(crate) enum RetryDecision {
     NewExpiry,
     /// Retry at the same store after a backoff.
     Backoff,
-    /// Refresh the cluster map, because the shard has moved.
+    /// Refresh the cluster map and retry at the next replica, because the store's map differs from the session's.
     RefreshMap,
     /// Retry at the leader named in the reply, or else at the next replica.
     Redirect,
@@ -23,7 +26,9 @@ pub(crate) enum RetryDecision {
 pub(crate) fn retry_decision(status: Status) -> RetryDecision {
     match status {
         Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
-        Status::Moved => RetryDecision::RefreshMap,
+        // A store rejects a whole request for one unknown keyspace, and its map may be outdated. Only the session's own
+        // map therefore decides which keys fail.
+        Status::Moved | Status::UnknownKeyspace => RetryDecision::RefreshMap,
         Status::Busy | Status::DiskFull | Status::Unknown | Status::Unreadable | Status::Expired => {
             RetryDecision::Backoff
         }
@@ -32,8 +37,7 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         | Status::ResultEvicted
         | Status::StaleSequence
         | Status::Malformed
-        | Status::TooLarge
-        | Status::UnknownKeyspace => RetryDecision::GiveUp,
+        | Status::TooLarge => RetryDecision::GiveUp,
     }
 }
 
@@ -42,6 +46,14 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
 pub(crate) fn backoff_ns(failures: u32, random: u64) -> u64 {
     let max_ns = (4_000_000u64 << failures.saturating_sub(1).min(5)).min(128_000_000);
     max_ns / 2 + random % (max_ns / 2)
+}
+
+/// Returns the delay before the next connect after `failures` consecutive failures.
+///
+/// The first delays are those of [`backoff_ns`], so that the session soon finds a node that restarts. After about 2 s,
+/// the delay grows to between 0.5 s and 1 s.
+pub(crate) fn connect_backoff_ns(failures: u32, random: u64) -> u64 {
+    backoff_ns(failures, random) << failures.saturating_sub(QUICK_CONNECTS).min(3)
 }
 
 /// A token bucket that limits the retry rate. It holds the tokens of 1 second.

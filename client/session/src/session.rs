@@ -1,12 +1,13 @@
 //! The [`Session`] state machine and its driver interface.
 //!
-//! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `requests`
-//! turns queued keys into requests, and `replies` handles replies and failures.
+//! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `routing`
+//! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
 
 mod discovery;
 mod pool;
 mod replies;
 mod requests;
+mod routing;
 
 use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
@@ -20,7 +21,7 @@ use crate::retry::{RetryBudget, Rng};
 use crate::slab::Slab;
 use crate::stats::SessionStats;
 use bytes::Bytes;
-use discovery::MapState;
+use discovery::{MapCall, MapState, Refresh};
 use requests::{Request, ShardState};
 use ringkv_wire::address::Address;
 use ringkv_wire::entry::{OpKind, Operation};
@@ -65,6 +66,8 @@ pub struct Session {
     requests: Slab<Request>,
     /// Attempt timeouts as (deadline in ns, request ID), earliest first.
     timeouts: BTreeSet<(u64, u64)>,
+    /// Every shard that any map has listed. An index stays valid across maps, unlike a position in the map's list. A
+    /// removed shard keeps its sequence numbers, so they never repeat if a later pool has the same ID.
     shards: Vec<ShardState>,
     shard_of_id: BTreeMap<ShardId, usize>,
     /// Maps an index in the cluster map's shard list to an index in `shards`.
@@ -80,8 +83,7 @@ pub struct Session {
     unrouted: Vec<QueuedKey>,
     /// Status calls that are waiting to be sent.
     status_calls: Vec<(StoreId, CallId)>,
-    /// Map calls waiting for the first cluster map.
-    map_calls: Vec<CallId>,
+    map_calls: Vec<MapCall>,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
@@ -188,17 +190,10 @@ impl Session {
                 let pairs = [(key, Bytes::new())];
                 self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), keyspace, OpKind::Delete, pairs, times)
             }
-            Command::Map => {
-                let id = self.calls.open(
-                    Payload::Other,
-                    Completion::Map(Err(Error::PLACEHOLDER)),
-                    0,
-                    times,
-                    self.initial_cause(),
-                );
-                self.map_calls.push(id);
-                self.complete_map_calls();
-                id
+            Command::Map => self.submit_map_call(0, 0, times),
+            Command::RefreshMap { min_epoch } => {
+                let request = self.map.refresh_for_call();
+                self.submit_map_call(request, min_epoch, times)
             }
             Command::Stats => {
                 let id = self.calls.open(
@@ -225,9 +220,13 @@ impl Session {
         }
     }
 
-    /// Returns the epoch of the cluster map, or 0 if there is no map.
-    fn epoch(&self) -> u64 {
-        self.map.current.as_ref().map_or(0, |map| map.epoch)
+    fn submit_map_call(&mut self, request: u64, min_epoch: u64, times: CallTimes) -> CallId {
+        let call = self.calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NoMap);
+        match self.map.current.as_ref().filter(|_| request == 0) {
+            Some(map) => self.calls.complete(call, Completion::Map(Ok(map.clone()))),
+            None => self.map_calls.push(MapCall { call, request, min_epoch }),
+        }
+        call
     }
 
     fn initial_cause(&self) -> Cause {
@@ -303,8 +302,10 @@ impl Session {
         let foreign = self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster);
         let wrong_store = conn.store.is_some_and(|store| store != hello.from);
         if hello.status != HandshakeStatus::Accepted || !hello.is_version_compatible() || foreign || wrong_store {
-            if matches!(hello.status, HandshakeStatus::WrongCluster | HandshakeStatus::WrongStore) {
-                self.map.mark_stale(now);
+            match hello.status {
+                HandshakeStatus::WrongStore => self.map.refresh(Refresh::Urgent),
+                HandshakeStatus::NoCluster => self.on_seed_without_cluster(),
+                _ => {}
             }
             self.close_conn(now, key, Cause::Disconnected);
             return;
@@ -316,10 +317,14 @@ impl Session {
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
             (reach.failures, reach.retry_ns) = (0, 0);
         }
+        let has_newer_map = self.map.observe_epoch(hello.epoch, key);
         if conn.is_seed && self.map.current.is_some() {
+            if has_newer_map {
+                self.map.refresh(Refresh::Urgent);
+            }
             self.keep_or_close_seed(key);
         }
-        self.expedite_map_refresh(now);
+        self.map.end_backoff();
     }
 
     /// Reports that a connection was lost or could not be established.

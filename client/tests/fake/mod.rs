@@ -10,7 +10,7 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -81,7 +81,7 @@ impl FakeCluster {
         for id in 1..=3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
             let address = listener.local_addr().expect("local address");
-            members.push(Member::new(NodeId(id), address.into(), 1));
+            members.push(NodeInfo::new(NodeId(id), address.into(), 1));
             listeners.push(listener);
         }
         let keyspace =
@@ -180,7 +180,7 @@ impl FakeCluster {
     fn execute(&self, state: &mut State, store: StoreId, request: RequestHeader, message: &Message) -> Vec<u8> {
         let mut body = Vec::new();
         let shard = self.map.shard(request.shard).expect("shard is in the map");
-        let leader = state.leaders.get(&shard.id).copied().unwrap_or(shard.replicas[0]);
+        let leader = state.leaders.get(&shard.id).copied().unwrap_or(shard.replicas[0].store);
         if leader != store {
             StatusHeader { leader: Some(leader), ..header(request, Status::NotLeader) }.encode(0, &mut body);
         } else if message.kind == Kind::Write {

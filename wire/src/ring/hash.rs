@@ -22,16 +22,38 @@ pub enum Routing {
 
 impl Routing {
     /// Returns the part of `key` that is hashed.
+    #[inline]
     pub fn routing_key<'k>(&self, key: &'k [u8]) -> &'k [u8] {
         let until = |from: &'k [u8], byte: u8| from.iter().position(|&b| b == byte).map(|at| &from[..at]);
         match *self {
             Routing::Whole => key,
             Routing::Prefix(delimiter) => until(key, delimiter).unwrap_or(key),
+            // Client and store run this for every key, and most keys have no tag.
+            Routing::HashTag if !has_brace(key) => key,
             Routing::HashTag => {
                 let tag = key.iter().position(|&b| b == b'{').and_then(|open| until(&key[open + 1..], b'}'));
                 tag.filter(|t| !t.is_empty()).unwrap_or(key)
             }
         }
+    }
+}
+
+/// Returns whether `key` contains `{`.
+///
+/// The compiler turns each fixed-size block into one vector comparison, and the last block overlaps the others. For keys
+/// of up to 64 bytes, this is faster than a call of `memchr`.
+#[inline]
+fn has_brace(key: &[u8]) -> bool {
+    #[inline]
+    fn in_block<const N: usize>(block: &[u8; N]) -> bool {
+        block.iter().fold(false, |found, &byte| found | (byte == b'{'))
+    }
+    if let Some(last) = key.last_chunk::<16>() {
+        return in_block(last) || key[..key.len() - 1].as_chunks::<16>().0.iter().any(in_block);
+    }
+    match (key.first_chunk::<8>(), key.last_chunk::<8>()) {
+        (Some(first), Some(last)) => in_block(first) | in_block(last),
+        _ => key.contains(&b'{'),
     }
 }
 
@@ -139,6 +161,17 @@ mod tests {
             let part: Vec<u8> = (0..len).map(|i| (i * 151) as u8 ^ keyspace as u8).collect();
             let whole = [keyspace.to_le_bytes().as_slice(), &part].concat();
             assert_eq!(key_hash(KeyspaceId(keyspace), &part), xxh3_64(&whole), "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn brace_is_found_at_every_position() {
+        for len in 0..70 {
+            assert!(!has_brace(&vec![b'a'; len]));
+            for at in 0..len {
+                let key: Vec<u8> = (0..len).map(|i| if i == at { b'{' } else { b'a' }).collect();
+                assert!(has_brace(&key), "position {at} of {len}");
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::*;
 use ringkv_wire::msg::client::*;
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
@@ -100,26 +101,39 @@ fn configuration() -> Configuration {
     }
 }
 
-fn map() -> ClusterMap {
+pub fn map() -> ClusterMap {
     let address = |text: &str| text.parse().expect("a valid address");
-    let node = |id, text| NodeInfo::new(NodeId(id), address(text), 1);
-    let shard = |range, start, replicas: [u32; 2]| ShardInfo {
-        id: ShardId::new(1, range),
-        generation: Generation(1),
-        start: Position(start),
-        replicas: replicas.map(|node| StoreId::new(node, 0)).to_vec(),
+    let node = |id: u32, name: &str, text, stores| NodeInfo {
+        name: name.into(),
+        incarnation: Incarnation(0xa0 + u64::from(id)),
+        ..NodeInfo::new(NodeId(id), address(text), stores)
     };
+    let first = NodeInfo { rack: "r".into(), client_address: Some(address("127.0.0.1:7001")), ..node(1, "a", "db1:7000", 1) };
+    let resets = vec![StoreReset { store: 1, epoch: 7, token: 0x55 }];
+    let second = NodeInfo { state: NodeState::Draining, weight: 50, resets, ..node(2, "b", "[2001:db8::1]:7000", 2) };
+    let [one, two] = [1, 2].map(|node| StoreId::new(node, 0));
+    let moving = vec![
+        ReplicaInfo { store: StoreId::new(2, 1), id: ReplicaId(1), role: ReplicaRole::Leaving },
+        ReplicaInfo { store: one, id: ReplicaId(8), role: ReplicaRole::Joining },
+    ];
+    let upper_half = ShardInfo::new(ShardId::new(1, 1), Position(0x8000_0000), 8, []);
     let keyspace = |id, name: &str, routing| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), pool: 1, routing };
     ClusterMap {
         cluster: ClusterId(series(0x10)),
-        epoch: 1,
-        nodes: vec![
-            NodeInfo { rack: "r".into(), client_address: Some(address("127.0.0.1:7001")), ..node(1, "db1:7000") },
-            NodeInfo { weight: 50, ..node(2, "[2001:db8::1]:7000") },
+        epoch: 9,
+        settings: ClusterSettings { replace_after_ms: 600_000, move_bytes_per_s: 64 << 20, paused: true },
+        next_node: NodeId(4),
+        next_keyspace: KeyspaceId(5),
+        last_pool: 1,
+        requests: vec![0x1122_3344_5566_7788],
+        nodes: vec![first, second],
+        keyspaces: vec![keyspace(1, "default", Routing::HashTag), keyspace(2, "p", Routing::Prefix(b'/'))],
+        pools: vec![PoolInfo { id: 0, replicas: 3, shard_bits: 0 }, PoolInfo { id: 1, replicas: 2, shard_bits: 1 }],
+        shards: vec![
+            ShardInfo { state: ShardState::Settled, ..ShardInfo::new(ShardId::META, Position(0), 1, [one]) },
+            ShardInfo::new(ShardId::new(1, 0), Position(0), 1, [one, two]),
+            ShardInfo { state: ShardState::Moving, replicas: moving, ..upper_half },
         ],
-        keyspaces: vec![keyspace(1, "default", Routing::Whole), keyspace(2, "p", Routing::Prefix(b'/'))],
-        pools: vec![PoolInfo { id: 1, replicas: 2, shard_bits: 1 }],
-        shards: vec![shard(0, 0, [1, 2]), shard(1, 0x8000_0000, [2, 1])],
     }
 }
 
@@ -136,17 +150,15 @@ pub fn all() -> Vec<Sample> {
 
 fn connection() -> Vec<Sample> {
     let hello = Hello {
-        versions: (2, 2),
+        versions: (3, 3),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,
         link: Link::Bulk,
         from: StoreId::new(7, 3),
         target: StoreId::new(9, 2),
-        incarnation: Incarnation(0x1122_3344_5566_7788),
         client: ClientId(series(0xa0)),
         epoch: 5,
-        settings: 0x0102_0304_0506_0708,
     };
     let body = encoded(|out| operations().encode(out));
     let entry = Entry {
@@ -256,6 +268,12 @@ fn client() -> Vec<Sample> {
             let map = ClusterMap::decode(b)?;
             Ok(encoded(|out| map.encode(out)))
         }),
+        unchecksummed(
+            "map between stores",
+            &format!("01 {}", bytes::MAP),
+            encoded(|out| MetaMessage::Map(map().into()).encode(out)),
+            |b| MetaMessage::decode(b).map(|message| encoded(|out| message.encode(out))),
+        ),
     ]
 }
 

@@ -216,6 +216,15 @@ impl CallTable {
         ops.get(at as usize)
     }
 
+    /// Returns the keyspace of a key whose call is pending.
+    pub fn keyspace(&self, call: CallId, at: u32) -> Option<KeyspaceId> {
+        match &self.table.get(call.0)?.payload {
+            Payload::Read(keyspace, _) => Some(*keyspace),
+            Payload::Write(ops) => ops.get(at as usize).map(|op| op.keyspace),
+            Payload::Other => None,
+        }
+    }
+
     /// Returns a read key, or `None` if it is no longer pending.
     #[inline]
     pub fn pending_read(&mut self, call: CallId, at: u32) -> Option<PendingRead<'_>> {

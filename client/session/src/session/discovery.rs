@@ -1,14 +1,18 @@
-//! Cluster discovery: fetching and refreshing the cluster map.
+//! Cluster discovery: fetching the cluster map, and switching to a newer one.
 //!
-//! The session requests the map over any open connection, and connects to the seeds if there is none. It refreshes the
-//! map when a reply has a newer epoch, when a shard has moved, or when a store is unreachable.
+//! The session requests the map over an open connection. A store replies with its map only if that has a higher epoch,
+//! so a needless request is cheap. Each reason for a refresh has its own rate limit.
+//!
+//! The session dials the seeds and the nodes of its map if no connection is open. It also dials one of them if a
+//! refresh brings nothing new, because the stores to which it is connected may be cut off from the cluster.
 
 use super::Session;
 use super::requests::{Request, RequestKind};
-use crate::call::Completion;
+use crate::call::{CallId, Completion};
 use crate::conns::ConnKey;
 use crate::error::Cause;
-use crate::retry::backoff_ns;
+use crate::retry::connect_backoff_ns;
+use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{ANY_STORE, Hello};
@@ -20,160 +24,208 @@ use std::sync::Arc;
 
 /// Maximum number of seeds contacted in parallel.
 const CONCURRENT_SEEDS: usize = 3;
-/// Minimum time from a successful map reply to the next refresh.
-const REFRESH_INTERVAL_NS: u64 = 50_000_000;
+/// Minimum interval between two dials that follow a refresh without a newer map.
+const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
+/// Minimum time since the last map request if only a higher epoch in a reply asks for a refresh. A rebalancing cluster
+/// publishes a map every second, and most changes do not affect this client.
+const EPOCH_INTERVAL_NS: u64 = 5_000_000_000;
 
-/// Minimum interval between forced refreshes.
-const FORCED_REFRESH_INTERVAL_NS: u64 = 2_000_000_000;
+/// Why the map may be outdated. The value is the minimum time since the last map request, in ns.
+#[derive(Clone, Copy, Debug)]
+#[repr(u64)]
+pub(crate) enum Refresh {
+    /// A call cannot go on with the current map.
+    Urgent = 50_000_000,
+    /// A connection has failed. The store's node may have left or have a new address.
+    Unreachable = 1_000_000_000,
+}
+
+/// A call that waits for a map.
+pub(crate) struct MapCall {
+    pub call: CallId,
+    /// The number of the first map request whose reply completes the call, or 0 if the cached map does.
+    pub request: u64,
+    pub min_epoch: u64,
+}
 
 /// The current cluster map and the state of its refresh.
 pub(crate) struct MapState {
     pub current: Option<Arc<ClusterMap>>,
-    needs_refresh: bool,
-    /// True if the map may be wrong although no newer epoch is known. The next request then sends epoch 0, which makes
-    /// the store return its whole map.
-    force_refresh: bool,
-    /// The earliest time for the next forced refresh.
-    next_forced_ns: u64,
-    /// The earliest time for the next map request.
+    /// The time from which a refresh is wanted, or `u64::MAX`.
+    wanted_ns: u64,
+    /// The highest epoch that a store has announced since the last map request, and the connection to that store.
+    announced: Option<(u64, ConnKey)>,
+    /// The time of the last map request.
+    requested_ns: u64,
+    /// The number of map requests sent so far, and the number of the last one that succeeded.
+    requests: u64,
+    answered: u64,
+    in_flight: bool,
+    /// The earliest time for the next map request after a failure.
     retry_ns: u64,
     failures: u32,
-    next_seed: usize,
-    in_flight: bool,
+    next_probe_ns: u64,
+    /// Counts the dials, to rotate over the seeds and the nodes.
+    dials: usize,
 }
 
 impl MapState {
     pub fn new(now: Now, random: u64) -> MapState {
         MapState {
             current: None,
-            needs_refresh: true,
-            force_refresh: false,
-            next_forced_ns: 0,
-            retry_ns: now.boot_ns,
-            failures: 0,
-            next_seed: random as u32 as usize,
+            wanted_ns: now.boot_ns,
+            announced: None,
+            requested_ns: 0,
+            requests: 0,
+            answered: 0,
             in_flight: false,
+            retry_ns: 0,
+            failures: 0,
+            next_probe_ns: 0,
+            dials: random as u32 as usize,
         }
     }
 
-    /// Requests a refresh if `needed` is true.
-    pub fn refresh_if(&mut self, needed: bool) {
-        self.needs_refresh |= needed;
+    /// Returns the epoch of the map, or 0 if there is none.
+    pub fn epoch(&self) -> u64 {
+        self.current.as_ref().map_or(0, |map| map.epoch)
     }
 
-    /// Forces a refresh, subject to the rate limit, because an unreachable store may have a new address.
-    pub fn on_store_unreachable(&mut self, now: Now) {
-        if !self.needs_refresh && now.boot_ns >= self.next_forced_ns {
-            self.mark_stale(now);
+    /// Schedules a refresh.
+    pub fn refresh(&mut self, reason: Refresh) {
+        self.wanted_ns = self.wanted_ns.min(self.requested_ns + reason as u64);
+    }
+
+    /// Schedules a refresh, and returns the number that its request will have.
+    pub fn refresh_for_call(&mut self) -> u64 {
+        self.refresh(Refresh::Urgent);
+        self.requests + 1
+    }
+
+    /// Records that the store on `conn` has a map of `epoch`. Returns whether that map is newer than the session's.
+    pub fn observe_epoch(&mut self, epoch: u64, conn: ConnKey) -> bool {
+        let is_newer = epoch > self.epoch();
+        if is_newer && self.announced.is_none_or(|(highest, _)| epoch >= highest) {
+            self.announced = Some((epoch, conn));
         }
+        is_newer
     }
 
-    /// Requests a refresh because a store contradicts the map. The refresh is forced if the rate limit allows, since
-    /// two maps with the same epoch can have different addresses.
-    pub fn mark_stale(&mut self, now: Now) {
-        self.needs_refresh = true;
-        if now.boot_ns >= self.next_forced_ns {
-            self.force_refresh = true;
-            self.next_forced_ns = now.boot_ns + FORCED_REFRESH_INTERVAL_NS;
-        }
+    /// Backs off after a connection to a seed or a map request failed.
+    pub fn back_off(&mut self, now: Now, random: u64) {
+        self.failures = self.failures.saturating_add(1);
+        self.retry_ns = now.boot_ns + connect_backoff_ns(self.failures, random);
     }
 
-    /// Backs off after a seed connection failed.
-    pub fn on_seed_lost(&mut self, now: Now, random: u64) {
-        self.failures += 1;
-        self.retry_ns = now.boot_ns + backoff_ns(self.failures, random);
+    /// Ends the backoff, because a connection has just opened.
+    pub fn end_backoff(&mut self) {
+        self.retry_ns = 0;
     }
 
     /// Returns the time of the next map request, or `u64::MAX` if none is needed or one is in flight.
     pub fn due_ns(&self) -> u64 {
-        if self.needs_refresh && !self.in_flight { self.retry_ns } else { u64::MAX }
+        let for_epoch_ns = self.announced.map_or(u64::MAX, |_| self.requested_ns + EPOCH_INTERVAL_NS);
+        if self.in_flight { u64::MAX } else { self.wanted_ns.min(for_epoch_ns).max(self.retry_ns) }
+    }
+
+    /// Returns the next address to dial. Once there is a map, its nodes alternate with the seeds: a long-running client
+    /// may outlive either.
+    fn next_address(&mut self, seeds: &[Address]) -> Option<Address> {
+        self.dials = self.dials.wrapping_add(1);
+        let seed = |turn: usize| seeds.get(turn.checked_rem(seeds.len())?).cloned();
+        match &self.current {
+            None => seed(self.dials),
+            Some(_) if self.dials.is_multiple_of(2) => seed(self.dials / 2),
+            Some(map) => {
+                let node = map.nodes.get((self.dials / 2).checked_rem(map.nodes.len())?)?;
+                Some(node.client_address.as_ref().unwrap_or(&node.address).clone())
+            }
+        }
     }
 }
 
 impl Session {
-    /// Requests the map if a refresh is due. Connects to the seeds first if no connection is open.
+    /// Requests the map if a refresh is due. Dials first if no connection is open.
     pub(super) fn poll_map_refresh(&mut self, now: Now) {
         if self.map.due_ns() > now.boot_ns {
             return;
         }
-        if let Some(conn) = self.conns.any_open(self.rng.next_u64()) {
-            let known = self.map.current.as_ref().filter(|_| !self.map.force_refresh);
+        // Another store may not have the announced map yet.
+        let announcer = self.map.announced.map(|(_, conn)| conn).filter(|conn| self.conns.table.contains_key(conn));
+        if let Some(conn) = announcer.or_else(|| self.conns.any_open(self.rng.next_u64())) {
             let mut body = Vec::new();
-            node::encode_map_request(known.map_or(0, |m| m.epoch), &mut body);
-            self.map.in_flight = true;
+            node::encode_map_request(self.map.epoch(), &mut body);
+            (self.map.in_flight, self.map.requested_ns) = (true, now.boot_ns);
+            (self.map.wanted_ns, self.map.announced) = (u64::MAX, None);
+            self.map.requests += 1;
             self.stats.map_refetches += u64::from(self.map.current.is_some());
             self.send_request(now, Request::new(conn, now, RequestKind::Map), Kind::Map, &body);
             return;
         }
-        // The nodes may have moved without a new epoch, so the seed must return its whole map.
-        self.map.force_refresh = true;
-        let cluster = self.map.current.as_ref().map(|map| map.cluster).unwrap_or_default();
         let in_flight = self.conns.table.values().filter(|c| c.is_seed).count();
-        for _ in in_flight..CONCURRENT_SEEDS.min(self.config.seeds.len()) {
-            let seed = self.config.seeds[self.map.next_seed % self.config.seeds.len()].clone();
-            self.map.next_seed = self.map.next_seed.wrapping_add(1);
-            let any = StoreId { node: NodeId(0), store: ANY_STORE };
-            let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
-            let key = self.conns.add(None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
-            self.out.connect.push((key, seed, hello));
-        }
+        let limit = CONCURRENT_SEEDS.min(self.config.seeds.len()) + usize::from(self.map.current.is_some());
+        (in_flight..limit).for_each(|_| self.dial_seed(now));
         // This is only a fallback: a seed that connects or fails resets the retry time.
         self.map.retry_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000;
     }
 
-    /// Makes a pending refresh due now, because a connection has just opened.
-    pub(super) fn expedite_map_refresh(&mut self, now: Now) {
-        if self.map.needs_refresh {
-            self.map.retry_ns = now.boot_ns;
-        }
+    /// Starts a connection to any store of the next seed or node.
+    fn dial_seed(&mut self, now: Now) {
+        let Some(address) = self.map.next_address(&self.config.seeds) else { return };
+        let cluster = self.map.current.as_ref().map(|map| map.cluster).unwrap_or_default();
+        let any = StoreId { node: NodeId(0), store: ANY_STORE };
+        let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
+        let key = self.conns.add(None, now.boot_ns + self.config.attempt_timeout_ms * 1_000_000);
+        self.out.connect.push((key, address, hello));
     }
 
-    /// Backs off after a map request failed.
+    /// Schedules a retry after a map request failed.
     pub(super) fn on_map_failure(&mut self, now: Now) {
-        self.map.in_flight = false;
-        self.map.failures += 1;
-        self.map.retry_ns = now.boot_ns + backoff_ns(self.map.failures, self.rng.next_u64());
+        (self.map.in_flight, self.map.wanted_ns) = (false, now.boot_ns);
+        self.map.back_off(now, self.rng.next_u64());
     }
 
-    /// Handles a map reply. Installs the map if it is the first one, or a changed map of the same cluster whose epoch
-    /// is not older.
+    /// Handles a map reply. Installs the map if it is the first one, or a newer map of the same cluster.
     pub(super) fn on_map_reply(&mut self, now: Now, body: bytes::Bytes) -> Result<(), WireError> {
         let (header, map) = node::decode_map_reply(body)?;
         if header.status != Status::Ok || (map.is_none() && self.map.current.is_none()) {
             self.on_map_failure(now);
             return Ok(());
         }
-        (self.map.in_flight, self.map.needs_refresh, self.map.failures) = (false, false, 0);
-        self.map.force_refresh = false;
-        self.map.retry_ns = now.boot_ns + REFRESH_INTERVAL_NS;
-        let newer = |map: &ClusterMap| match &self.map.current {
-            Some(current) if map.cluster != current.cluster => false,
-            // Within an epoch, only addresses and keyspaces change. Another placement comes from a misconfigured node,
-            // whose shards do not hold the data.
-            Some(current) if map.epoch == current.epoch => {
-                map.pools == current.pools && map.shards == current.shards && *map != **current
-            }
-            Some(current) => map.epoch > current.epoch,
-            None => true,
-        };
-        if let Some(map) = map.filter(newer) {
+        (self.map.in_flight, self.map.failures, self.map.answered) = (false, 0, self.map.requests);
+        let current = self.map.current.as_ref();
+        let newer = map.filter(|map| current.is_none_or(|old| map.cluster == old.cluster && map.epoch > old.epoch));
+        let is_new = newer.is_some();
+        if let Some(map) = newer {
             self.install_map(now, map);
         }
-        let seeds: Vec<ConnKey> = self.conns.table.iter().filter(|(_, c)| c.is_seed).map(|(&k, _)| k).collect();
-        seeds.into_iter().for_each(|key| self.keep_or_close_seed(key));
+        self.complete_map_calls();
+        // A seed that is still connecting may yet bring the newer map.
+        let seeds = self.conns.table.iter().filter(|(_, conn)| conn.is_seed && (conn.open || is_new));
+        seeds.map(|(&key, _)| key).collect::<Vec<_>>().into_iter().for_each(|key| self.keep_or_close_seed(key));
+        if !is_new && now.boot_ns >= self.map.next_probe_ns {
+            self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
+            self.dial_seed(now);
+        }
         Ok(())
     }
 
-    /// Switches to a new map, updates shards and connections to match, and routes the keys that waited for a map.
+    /// Switches to a new map, updates connections, shards and queued keys to match, and routes the keys that waited.
     fn install_map(&mut self, now: Now, map: ClusterMap) {
         let map = Arc::new(map);
-        self.shard_slots = map.shards.iter().map(|shard| self.shard_for(shard)).collect();
+        let previous = self.map.current.clone();
+        // A closed connection changes the targets of its shards, so the new map's choice of targets must follow it.
+        if let Some(previous) = &previous {
+            self.disconnect_moved_stores(now, previous, &map);
+        }
+        self.shard_slots = map.shards.iter().map(|shard| self.shard_for(&map, shard)).collect();
         self.finder = map.shard_locator();
-        let previous = self.map.current.replace(map.clone());
-        self.complete_map_calls();
+        self.map.announced.take_if(|(epoch, _)| *epoch <= map.epoch);
+        let has_drops = previous.is_some_and(|previous| previous.keyspaces.iter().any(|old| map.is_dropped(old.id)));
+        self.map.current = Some(map);
         self.reroute_removed_shards();
-        if let Some(previous) = previous {
-            self.disconnect_moved_stores(now, &previous, &map);
+        if has_drops {
+            self.fail_keys_of_dropped_keyspaces();
         }
         for item in std::mem::take(&mut self.unrouted) {
             self.route(item);
@@ -185,15 +237,36 @@ impl Session {
         let has_moved = |store: StoreId| previous.client_address(store) != map.client_address(store);
         let pools = self.conns.stores.iter().filter(|(store, _)| has_moved(**store));
         let keys: Vec<ConnKey> = pools.flat_map(|(_, reach)| reach.all()).collect();
+        // These losses are no reason for another refresh.
+        let wanted_ns = self.map.wanted_ns;
         keys.into_iter().for_each(|key| self.close_conn(now, key, Cause::Disconnected));
+        self.map.wanted_ns = wanted_ns;
         // Failures at the old address say nothing about the new one.
         self.conns.stores.retain(|store, _| !has_moved(*store));
     }
 
+    /// Completes the map calls that the current map satisfies, and schedules a refresh for the others.
     pub(super) fn complete_map_calls(&mut self) {
-        let Some(map) = &self.map.current else { return };
-        for call in std::mem::take(&mut self.map_calls) {
-            self.calls.complete(call, Completion::Map(Ok(map.clone())));
+        let Some(map) = self.map.current.clone() else { return };
+        for waiting in std::mem::take(&mut self.map_calls) {
+            if waiting.request <= self.map.answered && waiting.min_epoch <= map.epoch {
+                self.calls.complete(waiting.call, Completion::Map(Ok(map.clone())));
+            } else if self.calls.progress(waiting.call, 0).is_some() {
+                self.map.refresh(Refresh::Urgent);
+                self.map_calls.push(waiting);
+            }
+        }
+    }
+
+    /// Makes the calls that wait for the first map report that a seed has no cluster, should they time out.
+    pub(super) fn on_seed_without_cluster(&mut self) {
+        if self.map.current.is_some() {
+            return;
+        }
+        for waiting in &self.map_calls {
+            if let Some(progress) = self.calls.progress(waiting.call, 0) {
+                progress.cause = Cause::NoCluster;
+            }
         }
     }
 
@@ -213,7 +286,10 @@ impl Session {
             }
         }
         // The store's primary connection may be connecting to an old address, and then cannot fetch the map.
-        if conn.requests == 0 && !(conn.open && self.map.needs_refresh) {
+        let has_newer_map = self.map.announced.is_some_and(|(_, announcer)| announcer == key);
+        let (is_idle, is_open) = (conn.requests == 0, conn.open);
+        let is_only_source = self.map.due_ns() < u64::MAX && self.conns.table.values().filter(|c| c.open).count() == 1;
+        if is_idle && !(is_open && (has_newer_map || is_only_source)) {
             self.conns.remove(key);
             self.out.close.push(key);
         }

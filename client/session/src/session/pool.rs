@@ -11,10 +11,11 @@
 //! cannot be overtaken by the next write to the same key, unless its attempt has also timed out.
 
 use super::Session;
+use super::discovery::Refresh;
 use super::requests::Request;
 use crate::conns::{Conn, ConnKey, ConnState};
 use crate::error::Cause;
-use crate::retry::backoff_ns;
+use crate::retry::connect_backoff_ns;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{Now, StoreId};
 
@@ -73,7 +74,7 @@ impl Session {
     fn connect(&mut self, now: Now, store: StoreId) -> Option<ConnKey> {
         let map = self.map.current.as_ref()?;
         let Some(address) = map.client_address(store).cloned() else {
-            self.map.refresh_if(true);
+            self.map.refresh(Refresh::Urgent);
             return None;
         };
         let hello = Hello { cluster: map.cluster, epoch: map.epoch, ..Hello::client(self.config.client, store) };
@@ -203,11 +204,11 @@ impl Session {
         let Some(conn) = self.conns.remove(key) else { return };
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
             reach.failures += 1;
-            reach.retry_ns = now.boot_ns + backoff_ns(reach.failures + 2, self.rng.next_u64());
-            self.map.on_store_unreachable(now);
+            reach.retry_ns = now.boot_ns + connect_backoff_ns(reach.failures + 2, self.rng.next_u64());
+            self.map.refresh(Refresh::Unreachable);
         }
         if conn.is_seed {
-            self.map.on_seed_lost(now, self.rng.next_u64());
+            self.map.back_off(now, self.rng.next_u64());
         }
         for &other in &others {
             self.conns.remove(other);

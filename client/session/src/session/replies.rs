@@ -1,6 +1,7 @@
 //! Reply handling: completing keys, following redirects, and retrying rejected or lost requests.
 
 use super::Session;
+use super::discovery::Refresh;
 use super::requests::{Request, RequestKind};
 use crate::call::queued_key::{QueuedKey, ShardBatch};
 use crate::call::{Completion, WriteAck};
@@ -26,6 +27,7 @@ const EXPIRIES_MAX: u16 = 2;
 /// A reply's header, its sender, and the send time of its request.
 struct ReplyMeta {
     header: StatusHeader,
+    conn: ConnKey,
     from: Option<StoreId>,
     sent_ns: u64,
 }
@@ -48,14 +50,14 @@ impl Session {
             (RequestKind::Write(part), Kind::WriteReply | Kind::Refused) => {
                 let (header, results) = decode_write_reply(message.body)?;
                 check_count(&header, results.len(), part.items.len())?;
-                self.on_write_reply(now, message.id, ReplyMeta { header, from, sent_ns }, &results);
+                self.on_write_reply(now, message.id, ReplyMeta { header, conn: key, from, sent_ns }, &results);
             }
             (RequestKind::Read(_), Kind::ReadReply) => {
                 let (bytes, mut keys) = (message.body.len(), 0);
                 for (header, results) in decode_read_reply(message.body)? {
                     keys += results.len() - results.retry_count();
                     let part = self.take_replied_part(message.id, &header, results.len())?;
-                    self.on_read_reply(now, part, &ReplyMeta { header, from, sent_ns }, &results);
+                    self.on_read_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
                 }
                 if let Some(reach) = from.and_then(|store| self.conns.stores.get_mut(&store)) {
                     reach.record_reply(bytes, keys);
@@ -66,7 +68,7 @@ impl Session {
                 check_count(&header, results.len(), 0)?;
                 let rejected = self.finish_request(message.id).map(|request| request.kind);
                 let Some(RequestKind::Read(parts)) = rejected else { return Ok(()) };
-                let meta = ReplyMeta { header, from, sent_ns };
+                let meta = ReplyMeta { header, conn: key, from, sent_ns };
                 parts.into_iter().for_each(|part| self.on_read_reply(now, part, &meta, &results));
             }
             (RequestKind::Map, Kind::MapReply | Kind::Refused) => {
@@ -250,11 +252,10 @@ impl Session {
     /// Updates the session from a reply header: the map epoch, the shard's log time and its current leader.
     fn apply_reply_header(&mut self, now: Now, s: usize, meta: &ReplyMeta) {
         self.stats.redirects += u64::from(meta.header.status == Status::NotLeader);
-        let epoch = self.epoch();
-        self.map.refresh_if(meta.header.epoch > epoch);
+        self.map.observe_epoch(meta.header.epoch, meta.conn);
         let shard = &mut self.shards[s];
         // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
-        if !matches!(meta.header.status, Status::NotLeader | Status::Moved) {
+        if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
             shard.clock.observe(meta.header.log_time_ms, now);
         }
         if meta.header.status == Status::Ok {
@@ -279,12 +280,19 @@ impl Session {
         self.requeue(s, items);
         // Ignore a request that predates the shard's last change of target or backoff: that change already covers it.
         let Some(decision) = worst.filter(|_| meta.sent_ns >= self.shards[s].changed_ns) else { return };
-        let hint = meta.header.leader.filter(|&l| Some(l) != meta.from);
+        let named = meta.header.leader.filter(|&l| Some(l) != meta.from);
+        // The leader may be on a node that has joined since the session's map.
+        let hint = named.filter(|&l| self.map.current.as_ref().is_some_and(|map| map.address(l).is_some()));
         let hint_down = hint.is_some_and(|l| self.conns.is_failing(l));
+        // A replica that has left its group knows no leader, but its store has the map that lists the successors.
+        let may_have_left = decision == RetryDecision::Redirect && hint.is_none() && meta.header.epoch > self.map.epoch();
+        if decision == RetryDecision::RefreshMap || hint != named || may_have_left {
+            self.map.refresh(Refresh::Urgent);
+        }
         let shard = &mut self.shards[s];
         shard.changed_ns = now.boot_ns;
         match decision {
-            RetryDecision::Redirect => {
+            RetryDecision::Redirect | RetryDecision::RefreshMap => {
                 let tried = meta.from.unwrap_or(shard.target);
                 shard.target = hint.unwrap_or_else(|| shard.next_replica(tried));
                 // Follow a usable hint at once. The limit prevents a busy loop between replicas with stale hints.
@@ -293,7 +301,6 @@ impl Session {
                     return;
                 }
             }
-            RetryDecision::RefreshMap => self.map.mark_stale(now),
             RetryDecision::NewExpiry => return,
             // Delay only this kind of request: a store whose disk or memtables are full still serves reads.
             RetryDecision::Backoff | RetryDecision::GiveUp => {

@@ -1,10 +1,10 @@
-//! Request building: routing keys to shards and batching them into requests.
+//! Request building: batching the queued keys of each shard into requests.
 //!
 //! Each shard has a read queue and a write queue. A write request covers one shard, because it becomes one Raft log
 //! entry. A read request covers one store and has one part per shard. Per-shard and per-connection windows limit the
 //! requests in flight, and keys accumulate in the queues while a window is full.
 
-use super::{Session, check_key};
+use super::Session;
 use crate::call::CallId;
 use crate::call::queued_key::{QueuedKey, ShardBatch};
 use crate::call::table::PendingWrite;
@@ -14,11 +14,10 @@ use crate::error::{Cause, Error};
 use crate::sequence::{LogClock, Sequences};
 use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
-use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{ReadLevel, ReadPartWriter, RequestHeader, WriteRequest};
+use ringkv_wire::msg::client::{ReadPartWriter, RequestHeader, WriteRequest};
 use ringkv_wire::prefetch::prefetch;
-use ringkv_wire::ring::topology::ShardInfo;
 use std::collections::VecDeque;
 
 /// Maximum number of requests in flight per shard, counted separately for reads and writes.
@@ -51,6 +50,7 @@ impl KeyQueue {
 pub(crate) struct ShardState {
     pub id: ShardId,
     pub generation: Generation,
+    /// The stores that host a replica, the most likely leader first.
     pub replicas: Vec<StoreId>,
     /// The presumed leader: the store that last replied successfully or was named in a redirect.
     pub target: StoreId,
@@ -77,12 +77,13 @@ pub(crate) struct ShardState {
 }
 
 impl ShardState {
-    fn new(info: &ShardInfo) -> ShardState {
+    /// Returns the state of a shard whose replicas are not known yet.
+    pub fn new(id: ShardId) -> ShardState {
         ShardState {
-            id: info.id,
-            generation: info.generation,
-            replicas: info.stores().collect(),
-            target: info.stores().next().unwrap_or_default(),
+            id,
+            generation: Generation::default(),
+            replicas: Vec::new(),
+            target: StoreId::default(),
             reads: KeyQueue::default(),
             writes: KeyQueue::default(),
             writes_conn: None,
@@ -99,7 +100,7 @@ impl ShardState {
     }
 
     /// Adds this shard, whose index is `s`, to the `active` list unless it is already there.
-    fn mark_active(&mut self, s: usize, active: &mut Vec<usize>) {
+    pub fn mark_active(&mut self, s: usize, active: &mut Vec<usize>) {
         if !std::mem::replace(&mut self.active, true) {
             active.push(s);
         }
@@ -170,118 +171,6 @@ impl Request {
 }
 
 impl Session {
-    /// Creates or updates the state of the shard that `info` describes. Returns its index in `shards`.
-    pub(super) fn shard_for(&mut self, info: &ShardInfo) -> usize {
-        if let Some(&s) = self.shard_of_id.get(&info.id) {
-            let shard = &mut self.shards[s];
-            (shard.generation, shard.removed) = (info.generation, false);
-            shard.replicas = info.stores().collect();
-            if !shard.replicas.contains(&shard.target) {
-                shard.target = info.stores().next().unwrap_or_default();
-            }
-            return s;
-        }
-        self.shards.push(ShardState::new(info));
-        self.shard_of_id.insert(info.id, self.shards.len() - 1);
-        self.shards.len() - 1
-    }
-
-    /// Marks the shards that the new map no longer lists, and reroutes their queued keys.
-    pub(super) fn reroute_removed_shards(&mut self) {
-        let live: std::collections::BTreeSet<usize> = self.shard_slots.iter().copied().collect();
-        for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
-            self.shards[s].removed = true;
-            for write in [true, false] {
-                let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
-                queue.into_iter().for_each(|item| self.requeue(s, [item].into()));
-            }
-        }
-    }
-
-    /// Validates the keys of a new read and queues each at its shard. If `overloaded` is set, valid keys fail with it.
-    pub(super) fn route_read(
-        &mut self,
-        call: CallId,
-        keyspace: KeyspaceId,
-        level: ReadLevel,
-        overloaded: Option<&Error>,
-    ) {
-        let has_map = self.map.current.is_some();
-        let mut rejected = Vec::new();
-        for (at, (key, progress)) in self.calls.pending_reads(call).enumerate() {
-            let item = QueuedKey::read(call, at as u32, level);
-            if let Some(error) = check_key(key).err().or_else(|| overloaded.cloned()) {
-                rejected.push((at, error));
-            } else if !has_map {
-                self.unrouted.push(item);
-            } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) {
-                let shard = &mut self.shards[s];
-                progress.shard = shard.id;
-                shard.reads.queue.push_back(item);
-                shard.mark_active(s, &mut self.active_shards);
-            } else {
-                rejected.push((at, no_keyspace(keyspace)));
-                self.map.refresh_if(true);
-            }
-        }
-        rejected.into_iter().for_each(|(at, error)| self.calls.fail(call, at as u32, error));
-    }
-
-    /// Queues a key at its shard, or in `unrouted` if there is no map yet.
-    pub(super) fn route(&mut self, item: QueuedKey) {
-        if self.map.current.is_none() {
-            self.unrouted.push(item);
-            return;
-        }
-        let found = match item.is_write() {
-            true => self.calls.operation(item.call, item.index).map(|op| (op.keyspace, &op.key[..])),
-            false => self.calls.pending_read(item.call, item.index).map(|read| (read.keyspace, read.key)),
-        };
-        let Some((keyspace, key)) = found else { return };
-        let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) else {
-            self.map.refresh_if(true);
-            return self.calls.fail(item.call, item.index, no_keyspace(keyspace));
-        };
-        let shard = &mut self.shards[s];
-        if let Some(progress) = self.calls.progress(item.call, item.index) {
-            progress.shard = shard.id;
-            if progress.cause == Cause::NoMap {
-                progress.cause = Cause::NotSent;
-            }
-        }
-        shard.key_queue(item.is_write()).queue.push_back(item);
-        shard.mark_active(s, &mut self.active_shards);
-    }
-
-    /// Returns keys to the front of the queue of shard `s`, in order. Drops keys that are no longer pending, and
-    /// reroutes the keys if the shard was removed.
-    pub(super) fn requeue(&mut self, s: usize, items: Vec<QueuedKey>) {
-        for mut item in items.into_iter().rev() {
-            if self.calls.progress(item.call, item.index).is_none() {
-                self.shards[s].sequences.finish(item.seq);
-                continue;
-            }
-            let shard = &mut self.shards[s];
-            if !shard.removed {
-                let queue = &mut shard.key_queue(item.is_write()).queue;
-                // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
-                // requeued writes with lower numbers.
-                let position = queue.partition_point(|i| (1..item.seq).contains(&i.seq));
-                queue.insert(position, item);
-                shard.mark_active(s, &mut self.active_shards);
-                continue;
-            }
-            // A token is valid only in its shard. A write may get a new one only if it was definitely not applied.
-            shard.sequences.finish(item.seq);
-            if item.maybe_applied {
-                self.calls.fail_with(item.call, item.index, Error::Rejected);
-                continue;
-            }
-            item.seq = 0;
-            self.route(item);
-        }
-    }
-
     /// Sends queued keys, as far as windows, backoffs and coalescing allow.
     pub(super) fn send_queued(&mut self, now: Now) {
         if self.send_active_shards(now) && self.coalesce_deadline_ns < u64::MAX {
@@ -365,7 +254,7 @@ impl Session {
             return;
         }
         let attempt = items.iter().map(|i| i.attempts).max().unwrap_or(0);
-        let header = self.shards[s].header(self.epoch(), self.config.remaining_ms(now, deadline_ns), attempt);
+        let header = self.shards[s].header(self.map.epoch(), self.config.remaining_ms(now, deadline_ns), attempt);
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
         WriteRequest::encode_header(&header, &mut body);
@@ -383,7 +272,7 @@ impl Session {
     /// Moves queued reads of shard `s` into the read request that connection `key` is assembling, and marks them as in
     /// flight. All keys of a part have the same read level.
     fn batch_reads(&mut self, now: Now, s: usize, key: ConnKey) {
-        let epoch = self.epoch();
+        let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let (shard, batch) = (&mut self.shards[s], &mut conn.read_batch);
         let (target, queue) = (shard.target, &mut shard.reads.queue);
@@ -556,7 +445,7 @@ impl Session {
     pub(super) fn purge_abandoned_keys(&mut self) {
         let calls = &mut self.calls;
         self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
-        self.map_calls.retain(|&call| calls.progress(call, 0).is_some());
+        self.map_calls.retain(|waiting| calls.progress(waiting.call, 0).is_some());
         for &s in &self.active_shards {
             let shard = &mut self.shards[s];
             for key_queue in [&mut shard.reads, &mut shard.writes] {
@@ -594,8 +483,4 @@ impl Session {
             self.send_request(now, Request::new(key, now, RequestKind::Status(store, call)), Kind::Status, &[]);
         }
     }
-}
-
-fn no_keyspace(keyspace: KeyspaceId) -> Error {
-    Error::NoKeyspace(format!("number {}", keyspace.0))
 }

@@ -98,7 +98,7 @@ impl Chaos {
             let clock_offset_ms = chaos.random_below(200_000) as i64 - 100_000;
             chaos
                 .groups
-                .insert(shard.id, ShardModel { leader: shard.replicas[0], clock_offset_ms, ..ShardModel::default() });
+                .insert(shard.id, ShardModel { leader: shard.replicas[0].store, clock_offset_ms, ..ShardModel::default() });
         }
         chaos
     }
@@ -180,7 +180,7 @@ impl Chaos {
                 let shards: Vec<ShardId> = self.groups.keys().copied().collect();
                 let shard = shards[self.random_below(shards.len() as u64) as usize];
                 let replicas = self.w.map.shard(shard).expect("shard is in the map").replicas.clone();
-                let leader = replicas[self.random_below(3) as usize];
+                let leader = replicas[self.random_below(3) as usize].store;
                 self.groups.get_mut(&shard).expect("shard has a model").leader = leader;
             }
             35 => {

@@ -2,9 +2,11 @@
 
 mod chaos;
 mod coalesce;
+mod map_changes;
 mod memory;
 mod outcomes;
 mod pool;
+mod rebalance;
 mod seeds;
 mod steps;
 mod world;

@@ -208,6 +208,7 @@ fn other_replicas_are_retried_while_a_connect_hangs() {
     let open: Vec<_> = w.open.keys().copied().collect();
     open.into_iter().for_each(|conn| w.disconnect(conn));
     w.put("key", "10");
+    w.poll();
     w.advance_ms(500);
     // The leader's machine is now off, so connects to it hang instead of being refused.
     w.down.remove(&replicas[0]);

@@ -13,7 +13,7 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::client::*;
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -67,12 +67,14 @@ pub struct World {
     pub dialed: Vec<Address>,
     /// If true, `poll` replies to map requests automatically.
     pub auto_map_replies: bool,
+    /// The older maps of nodes that have not received `map` yet.
+    pub stale_maps: BTreeMap<NodeId, ClusterMap>,
     random: u64,
 }
 
 /// Returns a map with 3 nodes of 2 stores each, and 8 shards with 3 replicas each.
 pub fn map() -> ClusterMap {
-    let member = |id: u32| Member::new(NodeId(id), address(&format!("db{id}:7000")), 2);
+    let member = |id: u32| NodeInfo::new(NodeId(id), address(&format!("db{id}:7000")), 2);
     let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 3 };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
@@ -98,6 +100,7 @@ impl World {
             aliases: BTreeMap::new(),
             dialed: Vec::new(),
             auto_map_replies: false,
+            stale_maps: BTreeMap::new(),
             random: 0,
         }
     }
@@ -168,8 +171,13 @@ impl World {
         self.open.insert(key, (store, Decoder::new(limits::MESSAGE_BYTES_MAX)));
         let is_ours = [ClusterId::default(), self.map.cluster].contains(&hello.cluster);
         let status = if is_ours { HandshakeStatus::Accepted } else { HandshakeStatus::WrongCluster };
-        let reply = Hello { status, from: store, cluster: self.map.cluster, ..hello };
+        let reply = Hello { status, from: store, cluster: self.map.cluster, epoch: self.map_of(store).epoch, ..hello };
         self.session.opened(self.now, key, &reply);
+    }
+
+    /// Returns the map that `store` has.
+    pub fn map_of(&self, store: StoreId) -> &ClusterMap {
+        self.stale_maps.get(&store.node).unwrap_or(&self.map)
     }
 
     fn receive(&mut self, key: ConnKey, bytes: &[u8]) {
@@ -249,8 +257,10 @@ impl World {
 
     pub fn reply_map(&mut self, request: &SentRequest) {
         let mut body = Vec::new();
-        let is_outdated = node::decode_map_request(request.body.clone()).expect("valid map request") < self.map.epoch;
-        node::encode_map_reply(&self.header(Status::Ok), is_outdated.then_some(&self.map), &mut body);
+        let map = self.map_of(request.store);
+        let is_outdated = node::decode_map_request(request.body.clone()).expect("valid map request") < map.epoch;
+        let header = StatusHeader { epoch: map.epoch, ..self.header(Status::Ok) };
+        node::encode_map_reply(&header, is_outdated.then_some(map), &mut body);
         self.reply(request, Kind::MapReply, &body);
     }
 
@@ -282,7 +292,8 @@ impl World {
     pub fn reject(&mut self, request: &SentRequest, status: Status, leader: Option<StoreId>) {
         let kind = if request.kind == Kind::Read { Kind::ReadReply } else { Kind::Refused };
         let mut body = Vec::new();
-        StatusHeader { shard: request.shard(), leader, ..self.header(status) }.encode(0, &mut body);
+        let epoch = self.map_of(request.store).epoch;
+        StatusHeader { shard: request.shard(), leader, epoch, ..self.header(status) }.encode(0, &mut body);
         self.reply(request, kind, &body);
     }
 
@@ -294,11 +305,11 @@ impl World {
 
     /// Returns the preferred leader of the key's shard, which is its first replica.
     pub fn leader(&self, key: &str) -> StoreId {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas[0]
+        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas[0].store
     }
 
     pub fn replicas(&self, key: &str) -> Vec<StoreId> {
-        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").replicas.clone()
+        self.map.shard_of(KEYSPACE, key.as_bytes()).expect("key has a shard").stores().collect()
     }
 
     pub fn write_result(&mut self, call: CallId) -> Result<WriteAck, Error> {

@@ -1,0 +1,168 @@
+//! Routing: queueing each key at its shard, and keeping the shards' state in step with the cluster map.
+
+use super::discovery::{MapState, Refresh};
+use super::requests::ShardState;
+use super::{Session, check_key};
+use crate::call::CallId;
+use crate::call::queued_key::QueuedKey;
+use crate::error::{Cause, Error};
+use ringkv_wire::ids::{KeyspaceId, StoreId};
+use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::status::Outcome;
+
+impl Session {
+    /// Creates or updates the state of the shard that `info` describes. Returns its index in `shards`.
+    pub(super) fn shard_for(&mut self, map: &ClusterMap, info: &ShardInfo) -> usize {
+        let s = *self.shard_of_id.entry(info.id).or_insert_with(|| {
+            self.shards.push(ShardState::new(info.id));
+            self.shards.len() - 1
+        });
+        let (shard, replicas) = (&mut self.shards[s], likely_leaders(map, info));
+        (shard.generation, shard.removed) = (info.generation, false);
+        if replicas != shard.replicas {
+            (shard.failures, shard.redirects) = (0, 0);
+        }
+        if !replicas.contains(&shard.target) {
+            shard.target = replicas.first().copied().unwrap_or_default();
+        }
+        // The shard may be waiting to dial a store that it no longer needs, or that has a new address.
+        (shard.replicas, shard.ready_ns) = (replicas, 0);
+        s
+    }
+
+    /// Fails the queued keys whose keyspace the new map no longer lists. They would make stores reject the requests that
+    /// they share with other keys.
+    pub(super) fn fail_keys_of_dropped_keyspaces(&mut self) {
+        for s in self.active_shards.clone() {
+            for write in [true, false] {
+                let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
+                self.requeue(s, queue.into());
+            }
+        }
+    }
+
+    /// Marks the shards that the new map no longer lists, and reroutes their queued keys.
+    pub(super) fn reroute_removed_shards(&mut self) {
+        let live: std::collections::BTreeSet<usize> = self.shard_slots.iter().copied().collect();
+        for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
+            self.shards[s].removed = true;
+            for write in [true, false] {
+                let queue = std::mem::take(&mut self.shards[s].key_queue(write).queue);
+                queue.into_iter().for_each(|item| self.requeue(s, [item].into()));
+            }
+        }
+    }
+
+    /// Validates the keys of a new read and queues each at its shard. If `overloaded` is set, valid keys fail with it.
+    pub(super) fn route_read(
+        &mut self,
+        call: CallId,
+        keyspace: KeyspaceId,
+        level: ReadLevel,
+        overloaded: Option<&Error>,
+    ) {
+        let has_map = self.map.current.is_some();
+        let mut rejected = Vec::new();
+        for (at, (key, progress)) in self.calls.pending_reads(call).enumerate() {
+            let item = QueuedKey::read(call, at as u32, level);
+            if let Some(error) = check_key(key).err().or_else(|| overloaded.cloned()) {
+                rejected.push((at, error));
+            } else if !has_map {
+                self.unrouted.push(item);
+            } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) {
+                let shard = &mut self.shards[s];
+                progress.shard = shard.id;
+                shard.reads.queue.push_back(item);
+                shard.mark_active(s, &mut self.active_shards);
+            } else {
+                rejected.push((at, unknown_keyspace(&mut self.map, keyspace)));
+            }
+        }
+        rejected.into_iter().for_each(|(at, error)| self.calls.fail(call, at as u32, error));
+    }
+
+    /// Queues a key at its shard, or in `unrouted` if there is no map yet.
+    pub(super) fn route(&mut self, item: QueuedKey) {
+        if self.map.current.is_none() {
+            self.unrouted.push(item);
+            return;
+        }
+        let found = match item.is_write() {
+            true => self.calls.operation(item.call, item.index).map(|op| (op.keyspace, &op.key[..])),
+            false => self.calls.pending_read(item.call, item.index).map(|read| (read.keyspace, read.key)),
+        };
+        let Some((keyspace, key)) = found else { return };
+        let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at)) else {
+            return self.calls.fail(item.call, item.index, unknown_keyspace(&mut self.map, keyspace));
+        };
+        let shard = &mut self.shards[s];
+        if let Some(progress) = self.calls.progress(item.call, item.index) {
+            progress.shard = shard.id;
+            if progress.cause == Cause::NoMap {
+                progress.cause = Cause::NotSent;
+            }
+        }
+        shard.key_queue(item.is_write()).queue.push_back(item);
+        shard.mark_active(s, &mut self.active_shards);
+    }
+
+    /// Returns keys to the front of the queue of shard `s`, in order. Drops keys that are no longer pending, fails
+    /// those of dropped keyspaces, and reroutes the keys if the shard was removed.
+    pub(super) fn requeue(&mut self, s: usize, items: Vec<QueuedKey>) {
+        for mut item in items.into_iter().rev() {
+            if self.calls.progress(item.call, item.index).is_none() || self.fail_if_dropped(&item) {
+                self.shards[s].sequences.finish(item.seq);
+                continue;
+            }
+            let shard = &mut self.shards[s];
+            if !shard.removed {
+                let queue = &mut shard.key_queue(item.is_write()).queue;
+                // Sequence numbers must increase within a request (`wire/PROTOCOL.md` §4), so insert the key after the
+                // requeued writes with lower numbers.
+                let position = queue.partition_point(|i| (1..item.seq).contains(&i.seq));
+                queue.insert(position, item);
+                shard.mark_active(s, &mut self.active_shards);
+                continue;
+            }
+            // A token is valid only in its shard. A write may get a new one only if it was definitely not applied.
+            shard.sequences.finish(item.seq);
+            if item.maybe_applied {
+                self.calls.fail_with(item.call, item.index, Error::Rejected);
+                continue;
+            }
+            item.seq = 0;
+            self.route(item);
+        }
+    }
+
+    /// Fails a key if the map shows that its keyspace was dropped. Returns whether it did.
+    fn fail_if_dropped(&mut self, item: &QueuedKey) -> bool {
+        let is_dropped = |keyspace: &KeyspaceId| self.map.current.as_ref().is_some_and(|map| map.is_dropped(*keyspace));
+        let Some(keyspace) = self.calls.keyspace(item.call, item.index).filter(is_dropped) else { return false };
+        let outcome = if item.maybe_applied { Outcome::Unknown } else { Outcome::NotApplied };
+        self.calls.fail(item.call, item.index, Error::KeyspaceDropped { keyspace, outcome });
+        true
+    }
+}
+
+/// Returns the error for a new key whose keyspace the map does not list. Schedules a refresh if the ID may be new.
+#[cold]
+fn unknown_keyspace(map: &mut MapState, keyspace: KeyspaceId) -> Error {
+    if map.current.as_ref().is_some_and(|map| map.is_dropped(keyspace)) {
+        return Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied };
+    }
+    map.refresh(Refresh::Urgent);
+    Error::NoKeyspace(format!("number {}", keyspace.0))
+}
+
+/// Returns the stores that host a replica of `shard`, each once. Joining replicas and dead nodes rarely lead, so they
+/// come last.
+fn likely_leaders(map: &ClusterMap, shard: &ShardInfo) -> Vec<StoreId> {
+    let mut replicas: Vec<&ReplicaInfo> = shard.replicas.iter().filter(|replica| !map.is_lost(replica)).collect();
+    replicas.sort_by_key(|replica| {
+        let state = map.node(replica.store.node).map(|node| node.state);
+        (matches!(state, Some(NodeState::Dead | NodeState::Replaced)), replica.role == ReplicaRole::Joining)
+    });
+    replicas.iter().map(|replica| replica.store).collect()
+}

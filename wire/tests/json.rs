@@ -1,0 +1,134 @@
+//! Checks the admin and meta messages against the JSON texts of PROTOCOL.md §6.7 and §6.8.
+
+use ringkv_wire::codec::WireError;
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
+use ringkv_wire::msg::admin::*;
+use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::NodeInfo;
+
+fn text(encode: impl FnOnce(&mut Vec<u8>)) -> String {
+    let mut out = Vec::new();
+    encode(&mut out);
+    String::from_utf8(out).expect("JSON is UTF-8")
+}
+
+fn commands() -> Vec<(Command, &'static str)> {
+    let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
+    let create = |routing| Command::CreateKeyspace { name: "k".into(), routing, replicas: Some(5), shards: None };
+    vec![
+        (
+            Command::Init(InitOptions { nodes: Some(3), ..InitOptions::default() }),
+            r#"{"init":{"nodes":3,"replicas":null,"shards":null,
+                "settings":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":null}}}"#,
+        ),
+        (
+            Command::Join(profile),
+            r#"{"join":{"name":"db1:7400","incarnation":5,"address":"db1:7400","client_address":null,
+                "weight":100,"rack":"","stores":2}}"#,
+        ),
+        (Command::Activate(NodeId(2)), r#"{"activate":2}"#),
+        (Command::Remove(NodeId(2)), r#"{"remove":2}"#),
+        (create(Routing::Whole), r#"{"create_keyspace":{"name":"k","routing":"whole","replicas":5,"shards":null}}"#),
+        (create(Routing::HashTag), r#"{"create_keyspace":{"name":"k","routing":"hash_tag","replicas":5,"shards":null}}"#),
+        (
+            create(Routing::Prefix(b'/')),
+            r#"{"create_keyspace":{"name":"k","routing":{"prefix":47},"replicas":5,"shards":null}}"#,
+        ),
+        (
+            Command::AlterKeyspace { name: "k".into(), replicas: 5, whole_pool: true },
+            r#"{"alter_keyspace":{"name":"k","replicas":5,"whole_pool":true}}"#,
+        ),
+        (Command::DropKeyspace { name: "k".into() }, r#"{"drop_keyspace":{"name":"k"}}"#),
+        (
+            Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
+            r#"{"configure":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":true}}"#,
+        ),
+        (Command::Plan(vec![Command::Drain(NodeId(2))]), r#"{"plan":[{"drain":2}]}"#),
+    ]
+}
+
+fn compact(golden: &str) -> String {
+    golden.split_whitespace().collect()
+}
+
+#[test]
+fn admin_requests_match_their_golden_text() {
+    for (command, golden) in commands() {
+        let request = AdminRequest { id: u64::MAX, command };
+        let golden = format!(r#"{{"id":18446744073709551615,"command":{}}}"#, compact(golden));
+        assert_eq!(text(|out| request.encode(out)), golden);
+        assert_eq!(AdminRequest::decode(golden.as_bytes()), Ok(request));
+        assert!((0..golden.len()).all(|len| AdminRequest::decode(&golden.as_bytes()[..len]).is_err()), "{golden}");
+    }
+}
+
+#[test]
+fn admin_replies_match_their_golden_text() {
+    let (shard, to) = (ShardId::new(1, 2), Some(StoreId::new(4, 1)));
+    let running = vec![MoveReport { shard, from: None, to, reason: "missing".into(), bytes: 9, copied_bytes: 3 }];
+    let replies = [
+        (AdminReply::Done { epoch: 9 }, r#"{"done":{"epoch":9}}"#),
+        (
+            AdminReply::Plan(PlanReport { epoch: 9, unsettled: 1, running, ..PlanReport::default() }),
+            r#"{"plan":{"epoch":9,"paused":false,"unsettled":1,"running":[{"shard":16777218,"from":null,
+                "to":{"node":4,"store":1},"reason":"missing","bytes":9,"copied_bytes":3}],
+                "pending":[],"down":[],"obstacles":[]}}"#,
+        ),
+        (AdminReply::Refused("no".into()), r#"{"refused":"no"}"#),
+        (AdminReply::Unavailable("later".into()), r#"{"unavailable":"later"}"#),
+        (AdminReply::NoCluster, r#""no_cluster""#),
+    ];
+    for (reply, golden) in replies {
+        assert_eq!(text(|out| reply.encode(out)), compact(golden));
+        assert_eq!(AdminReply::decode(golden.as_bytes()), Ok(reply));
+    }
+}
+
+#[test]
+fn meta_messages_match_their_golden_text() {
+    let shard = ShardId::META;
+    let (settled, sizes, incoming) = (vec![(shard, 8)], vec![(shard, 100)], vec![(shard, 1, 2)]);
+    let messages = [
+        (MetaMessage::Epoch(9), r#"{"epoch":9}"#),
+        (
+            MetaMessage::Report(StoreReport { epoch: 9, profile: None, reset_token: Some(5), settled, sizes, incoming }),
+            r#"{"report":{"epoch":9,"profile":null,"reset_token":5,"settled":[[0,8]],"sizes":[[0,100]],
+                "incoming":[[0,1,2]]}}"#,
+        ),
+        (MetaMessage::Leader(Some(StoreId::new(2, 0))), r#"{"leader":{"node":2,"store":0}}"#),
+        (MetaMessage::Leader(None), r#"{"leader":null}"#),
+        (
+            MetaMessage::Request(AdminRequest { id: 7, command: Command::Drain(NodeId(2)) }),
+            r#"{"request":{"id":7,"command":{"drain":2}}}"#,
+        ),
+        (MetaMessage::Reply(7, AdminReply::Done { epoch: 9 }), r#"{"reply":[7,{"done":{"epoch":9}}]}"#),
+    ];
+    for (message, golden) in messages {
+        let golden = format!("\x02{}", compact(golden));
+        assert_eq!(text(|out| message.encode(out)), golden);
+        assert_eq!(MetaMessage::decode(golden.into()), Ok(message));
+    }
+}
+
+#[test]
+fn unknown_fields_are_ignored_and_optional_ones_may_be_missing() {
+    let request = AdminRequest::decode(br#"{"id":1,"later":0,"command":{"configure":{}}}"#);
+    assert_eq!(request, Ok(AdminRequest { id: 1, command: Command::Configure(SettingsChange::default()) }));
+}
+
+#[test]
+fn malformed_requests_are_rejected() {
+    let nested = format!("{}{}", r#"{"plan":["#.repeat(5_000), "]}".repeat(5_000));
+    let bad_address = r#"{"join":{"name":"a","incarnation":5,"address":"db1","weight":100,"rack":"","stores":2}}"#;
+    for command in [r#"{"explode":1}"#, r#"{"drain":-1}"#, r#"{"drain":4294967296}"#, bad_address, &nested] {
+        let result = AdminRequest::decode(format!(r#"{{"id":1,"command":{command}}}"#).as_bytes());
+        assert!(matches!(result, Err(WireError::InvalidJson { .. })), "{result:?}");
+    }
+    let long = AdminRequest { id: 1, command: Command::DropKeyspace { name: "k".repeat(ADMIN_REQUEST_BYTES_MAX) } };
+    assert!(AdminRequest::decode(text(|out| long.encode(out)).as_bytes()).is_err());
+    for message in ["", "\x03{}", "\x02{\"map\":null}", "\x02{\"epoch\":1}x"] {
+        assert!(MetaMessage::decode(message.into()).is_err(), "{message:?}");
+    }
+}
