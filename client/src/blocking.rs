@@ -13,8 +13,8 @@
 //! ```
 
 use crate::{
-    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats, StoreId, Value,
-    WriteAck, client,
+    AdminError, Builder, CallOptions, ClusterMap, Error, IntoBytes, MultiGetResults, NodeId, Outcome, SessionStats,
+    StoreId, Value, WriteAck, client,
 };
 use std::sync::Arc;
 use tokio::runtime::Runtime;

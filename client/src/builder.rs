@@ -4,7 +4,9 @@ use crate::admin::AdminSettings;
 use crate::client::Client;
 use crate::driver;
 use ringkv_net::{DialError, Dialer};
-use ringkv_session::{Address, Call, Cause, ClientId, Command, Completion, Error, KeyspaceId, Outcome, ReadLevel, SessionConfig};
+use ringkv_session::{
+    Address, Call, Cause, ClientId, Command, Completion, Error, KeyspaceId, Outcome, ReadLevel, SessionConfig,
+};
 use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
 use std::time::Duration;
 

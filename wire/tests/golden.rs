@@ -104,7 +104,10 @@ fn inconsistent_maps_are_rejected() {
     };
     for (expected, change) in cases {
         let result = decode_changed(change);
-        assert!(matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected), "{expected}: {result:?}");
+        assert!(
+            matches!(result, Err(WireError::InvalidValue { what, .. }) if what == expected),
+            "{expected}: {result:?}"
+        );
     }
     // A replica may move between the stores of one node, and a reset store may replace its own lost replica.
     assert!(decode_changed(|map| map.shards[2].replicas[1].store = StoreId::new(2, 0)).is_ok());

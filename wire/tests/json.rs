@@ -31,7 +31,10 @@ fn commands() -> Vec<(Command, &'static str)> {
         (Command::Activate(NodeId(2)), r#"{"activate":2}"#),
         (Command::Remove(NodeId(2)), r#"{"remove":2}"#),
         (create(Routing::Whole), r#"{"create_keyspace":{"name":"k","routing":"whole","replicas":5,"shards":null}}"#),
-        (create(Routing::HashTag), r#"{"create_keyspace":{"name":"k","routing":"hash_tag","replicas":5,"shards":null}}"#),
+        (
+            create(Routing::HashTag),
+            r#"{"create_keyspace":{"name":"k","routing":"hash_tag","replicas":5,"shards":null}}"#,
+        ),
         (
             create(Routing::Prefix(b'/')),
             r#"{"create_keyspace":{"name":"k","routing":{"prefix":47},"replicas":5,"shards":null}}"#,
@@ -93,7 +96,14 @@ fn meta_messages_match_their_golden_text() {
     let messages = [
         (MetaMessage::Epoch(9), r#"{"epoch":9}"#),
         (
-            MetaMessage::Report(StoreReport { epoch: 9, profile: None, reset_token: Some(5), settled, sizes, incoming }),
+            MetaMessage::Report(StoreReport {
+                epoch: 9,
+                profile: None,
+                reset_token: Some(5),
+                settled,
+                sizes,
+                incoming,
+            }),
             r#"{"report":{"epoch":9,"profile":null,"reset_token":5,"settled":[[0,8]],"sizes":[[0,100]],
                 "incoming":[[0,1,2]]}}"#,
         ),

@@ -33,11 +33,9 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
             RetryDecision::Backoff
         }
         Status::ExpiryWindow => RetryDecision::NewExpiry,
-        Status::Ok
-        | Status::ResultEvicted
-        | Status::StaleSequence
-        | Status::Malformed
-        | Status::TooLarge => RetryDecision::GiveUp,
+        Status::Ok | Status::ResultEvicted | Status::StaleSequence | Status::Malformed | Status::TooLarge => {
+            RetryDecision::GiveUp
+        }
     }
 }
 

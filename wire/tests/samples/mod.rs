@@ -108,7 +108,8 @@ pub fn map() -> ClusterMap {
         incarnation: Incarnation(0xa0 + u64::from(id)),
         ..NodeInfo::new(NodeId(id), address(text), stores)
     };
-    let first = NodeInfo { rack: "r".into(), client_address: Some(address("127.0.0.1:7001")), ..node(1, "a", "db1:7000", 1) };
+    let first =
+        NodeInfo { rack: "r".into(), client_address: Some(address("127.0.0.1:7001")), ..node(1, "a", "db1:7000", 1) };
     let resets = vec![StoreReset { store: 1, epoch: 7, token: 0x55 }];
     let second = NodeInfo { state: NodeState::Draining, weight: 50, resets, ..node(2, "b", "[2001:db8::1]:7000", 2) };
     let [one, two] = [1, 2].map(|node| StoreId::new(node, 0));

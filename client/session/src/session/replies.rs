@@ -285,7 +285,8 @@ impl Session {
         let hint = named.filter(|&l| self.map.current.as_ref().is_some_and(|map| map.address(l).is_some()));
         let hint_down = hint.is_some_and(|l| self.conns.is_failing(l));
         // A replica that has left its group knows no leader, but its store has the map that lists the successors.
-        let may_have_left = decision == RetryDecision::Redirect && hint.is_none() && meta.header.epoch > self.map.epoch();
+        let may_have_left =
+            decision == RetryDecision::Redirect && hint.is_none() && meta.header.epoch > self.map.epoch();
         if decision == RetryDecision::RefreshMap || hint != named || may_have_left {
             self.map.refresh(Refresh::Urgent);
         }

@@ -96,9 +96,10 @@ impl Chaos {
         };
         for shard in chaos.w.map.shards.clone() {
             let clock_offset_ms = chaos.random_below(200_000) as i64 - 100_000;
-            chaos
-                .groups
-                .insert(shard.id, ShardModel { leader: shard.replicas[0].store, clock_offset_ms, ..ShardModel::default() });
+            chaos.groups.insert(
+                shard.id,
+                ShardModel { leader: shard.replicas[0].store, clock_offset_ms, ..ShardModel::default() },
+            );
         }
         chaos
     }

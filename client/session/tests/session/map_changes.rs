@@ -1,7 +1,9 @@
 //! Scripted tests of a cluster map that changes: replicas move, nodes come and go, and keyspaces are dropped.
 
 use crate::world::*;
-use ringkv_session::{Actions, CallId, Cause, Command, Completion, Error, KeyspaceId, NodeId, Outcome, Status, StoreId};
+use ringkv_session::{
+    Actions, CallId, Cause, Command, Completion, Error, KeyspaceId, NodeId, Outcome, Status, StoreId,
+};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ReplicaId;

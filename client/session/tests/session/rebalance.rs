@@ -43,7 +43,9 @@ impl Rebalance {
                 let at = pick % map.shards.len();
                 let replicas = &mut map.shards[at].replicas;
                 match kind % 2 {
-                    0 => (replicas[0].store.store, replicas[0].id) = (replicas[0].store.store ^ 1, ReplicaId(map.epoch)),
+                    0 => {
+                        (replicas[0].store.store, replicas[0].id) = (replicas[0].store.store ^ 1, ReplicaId(map.epoch))
+                    }
                     _ => replicas.rotate_left(1),
                 }
             }),
