@@ -22,6 +22,8 @@ pub enum EntryKind {
     Configuration = 3,
     /// An entry without a body that only advances log time.
     AdvanceTime = 4,
+    /// The next [`ClusterMap`](crate::ring::topology::ClusterMap). Only the meta group has such entries.
+    Map = 5,
 }
 
 impl EntryKind {
@@ -31,6 +33,7 @@ impl EntryKind {
             2 => Ok(EntryKind::Operations),
             3 => Ok(EntryKind::Configuration),
             4 => Ok(EntryKind::AdvanceTime),
+            5 => Ok(EntryKind::Map),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

@@ -3,6 +3,7 @@
 //! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
+//! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
 //!
@@ -11,6 +12,7 @@
 
 pub mod effects;
 pub mod gossip;
+pub mod meta;
 pub mod planner;
 pub mod raft;
 pub mod sessions;

@@ -31,7 +31,7 @@ pub fn default_shard_bits(nodes: &[NodeInfo], replicas: u8) -> u8 {
     candidates.find(|&bits| fits(nodes, &[pool(bits)])).unwrap_or(SHARD_BITS_DEFAULT_MIN)
 }
 
-/// Checks that the stores of `nodes` can carry `pools`. Only cluster creation needs the check: a map may exceed it.
+/// Checks that the stores of `nodes` can carry `pools`. Only a new or growing pool needs the check: a map may exceed it.
 ///
 /// # Errors
 /// Fails if a store would host more than [`STORE_REPLICAS_MAX`] replicas, or a pool exceeds [`SHARD_BITS_MAX`].
@@ -74,10 +74,10 @@ pub struct TooManyShards {
 
 impl fmt::Display for TooManyShards {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |bits: u8| format!("shard_bits = {bits} ({} shards)", 2u64.saturating_pow(bits.into()));
+        let count = |bits: u8| format!("{} shards", 2u64.saturating_pow(bits.into()));
         write!(
             f,
-            "pool {}: {} is too many for {} store(s): a store would host more than {STORE_REPLICAS_MAX} replicas, and \
+            "pool {}: {} are too many for {} store(s): a store would host more than {STORE_REPLICAS_MAX} replicas, and \
              their Raft heartbeats would use up its core; use {}",
             self.pool.id,
             count(self.pool.shard_bits),
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn error_gives_the_reason_and_a_workable_count() {
         let message = check_shard_count(&nodes(&[1; 3]), &[pool(1, 12)]).unwrap_err().to_string();
-        for part in ["4096 shards", "3 store", "heartbeats", "use shard_bits = 4 (16", "at most shard_bits = 8 (256"] {
+        for part in ["4096 shards", "3 store", "heartbeats", "use 16 shards", "at most 256 shards"] {
             assert!(message.contains(part), "{part}: {message}");
         }
         assert_eq!(check_shard_count(&nodes(&[16; 3]), &[pool(1, 12)]), Ok(()));

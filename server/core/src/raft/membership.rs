@@ -33,7 +33,7 @@ fn is_well_formed(config: &Configuration) -> bool {
     let lists = [&config.voters, &config.outgoing, &config.learners];
     let [voters, outgoing, learners] = lists.map(|list| set_of(list));
     !voters.is_empty()
-        && voters.len() + outgoing.len() + learners.len() == lists.iter().map(|list| list.len()).sum()
+        && voters.len() + outgoing.len() + learners.len() == lists.iter().map(|list| list.len()).sum::<usize>()
         && learners.is_disjoint(&voters)
         && learners.is_disjoint(&outgoing)
 }

@@ -1,0 +1,223 @@
+//! The controller: computes the next cluster map on the leader of the meta group, as a pure state machine.
+//!
+//! The inputs are admin requests, the stores' reports and gossip's verdicts. The controller keeps nothing that a new
+//! leader cannot collect again. `docs/design/cluster.md` explains the rules.
+//!
+//! - `commands` applies an admin command to a map, and `keyspaces` has the commands for keyspaces and pools.
+//! - `health` judges nodes and stores by their reports.
+//! - `repair` marks nodes as dead and resets corrupt stores.
+//! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
+
+mod commands;
+mod health;
+mod keyspaces;
+mod moves;
+mod repair;
+
+pub use commands::{Refusal, found};
+pub use health::report_interval_ns;
+
+use health::{Health, Reports};
+use ringkv_wire::ids::{NodeId, Now, StoreId};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
+use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Number of request IDs that the map remembers, and of refusals that the controller remembers.
+const REQUESTS_KEPT: usize = 64;
+/// Maximum number of requests that are queued or await their reply. Further requests are dropped; their senders retry.
+const REQUESTS_MAX: usize = 1024;
+/// Maximum time for which a reply waits until all live stores have the new map, ns.
+const SPREAD_TIMEOUT_NS: u64 = 2_000_000_000;
+/// Minimum time between two epochs, ns. Changes within this time share an epoch.
+const EPOCH_INTERVAL_MIN_NS: u64 = 20_000_000;
+/// The time that each copy of one shard's map entry adds to the interval, ns. The leader sends every map to every
+/// store, and this keeps that traffic near 100 MB/s.
+const EPOCH_INTERVAL_PER_ENTRY_NS: u64 = 700;
+
+/// The work that [`Controller::poll`] asks its caller to do.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// The next map. The caller proposes it, and then calls [`Controller::on_committed`] or
+    /// [`Controller::on_rejected`].
+    pub propose: Option<ClusterMap>,
+    /// Replies, each with the store that forwarded the request and with the request's ID.
+    pub replies: Vec<(StoreId, u64, AdminReply)>,
+    /// Descriptions of the proposed changes, for the log.
+    pub events: Vec<String>,
+}
+
+/// A request that the map of `epoch` carries out.
+#[derive(Debug)]
+struct Accepted {
+    from: StoreId,
+    id: u64,
+    epoch: u64,
+    accepted_ns: u64,
+}
+
+/// The state of one term of a meta leader.
+///
+/// ```
+/// use ringkv_core::meta::{self, Controller};
+/// use ringkv_wire::ids::{ClusterId, NodeId, Now, StoreId};
+/// use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions};
+/// use ringkv_wire::ring::topology::NodeInfo;
+///
+/// let founder = NodeInfo::new(NodeId(1), "kv-1:7400".parse()?, 1).profile();
+/// let map = meta::found(ClusterId([7; 16]), &[founder], &InitOptions::default())?;
+/// let mut controller = Controller::new(map.into(), Now::default());
+///
+/// let command = Command::DropKeyspace { name: "default".into() };
+/// controller.on_request(StoreId::new(1, 0), AdminRequest { id: 42, command });
+/// let next = controller.poll(Now::default(), &|_| false).propose.expect("the command changes the map");
+/// assert_eq!((next.epoch, next.keyspaces.len()), (2, 0));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Controller {
+    /// The latest committed map.
+    map: Arc<ClusterMap>,
+    /// Whether the map of the next epoch is proposed and not yet committed.
+    proposing: bool,
+    /// Earliest time of the next proposal, boot ns.
+    next_epoch_ns: u64,
+    reports: Reports,
+    /// The health with which the planner last found nothing to do for `map`. Planning is too slow to repeat each poll.
+    planned: Option<Health>,
+    queue: VecDeque<(StoreId, AdminRequest)>,
+    accepted: Vec<Accepted>,
+    /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
+    refused: VecDeque<(u64, String)>,
+}
+
+impl Controller {
+    /// Starts a term. `map` must reflect every entry in the leader's log.
+    pub fn new(map: Arc<ClusterMap>, now: Now) -> Controller {
+        Controller {
+            reports: Reports::new(&map, now),
+            map,
+            proposing: false,
+            next_epoch_ns: 0,
+            planned: None,
+            queue: VecDeque::new(),
+            accepted: Vec::new(),
+            refused: VecDeque::new(),
+        }
+    }
+
+    /// Records a store's report. A report of a store that the map does not list is ignored.
+    pub fn on_report(&mut self, now: Now, from: StoreId, report: StoreReport) {
+        self.reports.record(&self.map, now, from, report);
+    }
+
+    /// Queues a request that the store `from` has forwarded. A repeated request gets one reply.
+    pub fn on_request(&mut self, from: StoreId, request: AdminRequest) {
+        let is_queued = self.queue.iter().any(|(store, queued)| (*store, queued.id) == (from, request.id));
+        let is_accepted = self.accepted.iter().any(|accepted| (accepted.from, accepted.id) == (from, request.id));
+        if !is_queued && !is_accepted && self.queue.len() + self.accepted.len() < REQUESTS_MAX {
+            self.queue.push_back((from, request));
+        }
+    }
+
+    /// Reports that the proposed map is committed.
+    pub fn on_committed(&mut self, now: Now, map: Arc<ClusterMap>) {
+        self.reports.follow(&map, now);
+        (self.map, self.proposing, self.planned) = (map, false, None);
+    }
+
+    /// Reports that the proposed map was not appended to the log. The sender of its request retries.
+    pub fn on_rejected(&mut self) {
+        self.proposing = false;
+        self.accepted.retain(|accepted| accepted.epoch <= self.map.epoch);
+    }
+
+    /// Returns the time before which [`Controller::poll`] proposes nothing, boot ns.
+    pub fn next_epoch_ns(&self) -> u64 {
+        self.next_epoch_ns
+    }
+
+    /// Answers requests and proposes the next map. `is_down` tells whether gossip has declared a node down.
+    ///
+    /// Call this after each input, but not before [`Controller::next_epoch_ns`], and at least twice per second. The
+    /// caller must hold the leader lease, because a refusal is based on the map.
+    pub fn poll(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Output {
+        let mut out = Output::default();
+        if !self.proposing && now.boot_ns >= self.next_epoch_ns {
+            self.advance(now, is_down, &mut out);
+        }
+        let spread = self.reports.lowest_live_epoch(now);
+        self.accepted.retain(|&Accepted { from, id, epoch, accepted_ns }| {
+            let is_due = epoch <= spread || now.boot_ns >= accepted_ns + SPREAD_TIMEOUT_NS;
+            let is_done = epoch <= self.map.epoch && is_due;
+            out.replies.extend(is_done.then_some((from, id, AdminReply::Done { epoch })));
+            !is_done
+        });
+        out
+    }
+
+    fn advance(&mut self, now: Now, is_down: &dyn Fn(NodeId) -> bool, out: &mut Output) {
+        let health = self.reports.health(&self.map, now, is_down);
+        let mut next = ClusterMap { epoch: self.map.epoch + 1, ..ClusterMap::clone(&self.map) };
+        let has_command = self.apply_next_request(now, &health, &mut next, out);
+        self.reports.settle(&mut next);
+        repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
+        repair::reset_stores(&mut next, &mut self.reports, now, &mut out.events);
+        moves::reverse_failed(&mut next, &health, &mut out.events);
+        let differs = |next: &ClusterMap| *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) };
+        // A command may have added a node, whose health is not known yet.
+        if !has_command && health.is_complete && (self.planned.as_ref() != Some(&health) || differs(&next)) {
+            moves::start(&mut next, &health, self.reports.sizes(), &mut out.events);
+        }
+        let stores: u64 = next.nodes.iter().map(|node| u64::from(node.stores)).sum();
+        let interval_ns = EPOCH_INTERVAL_MIN_NS + stores * next.shards.len() as u64 * EPOCH_INTERVAL_PER_ENTRY_NS;
+        self.next_epoch_ns = now.boot_ns + interval_ns;
+        self.proposing = differs(&next);
+        self.planned = (!self.proposing).then_some(health);
+        out.propose = self.proposing.then_some(next);
+    }
+
+    /// Handles queued requests up to the first one that changes `next`, and returns whether there was one. A later
+    /// request could otherwise be refused because of a change that never commits.
+    fn apply_next_request(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) -> bool {
+        while let Some((from, AdminRequest { id, command })) = self.queue.pop_front() {
+            let accept = |epoch| Accepted { from, id, epoch, accepted_ns: now.boot_ns };
+            if self.map.requests.contains(&id) {
+                self.accepted.push(accept(self.map.epoch));
+            } else if let Some((_, reason)) = self.refused.iter().find(|(refused, _)| *refused == id) {
+                out.replies.push((from, id, AdminReply::Refused(reason.clone())));
+            } else if let Command::Plan(assumed) = &command {
+                out.replies.push((from, id, self.plan(health, assumed)));
+            } else {
+                match commands::apply(next, &command, health) {
+                    Ok(event) => {
+                        next.requests.push(id);
+                        next.requests.drain(..next.requests.len().saturating_sub(REQUESTS_KEPT));
+                        self.accepted.push(accept(next.epoch));
+                        out.events.push(event);
+                        return true;
+                    }
+                    Err(refusal) => {
+                        self.refused.extend(refusal.is_final().then(|| (id, refusal.to_string())));
+                        self.refused.drain(..self.refused.len().saturating_sub(REQUESTS_KEPT));
+                        out.replies.push((from, id, refusal.into()));
+                    }
+                }
+            }
+        }
+        false
+    }
+
+    fn plan(&self, health: &Health, assumed: &[Command]) -> AdminReply {
+        if !health.is_complete {
+            return AdminReply::Unavailable("the meta leader is waiting for the first report of a node".into());
+        }
+        let mut map = ClusterMap::clone(&self.map);
+        match assumed.iter().try_for_each(|command| commands::apply(&mut map, command, health).map(drop)) {
+            Ok(()) => AdminReply::Plan(moves::report(&mut map, health, &self.reports)),
+            Err(refusal) => refusal.into(),
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
+
+use super::health::Health;
+use super::{keyspaces, moves};
+use crate::planner;
+use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
+use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::shard_count::check_shard_count;
+use ringkv_wire::ring::topology::{
+    ClusterMap, ClusterSettings, DEFAULT_KEYSPACE, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeProfile,
+    NodeState, PoolInfo,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// The replica count of the default pool, unless the founder chooses another.
+const REPLICAS_DEFAULT: u8 = 3;
+/// Maximum number of nodes in the map.
+const NODES_MAX: usize = 4096;
+/// The valid values of `replace_after_ms`: 1 s to 1 year.
+const REPLACE_AFTER_MS: RangeInclusive<u64> = 1000..=365 * 24 * 3_600_000;
+/// The lowest rate limit for moves.
+const MOVE_BYTES_PER_S_MIN: u64 = 64 << 10;
+
+/// The reason why a command was not applied. The text names the cause and a remedy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The command is invalid, or the cluster's state forbids it.
+    #[error("{0}")]
+    Invalid(String),
+    /// The cause may go away within seconds.
+    #[error("{0}")]
+    NotYet(String),
+}
+
+impl Refusal {
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self, Refusal::Invalid(_))
+    }
+}
+
+impl From<Refusal> for AdminReply {
+    fn from(refusal: Refusal) -> AdminReply {
+        match refusal {
+            Refusal::Invalid(reason) => AdminReply::Refused(reason),
+            Refusal::NotYet(reason) => AdminReply::Unavailable(reason),
+        }
+    }
+}
+
+pub(super) fn refuse<T>(reason: impl ToString) -> Result<T, Refusal> {
+    Err(Refusal::Invalid(reason.to_string()))
+}
+
+/// Returns the first map of a cluster: the meta group, the default pool, and the keyspace `default` with ID 1.
+///
+/// The nodes get the IDs 1, 2, ... in the given order. `options.nodes` is not used. See [`Controller`](super::Controller)
+/// for an example.
+///
+/// # Errors
+/// [`Refusal`] if a profile or an option is invalid, two nodes share a name or an incarnation, no node has a weight, or
+/// the stores cannot carry the shards.
+pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -> Result<ClusterMap, Refusal> {
+    nodes.iter().try_for_each(NodeProfile::validate).or_else(refuse)?;
+    if nodes.len() > NODES_MAX || nodes.iter().all(|node| node.weight == 0) {
+        return refuse(format!("a cluster needs 1 to {NODES_MAX} nodes, of which one must have a weight above 0"));
+    }
+    let (mut names, mut incarnations) = (BTreeSet::new(), BTreeSet::new());
+    if let Some(node) = nodes.iter().find(|node| !names.insert(&node.name) || !incarnations.insert(node.incarnation)) {
+        let name = &node.name;
+        return refuse(format!("two nodes have the name or the data directory of {name:?}; give each node its own"));
+    }
+    let nodes: Vec<_> = (1..).zip(nodes).map(|(id, node)| NodeInfo::from_profile(NodeId(id), node.clone())).collect();
+    let pool = keyspaces::new_pool(&nodes, DEFAULT_POOL, options.replicas.unwrap_or(REPLICAS_DEFAULT), options.shards)?;
+    check_shard_count(&nodes, &[pool]).or_else(refuse)?;
+    let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0 };
+    let (id, name) = (KeyspaceId(1), DEFAULT_KEYSPACE.into());
+    let keyspace = KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag };
+    let settings = changed_settings(ClusterSettings::default(), &options.settings)?;
+    Ok(ClusterMap { settings, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) })
+}
+
+/// Applies `command` to `map`, whose epoch is the one being built. Returns a description of the change.
+pub(super) fn apply(map: &mut ClusterMap, command: &Command, health: &Health) -> Result<String, Refusal> {
+    match command {
+        Command::Init(_) => refuse(format!(
+            "the node already belongs to cluster {}; to add a node, start it with --seeds on an empty directory",
+            map.cluster
+        )),
+        Command::Join(profile) => join(map, profile, health),
+        Command::Drain(node) => drain(map, *node, health),
+        Command::Activate(node) => activate(map, *node),
+        Command::Remove(node) => remove(map, *node),
+        Command::CreateKeyspace { name, routing, replicas, shards } => {
+            keyspaces::create(map, name, *routing, (*replicas, *shards), health)
+        }
+        Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
+        Command::DropKeyspace { name } => keyspaces::drop(map, name),
+        Command::Configure(change) => {
+            map.settings = changed_settings(map.settings, change)?;
+            Ok(format!("the settings are now {:?}", map.settings))
+        }
+        Command::Plan(_) => refuse("a plan cannot assume another plan"),
+    }
+}
+
+fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {
+    let new = ClusterSettings {
+        replace_after_ms: change.replace_after_ms.unwrap_or(old.replace_after_ms),
+        move_bytes_per_s: change.move_bytes_per_s.unwrap_or(old.move_bytes_per_s),
+        paused: change.paused.unwrap_or(old.paused),
+    };
+    if !REPLACE_AFTER_MS.contains(&new.replace_after_ms) {
+        return refuse(format!("the replacement delay must be 1 s to 1 year, not {} ms", new.replace_after_ms));
+    }
+    if (1..MOVE_BYTES_PER_S_MIN).contains(&new.move_bytes_per_s) {
+        return refuse(format!("the move rate must be at least 64 KiB/s, not {} B/s", new.move_bytes_per_s));
+    }
+    Ok(new)
+}
+
+fn join(map: &mut ClusterMap, profile: &NodeProfile, health: &Health) -> Result<String, Refusal> {
+    profile.validate().or_else(refuse)?;
+    if let Some(node) = map.nodes.iter().find(|node| node.incarnation == profile.incarnation) {
+        return Ok(format!("node {} has repeated its join", node.id));
+    }
+    let (id, Some(next_id)) = (map.next_node, map.next_node.0.checked_add(1).filter(|_| map.nodes.len() < NODES_MAX))
+    else {
+        return refuse(format!("the cluster has its maximum of {NODES_MAX} nodes; remove one first"));
+    };
+    let candidates = || (0..map.nodes.len()).filter(|&at| map.nodes[at].state != NodeState::Replaced);
+    let by_name = candidates().find(|&at| map.nodes[at].name == profile.name);
+    let mut event = format!("node {id} ({}) has joined at {}", profile.name, profile.address);
+    if let Some(at) = by_name.or_else(|| candidates().find(|&at| map.nodes[at].address == profile.address)) {
+        let old = &mut map.nodes[at];
+        if !health.silent.contains(&old.id) {
+            return Err(Refusal::NotYet(format!(
+                "node {} ({} at {}) has the same name or address and was running a moment ago; stop that node, or \
+                 give this one another --name and address",
+                old.id, old.name, old.address
+            )));
+        }
+        old.state = NodeState::Replaced;
+        event += &format!(" and replaces node {}", old.id);
+    }
+    map.next_node = NodeId(next_id);
+    map.nodes.push(NodeInfo::from_profile(id, profile.clone()));
+    Ok(event)
+}
+
+fn node_index(map: &ClusterMap, id: NodeId) -> Result<usize, Refusal> {
+    let what = if map.is_removed(id) { "was removed already" } else { "does not exist" };
+    let missing = |_| refuse(format!("node {id} {what}; `kvctl node list` shows the nodes"));
+    map.nodes.binary_search_by_key(&id, |node| node.id).or_else(missing)
+}
+
+fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Refusal> {
+    let at = node_index(map, id)?;
+    if matches!(map.nodes[at].state, NodeState::Active | NodeState::Dead) {
+        let mut cluster = moves::planner_input(map, health, &BTreeMap::new());
+        // The meta group shrinks with the cluster. A data pool keeps the replica count that the operator chose.
+        cluster.pools.retain(|pool| !pool.meta);
+        for pool in &mut cluster.pools {
+            pool.replicas = map.pool(pool.id).map_or(pool.replicas, |info| info.replicas);
+        }
+        planner::check_drain(&cluster, id).or_else(refuse)?;
+        map.nodes[at].state = NodeState::Draining;
+    }
+    Ok(format!("node {id} is draining"))
+}
+
+fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
+    let at = node_index(map, id)?;
+    match map.nodes[at].state {
+        NodeState::Active | NodeState::Draining => map.nodes[at].state = NodeState::Active,
+        state => return refuse(format!("node {id} is {state}, not draining; it becomes active if it starts again")),
+    }
+    Ok(format!("node {id} is active"))
+}
+
+fn remove(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
+    let at = node_index(map, id)?;
+    let replicas = moves::replicas_on(map, id);
+    if replicas > 0 {
+        return refuse(format!(
+            "cannot remove node {id}: it still has {replicas} replicas; run `kvctl node drain {id}` and wait for it"
+        ));
+    }
+    map.nodes.remove(at);
+    Ok(format!("node {id} was removed"))
+}

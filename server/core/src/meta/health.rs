@@ -1,0 +1,178 @@
+//! The stores' latest reports, and the health of the nodes that follows from them.
+
+use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
+use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile, ReplicaRole, ShardState};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A store is *silent* when it has missed this many reports.
+const MISSED_REPORTS_MAX: u64 = 3;
+
+/// Returns the interval between two reports of one store, ns: 1 s, and up to 5 s in a cluster of thousands of stores.
+pub fn report_interval_ns(map: &ClusterMap) -> u64 {
+    let stores: u64 = map.nodes.iter().map(|node| u64::from(node.stores)).sum();
+    stores.clamp(1000, 5000) * 1_000_000
+}
+
+/// The health of the nodes at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Health {
+    /// Whether every store has either reported to this leader or had the time to do so.
+    pub is_complete: bool,
+    /// The nodes with a store that does not serve now and has not failed yet.
+    pub down: BTreeSet<NodeId>,
+    /// The nodes whose stores are all silent.
+    pub silent: BTreeSet<NodeId>,
+    /// The nodes that have been silent for `replace_after`, and that gossip calls down.
+    pub dead: BTreeSet<NodeId>,
+    /// The stores that have not served for `replace_after`, although their node has been reporting.
+    pub failed: BTreeSet<StoreId>,
+}
+
+/// What the controller knows about one node. Times are in boot ns.
+#[derive(Debug)]
+struct NodeRecord {
+    /// The time of the node's last report or, if there was none, the time since which it is expected.
+    heard_ns: u64,
+    /// The time since which the node has been reporting without a gap. Its stores need time to open after a restart.
+    up_since_ns: u64,
+    /// The highest epoch that the node has reported.
+    epoch: u64,
+    /// The node's profile, if its last report said that the map's is outdated.
+    profile: Option<NodeProfile>,
+}
+
+/// What the controller knows about one store. Times are in boot ns.
+#[derive(Debug, Default)]
+pub(super) struct StoreRecord {
+    heard_ns: u64,
+    /// The time of the last report that did not ask for a reset.
+    served_ns: Option<u64>,
+    /// The time of the first report with the current reset token.
+    pub reset_requested_ns: u64,
+    /// The time and the epoch of the last reset that this leader has proposed.
+    pub last_reset: Option<(u64, u64)>,
+    pub report: StoreReport,
+}
+
+#[derive(Debug)]
+pub(super) struct Reports {
+    nodes: BTreeMap<NodeId, NodeRecord>,
+    pub stores: BTreeMap<StoreId, StoreRecord>,
+    /// The size of each shard, bytes.
+    sizes: BTreeMap<ShardId, u64>,
+    /// The highest revision that each group is known to have reached.
+    settled: BTreeMap<ShardId, u64>,
+    /// The time after which a store is silent, ns.
+    timeout_ns: u64,
+}
+
+impl Reports {
+    pub fn new(map: &ClusterMap, now: Now) -> Reports {
+        let (nodes, stores, sizes, settled) = Default::default();
+        let mut reports = Reports { nodes, stores, sizes, settled, timeout_ns: 0 };
+        reports.follow(map, now);
+        reports
+    }
+
+    /// Starts to expect the new nodes of `map`, and forgets the nodes and shards that it no longer lists.
+    pub fn follow(&mut self, map: &ClusterMap, now: Now) {
+        self.timeout_ns = MISSED_REPORTS_MAX * report_interval_ns(map);
+        self.nodes.retain(|&node, _| map.node(node).is_some());
+        self.stores.retain(|store, _| map.node(store.node).is_some());
+        self.sizes.retain(|&shard, _| map.shard(shard).is_some());
+        self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
+        for node in &map.nodes {
+            let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, epoch: 0, profile: None };
+            self.nodes.entry(node.id).or_insert(expected);
+        }
+    }
+
+    pub fn record(&mut self, map: &ClusterMap, now: Now, from: StoreId, mut report: StoreReport) {
+        let Some(node) = self.nodes.get_mut(&from.node).filter(|_| map.address(from).is_some()) else { return };
+        if now.boot_ns > node.heard_ns + self.timeout_ns {
+            node.up_since_ns = now.boot_ns;
+        }
+        (node.heard_ns, node.epoch, node.profile) = (now.boot_ns, node.epoch.max(report.epoch), report.profile.take());
+        self.sizes.extend(report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()));
+        let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
+        self.settled.extend(report.settled.drain(..).filter(is_current));
+        report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
+        let store = self.stores.entry(from).or_default();
+        if report.reset_token.is_none() {
+            store.served_ns = Some(now.boot_ns);
+        } else if report.reset_token != store.report.reset_token {
+            store.reset_requested_ns = now.boot_ns;
+        }
+        (store.heard_ns, store.report) = (now.boot_ns, report);
+    }
+
+    pub fn sizes(&self) -> &BTreeMap<ShardId, u64> {
+        &self.sizes
+    }
+
+    /// Returns the profile that `node` wants the map to have, if it differs.
+    pub fn profile(&self, node: NodeId) -> Option<&NodeProfile> {
+        self.nodes.get(&node)?.profile.as_ref()
+    }
+
+    /// Returns the highest epoch that `node` has reported to this leader.
+    pub fn epoch_of(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |node| node.epoch)
+    }
+
+    pub fn is_reporting(&self, store: &StoreRecord, now: Now) -> bool {
+        now.boot_ns <= store.heard_ns + self.timeout_ns
+    }
+
+    /// Returns whether `store` serves, according to a report that arrived at `since_ns` or later.
+    pub fn is_serving(&self, store: StoreId, now: Now, since_ns: u64) -> bool {
+        self.stores.get(&store).is_some_and(|record| {
+            record.report.reset_token.is_none() && record.heard_ns >= since_ns && self.is_reporting(record, now)
+        })
+    }
+
+    /// Returns an epoch that all reporting stores have reached.
+    pub fn lowest_live_epoch(&self, now: Now) -> u64 {
+        let live = self.stores.values().filter(|store| self.is_reporting(store, now));
+        live.map(|store| store.report.epoch).min().unwrap_or(0)
+    }
+
+    pub fn health(&self, map: &ClusterMap, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Health {
+        let elapsed = |since_ns: u64| now.boot_ns.saturating_sub(since_ns);
+        let replace_after_ns = map.settings.replace_after_ms.saturating_mul(1_000_000).max(self.timeout_ns);
+        let mut health = Health { is_complete: true, ..Health::default() };
+        for (info, node) in map.nodes.iter().filter_map(|info| Some((info, self.nodes.get(&info.id)?))) {
+            if elapsed(node.heard_ns) > self.timeout_ns {
+                health.silent.insert(info.id);
+                health.down.insert(info.id);
+                health.dead.extend((elapsed(node.heard_ns) > replace_after_ns && is_down(info.id)).then_some(info.id));
+                continue;
+            }
+            for store in info.store_ids().filter(|&store| !self.is_serving(store, now, 0)) {
+                let record = self.stores.get(&store);
+                let since_ns = record.and_then(|record| record.served_ns).unwrap_or(0).max(node.up_since_ns);
+                health.is_complete &= record.is_some() || elapsed(since_ns) > self.timeout_ns;
+                // The stores of a node that has just stopped fall silent at slightly different times.
+                if node.heard_ns.saturating_sub(since_ns) > replace_after_ns {
+                    health.failed.insert(store);
+                } else {
+                    health.down.insert(info.id);
+                }
+            }
+        }
+        health
+    }
+
+    /// Finishes each move whose group has reached the shard's current revision. Only this unlists a replica.
+    pub fn settle(&self, map: &mut ClusterMap) {
+        for (&shard, &revision) in &self.settled {
+            let Some(shard) = map.shard_index(shard).map(|at| &mut map.shards[at]) else { continue };
+            if shard.revision == revision {
+                shard.state = ShardState::Settled;
+                shard.replicas.retain(|replica| replica.role != ReplicaRole::Leaving);
+                shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Starts and reverses replica moves in the map, and describes the map to the planner.
+
+use super::health::{Health, Reports};
+use super::repair::has_majority;
+use crate::planner::{self, Move, Reason};
+use ringkv_wire::ids::{NodeId, ReplicaId, ShardId};
+use ringkv_wire::msg::admin::{MoveReport, PlanReport};
+use ringkv_wire::ring::placement::balance_leaders;
+use ringkv_wire::ring::topology::{
+    ClusterMap, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState,
+};
+use std::collections::BTreeMap;
+
+/// Returns the number of voters of the meta group: 3, or 5 once five nodes can host them.
+pub(super) fn meta_replicas(nodes: &[NodeInfo]) -> u8 {
+    if nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count() >= 5 { 5 } else { 3 }
+}
+
+/// Returns the number of replicas that the map lists on `node`, including lost and leaving ones.
+pub(super) fn replicas_on(map: &ClusterMap, node: NodeId) -> usize {
+    map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+}
+
+fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {
+    shard.replicas.iter().find(|replica| replica.role == role)
+}
+
+fn state_of(map: &ClusterMap, replica: &ReplicaInfo) -> Option<NodeState> {
+    map.node(replica.store.node).map(|node| node.state)
+}
+
+/// Returns whether the cluster no longer waits for `replica` to return.
+fn has_failed(map: &ClusterMap, health: &Health, replica: &ReplicaInfo) -> bool {
+    map.is_lost(replica)
+        || health.failed.contains(&replica.store)
+        || health.dead.contains(&replica.store.node)
+        || !matches!(state_of(map, replica), Some(NodeState::Active | NodeState::Draining))
+}
+
+pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -> planner::Cluster {
+    let node = |info: &NodeInfo| planner::Node {
+        state: match info.state {
+            NodeState::Active => planner::NodeState::Active,
+            NodeState::Draining => planner::NodeState::Draining,
+            NodeState::Dead | NodeState::Replaced => planner::NodeState::Evacuating,
+        },
+        down: health.down.contains(&info.id),
+        failed_stores: info.store_ids().filter(|id| health.failed.contains(id)).map(|id| id.store).collect(),
+        ..planner::Node::from(info)
+    };
+    let replica = |info: &ReplicaInfo| planner::Replica { store: info.store, lost: map.is_lost(info) };
+    let shard = |info: &ShardInfo| planner::Shard {
+        id: info.id,
+        start: info.start,
+        bytes: sizes.get(&info.id).copied().unwrap_or(0),
+        replicas: info.previous().map(replica).collect(),
+        moving: (info.state != ShardState::Settled).then(|| planner::Moving {
+            from: with_role(info, ReplicaRole::Leaving).map(|leaving| leaving.store),
+            to: with_role(info, ReplicaRole::Joining).map(replica),
+        }),
+    };
+    let pool = |info: &PoolInfo| planner::Pool {
+        id: info.id,
+        meta: info.id == META_POOL,
+        replicas: map.wanted_replicas(info),
+        shards: map.shards.iter().filter(|shard| shard.id.pool() == info.id).map(shard).collect(),
+    };
+    planner::Cluster { nodes: map.nodes.iter().map(node).collect(), pools: map.pools.iter().map(pool).collect() }
+}
+
+/// Sizes the meta group for the current nodes, and plans the moves.
+fn plan(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -> planner::Plan {
+    if let Some(meta) = map.pools.first_mut().filter(|pool| pool.id == META_POOL) {
+        meta.replicas = meta_replicas(&map.nodes);
+    }
+    planner::plan(&planner_input(map, health, sizes))
+}
+
+/// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
+/// preferred leaders balanced.
+pub(super) fn start(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>, events: &mut Vec<String>) {
+    let plan = plan(map, health, sizes);
+    for step in plan.batch.iter().filter(|_| !map.settings.paused) {
+        let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
+        let shard = &mut map.shards[at];
+        // `reverse_failed` cancels moves.
+        if shard.state != ShardState::Settled {
+            continue;
+        }
+        (shard.state, shard.revision) = (ShardState::Moving, map.epoch);
+        if let Some(old) = shard.replicas.iter_mut().find(|replica| Some(replica.store) == step.from) {
+            old.role = ReplicaRole::Leaving;
+        }
+        let id = ReplicaId(map.epoch);
+        shard.replicas.extend(step.to.map(|store| ReplicaInfo { store, id, role: ReplicaRole::Joining }));
+        events.push(describe(step));
+    }
+    for shards in map.shards.chunk_by_mut(|a, b| a.id.pool() == b.id.pool()) {
+        if plan.moves.iter().all(|step| step.shard.pool() != shards[0].id.pool()) {
+            balance_preferred_leaders(shards);
+        }
+    }
+}
+
+fn describe(step: &Move) -> String {
+    let what = match (step.from, step.to) {
+        (Some(from), Some(to)) => format!("moves from {from} to {to}"),
+        (Some(from), None) => format!("leaves {from}"),
+        (None, to) => format!("is added on {}", to.unwrap_or_default()),
+    };
+    format!("a replica of shard {} {what} ({})", step.shard, reason_name(step.reason))
+}
+
+fn reason_name(reason: Reason) -> String {
+    format!("{reason:?}").to_lowercase()
+}
+
+fn balance_preferred_leaders(shards: &mut [ShardInfo]) {
+    let count = shards[0].replicas.len();
+    if count == 0 || shards.iter().any(|shard| shard.state != ShardState::Settled || shard.replicas.len() != count) {
+        return;
+    }
+    let mut table: Vec<Vec<_>> = shards.iter().map(|shard| shard.stores().collect()).collect();
+    balance_leaders(&mut table);
+    for (shard, stores) in shards.iter_mut().zip(table) {
+        let first = shard.stores().position(|store| store == stores[0]).unwrap_or(0);
+        shard.replicas.swap(0, first);
+    }
+}
+
+/// Reverses each move that can never finish: its joining replica leaves, and its leaving replica joins again unless it
+/// has failed. The group may have switched its voters already, so a failed replica must not be wanted again.
+pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
+    for at in 0..map.shards.len() {
+        let shard = &map.shards[at];
+        if shard.state != ShardState::Moving {
+            continue;
+        }
+        let is_usable = |replica: &ReplicaInfo| !has_failed(map, health, replica);
+        // Draining the destination is the operator's way to end a move that is stuck, for example on a full disk. A
+        // move that was reversed once returns to the source, which is often draining itself.
+        let is_unwanted = |joining: &ReplicaInfo| {
+            !is_usable(joining)
+                || (joining.id.0 == shard.revision && state_of(map, joining) == Some(NodeState::Draining))
+        };
+        let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
+        if !is_stuck && has_majority(shard.wanted(), is_usable) {
+            continue;
+        }
+        let mut reversed = ShardInfo { revision: map.epoch, ..shard.clone() };
+        let mut may_join = true;
+        for replica in &mut reversed.replicas {
+            if replica.role == ReplicaRole::Joining {
+                replica.role = ReplicaRole::Leaving;
+            } else if replica.role == ReplicaRole::Leaving && is_usable(replica) && std::mem::take(&mut may_join) {
+                replica.role = ReplicaRole::Joining;
+            }
+        }
+        if has_majority(reversed.wanted(), is_usable) {
+            events.push(format!("the move of shard {} is cancelled, because it cannot finish", shard.id));
+            map.shards[at] = reversed;
+        }
+    }
+}
+
+/// Describes the moves of `map`, which is a copy that the caller discards.
+pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -> PlanReport {
+    let plan = plan(map, health, reports.sizes());
+    let pending = |&Move { shard, from, to, reason, bytes }: &Move| {
+        let reason = reason_name(reason);
+        MoveReport { shard, from, to, reason, bytes, copied_bytes: 0 }
+    };
+    let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving);
+    PlanReport {
+        epoch: map.epoch,
+        paused: map.settings.paused,
+        unsettled: map.shards.iter().filter(|shard| shard.state != ShardState::Settled).count(),
+        running: moving.map(|shard| running_move(map, health, reports, shard)).collect(),
+        pending: plan.moves.iter().map(pending).collect(),
+        down: health.down.iter().copied().collect(),
+        obstacles: plan.obstacles.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn running_move(map: &ClusterMap, health: &Health, reports: &Reports, shard: &ShardInfo) -> MoveReport {
+    let (from, to) = (with_role(shard, ReplicaRole::Leaving), with_role(shard, ReplicaRole::Joining));
+    let reason = match (from, to) {
+        (_, Some(to)) if to.id.0 != shard.revision => Reason::Cancel,
+        (Some(from), _) if has_failed(map, health, from) => Reason::Lost,
+        (Some(from), _) if state_of(map, from) == Some(NodeState::Draining) => Reason::Drain,
+        (None, _) => Reason::Missing,
+        (_, None) => Reason::Surplus,
+        _ => Reason::Balance,
+    };
+    let incoming = to.and_then(|to| reports.stores.get(&to.store)).map(|record| &record.report.incoming);
+    let size = to.and(reports.sizes().get(&shard.id)).copied().unwrap_or(0);
+    let progress = incoming.and_then(|all| all.iter().find(|(id, ..)| *id == shard.id));
+    let (copied_bytes, bytes) = progress.map_or((0, size), |&(_, copied, total)| (copied.min(total), total));
+    let (from, to) = (from.map(|from| from.store), to.map(|to| to.store));
+    MoveReport { shard: shard.id, from, to, reason: reason_name(reason), bytes, copied_bytes }
+}

@@ -1,0 +1,77 @@
+//! The changes that need no operator: dead and returning nodes, new addresses, and resets of corrupt stores.
+
+use super::health::{Health, Reports};
+use super::moves;
+use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaInfo, StoreReset};
+
+/// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
+pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
+    for node in &mut map.nodes {
+        let (id, name) = (node.id, &node.name);
+        // A delayed report of a process that is gone has an old epoch.
+        let has_returned = !health.silent.contains(&id) && reports.epoch_of(id) >= map.epoch - 1;
+        if node.state == NodeState::Active && health.dead.contains(&id) {
+            node.state = NodeState::Dead;
+            events.push(format!("node {id} ({name}) is dead; its replicas are rebuilt if other nodes can take them"));
+        } else if matches!(node.state, NodeState::Dead | NodeState::Replaced) && has_returned {
+            node.state = NodeState::Active;
+            events.push(format!("node {id} ({name}) has returned"));
+        }
+        let Some(profile) = reports.profile(id).filter(|&profile| *profile != node.profile()) else { continue };
+        if (profile.incarnation, profile.stores) == (node.incarnation, node.stores) && profile.validate().is_ok() {
+            let resets = std::mem::take(&mut node.resets);
+            *node = NodeInfo { state: node.state, resets, ..NodeInfo::from_profile(id, profile.clone()) };
+            events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
+        }
+    }
+    let is_obsolete = |node: &NodeInfo| node.state == NodeState::Replaced && moves::replicas_on(map, node.id) == 0;
+    if let Some(at) = map.nodes.iter().position(is_obsolete) {
+        events.push(format!("node {} was replaced and is now removed", map.nodes.remove(at).id));
+    }
+}
+
+/// Grants the reset of each corrupt store whose shards can all do without it.
+pub(super) fn reset_stores(map: &mut ClusterMap, reports: &mut Reports, now: Now, events: &mut Vec<String>) {
+    let requests = reports.stores.iter().filter_map(|(&store, record)| Some((store, record.report.reset_token?)));
+    for (store, token) in requests.collect::<Vec<_>>() {
+        if !may_reset(map, reports, now, store) {
+            continue;
+        }
+        let epoch = map.epoch;
+        let Some(node) = map.nodes.iter_mut().find(|node| node.id == store.node) else { continue };
+        node.resets.retain(|reset| reset.store != store.store);
+        node.resets.push(StoreReset { store: store.store, epoch, token });
+        node.resets.sort_by_key(|reset| reset.store);
+        reports.stores.entry(store).or_default().last_reset = Some((now.boot_ns, epoch));
+        events.push(format!("store {store} is corrupt and starts again empty; its replicas are rebuilt from peers"));
+    }
+}
+
+fn may_reset(map: &ClusterMap, reports: &Reports, now: Now, store: StoreId) -> bool {
+    let Some(record) = reports.stores.get(&store) else { return false };
+    let reset_epoch = map.reset_epoch(store);
+    // A disk that corrupts its files again and again is evacuated instead.
+    let pause_ns = map.settings.replace_after_ms.saturating_mul(1_000_000);
+    let is_recent = |(at_ns, epoch): (u64, u64)| epoch == reset_epoch && now.boot_ns - at_ns < pause_ns;
+    if !reports.is_reporting(record, now)
+        || record.report.epoch < reset_epoch
+        || record.last_reset.is_some_and(is_recent)
+    {
+        return false;
+    }
+    // The other stores must have served after the request arrived, or they may be corrupt too.
+    let is_intact = |replica: &ReplicaInfo| {
+        !map.is_lost(replica) && reports.is_serving(replica.store, now, record.reset_requested_ns + 1)
+    };
+    map.shards_on(store)
+        .all(|shard| has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact))
+}
+
+/// Returns whether `is_counted` holds for more than half of `replicas`.
+pub(super) fn has_majority<'a>(
+    replicas: impl Iterator<Item = &'a ReplicaInfo> + Clone,
+    is_counted: impl Fn(&ReplicaInfo) -> bool,
+) -> bool {
+    replicas.clone().filter(|replica| is_counted(replica)).count() > replicas.count() / 2
+}
