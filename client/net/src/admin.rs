@@ -1,4 +1,4 @@
-//! Sends admin commands and map requests to nodes, each on a connection of its own (`wire/PROTOCOL.md` §6.7).
+//! Sends admin commands, map requests and status requests to nodes, each on a connection of its own (`wire/PROTOCOL.md` §6.7).
 //!
 //! All functions are cancel-safe, and need a tokio runtime with I/O and timers.
 
@@ -9,8 +9,9 @@ use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
-use ringkv_wire::msg::node::{decode_map_reply, encode_map_request};
+use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::Status;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,6 +26,8 @@ const INIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(75);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A longer timeout is shortened to this one, so that the deadline cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// The target of a hello that any store may answer.
+const ANY: StoreId = StoreId::new(0, ANY_STORE);
 
 /// The reason why a request failed. Only after [`AdminError::OutcomeUnknown`] may a command have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -143,8 +146,21 @@ pub async fn request(
 /// # Errors
 /// [`AdminError::NoCluster`], [`AdminError::WrongCluster`], or [`AdminError::Unreachable`] for any other failure.
 pub async fn fetch_map(dialer: &Dialer, to: &Address, cluster: ClusterId) -> Result<ClusterMap, AdminError> {
+    fetch_store_map(dialer, to, cluster, ANY).await
+}
+
+/// Like [`fetch_map`], but asks one particular store of the node.
+///
+/// # Errors
+/// Those of [`fetch_map`].
+pub async fn fetch_store_map(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+) -> Result<ClusterMap, AdminError> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-    let (mut socket, _) = connect(dialer, to, Role::Client, cluster, deadline).await?;
+    let (mut socket, _) = connect(dialer, to, Role::Client, cluster, store, deadline).await?;
     let mut body = Vec::new();
     encode_map_request(0, &mut body);
     let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
@@ -153,6 +169,26 @@ pub async fn fetch_map(dialer: &Dialer, to: &Address, cluster: ClusterId) -> Res
         (_, Some(map)) if is_same_cluster(cluster, map.cluster) => Ok(map),
         (_, Some(_)) => Err(AdminError::WrongCluster(to.clone())),
         (header, None) => Err(failed(format!("the reply has no cluster map (status {:?})", header.status))),
+    }
+}
+
+/// Fetches the status report of `store` from the node at `to`, as JSON text, in one attempt of at most 10 s.
+///
+/// # Errors
+/// Those of [`fetch_map`].
+pub async fn fetch_status(
+    dialer: &Dialer,
+    to: &Address,
+    cluster: ClusterId,
+    store: StoreId,
+) -> Result<String, AdminError> {
+    let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+    let (mut socket, _) = connect(dialer, to, Role::Client, cluster, store, deadline).await?;
+    let failed = |cause: String| AdminError::Unreachable(format!("{to}: {cause}"));
+    let reply = exchange(&mut socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
+    match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
+        (header, json) if header.status == Status::Ok => Ok(json),
+        (header, _) => Err(failed(format!("the store refused the request with status {:?}", header.status))),
     }
 }
 
@@ -184,7 +220,7 @@ async fn attempt(
     request: &AdminRequest,
     deadline: Instant,
 ) -> Result<AdminReply, AdminError> {
-    let (mut socket, hello) = connect(dialer, to, Role::Admin, *cluster, deadline).await?;
+    let (mut socket, hello) = connect(dialer, to, Role::Admin, *cluster, ANY, deadline).await?;
     if *cluster == ClusterId::default() {
         *cluster = hello.cluster;
     }
@@ -204,10 +240,11 @@ async fn connect(
     to: &Address,
     role: Role,
     cluster: ClusterId,
+    store: StoreId,
     deadline: Instant,
 ) -> Result<(TcpStream, Hello), AdminError> {
     let failed = |cause: &str| AdminError::Unreachable(format!("{to}: {cause}"));
-    let hello = Hello { role, cluster, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
+    let hello = Hello { role, cluster, ..Hello::client(ClientId(rand::random()), store) };
     let dialed = timeout_at(deadline, dialer.dial(to, hello)).await.map_err(|_| failed("the connection timed out"))?;
     let (socket, reply) = dialed.map_err(|e| failed(&e.to_string()))?;
     match reply.status {
@@ -215,6 +252,7 @@ async fn connect(
         HandshakeStatus::Accepted | HandshakeStatus::WrongCluster => Err(AdminError::WrongCluster(to.clone())),
         HandshakeStatus::NoCluster => Err(AdminError::NoCluster(to.clone())),
         HandshakeStatus::Starting => Err(failed("the node is still starting")),
+        HandshakeStatus::WrongStore => Err(failed("the node at this address does not run that store")),
         HandshakeStatus::Busy => Err(failed("the node has too many connections")),
         status => Err(failed(&format!("the node rejected the handshake with status {status:?}"))),
     }
