@@ -1,11 +1,12 @@
-//! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure and recovery.
+//! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure, growth and the loss of a node.
 //!
-//! The nodes are child processes on loopback (`cluster`). `steps` contains the default scenario, and `kills` the
-//! repeated failover measurement of `--kills`.
+//! The nodes are child processes on loopback (`cluster`). `steps` and `membership` contain the default scenario, and
+//! `kills` the repeated failover measurement of `--kills`.
 
 mod cluster;
 mod input;
 mod kills;
+mod membership;
 mod prober;
 mod progress;
 mod steps;
@@ -28,12 +29,12 @@ use progress::Progress;
 /// Arguments of `kvctl demo`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
-    /// Number of nodes to start on this machine.
+    /// Number of nodes to start on this machine. The demo later adds one and destroys one.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=15))]
     nodes: u16,
     /// Replicas per shard. With more than 3, the demo kills the leader of the shard that holds the marker key `key`
     /// instead of the busiest leader.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=15))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     replicas: u8,
     /// I/O backend of the nodes.
     #[arg(long, value_enum, default_value_t = IoBackend::Auto)]
@@ -93,7 +94,6 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let progress = Progress::start(args.json.as_deref() == Some(Path::new("-")));
     let config = ClusterConfig {
         nodes: args.nodes,
-        replicas: args.replicas,
         io_backend: args.io_backend.name().to_owned(),
         dir: dir.clone(),
         keep: args.keep,
@@ -192,6 +192,8 @@ fn keep_instructions(cluster: &Cluster) -> String {
     format!(
         "  The nodes are still running. Their data and logs are in {}. Try:\n\n    \
          {exe} status --seeds {}\n    \
+         {exe} node list --seeds {first}\n    \
+         {exe} plan --seeds {first} --add-nodes 1\n    \
          {exe} get --seeds {first} line/0001\n    \
          {exe} put --seeds {first} greeting hello\n    \
          kill -9 {}        # kill one node; `status` shows the failover\n    \

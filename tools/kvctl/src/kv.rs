@@ -2,29 +2,49 @@
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use ringkv::Client;
 use ringkv::cli::Seeds;
+use ringkv_wire::ring::topology::DEFAULT_KEYSPACE;
+use serde_json::json;
 
 use crate::ClusterArgs;
+use crate::output::print_result;
 
-/// Connects to the cluster given by `args`.
-pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Client> {
-    let seeds = Seeds::from_flag_or_env(&args.seeds);
+/// The arguments that select a key.
+#[derive(Debug, clap::Args)]
+pub struct KeyArgs {
+    /// The key.
+    key: String,
+    /// The keyspace of the key.
+    #[arg(long, default_value = DEFAULT_KEYSPACE, value_name = "NAME")]
+    keyspace: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+async fn connect(args: &KeyArgs) -> anyhow::Result<Client> {
+    let seeds = Seeds::from_flag_or_env(&args.cluster.seeds);
     let builder = Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace.as_str());
-    let timeout = Duration::from_millis(args.timeout_ms);
+    let timeout = args.cluster.timeout();
     let client = builder.connect_timeout(timeout).call_timeout(timeout).connect().await;
     client.map_err(|error| anyhow!(seeds.explain(&error)))
 }
 
 /// Prints a key's value, or returns exit code 1 if the key is absent. A newline is added only on a terminal.
-pub async fn get(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
-    let Some(value) = connect(args).await?.get(key).await? else {
+///
+/// In JSON, a value that is not UTF-8 is an array of bytes.
+pub async fn get(args: KeyArgs) -> anyhow::Result<ExitCode> {
+    let Some(value) = connect(&args).await?.get(args.key).await? else {
         eprintln!("kvctl: key not found");
         return Ok(ExitCode::from(1));
     };
+    if args.cluster.json {
+        let text = str::from_utf8(&value.value).map_or_else(|_| json!(&value.value[..]), |text| json!(text));
+        crate::print_or_exit(json!({"value": text, "version": value.version}));
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut out = io::stdout().lock();
     out.write_all(&value.value)?;
     if io::stdout().is_terminal() {
@@ -35,7 +55,7 @@ pub async fn get(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
 }
 
 /// Sets a key. The value `-` is read from standard input.
-pub async fn put(args: &ClusterArgs, key: String, value: String) -> anyhow::Result<ExitCode> {
+pub async fn put(args: KeyArgs, value: String) -> anyhow::Result<ExitCode> {
     let value = match value.as_str() {
         "-" => {
             let mut bytes = Vec::new();
@@ -44,14 +64,14 @@ pub async fn put(args: &ClusterArgs, key: String, value: String) -> anyhow::Resu
         }
         _ => value.into_bytes(),
     };
-    let written = connect(args).await?.put(key, value).await?;
-    crate::print_best_effort(format_args!("written, version {}", written.version));
+    let version = connect(&args).await?.put(args.key, value).await?.version;
+    print_result(&args.cluster, json!({ "version": version }), format!("written, version {version}"));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Deletes a key.
-pub async fn delete(args: &ClusterArgs, key: String) -> anyhow::Result<ExitCode> {
-    let written = connect(args).await?.delete(key).await?;
-    crate::print_best_effort(format_args!("deleted, version {}", written.version));
+pub async fn delete(args: KeyArgs) -> anyhow::Result<ExitCode> {
+    let version = connect(&args).await?.delete(args.key).await?.version;
+    print_result(&args.cluster, json!({ "version": version }), format!("deleted, version {version}"));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,22 +1,52 @@
-//! `kvctl`: the command-line client for ringkv, with a demo and offline tools for a store's files.
+//! `kvctl`: the command-line client and administration tool for ringkv, with a demo and offline tools for a store's
+//! files.
 
+mod admin;
+mod cluster;
 mod demo;
+mod keyspace;
 mod kv;
+mod moves;
 mod node;
 mod offline;
+mod output;
+mod plan;
 mod ring;
 mod status;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use ringkv::Outcome;
+use ringkv_net::admin::AdminError;
 use tracing_subscriber::EnvFilter;
 
-/// Command-line client, demo and offline inspection tool for ringkv.
+/// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
+const EXIT_REFUSED: u8 = 1;
+/// Exit code for invalid arguments and for a cluster that cannot be reached. Nothing has changed.
+const EXIT_FAILED: u8 = 2;
+/// Exit code of a wait that ended before the moves did.
+const EXIT_UNFINISHED: u8 = 3;
+/// Exit code of a command or write that may or may not have been applied.
+const EXIT_UNKNOWN: u8 = 5;
+/// Exit code after Ctrl-C, as in a shell.
+const EXIT_INTERRUPTED: u8 = 130;
+
+const EXIT_CODES: &str = "\
+Exit codes, unless a command's help says otherwise:
+  0    done
+  1    refused; nothing has changed
+  2    invalid arguments, or the cluster cannot be reached; nothing has changed
+  3    the wait ended before the moves did; they go on
+  5    outcome unknown: the command may or may not have been applied
+  130  a wait was interrupted with Ctrl-C; the moves go on";
+
+/// Command-line client, administration tool, demo and offline inspection tool for ringkv.
 #[derive(Debug, Parser)]
-#[command(version, subcommand_required = true, arg_required_else_help = true)]
+#[command(version, subcommand_required = true, arg_required_else_help = true, after_long_help = EXIT_CODES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -24,60 +54,55 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a local cluster through a leader failure, in less than a minute.
+    /// Run a local cluster through a leader failure, growth and the loss of a node, in less than a minute.
     ///
-    /// Starts nodes on loopback, loads a text and runs a short benchmark. Then kills the busiest leader during writes,
-    /// verifies every acknowledged write, and restarts the node. Exit code: 0 if all checks pass, 1 if one fails, 2 if
-    /// the demo cannot run.
+    /// Starts nodes on loopback, loads a text and runs a short benchmark. During writes, it then kills and restarts the
+    /// busiest leader, adds a node, and destroys another for good. It waits until the cluster has rebuilt the lost
+    /// replicas, and verifies every acknowledged write. Exit code: 0 if all checks pass, 1 if one fails, 2 if the demo
+    /// cannot run.
     Demo(demo::DemoArgs),
     /// Print the value of a key. Exits with 1 if the key is absent.
-    Get {
-        #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Key to read.
-        key: String,
-    },
-    /// Set a key.
+    Get(kv::KeyArgs),
+    /// Set a key. Exits with 5 if the write may or may not have been applied.
     Put {
         #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Key to set.
-        key: String,
+        key: kv::KeyArgs,
         /// Value to store; `-` reads it from standard input.
         value: String,
     },
-    /// Delete a key.
+    /// Delete a key. Exits with 5 if the write may or may not have been applied.
     #[command(visible_alias = "delete")]
-    Del {
-        #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Key to delete.
-        key: String,
-    },
-    /// Show the health of the shards and stores, with the cause of each problem and its remedy.
+    Del(kv::KeyArgs),
+    /// Show the health of the shards, stores and meta group, with the cause of each problem and its remedy.
     ///
-    /// Exit code: 0 if all is well, 1 if every shard serves reads and writes but a replica or store needs attention, 2
-    /// if the cluster cannot be reached, 3 if a shard is unavailable or refuses writes.
+    /// A move, a drain, paused moves and a down node without replicas are reported, but are no faults.
+    ///
+    /// Exit code: 0 if all is well, 1 if every shard serves reads and writes but a replica, a store or the meta group
+    /// needs attention, 2 if the cluster cannot be reached, 3 if a shard is unavailable or refuses writes.
     Status {
         #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Print JSON instead of tables, including each store's full report.
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
         sections: status::StatusSections,
+        #[command(flatten)]
+        cluster: ClusterArgs,
     },
     /// Draw the hash ring, and show each node's share of its positions, replicas and leaders.
-    Ring {
-        #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Print JSON instead of the drawing.
-        #[arg(long)]
-        json: bool,
-    },
-    /// Inspect the cluster's nodes.
-    #[command(subcommand)]
-    Node(node::NodeCommand),
+    Ring(ClusterArgs),
+    /// Found a cluster, or show and change its settings.
+    Cluster(Group<cluster::ClusterCommand>),
+    /// Create, list, alter and drop keyspaces.
+    Keyspace(Group<keyspace::KeyspaceCommand>),
+    /// List, drain and remove nodes. A node joins by itself, when it is started with `kvnode --seeds`.
+    Node(Group<node::NodeCommand>),
+    /// Show the replica moves and bytes that a change would cause, without making it.
+    ///
+    /// The options can be combined. Without any, the command shows the moves that the cluster needs as it is. A change
+    /// that the cluster would refuse is refused here too, with exit code 1.
+    Plan(plan::PlanArgs),
+    /// Show the replica moves in progress, wait for them, or pause and resume them.
+    ///
+    /// The cluster is at rest when no move is running or pending.
+    #[command(after_long_help = EXIT_CODES)]
+    Moves(moves::MovesArgs),
     /// Inspect the write-ahead log of a stopped node's store.
     #[command(subcommand)]
     Wal(offline::wal::WalCommand),
@@ -89,18 +114,43 @@ enum Command {
     Repair(offline::repair::RepairArgs),
 }
 
-/// Connection arguments shared by the online subcommands.
+/// A subcommand with subcommands of its own, all of which connect to a cluster.
+#[derive(Debug, Args)]
+#[command(after_long_help = EXIT_CODES)]
+struct Group<C: Subcommand> {
+    #[command(subcommand)]
+    command: C,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+/// The arguments that all online subcommands share.
 #[derive(Debug, Clone, Args)]
 struct ClusterArgs {
     /// Comma-separated addresses of one or more nodes [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
+    #[arg(long, global = true, display_order = 100)]
+    #[arg(value_delimiter = ',', value_name = "HOST:PORT", value_parser = parse_seed)]
     seeds: Vec<String>,
-    /// Keyspace to use.
-    #[arg(long, default_value = "default")]
-    keyspace: String,
-    /// Timeout for connecting and for each call, in milliseconds.
-    #[arg(long, default_value_t = 5_000, value_name = "MS")]
-    timeout_ms: u64,
+    /// Timeout for connecting and for each call, in milliseconds [default: 5000, or 15000 for a call that needs the
+    /// meta group].
+    #[arg(long, global = true, display_order = 101, value_name = "MS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    timeout_ms: Option<u32>,
+    /// Print JSON instead of text.
+    #[arg(long, global = true, display_order = 102)]
+    json: bool,
+}
+
+impl ClusterArgs {
+    /// Returns the timeout for connecting, and for a call that one store answers.
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms.unwrap_or(5_000).into())
+    }
+
+    /// Returns the timeout for a call to the meta group. It allows for an election and for spreading the new map.
+    fn meta_timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms.unwrap_or(15_000).into())
+    }
 }
 
 fn main() -> ExitCode {
@@ -111,27 +161,41 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("kvctl: cannot start the async runtime: {error}");
-            return ExitCode::from(2);
+            return ExitCode::from(EXIT_FAILED);
         }
     };
-    match runtime.block_on(run(cli.command)) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("kvctl: {error:#}");
-            ExitCode::from(2)
-        }
+    let result = runtime.block_on(run(cli.command));
+    // A name lookup that is still running must not delay the exit.
+    runtime.shutdown_background();
+    result.unwrap_or_else(|error| {
+        eprintln!("kvctl: {error:#}");
+        ExitCode::from(exit_code(&error))
+    })
+}
+
+fn exit_code(error: &anyhow::Error) -> u8 {
+    match (error.downcast_ref::<AdminError>(), error.downcast_ref::<ringkv::Error>()) {
+        (Some(AdminError::Refused(_)), _) => EXIT_REFUSED,
+        (Some(AdminError::OutcomeUnknown(_)), _) => EXIT_UNKNOWN,
+        (_, Some(error)) if error.outcome() == Outcome::Unknown => EXIT_UNKNOWN,
+        _ => EXIT_FAILED,
     }
 }
 
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Demo(args) => demo::run(args).await,
-        Command::Get { cluster, key } => kv::get(&cluster, key).await,
-        Command::Put { cluster, key, value } => kv::put(&cluster, key, value).await,
-        Command::Del { cluster, key } => kv::delete(&cluster, key).await,
-        Command::Status { cluster, json, sections } => status::show(&cluster, json, &sections).await,
-        Command::Ring { cluster, json } => ring::show(&cluster, json).await,
-        Command::Node(command) => node::run(command).await,
+        // The demo has its own exit codes, so its error must not keep the type that `exit_code` looks for.
+        Command::Demo(args) => demo::run(args).await.map_err(|error| anyhow::anyhow!("{error:#}")),
+        Command::Get(key) => kv::get(key).await,
+        Command::Put { key, value } => kv::put(key, value).await,
+        Command::Del(key) => kv::delete(key).await,
+        Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
+        Command::Ring(cluster) => ring::show(&cluster).await,
+        Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
+        Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,
+        Command::Node(Group { command, cluster }) => node::run(command, &cluster).await,
+        Command::Plan(args) => plan::run(args).await,
+        Command::Moves(args) => moves::run(args).await,
         Command::Wal(command) => offline::wal::run(command).await,
         Command::Sst(command) => offline::sst::run(command).await,
         Command::Repair(args) => offline::repair::run(args).await,
@@ -199,6 +263,19 @@ mod tests {
             "demo --nodes 0",
             "demo --nodes 99",
             "demo --io-backend windows",
+            "demo --replicas 10",
+            "cluster init --replicas 0",
+            "cluster init --shards 12",
+            "cluster settings --replace-after 10",
+            "cluster settings --move-rate 0",
+            "keyspace create a --routing prefix:ab",
+            "keyspace alter a",
+            "node drain 1 --cancel --no-wait",
+            "plan --keyspace a",
+            "plan --replicas 3",
+            "moves --timeout 1s",
+            "moves --watch --wait",
+            "status --keyspace a",
             "wal dump",
             "wal dump dir --shard seven",
             "sst stats",
@@ -211,6 +288,14 @@ mod tests {
             "get key",
             "status",
             "ring --json",
+            "cluster init --nodes 3 --shards 16 --replace-after 1h30m --move-rate 64MiB/s --seeds a:1 --json",
+            "cluster settings --move-rate unlimited",
+            "keyspace --seeds a:1 create a --routing prefix::",
+            "node drain --cancel n4",
+            "plan --drain 1 --drain db2 --add-nodes 2 --keyspace a --replicas 5",
+            "moves --wait --timeout 1m",
+            "moves pause --seeds a:1",
+            "get --keyspace a key",
             "node list --counters",
             "get --seeds 127.0.0.1:1,localhost:2,[::1]:3 key",
             "put --seeds 127.0.0.1:1 key -",

@@ -5,15 +5,16 @@ mod drawing;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use comfy_table::{Table, TableStyle};
+use comfy_table::Table;
 use ringkv::ClusterMap;
-use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
+use ringkv_wire::ring::topology::{META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
 use crate::ClusterArgs;
-use crate::kv::connect;
+use crate::admin::Admin;
+use crate::output::table;
+use crate::status::Survey;
 use crate::status::health::Health;
-use crate::status::survey;
 
 /// The number of positions on the ring.
 const POSITIONS: u64 = 1 << 32;
@@ -32,6 +33,8 @@ struct PoolRing {
 #[derive(Debug, Serialize)]
 struct NodeShare {
     node: u32,
+    name: String,
+    map_state: String,
     address: String,
     rack: String,
     weight: u16,
@@ -49,25 +52,30 @@ struct ShardRange {
     start: u32,
     /// The last position.
     end: u32,
-    /// The node of each replica.
+    /// The node of each replica that holds the shard's data.
     nodes: Vec<u32>,
+    /// The nodes to which a move is copying the shard.
+    joining: Vec<u32>,
     /// The node that leads the shard now, if any.
     leader: Option<u32>,
 }
 
 /// Runs `kvctl ring`.
-pub async fn show(args: &ClusterArgs, json: bool) -> anyhow::Result<ExitCode> {
-    let client = connect(args).await?;
-    let map = client.map().await?;
-    let (_, health) = survey(&client, &map).await;
-    let pools: Vec<PoolRing> = map.pools.iter().map(|pool| PoolRing::new(&map, pool, &health)).collect();
-    if json {
+pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    let Survey { map, health, .. } = Survey::take(&Admin::connect(args).await?).await;
+    let pools = map.pools.iter().filter(|pool| pool.id != META_POOL);
+    let pools: Vec<PoolRing> = pools.map(|pool| PoolRing::new(&map, pool, &health)).collect();
+    if args.json {
         crate::print_or_exit(format_args!("{:#}", serde_json::json!({"positions": POSITIONS, "pools": pools})));
         return Ok(ExitCode::SUCCESS);
     }
     let color = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let parts = pools.iter().flat_map(|pool| [drawing::draw(pool, color), pool.table().trim_fmt()]);
     crate::print_or_exit(parts.collect::<Vec<_>>().join("\n\n"));
+    let moving = pools.iter().flat_map(|pool| &pool.shards).filter(|shard| !shard.joining.is_empty()).count();
+    if moving > 0 {
+        crate::print_or_exit(format_args!("\nShards that are moving: {moving}. `kvctl moves` shows the progress."));
+    }
     if !health.problems.is_empty() {
         crate::print_or_exit("\nThe cluster is not healthy; `kvctl status` gives the causes.");
     }
@@ -77,12 +85,13 @@ pub async fn show(args: &ClusterArgs, json: bool) -> anyhow::Result<ExitCode> {
 impl PoolRing {
     /// Collects the ring of `pool`. `health` is the assessment of `map`, and supplies the leaders.
     fn new(map: &ClusterMap, pool: &PoolInfo, health: &Health) -> PoolRing {
-        let in_pool = map.shards.iter().zip(&health.shards).enumerate().filter(|(_, (s, _))| s.id.pool() == pool.id);
+        let in_pool = map.shards.iter().zip(health.groups()).enumerate().filter(|(_, (s, _))| s.id.pool() == pool.id);
         let ranges = in_pool.map(|(at, (shard, health))| ShardRange {
             shard: shard.id.to_string(),
             start: shard.start.0,
             end: map.range_end(at).0,
-            nodes: shard.replicas.iter().map(|store| store.node.0).collect(),
+            nodes: shard.previous().filter(|replica| !map.is_lost(replica)).map(|r| r.store.node.0).collect(),
+            joining: shard.wanted().filter(|r| r.role == ReplicaRole::Joining).map(|r| r.store.node.0).collect(),
             leader: health.leader.map(|store| store.node.0),
         });
         let shards: Vec<ShardRange> = ranges.collect();
@@ -90,12 +99,14 @@ impl PoolRing {
             let held = || shards.iter().filter(|shard| shard.nodes.contains(&node.id.0));
             NodeShare {
                 node: node.id.0,
+                name: node.name.clone(),
+                map_state: node.state.to_string(),
                 address: node.address.to_string(),
                 rack: node.rack.clone(),
                 weight: node.weight,
                 positions: held().map(|shard| u64::from(shard.end.saturating_sub(shard.start)) + 1).sum(),
                 replicas: held().count() as u64,
-                leaders: held().filter(|shard| shard.leader == Some(node.id.0)).count() as u64,
+                leaders: shards.iter().filter(|shard| shard.leader == Some(node.id.0)).count() as u64,
             }
         };
         let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == pool.id);
@@ -107,14 +118,14 @@ impl PoolRing {
     fn table(&self) -> Table {
         let percent = |part: u64, whole: u64| format!("{:.1}%", 100.0 * part as f64 / whole.max(1) as f64);
         let all_replicas = self.nodes.iter().map(|node| node.replicas).sum();
-        let mut table = Table::new();
-        let header = ["mark", "node", "address", "rack", "weight", "positions held", "replicas", "leaders"];
-        table.load_style(TableStyle::new()).set_header(header);
+        let header = ["mark", "node", "name", "state", "rack", "weight", "positions held", "replicas", "leaders"];
+        let mut table = table(header);
         for (at, node) in self.nodes.iter().enumerate() {
             table.add_row([
                 drawing::mark(at).to_string(),
                 format!("n{}", node.node),
-                node.address.clone(),
+                node.name.clone(),
+                node.map_state.clone(),
                 if node.rack.is_empty() { "-".to_owned() } else { node.rack.clone() },
                 node.weight.to_string(),
                 percent(node.positions, POSITIONS),

@@ -2,22 +2,28 @@
 
 mod cause;
 pub mod health;
+pub mod notes;
 mod render;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ringkv::{Client, ClusterMap, Error, StoreId};
+use futures_util::{StreamExt, stream};
+use ringkv::{ClusterMap, StoreId};
 use ringkv_wire::ring::topology::NodeInfo;
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterArgs;
-use crate::kv::connect;
+use crate::admin::Admin;
 use health::{Health, Verdict, assess};
 
 /// The pause before the stores are asked again, which lets a leadership transfer finish.
 const CONFIRM_DELAY: Duration = Duration::from_millis(250);
+/// The most newer maps that one survey fetches. The map keeps changing while replicas move.
+const NEWER_MAPS_MAX: usize = 4;
+/// The most stores that are asked at a time.
+const CONNECTIONS_MAX: usize = 256;
 
 /// The report of each store, or the reason why there is none.
 pub type Replies = BTreeMap<StoreId, Result<StoreStatus, String>>;
@@ -29,15 +35,15 @@ pub struct StoreStatus {
     pub store: String,
     /// Node ID.
     pub node: u32,
-    /// Whether all peers have admitted the store, so that it may vote.
-    pub admitted: bool,
+    /// The epoch of the store's cluster map.
+    pub epoch: u64,
+    /// Whether the store has corrupt files, and waits for the permission to start again empty.
+    pub awaiting_reset: bool,
     /// The error that stopped the store, if any.
     #[serde(default)]
     pub failed: Option<String>,
     /// Whether the store rejects new entries because its disk is full.
     pub disk_full: bool,
-    /// The digest of the store's cluster map without addresses, as 16 hex digits.
-    pub settings: String,
     /// The store's replicas.
     pub shards: Vec<ShardStatus>,
     /// All other fields, including `counters` and `engine`.
@@ -50,6 +56,16 @@ pub struct StoreStatus {
 pub struct ShardStatus {
     /// Shard ID, e.g. `s1.7`.
     pub shard: String,
+    /// The replica's ID.
+    pub replica: u64,
+    /// The stores of the voters in the replica's Raft configuration. Empty if the replica has none yet.
+    pub voters: Vec<String>,
+    /// The stores of the old voters, while the configuration is joint.
+    pub outgoing: Vec<String>,
+    /// The stores of the learners.
+    pub learners: Vec<String>,
+    /// The size of the replica's SSTables.
+    pub table_bytes: u64,
     /// Raft role, e.g. `leader` or `follower`.
     pub role: String,
     /// Current term.
@@ -134,51 +150,55 @@ impl StoreStatus {
     }
 }
 
-/// Returns the IDs of all stores in the cluster.
-pub fn stores(map: &ClusterMap) -> Vec<StoreId> {
-    let of_node = |node: &NodeInfo| {
-        let id = node.id;
-        (0..node.stores).map(move |store| StoreId { node: id, store }).collect::<Vec<_>>()
-    };
-    map.nodes.iter().flat_map(of_node).collect()
-}
-
-async fn fetch(client: &Client, store: StoreId) -> Result<StoreStatus, String> {
-    let text = client.store_status(store).await.map_err(|error| match error {
-        Error::Deadline(failure) if failure.attempts == 0 => "no connection within the timeout".to_owned(),
-        Error::Deadline(_) => "connected, but no reply within the timeout".to_owned(),
-        other => other.to_string(),
-    })?;
-    serde_json::from_str(&text).map_err(|error| format!("invalid report ({error}); use the kvctl of the node's build"))
-}
-
 /// Fetches the reports of `stores` concurrently.
-pub async fn fetch_all(client: &Client, stores: Vec<StoreId>) -> Replies {
-    let requests = stores.into_iter().map(|store| {
-        let client = client.clone();
-        (store, tokio::spawn(async move { fetch(&client, store).await }))
-    });
-    let mut replies = Replies::new();
-    for (store, reply) in requests.collect::<Vec<_>>() {
-        replies.insert(store, reply.await.unwrap_or_else(|lost| Err(lost.to_string())));
-    }
-    replies
+pub async fn fetch_all(admin: &Admin, map: &ClusterMap, stores: impl Iterator<Item = StoreId>) -> Replies {
+    let fetch = async |store| {
+        let parse = |text: String| {
+            let invalid = |error| format!("invalid report ({error}); use the kvctl of the node's build");
+            serde_json::from_str(&text).map_err(invalid)
+        };
+        (store, admin.store_status(map, store).await.and_then(parse))
+    };
+    stream::iter(stores).map(fetch).buffer_unordered(CONNECTIONS_MAX).collect().await
 }
 
-/// Fetches the reports of all stores of `map` and assesses them.
-///
-/// If they show a problem, the stores that answered are asked once more. Their first reports may span a leadership
-/// transfer, and are a whole timeout old if another store did not answer.
-pub async fn survey(client: &Client, map: &ClusterMap) -> (Replies, Health) {
-    let mut replies = fetch_all(client, stores(map)).await;
-    let mut health = assess(map, &replies);
-    if health.verdict() != Verdict::Healthy {
-        tokio::time::sleep(CONFIRM_DELAY).await;
-        let answered = replies.iter().filter(|(_, reply)| reply.is_ok()).map(|(&store, _)| store).collect();
-        replies.extend(fetch_all(client, answered).await);
-        health = assess(map, &replies);
+/// The newest map that any store has, the stores' reports, and their assessment.
+pub struct Survey {
+    pub map: ClusterMap,
+    pub replies: Replies,
+    pub health: Health,
+}
+
+impl Survey {
+    /// Fetches the reports of all stores and assesses them.
+    ///
+    /// If they show a problem, the stores that answered are asked once more. Their first reports may span a leadership
+    /// transfer, and are a whole timeout old if another store did not answer.
+    pub async fn take(admin: &Admin) -> Survey {
+        let (mut map, mut replies) = (admin.map.clone(), Replies::new());
+        let mut is_confirmed = false;
+        let mut maps_left = NEWER_MAPS_MAX;
+        loop {
+            let stores = map.nodes.iter().flat_map(NodeInfo::store_ids);
+            let fresh = fetch_all(admin, &map, stores.filter(|id| replies.get(id).is_none_or(Result::is_ok))).await;
+            replies.extend(fresh);
+            let epochs = replies.iter().filter_map(|(&store, reply)| Some((reply.as_ref().ok()?.epoch, store)));
+            if let Some((_, store)) = epochs.max().filter(|(epoch, _)| *epoch > map.epoch && maps_left > 0)
+                && let Ok(newer) = admin.store_map(&map, store).await
+            {
+                // The newer map may have removed a node, or may have a new address for one that did not answer.
+                replies.retain(|&store, _| newer.client_address(store) == map.client_address(store));
+                (map, maps_left) = (newer, maps_left - 1);
+                continue;
+            }
+            let health = assess(&map, &replies);
+            if health.verdict() == Verdict::Healthy || is_confirmed {
+                return Survey { map, replies, health };
+            }
+            is_confirmed = true;
+            tokio::time::sleep(CONFIRM_DELAY).await;
+        }
     }
-    (replies, health)
 }
 
 /// Optional sections of the status output.
@@ -196,15 +216,13 @@ pub struct StatusSections {
 }
 
 /// Runs `kvctl status`. The exit code is that of the [`Verdict`].
-pub async fn show(args: &ClusterArgs, json: bool, sections: &StatusSections) -> anyhow::Result<ExitCode> {
-    let client = connect(args).await?;
-    let map = client.map().await?;
-    let (replies, health) = survey(&client, &map).await;
+pub async fn show(args: &ClusterArgs, sections: &StatusSections) -> anyhow::Result<ExitCode> {
+    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?).await;
     let mut parts = Vec::new();
-    if json {
+    if args.json {
         parts.push(format!("{:#}", render::json(&map, &health, &replies)));
     } else {
-        parts.push(render::summary(&map, &health));
+        parts.push(render::summary(&map, &health, &replies));
         parts.push(render::stores_table(&map, &health, &replies).trim_fmt());
         parts.extend(sections.shards.then(|| render::shards_table(&health, &replies).trim_fmt()));
         parts
@@ -227,13 +245,15 @@ mod tests {
 
     #[test]
     fn store_status_json_is_parsed_and_rendered() {
-        let text = r#"{"store":"n1/0","node":1,"admitted":true,"failed":null,"connections":2,"counters":{"writes":7},
-            "memory_budget_bytes":1000,"disk_full":false,"settings":"00000000000000ff",
+        let text = r#"{"store":"n1/0","node":1,"epoch":4,"failed":null,"connections":2,"counters":{"writes":7},
+            "memory_budget_bytes":1000,"disk_full":false,"awaiting_reset":false,
             "engine":{"flushed_bytes":100,"compacted_bytes":150,"table_bytes":180,"last_level_bytes":100},
-            "shards":[{"shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,
+            "shards":[{"replica":1,"voters":["n1/0","n2/0"],"outgoing":[],"learners":[],"table_bytes":0,
+                       "shard":"s1.0","role":"leader","term":2,"leader":"n1/0","commit":5,"applied":5,"last":5,
                        "compacted_index":0,"log_time_ms":9,"rebuilding":false,
                        "followers":[{"store":"n2/0","matched":5,"silent_ms":3,"needs_snapshot":false}]},
-                      {"shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,
+                      {"replica":3,"voters":[],"outgoing":[],"learners":[],"table_bytes":0,
+                       "shard":"s1.1","role":"follower","term":2,"leader":null,"commit":5,"applied":4,"last":5,
                        "compacted_index":0,"corruption":"a block","log_time_ms":9,"rebuilding":false,"followers":[]}]}"#;
         let status: StoreStatus = serde_json::from_str(text).unwrap();
         assert_eq!((status.leader_count(), status.writes()), (1, 7));

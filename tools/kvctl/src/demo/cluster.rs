@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,20 +12,23 @@ use anyhow::{Context, bail};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::ClusterArgs;
+
 /// Candidate ports. They are below Linux's default ephemeral range, so outgoing connections do not take them.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Maximum number of attempts to find a block of free ports.
 const PORT_TRIES: usize = 200;
 /// Time that the nodes have to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The nodes' configuration file. With 5 times the default gossip rate, a death is known after about 2 s.
+const NODE_CONFIG: &str = "[gossip]\ninterval_ms = 100\n";
+const NODE_CONFIG_FILE: &str = "node.toml";
 
 /// Settings of the demo cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Number of nodes.
+    /// Number of nodes at the start.
     pub nodes: u16,
-    /// Replicas per shard.
-    pub replicas: u8,
     /// `auto`, `glommio` or `epoll`.
     pub io_backend: String,
     /// Directory for the data and logs of all nodes.
@@ -41,72 +44,87 @@ pub struct ClusterConfig {
 pub struct Cluster {
     config: ClusterConfig,
     kvnode_path: PathBuf,
-    id: String,
     nodes: Vec<Node>,
 }
 
+/// A node process. Its port identifies it here, because the cluster assigns the node IDs.
 struct Node {
-    number: u32,
-    listen: SocketAddr,
+    port: u16,
     child: Option<Child>,
 }
 
+impl Node {
+    fn address(&self) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.port))
+    }
+}
+
 impl Cluster {
-    /// Starts all nodes, each with one store, on consecutive ports.
+    /// Starts the nodes, each with one store, on consecutive ports. They wait for the command that founds the cluster.
     pub fn start(config: ClusterConfig) -> anyhow::Result<Cluster> {
-        let program = kvnode_path()?;
-        let first = free_ports(config.nodes)?;
-        let id = format!("{:032x}", rand::rng().random_range(1..u128::MAX));
-        let nodes = (0..config.nodes).map(|at| Node {
-            number: u32::from(at) + 1,
-            listen: SocketAddr::from(([127, 0, 0, 1], first + at)),
-            child: None,
-        });
-        let mut cluster = Cluster { kvnode_path: program, id, nodes: nodes.collect(), config };
-        for number in 1..=u32::from(cluster.config.nodes) {
-            cluster.launch(number)?;
+        let kvnode_path = kvnode_path()?;
+        let file = config.dir.join(NODE_CONFIG_FILE);
+        fs::write(&file, NODE_CONFIG).with_context(|| format!("cannot write {}", file.display()))?;
+        // The additional port is for `Cluster::add`.
+        let first = free_ports(config.nodes + 1)?;
+        let ports = first..first + config.nodes;
+        let nodes = ports.clone().map(|port| Node { port, child: None }).collect();
+        let mut cluster = Cluster { kvnode_path, nodes, config };
+        for port in ports {
+            cluster.launch(port)?;
         }
         Ok(cluster)
     }
 
-    /// Starts node `number`, which must not be running.
-    pub fn launch(&mut self, number: u32) -> anyhow::Result<()> {
-        let members: Vec<String> = self.nodes.iter().map(|node| format!("{}@{}", node.number, node.listen)).collect();
-        let (data, log) = (self.config.dir.join(format!("node-{number}")), self.log_path(number));
+    /// Starts the node of `port`, which must not be running.
+    pub fn launch(&mut self, port: u16) -> anyhow::Result<()> {
+        let seeds: Vec<String> = self.seeds().iter().map(ToString::to_string).collect();
+        let log = self.log_path(port);
         let log = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         let mut command = Command::new(&self.kvnode_path);
-        let (keep, io_backend, replicas) =
-            (self.config.keep, self.config.io_backend.clone(), self.config.replicas.to_string());
-        let node = self.node(number)?;
-        command.arg("--data-dir").arg(&data).args(["--listen", &node.listen.to_string()]);
-        command.args(["--node-id", &number.to_string(), "--stores", "1", "--cores", "1"]);
-        command.args(["--pin", "none", "--spin-us", "0", "--io-backend", &io_backend, "--replicas", &replicas]);
-        for member in &members {
-            command.args(["--member", member]);
-        }
+        command.arg("--config").arg(self.config.dir.join(NODE_CONFIG_FILE)).arg("--data-dir").arg(self.data_dir(port));
+        command.args(["--listen", &self.node(port)?.address().to_string(), "--seeds", &seeds.join(",")]);
+        command.args(["--name", &format!("node-{port}"), "--stores", "1", "--cores", "1"]);
+        command.args(["--pin", "none", "--spin-us", "0", "--io-backend", &self.config.io_backend]);
         command.stdout(log.try_clone()?).stderr(log);
-        if keep {
+        if self.config.keep {
             command.stdin(Stdio::null()).process_group(0);
         } else {
             command.arg("--exit-on-stdin-close").stdin(Stdio::piped());
         }
-        let cluster = self.id.clone();
-        command.args(["--cluster", &cluster]);
         let child = command.spawn().with_context(|| format!("cannot start {}", self.kvnode_path.display()))?;
-        self.node(number)?.child = Some(child);
+        self.node(port)?.child = Some(child);
         Ok(())
     }
 
-    fn node(&mut self, number: u32) -> anyhow::Result<&mut Node> {
-        self.nodes
-            .iter_mut()
-            .find(|node| node.number == number)
-            .with_context(|| format!("node {number} does not exist"))
+    /// Starts one more node with an empty directory, and returns its address.
+    pub fn add(&mut self) -> anyhow::Result<SocketAddr> {
+        let port = self.nodes.last().context("the cluster has no nodes")?.port + 1;
+        self.nodes.push(Node { port, child: None });
+        self.launch(port)?;
+        Ok(self.node(port)?.address())
+    }
+
+    /// Kills a node with SIGKILL, and deletes its data directory.
+    pub fn destroy(&mut self, port: u16) -> anyhow::Result<()> {
+        self.kill(port)?;
+        self.nodes.retain(|node| node.port != port);
+        let dir = self.data_dir(port);
+        fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+    }
+
+    fn node(&mut self, port: u16) -> anyhow::Result<&mut Node> {
+        self.nodes.iter_mut().find(|node| node.port == port).with_context(|| format!("no node has port {port}"))
     }
 
     /// Returns the nodes' listen addresses.
     pub fn seeds(&self) -> Vec<SocketAddr> {
-        self.nodes.iter().map(|node| node.listen).collect()
+        self.nodes.iter().map(Node::address).collect()
+    }
+
+    /// Returns the arguments with which kvctl's other commands reach this cluster.
+    pub fn args(&self) -> ClusterArgs {
+        ClusterArgs { seeds: self.seeds().iter().map(ToString::to_string).collect(), timeout_ms: None, json: false }
     }
 
     /// Returns the PIDs of the running nodes.
@@ -114,9 +132,12 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.child.as_ref()).map(|child| child.id().to_string()).collect()
     }
 
-    /// Returns the path of the log file of node `number`.
-    pub fn log_path(&self, number: u32) -> PathBuf {
-        self.config.dir.join(format!("node-{number}.log"))
+    fn data_dir(&self, port: u16) -> PathBuf {
+        self.config.dir.join(format!("node-{port}"))
+    }
+
+    fn log_path(&self, port: u16) -> PathBuf {
+        self.data_dir(port).with_extension("log")
     }
 
     /// Returns the directory that holds the data and logs.
@@ -125,9 +146,9 @@ impl Cluster {
     }
 
     /// Kills a node with SIGKILL and reaps it. Returns the time just after the signal was sent.
-    pub fn kill(&mut self, number: u32) -> anyhow::Result<Instant> {
-        let mut child = self.node(number)?.child.take().with_context(|| format!("node {number} is not running"))?;
-        child.kill().with_context(|| format!("cannot kill node {number}"))?;
+    pub fn kill(&mut self, port: u16) -> anyhow::Result<Instant> {
+        let mut child = self.node(port)?.child.take().with_context(|| format!("node-{port} is not running"))?;
+        child.kill().with_context(|| format!("cannot kill node-{port}"))?;
         let killed = Instant::now();
         child.wait()?;
         Ok(killed)
@@ -139,8 +160,8 @@ impl Cluster {
             let Some(child) = node.child.as_mut() else { continue };
             if let Some(status) = child.try_wait()? {
                 node.child = None;
-                let log = self.config.dir.join(format!("node-{}.log", node.number));
-                bail!("node {} exited unexpectedly ({status}); last log lines:\n{}", node.number, tail(&log));
+                let log = self.config.dir.join(format!("node-{}.log", node.port));
+                bail!("node-{} exited unexpectedly ({status}); last log lines:\n{}", node.port, tail(&log));
             }
         }
         Ok(())
@@ -148,15 +169,15 @@ impl Cluster {
 
     /// Returns the I/O backend that the first node selected, parsed from its startup log line.
     pub fn io_backend(&self) -> String {
-        let log = self.nodes.first().map(|node| fs::read_to_string(self.log_path(node.number)).unwrap_or_default());
+        let log = self.nodes.first().map(|node| fs::read_to_string(self.log_path(node.port)).unwrap_or_default());
         let log = log.unwrap_or_default();
         let word = log.split("; I/O backend ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
         word.unwrap_or("unknown").to_owned()
     }
 
-    /// Sends SIGTERM to every node, and kills those that do not exit in time. Returns the nodes that did not exit
-    /// cleanly.
-    pub fn stop(&mut self) -> Vec<u32> {
+    /// Sends SIGTERM to every node, and kills those that do not exit in time. Returns the ports of the nodes that
+    /// did not exit cleanly.
+    pub fn stop(&mut self) -> Vec<u16> {
         let mut unclean = Vec::new();
         for node in &mut self.nodes {
             if let Some(child) = &mut node.child {
@@ -167,7 +188,7 @@ impl Cluster {
         for node in &mut self.nodes {
             let Some(mut child) = node.child.take() else { continue };
             if !exits_cleanly(&mut child, deadline) {
-                unclean.push(node.number);
+                unclean.push(node.port);
             }
         }
         unclean
@@ -220,7 +241,7 @@ fn kvnode_path() -> anyhow::Result<PathBuf> {
 fn free_ports(count: u16) -> anyhow::Result<u16> {
     for _ in 0..PORT_TRIES {
         let first = rand::rng().random_range(PORTS.start..PORTS.end - count);
-        let bind = |port| TcpListener::bind(("127.0.0.1", port));
+        let bind = |port| TcpListener::bind(("127.0.0.1", port)).and(UdpSocket::bind(("127.0.0.1", port)));
         if (first..first + count).map(bind).collect::<io::Result<Vec<_>>>().is_ok() {
             return Ok(first);
         }

@@ -1,5 +1,6 @@
 //! `kvctl demo --kills N`: measures failover time by repeatedly killing and restarting the busiest leader.
 
+use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use super::cluster::Cluster;
 use super::prober::Probers;
 use super::progress::Progress;
 use super::steps::{Demo, connect_cluster};
+use super::summary::millis;
 use super::{DemoArgs, write_json};
 
 /// Maximum time to wait until all shards accept writes again.
@@ -27,15 +29,15 @@ struct FailoverReport {
     shards: usize,
     io_backend: String,
     /// For each kill, the time in ms until every shard had acknowledged a write sent after the kill. `null` means that
-    /// some shard never did.
+    /// some shard did not before the node was restarted.
     failover_ms: Vec<Option<f64>>,
     median_ms: f64,
     p90_ms: f64,
     max_ms: f64,
     /// Number of reads that missed the write acknowledged before them.
     stale_reads: u64,
-    /// Nodes that did not exit cleanly on SIGTERM.
-    unclean_exits: Vec<u32>,
+    /// The ports of the nodes that did not exit cleanly on SIGTERM.
+    unclean_exits: Vec<u16>,
     /// Scheduling and fsync latency of the machine during the measurement.
     #[serde(flatten)]
     noise: NoiseReport,
@@ -119,24 +121,23 @@ async fn measure(
 ) -> anyhow::Result<FailoverReport> {
     let mut demo = connect_cluster(cluster, args, progress).await?;
     let probers = Probers::start(&demo.client, &demo.probe_keys);
-    let mut killed = Vec::new();
+    let mut outages = Vec::new();
     for number in 1..=kills {
         progress.set_status(&format!("kill {number} of {kills}"));
         sleep(KILL_DELAY).await;
-        killed.push(demo.kill_and_restart(&probers).await?);
+        outages.push(demo.kill_and_restart(&probers).await?);
     }
     let probed = probers.stop().await?;
-    let failover_ms = |killed: &Instant| {
-        let times = probed.values().map(|probed| probed.failover_time(*killed));
-        let longest = times.collect::<Option<Vec<_>>>()?.into_iter().max()?;
-        Some((longest.as_secs_f64() * 10_000.0).round() / 10.0)
+    let failover_ms = |outage: &Range<Instant>| {
+        let times = probed.values().map(|probed| probed.failover_time(outage));
+        times.collect::<Option<Vec<_>>>()?.into_iter().max().map(millis)
     };
     let mut report = FailoverReport {
         nodes: demo.summary.nodes,
         replicas: demo.summary.replicas,
         shards: demo.summary.shards,
         io_backend: demo.summary.io_backend,
-        failover_ms: killed.iter().map(failover_ms).collect(),
+        failover_ms: outages.iter().map(failover_ms).collect(),
         stale_reads: probed.values().map(|probed| probed.stale_reads).sum(),
         ..FailoverReport::default()
     };
@@ -146,16 +147,17 @@ async fn measure(
 
 impl Demo<'_> {
     /// Kills the node that leads the most shards, waits until every shard accepts writes, and restarts the node.
-    /// Returns the time of the kill once the node has caught up.
-    async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Instant> {
+    /// Returns the times of the kill and of the restart, once the node has caught up.
+    async fn kill_and_restart(&mut self, probers: &Probers) -> anyhow::Result<Range<Instant>> {
         let (victim, _) = self.pick_victim(false).await?;
-        let killed = self.cluster.kill(victim.0)?;
+        let killed = self.cluster.kill(self.port(victim)?)?;
         let shards: Vec<_> = self.probe_keys.keys().copied().collect();
         while !probers.all_acked_since(&shards, killed) && killed.elapsed() < FAILOVER_TIMEOUT {
             sleep(POLL_INTERVAL).await;
         }
-        self.restart(victim.0).await?;
-        Ok(killed)
+        let outage = killed..Instant::now();
+        self.restart(victim).await?;
+        Ok(outage)
     }
 }
 

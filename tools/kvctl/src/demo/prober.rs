@@ -3,6 +3,7 @@
 //! The times of the acknowledged writes give each shard's failover time. The reads detect stale values.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -54,10 +55,11 @@ pub struct ProbeResult {
 }
 
 impl ProbeResult {
-    /// Returns the time from `killed` until the first write sent after it was acknowledged.
-    pub fn failover_time(&self, killed: Instant) -> Option<Duration> {
-        let first = self.acked.iter().find(|(sent, _)| *sent >= killed);
-        first.map(|(_, acked)| acked.duration_since(killed))
+    /// Returns the time from the start of a node's `outage` until the first write sent after it was acknowledged.
+    /// A write that was acknowledged only after the outage shows no failover, so the result is then `None`.
+    pub fn failover_time(&self, outage: &Range<Instant>) -> Option<Duration> {
+        let (_, acked) = self.acked.iter().find(|(sent, _)| *sent >= outage.start)?;
+        (*acked <= outage.end).then(|| acked.duration_since(outage.start))
     }
 }
 
@@ -123,12 +125,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_time_ignores_writes_sent_before_the_kill() {
+    fn failover_time_ignores_writes_sent_before_the_kill_or_acknowledged_after_the_restart() {
         let start = Instant::now();
         let t = |ms| start + Duration::from_millis(ms);
         let result =
             ProbeResult { acked: vec![(t(0), t(2)), (t(8), t(11)), (t(16), t(260)), (t(265), t(266))], stale_reads: 0 };
-        assert_eq!(result.failover_time(t(10)), Some(Duration::from_millis(250)));
-        assert_eq!(result.failover_time(t(300)), None);
+        assert_eq!(result.failover_time(&(t(10)..t(400))), Some(Duration::from_millis(250)));
+        assert_eq!(result.failover_time(&(t(300)..t(400))), None);
+        assert_eq!(result.failover_time(&(t(10)..t(200))), None);
     }
 }

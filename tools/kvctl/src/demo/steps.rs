@@ -1,12 +1,15 @@
-//! The demo scenario: connect, load, benchmark, kill a leader during writes, verify, and restart the killed node.
+//! The demo scenario: found a cluster, load, benchmark, kill a leader during writes, verify, and restart the killed
+//! node. The steps of `membership` and a second verification follow.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use kvbench::{Distribution, Phase, PhaseKind, RunOptions, Workload};
 use ringkv::{Client, NodeId, ShardId, StoreId};
+use ringkv_wire::msg::admin::InitOptions;
+use ringkv_wire::ring::topology::NodeInfo;
 use tokio::time::sleep;
 
 use super::DemoArgs;
@@ -14,8 +17,9 @@ use super::cluster::Cluster;
 use super::input::Input;
 use super::prober::{Probers, key_of_each_shard};
 use super::progress::Progress;
-use super::summary::{FailoverTimes, Summary};
-use super::writers::{CALLERS, Writers, check};
+use super::summary::{FailoverTimes, Summary, millis};
+use super::writers::{CALLERS, WriteOutcomes, Writers, check};
+use crate::admin::Admin;
 use crate::status::{self, StoreStatus};
 
 /// Maximum time to wait for leaders, at startup and after the kill.
@@ -36,6 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Demo<'a> {
     pub cluster: &'a mut Cluster,
     pub client: Client,
+    pub admin: Admin,
     pub probe_keys: BTreeMap<ShardId, Bytes>,
     pub progress: &'a Progress,
     pub summary: Summary,
@@ -51,13 +56,15 @@ pub async fn run_steps(
     let mut demo = connect_cluster(cluster, args, progress).await?;
     demo.load(input).await?;
     demo.measure().await?;
-    let written = demo.kill(args.replicas > 3).await?;
-    demo.verify(input, written).await?;
+    let mut written = demo.kill(args.replicas > 3).await?;
+    demo.verify(input, &written).await?;
     demo.restart_victim().await?;
+    written.extend(demo.change_membership().await?);
+    demo.verify(input, &written).await?;
     Ok(demo.summary)
 }
 
-/// Connects to the cluster and waits until every shard has accepted a write.
+/// Founds the cluster, connects to it, and waits until every shard has accepted a write.
 pub(super) async fn connect_cluster<'a>(
     cluster: &'a mut Cluster,
     args: &DemoArgs,
@@ -66,6 +73,9 @@ pub(super) async fn connect_cluster<'a>(
     progress.line(&format!("\n  ringkv: {} nodes on this machine, {} replicas per shard\n", args.nodes, args.replicas));
     progress.set_status("waiting for leaders");
     let started = Instant::now();
+    let options = InitOptions { nodes: Some(args.nodes.into()), replicas: Some(args.replicas), ..Default::default() };
+    let founder = crate::cluster::found(&cluster.args(), options).await.context("cannot found the demo's cluster")?;
+    let admin = crate::cluster::wait_until_ready(&founder).await?;
     let client = Client::builder().seeds(cluster.seeds()).connect_timeout(ELECTION_TIMEOUT).connect().await;
     let client = client.context("cannot connect to the demo's nodes")?;
     let map = client.map().await?;
@@ -92,7 +102,7 @@ pub(super) async fn connect_cluster<'a>(
         summary.io_backend, summary.shards
     );
     progress.step_ok("started", &message);
-    Ok(Demo { cluster, client, probe_keys, progress, summary })
+    Ok(Demo { cluster, client, admin, probe_keys, progress, summary })
 }
 
 impl Demo<'_> {
@@ -185,18 +195,17 @@ impl Demo<'_> {
 
     /// Kills a leader while writes are in flight and measures the failover of its shards. Returns the outcomes of the
     /// writes.
-    async fn kill(&mut self, kill_key_leader: bool) -> anyhow::Result<super::writers::WriteOutcomes> {
+    async fn kill(&mut self, kill_key_leader: bool) -> anyhow::Result<WriteOutcomes> {
         self.progress.set_status("writing");
         let probers = Probers::start(&self.client, &self.probe_keys);
-        let writers = Writers::start(&self.client);
+        let writers = Writers::start(&self.client, "write", Duration::ZERO);
         let started = Instant::now();
         sleep(WRITE_DURATION).await;
         let (victim, led) = self.pick_victim(kill_key_leader).await?;
         let rate = writers.acknowledged() as f64 / started.elapsed().as_secs_f64();
-        let killed = self.cluster.kill(victim.0)?;
+        let killed = self.cluster.kill(self.port(victim)?)?;
         let message = format!(
-            "node {} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
-            victim.0,
+            "node {victim} with SIGKILL; it led {} of {} shards, and {CALLERS} writers were writing {} keys/s",
             led.len(),
             self.summary.shards,
             kvbench::thousands(rate),
@@ -214,7 +223,7 @@ impl Demo<'_> {
         self.summary.killed_node = victim.0;
         self.summary.stale_reads = probed.values().map(|probed| probed.stale_reads).sum();
         let times = led.iter().map(|shard| {
-            let time = probed.get(shard).and_then(|probed| probed.failover_time(killed));
+            let time = probed.get(shard).and_then(|probed| probed.failover_time(&(killed..Instant::now())));
             (shard.to_string(), time)
         });
         self.summary.failover_ms = FailoverTimes::new(times);
@@ -263,11 +272,18 @@ impl Demo<'_> {
         Ok((NodeId(victim.node), self.probe_keys.keys().copied().filter(leads).collect()))
     }
 
+    /// Returns the port of the process that is node `id`.
+    pub(super) fn port(&self, id: NodeId) -> anyhow::Result<u16> {
+        let address = self.admin.map.node(id).and_then(|node| node.address.socket_addr());
+        Ok(address.with_context(|| format!("the map has no IP address for {id}"))?.port())
+    }
+
     async fn statuses(&self) -> anyhow::Result<BTreeMap<StoreId, StoreStatus>> {
         let mut statuses = BTreeMap::new();
-        let stores = status::stores(&*self.client.map().await?);
-        for (store, reply) in status::fetch_all(&self.client, stores).await {
-            let status = reply.map_err(|error| anyhow::anyhow!("cannot get the status of store {store}: {error}"))?;
+        let map = &self.admin.map;
+        for (store, reply) in status::fetch_all(&self.admin, map, map.nodes.iter().flat_map(NodeInfo::store_ids)).await
+        {
+            let status = reply.map_err(|error| anyhow!("cannot get the status of store {store}: {error}"))?;
             statuses.insert(store, status);
         }
         Ok(statuses)
@@ -275,7 +291,7 @@ impl Demo<'_> {
 
     /// Checks that every acknowledged write is readable and that no rejected write took effect. Writes with an unknown
     /// outcome are only counted.
-    async fn verify(&mut self, input: &Input, written: super::writers::WriteOutcomes) -> anyhow::Result<()> {
+    async fn verify(&mut self, input: &Input, written: &WriteOutcomes) -> anyhow::Result<()> {
         self.progress.set_status("verifying");
         let started = Instant::now();
         let input_check = check(&self.client, &input.pairs).await?;
@@ -284,10 +300,13 @@ impl Demo<'_> {
         let rejected_check = check(&self.client, &written.rejected).await?;
         // the extra key is key=10
         self.summary.acknowledged = (input.pairs.len() + written.acknowledged.len()) as u64 + 1;
-        self.summary.lost =
-            input_check.mismatches() + acked_check.mismatches() + u64::from(self.summary.key.as_deref() != Some("10"));
+        let marker_check = check(&self.client, &[("key".into(), "10".into())]).await?;
+        // The second verification must not erase a failure of the first.
+        let lost = input_check.mismatches() + acked_check.mismatches() + marker_check.mismatches();
+        self.summary.lost = self.summary.lost.max(lost);
         self.summary.unknown = written.unknown.len() as u64;
-        self.summary.rejected_applied = rejected_check.matching + rejected_check.different;
+        self.summary.rejected_applied =
+            self.summary.rejected_applied.max(rejected_check.matching + rejected_check.different);
         let acknowledged = kvbench::thousands(self.summary.acknowledged as f64);
         let elapsed = started.elapsed().as_secs_f64();
         let others = match (written.unknown.len(), written.rejected.len()) {
@@ -299,15 +318,14 @@ impl Demo<'_> {
                 )
             }
         };
-        if self.summary.lost == 0 {
+        if lost == 0 {
             self.progress.step_ok(
                 "verified",
                 &format!("{acknowledged} acknowledged keys in {elapsed:.1} s: none lost; {others}"),
             );
         } else {
             let message = format!(
-                "{} of {acknowledged} acknowledged keys are LOST: input {input_check:?}, writes {acked_check:?}",
-                self.summary.lost
+                "{lost} of {acknowledged} acknowledged keys are LOST: input {input_check:?}, writes {acked_check:?}"
             );
             self.progress.step_failed("verified", &message);
         }
@@ -320,20 +338,20 @@ impl Demo<'_> {
 
     async fn restart_victim(&mut self) -> anyhow::Result<()> {
         self.progress.set_status("restarting the node");
-        let victim = self.summary.killed_node;
+        let victim = NodeId(self.summary.killed_node);
         let elapsed = self.restart(victim).await?;
-        self.summary.catch_up_ms = (elapsed.as_secs_f64() * 10_000.0).round() / 10.0;
+        self.summary.catch_up_ms = millis(elapsed);
         self.progress.step_ok("restarted", &format!("node {victim} caught up in {:.1} s", elapsed.as_secs_f64()));
         Ok(())
     }
 
     /// Restarts a killed node and waits until it has applied all committed entries. Returns the time that this took.
-    pub(super) async fn restart(&mut self, victim: u32) -> anyhow::Result<Duration> {
+    pub(super) async fn restart(&mut self, victim: NodeId) -> anyhow::Result<Duration> {
         let restarted = Instant::now();
-        self.cluster.launch(victim)?;
+        self.cluster.launch(self.port(victim)?)?;
         loop {
             self.cluster.check_alive()?;
-            match self.apply_lag(victim).await {
+            match self.apply_lag(victim.0).await {
                 Ok(0) => return Ok(restarted.elapsed()),
                 lag if restarted.elapsed() > CATCH_UP_TIMEOUT => {
                     bail!("node {victim} did not catch up within {CATCH_UP_TIMEOUT:?}; lag in entries: {lag:?}");

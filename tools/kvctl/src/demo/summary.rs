@@ -20,7 +20,7 @@ pub struct Summary {
     pub input_keys: u64,
     /// Input keys that did not read back correctly before the kill.
     pub input_mismatches: u64,
-    /// Keys whose write was acknowledged: the input, and the keys written around the kill.
+    /// Keys whose write was acknowledged: the input, and the keys written during the failures and moves.
     pub acknowledged: u64,
     /// Acknowledged keys that were absent, different or unreadable at the end.
     pub lost: u64,
@@ -38,8 +38,20 @@ pub struct Summary {
     pub key: Option<String>,
     /// Time from the restart of the killed node until it had applied all committed entries.
     pub catch_up_ms: f64,
-    /// Nodes that did not exit cleanly on SIGTERM.
-    pub unclean_exits: Vec<u32>,
+    /// The node that was added.
+    pub added_node: u32,
+    /// Replicas of data shards that moved to the added node.
+    pub moved_replicas: usize,
+    /// Time from the start of the added node until the cluster was at rest.
+    pub grow_ms: f64,
+    /// The node that was destroyed.
+    pub destroyed_node: u32,
+    /// Replicas of data shards that were destroyed with it.
+    pub rebuilt_replicas: usize,
+    /// Time from its destruction until every shard had all its replicas again.
+    pub heal_ms: f64,
+    /// The ports of the nodes that did not exit cleanly on SIGTERM.
+    pub unclean_exits: Vec<u16>,
     /// Benchmark reads that found a loaded key absent, or found another key's value.
     pub bench_mismatches: u64,
     /// Throughput and latency from the short benchmark.
@@ -61,6 +73,11 @@ pub struct FailoverTimes {
     pub unrecovered: Vec<String>,
 }
 
+/// Converts a duration to milliseconds, with one decimal.
+pub fn millis(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 10_000.0).round() / 10.0
+}
+
 impl FailoverTimes {
     /// Summarizes per-shard times. `None` marks a shard that did not recover.
     pub fn new(times: impl IntoIterator<Item = (String, Option<Duration>)>) -> FailoverTimes {
@@ -68,7 +85,7 @@ impl FailoverTimes {
         for (shard, time) in times {
             match time {
                 Some(time) => {
-                    failover.shards.insert(shard, (time.as_secs_f64() * 10_000.0).round() / 10.0);
+                    failover.shards.insert(shard, millis(time));
                 }
                 None => failover.unrecovered.push(shard),
             }
@@ -118,7 +135,7 @@ impl Summary {
             problems.push(format!("`key` holds {:?} instead of 10", self.key));
         }
         if !self.unclean_exits.is_empty() {
-            problems.push(format!("nodes {:?} did not exit cleanly", self.unclean_exits));
+            problems.push(format!("the nodes on ports {:?} did not exit cleanly", self.unclean_exits));
         }
         format!("  FAILED: {}. Total time: {seconds:.1} s.", problems.join("; "))
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -37,11 +38,22 @@ pub struct WriteOutcomes {
     pub rejected: Vec<Pair>,
 }
 
+impl WriteOutcomes {
+    /// Adds the writes of `other`.
+    pub fn extend(&mut self, other: WriteOutcomes) {
+        self.acknowledged.extend(other.acknowledged);
+        self.unknown.extend(other.unknown);
+        self.rejected.extend(other.rejected);
+    }
+}
+
 impl Writers {
-    /// Starts the writer tasks.
-    pub fn start(client: &Client) -> Writers {
+    /// Starts the writer tasks. Their keys begin with `prefix`, and each task waits for `pause` between its calls.
+    pub fn start(client: &Client, prefix: &str, pause: Duration) -> Writers {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let start = |caller| tokio::spawn(write(client.clone(), caller, stop.clone(), acknowledged.clone()));
+        let start = |caller| {
+            tokio::spawn(write(client.clone(), format!("{prefix}/{caller}"), pause, stop.clone(), acknowledged.clone()))
+        };
         let tasks = (0..CALLERS).map(start).collect();
         Writers { stop, acknowledged, tasks }
     }
@@ -56,23 +68,26 @@ impl Writers {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = WriteOutcomes::default();
         for caller in self.tasks {
-            let written = caller.await.context("a writer task panicked")?;
-            all.acknowledged.extend(written.acknowledged);
-            all.unknown.extend(written.unknown);
-            all.rejected.extend(written.rejected);
+            all.extend(caller.await.context("a writer task panicked")?);
         }
         Ok(all)
     }
 }
 
-async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicU64>) -> WriteOutcomes {
+async fn write(
+    client: Client,
+    caller: String,
+    pause: Duration,
+    stop: Arc<AtomicBool>,
+    acknowledged: Arc<AtomicU64>,
+) -> WriteOutcomes {
     let mut written = WriteOutcomes::default();
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) && written.acknowledged.len() < RECORDED_KEYS_MAX {
         let mut pairs = Vec::with_capacity(BATCH);
         for _ in 0..BATCH {
             number += 1;
-            let key = format!("write/{caller}/{number}");
+            let key = format!("{caller}/{number}");
             let value = format!(
                 "caller {caller} wrote this as number {number}, {}",
                 number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -89,6 +104,9 @@ async fn write(client: Client, caller: usize, stop: Arc<AtomicBool>, acknowledge
             }
         }
         acknowledged.fetch_add((written.acknowledged.len() - before) as u64, Ordering::Relaxed);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
     written
 }

@@ -1,34 +1,20 @@
-//! `kvctl node list`: merges the gossip views of all nodes that answer into one row per node.
+//! `kvctl node list`: merges the cluster map and the gossip views of all nodes that answer into one row per node.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use comfy_table::{Table, TableStyle};
-use ringkv::ClusterMap;
-use ringkv_wire::ring::topology::NodeInfo;
+use comfy_table::Table;
+use ringkv::{ClusterMap, NodeId, ShardId};
+use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 use serde::{Deserialize, Serialize};
 
+use super::{label, replica_count};
 use crate::ClusterArgs;
-use crate::kv::connect;
-use crate::status::{self, Replies};
-
-#[derive(Debug, clap::Subcommand)]
-pub enum NodeCommand {
-    /// List the nodes with their gossip state and phi, as the other nodes see them.
-    ///
-    /// Exit code: 0 if every node answers, has no failed store and is alive in every view, 1 if not, 2 if the cluster
-    /// cannot be reached.
-    List {
-        #[command(flatten)]
-        cluster: ClusterArgs,
-        /// Print JSON instead of tables, including the counters.
-        #[arg(long)]
-        json: bool,
-        /// Also show each node's gossip counters, such as its dropped datagrams.
-        #[arg(long)]
-        counters: bool,
-    },
-}
+use crate::admin::Admin;
+use crate::output::{or_dash, print_result, table};
+use crate::status::health::Health;
+use crate::status::notes::node_note;
+use crate::status::{Replies, Survey};
 
 /// The `gossip` field of a store's report.
 #[derive(Debug, Default, Deserialize)]
@@ -62,10 +48,17 @@ enum State {
 #[derive(Debug, Serialize)]
 struct Row {
     node: u32,
+    name: String,
     address: String,
+    map_state: String,
     rack: String,
+    weight: u16,
     stores: u16,
+    /// The replicas of data shards, including those that are joining or leaving.
     replicas: usize,
+    leaders: usize,
+    /// Whether the node has a replica of the meta group.
+    meta: bool,
     answers: bool,
     state: State,
     views: BTreeMap<State, usize>,
@@ -73,6 +66,7 @@ struct Row {
     boot: Option<u32>,
     failed_stores: Vec<u16>,
     problems: Vec<String>,
+    note: Option<String>,
     counters: BTreeMap<String, u64>,
 }
 
@@ -86,7 +80,7 @@ fn views(replies: &Replies) -> BTreeMap<u32, View> {
     views
 }
 
-fn row(map: &ClusterMap, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Row {
+fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Row {
     let (node, is_alone) = (info.id.0, map.nodes.len() == 1);
     let own = all_views.get(&node);
     let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
@@ -101,6 +95,10 @@ fn row(map: &ClusterMap, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Ro
 
     let mut problems = Vec::new();
     match own.map(|view| &view.stopped) {
+        None if replica_count(map, info.id) == 0 => {}
+        None if matches!(info.state, NodeState::Dead | NodeState::Replaced) => {
+            problems.push(format!("is {}, and its replicas are not rebuilt yet; see `kvctl moves`", info.state));
+        }
         None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),
         Some(Some(reason)) if !is_alone => problems.push(format!("does not gossip: {reason}")),
         Some(_) if state != State::Alive || views.len() > 1 => {
@@ -108,15 +106,22 @@ fn row(map: &ClusterMap, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Ro
         }
         Some(_) => {}
     }
-    if !failed_stores.is_empty() {
+    if own.is_some() && !failed_stores.is_empty() {
         problems.push(format!("has the failed stores {failed_stores:?}; see its log and check its disk"));
     }
+    let meta = map.shard(ShardId::META).into_iter().flat_map(|shard| shard.stores());
+    let meta_replicas = meta.filter(|store| store.node == info.id).count();
     Row {
         node,
+        name: info.name.clone(),
         address: info.address.to_string(),
+        map_state: info.state.to_string(),
         rack: info.rack.clone(),
+        weight: info.weight,
         stores: info.stores,
-        replicas: map.shards.iter().flat_map(|shard| &shard.replicas).filter(|store| store.node == info.id).count(),
+        replicas: replica_count(map, info.id) - meta_replicas,
+        leaders: health.shards.iter().filter_map(|shard| shard.leader).filter(|store| store.node == info.id).count(),
+        meta: meta_replicas > 0,
         answers: own.is_some(),
         state,
         views,
@@ -125,26 +130,27 @@ fn row(map: &ClusterMap, info: &NodeInfo, all_views: &BTreeMap<u32, View>) -> Ro
         boot: newest.map(|seen| seen.boot).filter(|boot| *boot > 0),
         failed_stores,
         problems,
+        note: node_note(map, info, own.is_some()),
         counters: own.map(|view| view.counters.clone()).unwrap_or_default(),
     }
 }
 
-fn or_dash(text: Option<impl ToString>) -> String {
-    text.map_or_else(|| "-".to_owned(), |text| text.to_string())
-}
-
 fn nodes_table(rows: &[Row]) -> Table {
-    let mut table = Table::new();
-    let header = ["node", "address", "rack", "stores", "replicas", "state", "seen so by", "phi", "boot"];
-    table.load_style(TableStyle::new()).set_header(header);
+    let columns = "node,name,address,state,rack,weight,stores,replicas,leaders,meta,gossip,seen so by,phi,boot";
+    let mut table = table(columns.split(','));
     for row in rows {
         let all: usize = row.views.values().sum();
         table.add_row([
-            format!("n{}", row.node),
+            NodeId(row.node).to_string(),
+            or_dash(Some(&row.name).filter(|name| **name != row.address)),
             row.address.clone(),
+            row.map_state.clone(),
             or_dash(Some(&row.rack).filter(|rack| !rack.is_empty())),
+            row.weight.to_string(),
             row.stores.to_string(),
             row.replicas.to_string(),
+            row.leaders.to_string(),
+            or_dash(row.meta.then_some("yes")),
             format!("{:?}", row.state).to_lowercase(),
             or_dash(row.views.get(&row.state).map(|count| format!("{count} of {all}"))),
             or_dash(row.phi.map(|phi| format!("{phi:.1}"))),
@@ -155,9 +161,7 @@ fn nodes_table(rows: &[Row]) -> Table {
 }
 
 fn counters_table(rows: &[Row]) -> Table {
-    let mut table = Table::new();
-    let header = std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| format!("n{}", row.node)));
-    table.load_style(TableStyle::new()).set_header(header);
+    let mut table = table(std::iter::once("counter".to_owned()).chain(rows.iter().map(|row| format!("n{}", row.node))));
     let names: std::collections::BTreeSet<_> = rows.iter().flat_map(|row| row.counters.keys()).collect();
     for name in names {
         table.add_row(std::iter::once(name.clone()).chain(rows.iter().map(|row| or_dash(row.counters.get(name)))));
@@ -165,37 +169,31 @@ fn counters_table(rows: &[Row]) -> Table {
     table
 }
 
-/// Runs `kvctl node`.
-pub async fn run(NodeCommand::List { cluster, json, counters }: NodeCommand) -> anyhow::Result<ExitCode> {
-    let client = connect(&cluster).await?;
-    let map = client.map().await?;
-    let views = views(&status::fetch_all(&client, status::stores(&map)).await);
-    let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, info, &views)).collect();
-    let problems = rows.iter().flat_map(|row| row.problems.iter().map(|problem| format!("n{} {problem}", row.node)));
-    let problems: Vec<String> = problems.collect();
-    let mut parts = Vec::new();
-    if json {
-        parts.push(format!("{:#}", serde_json::json!({ "nodes": rows })));
-    } else {
-        parts.push(nodes_table(&rows).trim_fmt());
-        parts.extend((!problems.is_empty()).then(|| problems.join("\n")));
-        parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
+/// Runs `kvctl node list`.
+pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode> {
+    let Survey { map, replies, health } = Survey::take(&Admin::connect(args).await?).await;
+    let views = views(&replies);
+    let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect();
+    let mut remarks = Vec::new();
+    for (info, row) in map.nodes.iter().zip(&rows) {
+        remarks.extend(row.problems.iter().map(|problem| format!("{} {problem}", label(info))).chain(row.note.clone()));
     }
-    // A closed pipe must not turn the exit code into 0.
-    crate::print_best_effort(parts.join("\n\n"));
-    Ok(ExitCode::from(u8::from(!problems.is_empty())))
+    let mut parts = vec![nodes_table(&rows).trim_fmt()];
+    parts.extend((!remarks.is_empty()).then(|| remarks.join("\n")));
+    parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
+    print_result(args, serde_json::json!({"epoch": map.epoch, "nodes": rows}), parts.join("\n\n"));
+    Ok(ExitCode::from(u8::from(rows.iter().any(|row| !row.problems.is_empty()))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::State::{Alive, Down};
     use super::*;
-    use ringkv_wire::ids::{ClusterId, NodeId};
-    use ringkv_wire::ring::topology::Member;
+    use ringkv_wire::ids::ClusterId;
 
     /// Merges the views of a cluster in which node `i + 1` sees node `j + 1` as `states[i][j]`.
     fn merge(states: &[&[State]]) -> Vec<Row> {
-        let member = |id| Member::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1);
+        let member = |id| NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), 1);
         let members: Vec<_> = (1..=states.len() as u32).map(member).collect();
         let map = ClusterMap::from_members(ClusterId([1; 16]), &members, &[], &[]);
         let seen = |(node, &state): (u32, &State)| {
@@ -204,7 +202,8 @@ mod tests {
         };
         let view = |states: &&[State]| View { nodes: (1..).zip(*states).map(seen).collect(), ..View::default() };
         let views = (1..).zip(states.iter().map(view)).collect();
-        map.nodes.iter().map(|info| row(&map, info, &views)).collect()
+        let health = crate::status::health::assess(&map, &Replies::new());
+        map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect()
     }
 
     #[test]

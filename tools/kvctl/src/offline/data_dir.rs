@@ -12,13 +12,13 @@ use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{Incarnation, StoreId};
 use serde::Deserialize;
 
-/// Newest supported version of the `identity` file (`storage/FORMAT.md` §4).
-const IDENTITY_VERSION: i64 = 2;
+/// The supported version of the `identity` file (`storage/FORMAT.md` §4).
+const IDENTITY_VERSION: i64 = 3;
 
 /// Arguments that select a store.
 #[derive(Debug, Clone, Args)]
 pub struct StoreArgs {
-    /// The store's directory, e.g. `data/store-0000`. Its node must be stopped.
+    /// The store's directory, e.g. `data/store-0000`, or `data/store-0000.57` after a reset. Its node must be stopped.
     #[arg(value_name = "STORE_DIR")]
     path: PathBuf,
     /// Node ID [default: from the data directory's `identity` file].
@@ -48,13 +48,13 @@ pub struct StoreDir {
 /// The fields of the `identity` file that these tools need.
 #[derive(Deserialize)]
 struct Identity {
-    node: u32,
+    /// `None` until the node has founded or joined a cluster.
+    node: Option<u32>,
     incarnation: String,
-    #[serde(rename = "made")]
     initialized: bool,
 }
 
-/// Parsed before [`Identity`], because a newer version may have different fields.
+/// Parsed before [`Identity`], because another version may have different fields.
 #[derive(Deserialize)]
 struct VersionOnly {
     version: i64,
@@ -84,22 +84,27 @@ impl StoreDir {
         if canonical.join("identity").exists() {
             bail!("{} is a data directory; pass one of its stores, e.g. store-0000", path.display());
         }
+        if !canonical.is_dir() || canonical.extension().is_some_and(|extension| extension == "reset") {
+            bail!("{} is not a store directory; pass store-NNNN, or store-NNNN.EPOCH after a reset", path.display());
+        }
         let data = canonical.parent().context("the file system root is not a store directory")?;
         let lock = lock_data_dir(data, mode)?;
         let identity = read_identity(data)?;
         let missing = |field: &str| {
             format!(
-                "cannot determine {field}: {} has no identity file; pass --node, --store and --incarnation",
+                "cannot determine {field}: {} has no identity file that states it; pass --node, --store and --incarnation",
                 data.display()
             )
         };
-        let node =
-            args.node.or(identity.as_ref().map(|identity| identity.node)).with_context(|| missing("the node ID"))?;
-        let from_name = canonical.file_name().and_then(|name| name.to_str()?.strip_prefix("store-")?.parse().ok());
+        let node = args
+            .node
+            .or(identity.as_ref().and_then(|identity| identity.node))
+            .with_context(|| missing("the node ID"))?;
+        let from_name = canonical.file_name().and_then(|name| store_number(name.to_str()?));
         let store = args
             .store
             .or(from_name)
-            .with_context(|| format!("{}: name is not store-NNNN; pass --store", path.display()))?;
+            .with_context(|| format!("{}: name is not store-NNNN or store-NNNN.EPOCH; pass --store", path.display()))?;
         let recorded = identity.as_ref().map(|identity| parse_incarnation(&identity.incarnation));
         let recorded = recorded
             .transpose()
@@ -147,6 +152,13 @@ pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>
     }
 }
 
+/// Returns the store's number if `name` is that of a store directory: `store-NNNN`, or `store-NNNN.EPOCH`.
+pub fn store_number(name: &str) -> Option<u16> {
+    let rest = name.strip_prefix("store-")?;
+    let (number, epoch) = rest.split_once('.').unwrap_or((rest, "0"));
+    epoch.parse::<u64>().ok().and(number.parse().ok())
+}
+
 fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
     let path = data.join("identity");
     let text = match std::fs::read_to_string(&path) {
@@ -154,9 +166,11 @@ fn read_identity(data: &Path) -> anyhow::Result<Option<Identity>> {
         text => text.with_context(|| path.display().to_string())?,
     };
     let first: VersionOnly = toml::from_str(&text).with_context(|| path.display().to_string())?;
-    if first.version > IDENTITY_VERSION {
+    if first.version != IDENTITY_VERSION {
         let (path, got) = (path.display(), first.version);
-        bail!("{path}: format version {got} is newer than the supported {IDENTITY_VERSION}; use a newer kvctl");
+        bail!(
+            "{path}: format version {got} is not the supported {IDENTITY_VERSION}; use the kvctl of the node's build"
+        );
     }
     toml::from_str(&text).map(Some).with_context(|| path.display().to_string())
 }

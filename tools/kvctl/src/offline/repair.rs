@@ -40,7 +40,7 @@ use assess::{TableHealth, TreeAssessment};
 /// Arguments of `kvctl repair`.
 #[derive(Debug, Args)]
 pub struct RepairArgs {
-    /// The store's directory, e.g. `data/store-0000`. Its node must be stopped.
+    /// The store's directory, e.g. `data/store-0000`, or `data/store-0000.57` after a reset. Its node must be stopped.
     #[arg(long, value_name = "STORE_DIR")]
     store: PathBuf,
     /// Rebuild corrupt trees from their readable blocks. Without this flag, no file is changed.

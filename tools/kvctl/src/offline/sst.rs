@@ -121,7 +121,7 @@ fn stores_in(data: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut stores = Vec::new();
     for entry in std::fs::read_dir(data).with_context(|| data.display().to_string())? {
         let path = entry?.path();
-        let named = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store-"));
+        let named = path.file_name().and_then(|name| data_dir::store_number(name.to_str()?)).is_some();
         stores.extend(named.then_some(path));
     }
     stores.sort();

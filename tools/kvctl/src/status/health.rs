@@ -1,16 +1,18 @@
 //! The health assessment: a pure function of the cluster map and the stores' reports.
 //!
 //! A replica's own claim to lead proves nothing, because a deposed leader keeps its role until it learns of the next
-//! term. A shard is therefore available only if a majority of its replicas follows the leader of its newest term.
+//! term. A shard is therefore available only if the leader of its newest term is followed by a quorum of that
+//! leader's Raft configuration. The map only says which replicas exist, and how many the shard should have.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv::{ClusterMap, ShardId, StoreId};
-use ringkv_wire::ring::topology::ShardInfo;
+use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use serde::Serialize;
 
 use super::cause::Cause;
-use super::{FollowerStatus, Replies, ShardStatus, StoreStatus, stores};
+use super::{FollowerStatus, Replies, ShardStatus};
+use crate::node::replica_count;
 
 /// A follower that has not answered its leader for this long is disconnected. It has missed dozens of heartbeats.
 const SILENT_MS_MAX: u64 = 1_000;
@@ -24,7 +26,7 @@ const LAG_MS_MAX: u64 = 2_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardState {
-    /// The shard serves reads and writes, and all of its replicas are intact and up to date.
+    /// The shard serves reads and writes, and has as many intact and up-to-date voters as its pool needs.
     Available,
     /// The shard serves reads and writes, but tolerates fewer failures than it should.
     UnderReplicated,
@@ -40,16 +42,18 @@ pub enum ShardState {
 pub enum Verdict {
     /// There is no problem.
     Healthy = 0,
-    /// Every shard serves reads and writes, but a replica or a store has a problem.
+    /// Every data shard serves reads and writes, but a replica, a store or the meta group has a problem.
     Degraded = 1,
-    /// A shard is unavailable or refuses writes.
+    /// A data shard is unavailable or refuses writes.
     Failing = 3,
 }
 
 /// The result of [`assess`].
 #[derive(Debug)]
 pub struct Health {
-    /// Every shard, in the order of the map.
+    /// The meta group.
+    pub meta: Option<ShardHealth>,
+    /// Every data shard, in the order of the map.
     pub shards: Vec<ShardHealth>,
     /// The problems, grouped by cause.
     pub problems: BTreeMap<Cause, Problem>,
@@ -70,6 +74,7 @@ pub struct ShardHealth {
 #[derive(Debug)]
 pub struct ReplicaHealth {
     pub store: StoreId,
+    pub role: ReplicaRole,
     /// Entries that the leader has committed and this replica has not applied. `None` without both reports.
     pub lag_entries: Option<u64>,
     /// The replica's most serious problem.
@@ -95,7 +100,12 @@ impl Health {
         }
     }
 
-    /// Returns the shards that are in `state`.
+    /// Returns the meta group and the data shards.
+    pub fn groups(&self) -> impl Iterator<Item = &ShardHealth> {
+        self.meta.iter().chain(&self.shards)
+    }
+
+    /// Returns the data shards that are in `state`.
     pub fn shards_in(&self, state: ShardState) -> impl Iterator<Item = ShardId> {
         self.shards.iter().filter(move |shard| shard.state == state).map(|shard| shard.id)
     }
@@ -104,79 +114,112 @@ impl Health {
 /// Assesses every shard and store of `map`. A store that is missing from `replies` counts as not answering.
 pub fn assess(map: &ClusterMap, replies: &Replies) -> Health {
     let mut problems: BTreeMap<Cause, Problem> = BTreeMap::new();
-    let settings = format!("{:016x}", map.settings_digest());
-    for store in stores(map) {
-        let status = replies.get(&store).and_then(|reply| reply.as_ref().ok());
-        if status.is_some_and(|status| status.settings != settings) {
-            problems.entry(Cause::OtherSettings).or_default().stores.insert(store);
-        }
-        if let Some(cause) = store_problem(status) {
+    let nodes = map.nodes.iter().filter(|node| answers(node, replies) || replica_count(map, node.id) > 0);
+    for store in nodes.flat_map(NodeInfo::store_ids) {
+        if let Some(cause) = store_problem(map, store, replies) {
             let problem = problems.entry(cause).or_default();
             problem.stores.insert(store);
             let detail = replies.get(&store).and_then(|reply| reply.as_ref().map_or_else(Some, |s| s.failed.as_ref()));
             problem.details.extend(detail.map(|detail| format!("{store}: {detail}")));
         }
     }
-    let shards = map.shards.iter().map(|shard| assess_shard(shard, replies, &mut problems)).collect();
-    Health { shards, problems }
+    let groups = map.shards.iter().map(|shard| assess_shard(map, shard, replies, &mut problems));
+    let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
+    Health { meta: meta.pop(), shards, problems }
+}
+
+/// Returns whether any store of `node` has answered.
+pub fn answers(node: &NodeInfo, replies: &Replies) -> bool {
+    node.store_ids().any(|store| replies.get(&store).is_some_and(Result::is_ok))
 }
 
 /// Returns the problem that affects all replicas of a store, if there is one.
-pub fn store_problem(status: Option<&StoreStatus>) -> Option<Cause> {
-    match status {
-        None => Some(Cause::NoAnswer),
-        Some(status) if status.failed.is_some() => Some(Cause::Failed),
-        Some(status) if !status.admitted => Some(Cause::NotAdmitted),
-        Some(status) => status.disk_full.then_some(Cause::DiskFull),
+pub fn store_problem(map: &ClusterMap, store: StoreId, replies: &Replies) -> Option<Cause> {
+    match replies.get(&store) {
+        Some(Ok(status)) if status.awaiting_reset => Some(Cause::AwaitingReset),
+        Some(Ok(status)) if status.failed.is_some() => Some(Cause::Failed),
+        Some(Ok(status)) => status.disk_full.then_some(Cause::DiskFull),
+        _ => Some(match map.node(store.node).map(|node| node.state) {
+            Some(NodeState::Dead) => Cause::Dead,
+            Some(NodeState::Replaced) => Cause::Replaced,
+            _ => Cause::NoAnswer,
+        }),
     }
 }
 
-fn assess_shard(shard: &ShardInfo, replies: &Replies, problems: &mut BTreeMap<Cause, Problem>) -> ShardHealth {
-    let name = shard.id.to_string();
-    let replicas: Vec<Replica<'_>> = shard.replicas.iter().map(|&store| Replica::find(store, &name, replies)).collect();
-    let majority = replicas.len() / 2 + 1;
+fn assess_shard(
+    map: &ClusterMap,
+    shard: &ShardInfo,
+    replies: &Replies,
+    problems: &mut BTreeMap<Cause, Problem>,
+) -> ShardHealth {
+    let replicas: Vec<_> = shard.replicas.iter().map(|info| Replica::find(map, shard, info, replies)).collect();
     let claims = replicas.iter().filter_map(|replica| Some(Leader { replica, status: replica.running()? }));
     let claimant = claims.filter(|claim| claim.status.role == "leader").max_by_key(|claim| claim.status.term);
-    let leader = claimant.filter(|leader| replicas.iter().filter(|r| leader.is_followed_by(r)).count() >= majority);
+    let leader = claimant.filter(|leader| is_quorum(leader.status, &replicas, |r| leader.is_followed_by(r)));
+    let configured = replicas.iter().filter_map(Replica::running).filter(|status| !status.voters.is_empty());
+    let config = claimant.map(|claim| claim.status).or(configured.max_by_key(|status| (status.term, status.last)));
 
-    let (state, cause) = match leader {
-        Some(leader) => serving_state(leader, &replicas, majority),
-        None if claimant.is_some() => (ShardState::Unavailable, Some(Cause::NoQuorum)),
-        None if replicas.iter().filter_map(Replica::running).count() < majority => {
-            (ShardState::Unavailable, Some(Cause::NoQuorum))
+    let (state, mut cause) = match (leader, claimant, config) {
+        (Some(leader), ..) => serving_state(leader, &replicas),
+        (_, None, Some(config)) if is_quorum(config, &replicas, |replica| replica.running().is_some()) => {
+            (ShardState::Unavailable, Some(Cause::NoLeader))
         }
-        None => (ShardState::Unavailable, Some(Cause::NoLeader)),
+        _ => (ShardState::Unavailable, Some(Cause::NoQuorum)),
     };
-    if let Some(cause) = cause {
-        problems.entry(cause).or_default().shards.insert(shard.id);
-    }
     let mut health = ShardHealth { id: shard.id, state, leader: leader.map(|l| l.replica.id), replicas: Vec::new() };
+    let mut intact_voters = 0;
     for replica in &replicas {
-        let cause = replica.own_problem().or_else(|| leader?.replication_problem(replica));
+        // A replica that a move is still filling, or has taken out of the group, is expected to be absent or behind.
+        let votes = config.is_some_and(|config| replica.is_voter(config) || replica.is_outgoing(config));
+        let cause = match votes || replica.role == ReplicaRole::Staying {
+            true => replica.own_problem().or_else(|| leader?.replication_problem(replica)),
+            false => replica.outage,
+        };
+        intact_voters += usize::from(votes && cause.is_none());
         if let Some(cause) = cause {
-            health.state = health.state.max(ShardState::UnderReplicated);
             let problem = problems.entry(cause).or_default();
             problem.stores.insert(replica.id);
             problem.shards.insert(shard.id);
             let detail = replica.status.and_then(|status| status.corruption.as_ref());
-            problem.details.extend(detail.map(|detail| format!("{}, shard {name}: {detail}", replica.id)));
+            problem.details.extend(detail.map(|detail| format!("{}, shard {}: {detail}", replica.id, shard.id)));
         }
         let lag_entries = leader.and_then(|leader| leader.lag_entries(replica));
-        health.replicas.push(ReplicaHealth { store: replica.id, lag_entries, problem: cause });
+        health.replicas.push(ReplicaHealth { store: replica.id, role: replica.role, lag_entries, problem: cause });
+    }
+    let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
+    if state == ShardState::Available && intact_voters < wanted.into() {
+        health.state = ShardState::UnderReplicated;
+        cause = health.replicas.iter().all(|replica| replica.problem.is_none()).then_some(Cause::TooFewReplicas);
+    }
+    if shard.id == ShardId::META && state > ShardState::UnderReplicated {
+        cause = Some(Cause::NoMetaQuorum);
+    }
+    if let Some(cause) = cause {
+        problems.entry(cause).or_default().shards.insert(shard.id);
     }
     health
 }
 
+/// Returns whether the replicas that satisfy `counts` are a quorum of the configuration that `config` reports. A joint
+/// configuration needs a majority of both voter sets.
+fn is_quorum(config: &ShardStatus, replicas: &[Replica<'_>], counts: impl Fn(&Replica<'_>) -> bool) -> bool {
+    let counted = || replicas.iter().filter(|replica| counts(replica));
+    let incoming = counted().filter(|replica| replica.is_voter(config)).count();
+    let outgoing = counted().filter(|replica| replica.is_outgoing(config)).count();
+    incoming > config.voters.len() / 2 && (config.outgoing.is_empty() || outgoing > config.outgoing.len() / 2)
+}
+
 /// Returns the state of a shard whose leader has a quorum, and the cause if no single replica explains that state.
-fn serving_state(leader: Leader<'_>, replicas: &[Replica<'_>], majority: usize) -> (ShardState, Option<Cause>) {
+fn serving_state(leader: Leader<'_>, replicas: &[Replica<'_>]) -> (ShardState, Option<Cause>) {
     let is_corrupt = |replica: &Replica<'_>| replica.status.is_some_and(|status| status.corruption.is_some());
-    let followers = || replicas.iter().filter(|replica| leader.is_followed_by(replica));
-    if followers().all(is_corrupt) {
+    let votes = |replica: &Replica<'_>| replica.is_voter(leader.status) || replica.is_outgoing(leader.status);
+    let can_append = |replica: &Replica<'_>| leader.is_followed_by(replica) && !replica.is_disk_full();
+    if replicas.iter().filter(|replica| votes(replica) && leader.is_followed_by(replica)).all(is_corrupt) {
         (ShardState::Unavailable, Some(Cause::NoIntactReplica))
     } else if leader.status.rebuilding {
         (ShardState::Unavailable, None)
-    } else if leader.replica.is_disk_full() || followers().filter(|replica| !replica.is_disk_full()).count() < majority
-    {
+    } else if leader.replica.is_disk_full() || !is_quorum(leader.status, replicas, can_append) {
         (ShardState::RefusingWrites, None)
     } else {
         (ShardState::Available, None)
@@ -186,30 +229,57 @@ fn serving_state(leader: Leader<'_>, replicas: &[Replica<'_>], majority: usize) 
 /// One replica in the map, with the reports that concern it.
 struct Replica<'a> {
     id: StoreId,
-    /// `None` if the store did not answer.
-    store: Option<&'a StoreStatus>,
-    /// `None` if the store did not answer, or does not host the shard.
+    /// The store's ID as the reports write it.
+    name: String,
+    role: ReplicaRole,
+    /// Whether the map also lists a lost replica on the same store. The reports name both alike.
+    replaces_lost: bool,
+    /// The loss of the replica, or the problem of its whole store.
+    outage: Option<Cause>,
+    /// `None` if the store did not answer, or does not host the replica.
     status: Option<&'a ShardStatus>,
 }
 
 impl<'a> Replica<'a> {
-    fn find(id: StoreId, shard: &str, replies: &'a Replies) -> Replica<'a> {
-        let store = replies.get(&id).and_then(|reply| reply.as_ref().ok());
-        Replica { id, store, status: store.and_then(|store| store.shards.iter().find(|status| status.shard == shard)) }
+    fn find(map: &ClusterMap, shard: &ShardInfo, info: &ReplicaInfo, replies: &'a Replies) -> Replica<'a> {
+        let (id, shard_name) = (info.store, shard.id.to_string());
+        let hosted = replies.get(&id).into_iter().flatten().flat_map(|store| &store.shards);
+        let mut hosted = hosted.filter(|status| status.shard == shard_name && status.replica == info.id.0);
+        Replica {
+            id,
+            name: id.to_string(),
+            role: info.role,
+            replaces_lost: shard.replicas.iter().any(|other| other.store == id && other.id < info.id),
+            outage: if map.is_lost(info) { Some(Cause::Lost) } else { store_problem(map, id, replies) },
+            status: hosted.next(),
+        }
     }
 
     /// Returns the replica's report if the replica takes part in Raft. A full disk does not prevent that.
     fn running(&self) -> Option<&'a ShardStatus> {
-        self.status.filter(|_| matches!(store_problem(self.store), None | Some(Cause::DiskFull)))
+        self.status.filter(|_| matches!(self.outage, None | Some(Cause::DiskFull)))
     }
 
     fn is_disk_full(&self) -> bool {
-        self.store.is_some_and(|store| store.disk_full)
+        self.outage == Some(Cause::DiskFull)
     }
 
-    /// Returns the problem that the replica's own store reveals.
+    /// Returns whether the replica is in the incoming voter set of `config`.
+    fn is_voter(&self, config: &ShardStatus) -> bool {
+        // Until a replacement on the same store has caught up, the voter of that name is the lost replica.
+        let is_promoted = || self.status.is_some_and(|own| !own.voters.is_empty());
+        let is_namesake = self.replaces_lost && (config.learners.contains(&self.name) || !is_promoted());
+        config.voters.contains(&self.name) && !is_namesake
+    }
+
+    /// Returns whether the replica is in the outgoing voter set of `config`.
+    fn is_outgoing(&self, config: &ShardStatus) -> bool {
+        config.outgoing.contains(&self.name) && !self.replaces_lost
+    }
+
+    /// Returns the problem that the map or the replica's own store reveals.
     fn own_problem(&self) -> Option<Cause> {
-        store_problem(self.store).or(match self.status {
+        self.outage.or(match self.status {
             None => Some(Cause::Missing),
             Some(status) if status.corruption.is_some() => Some(Cause::Corrupt),
             Some(status) => status.rebuilding.then_some(Cause::Rebuilding),
@@ -226,16 +296,16 @@ struct Leader<'a> {
 
 impl Leader<'_> {
     fn view_of(&self, replica: &Replica<'_>) -> Option<&FollowerStatus> {
-        let name = replica.id.to_string();
-        self.status.followers.iter().find(|follower| follower.store == name)
+        self.status.followers.iter().filter(|view| view.store == replica.name).min_by_key(|view| view.silent_ms)
     }
 
-    /// Returns whether `replica` counts toward the leader's quorum. If the replica's store did not answer, the leader's
-    /// view decides, because the store may be unreachable only from here.
+    /// Returns whether `replica` follows this leader. If the replica's store did not answer, the leader's view
+    /// decides, because the store may be unreachable only from here.
     fn is_followed_by(&self, replica: &Replica<'_>) -> bool {
         let has_contact = self.view_of(replica).is_some_and(|view| view.silent_ms <= SILENT_MS_MAX);
-        let agrees = replica.store.is_none() || replica.running().is_some_and(|own| own.term <= self.status.term);
-        replica.id == self.replica.id || (has_contact && agrees)
+        let is_silent = matches!(replica.outage, Some(Cause::NoAnswer | Cause::Dead));
+        let agrees = is_silent || replica.running().is_some_and(|own| own.term <= self.status.term);
+        std::ptr::eq(replica, self.replica) || (has_contact && agrees)
     }
 
     /// Returns the entries that `replica` has yet to receive, plus those that it has yet to apply.

@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use comfy_table::{Table, TableStyle};
+use bytesize::ByteSize;
+use comfy_table::Table;
 use ringkv::{ClusterMap, StoreId};
+use ringkv_wire::ring::topology::{self, ReplicaRole};
 use serde_json::{Value, json};
 
 use super::cause::Cause;
-use super::health::{Health, ShardState, Verdict, store_problem};
+use super::health::{Health, ShardHealth, ShardState, Verdict, answers, store_problem};
+use super::notes::notes;
 use super::{Replies, StoreStatus};
+use crate::node::replica_count;
+use crate::output::{or_dash as cell, table};
 
 /// The most stores or shards that one line names. The JSON names all.
 const NAMES_MAX: usize = 16;
@@ -29,9 +34,12 @@ fn state_label(state: ShardState) -> &'static str {
 }
 
 /// Returns the verdict, the number of shards in each state, and each problem with its remedy.
-pub fn summary(map: &ClusterMap, health: &Health) -> String {
+pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     let verdict = match health.verdict() {
         Verdict::Healthy => "HEALTHY: every shard serves reads and writes, and all replicas are up to date.",
+        Verdict::Degraded if health.problems.contains_key(&Cause::NoMetaQuorum) => {
+            "DEGRADED: every shard serves reads and writes, but the cluster cannot change or repair itself."
+        }
         Verdict::Degraded => {
             "DEGRADED: every shard serves reads and writes, but some replicas or stores need attention."
         }
@@ -43,6 +51,11 @@ pub fn summary(map: &ClusterMap, health: &Health) -> String {
         let (count, all) = (health.shards_in(state).count(), health.shards.len());
         lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
     }
+    if let Some(meta) = &health.meta {
+        let (state, stores) = (state_label(meta.state), names(meta.replicas.iter().map(|replica| replica.store)));
+        let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
+        lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
+    }
     for (cause, problem) in &health.problems {
         lines.push(format!("\n{}", cause.explain().description));
         let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards))];
@@ -50,19 +63,8 @@ pub fn summary(map: &ClusterMap, health: &Health) -> String {
         let fields = fields.into_iter().chain(details).chain([("remedy", cause.explain().remedy.to_owned())]);
         lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
     }
-    lines.extend(notes(map).iter().map(|note| format!("\nNote: {note}")));
+    lines.extend(notes(map, replies).iter().map(|note| format!("\nNote: {note}")));
     lines.join("\n")
-}
-
-/// Describes the pools with fewer replicas than configured. That is no failure: a single node would never be healthy.
-fn notes(map: &ClusterMap) -> Vec<String> {
-    let notes = map.pools.iter().filter_map(|pool| {
-        let placed = map.shards.iter().filter(|s| s.id.pool() == pool.id).map(|s| s.replicas.len()).min()?;
-        let (id, wanted) = (pool.id, usize::from(pool.replicas));
-        (placed < wanted)
-            .then(|| format!("pool {id} asks for {wanted} replicas, but the nodes can hold only {placed}."))
-    });
-    notes.collect()
 }
 
 fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
@@ -90,29 +92,54 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
             "errors": problem.details,
         })
     });
-    let shards = health.shards.iter().map(|shard| {
-        let replicas = shard.replicas.iter().map(|replica| {
-            json!({"store": replica.store.to_string(), "lag_entries": replica.lag_entries, "problem": replica.problem})
-        });
+    let nodes = map.nodes.iter().map(|node| {
         json!({
-            "shard": shard.id.to_string(),
-            "state": shard.state,
-            "leader": shard.leader.map(|leader| leader.to_string()),
-            "replicas": Value::from_iter(replicas),
+            "node": node.id,
+            "name": node.name,
+            "map_state": node.state.to_string(),
+            "answers": answers(node, replies),
+            "replicas": replica_count(map, node.id),
         })
     });
+    let moving = map.shards.iter().filter(|shard| shard.state == topology::ShardState::Moving);
     json!({
         "health": health.verdict(),
         "summary": BTreeMap::from(STATES.map(|state| (state, health.shards_in(state).count()))),
         "problems": Value::from_iter(problems),
-        "notes": notes(map),
-        "shards": Value::from_iter(shards),
+        "notes": notes(map, replies),
+        "epoch": map.epoch,
+        "moving": strings(moving.map(|shard| shard.id)),
+        "paused": map.settings.paused,
+        "nodes": Value::from_iter(nodes),
+        "meta": health.meta.as_ref().map(shard_json),
+        "shards": Value::from_iter(health.shards.iter().map(shard_json)),
         "stores": replies.values().flatten().collect::<Vec<_>>(),
     })
 }
 
-fn cell(value: Option<impl Display>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+fn shard_json(shard: &ShardHealth) -> Value {
+    let replicas = shard.replicas.iter().map(|replica| {
+        json!({
+            "store": replica.store.to_string(),
+            "move": move_label(replica.role),
+            "lag_entries": replica.lag_entries,
+            "problem": replica.problem,
+        })
+    });
+    json!({
+        "shard": shard.id.to_string(),
+        "state": shard.state,
+        "leader": shard.leader.map(|leader| leader.to_string()),
+        "replicas": Value::from_iter(replicas),
+    })
+}
+
+fn move_label(role: ReplicaRole) -> Option<&'static str> {
+    match role {
+        ReplicaRole::Staying => None,
+        ReplicaRole::Joining => Some("joining"),
+        ReplicaRole::Leaving => Some("leaving"),
+    }
 }
 
 /// The totals over one store's replicas.
@@ -124,7 +151,7 @@ struct StoreTotals {
     problems: BTreeSet<Cause>,
 }
 
-/// Builds a table with one row per store.
+/// Builds a table with one row per store. The counts leave out the meta group.
 pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Table {
     let mut totals: BTreeMap<StoreId, StoreTotals> = BTreeMap::new();
     for shard in &health.shards {
@@ -136,12 +163,10 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
             store.problems.extend(replica.problem);
         }
     }
-    let mut table = Table::new();
-    let header = ["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"];
-    table.load_style(TableStyle::new()).set_header(header);
+    let mut table = table(["store", "node address", "state", "replicas", "leaders", "writes", "max lag (entries)"]);
     for (store, reply) in replies {
         let (totals, status) = (totals.remove(store).unwrap_or_default(), reply.as_ref().ok());
-        let problem = store_problem(status).or(totals.problems.first().copied());
+        let problem = store_problem(map, *store, replies).or(totals.problems.first().copied());
         table.add_row([
             store.to_string(),
             cell(map.node(store.node).map(|node| &node.address)),
@@ -157,19 +182,18 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
 
 /// Builds a table with one row per replica.
 pub fn shards_table(health: &Health, replies: &Replies) -> Table {
-    let mut table = Table::new();
-    let header =
-        ["shard", "state", "store", "role", "term", "compacted", "applied", "commit", "last", "lag", "problem"];
-    table.load_style(TableStyle::new()).set_header(header);
-    for shard in &health.shards {
+    let columns = "shard state store move role term compacted applied commit last lag size problem";
+    let mut table = table(columns.split(' '));
+    for shard in health.groups() {
         let name = shard.id.to_string();
         for replica in &shard.replicas {
             let store = replies.get(&replica.store).and_then(|reply| reply.as_ref().ok());
             let status = store.and_then(|store| store.shards.iter().find(|status| status.shard == name));
             let mut row = vec![name.clone(), state_label(shard.state).to_owned(), replica.store.to_string()];
-            row.push(cell(status.map(|status| &status.role)));
+            row.extend([cell(move_label(replica.role)), cell(status.map(|status| &status.role))]);
             let numbers = status.map(|s| [s.term, s.compacted_index, s.applied, s.commit, s.last].map(Some));
             row.extend(numbers.unwrap_or_default().into_iter().chain([replica.lag_entries]).map(cell));
+            row.push(cell(status.map(|status| ByteSize(status.table_bytes))));
             row.push(cell(replica.problem.map(|cause| cause.explain().label)));
             table.add_row(row);
         }
@@ -190,9 +214,7 @@ pub fn metrics_table(
     metrics: impl Fn(&StoreStatus) -> BTreeMap<String, String>,
 ) -> Table {
     let stores: Vec<&StoreStatus> = replies.values().flatten().collect();
-    let mut table = Table::new();
-    let header = std::iter::once(title.to_owned()).chain(stores.iter().map(|status| status.store.clone()));
-    table.load_style(TableStyle::new()).set_header(header);
+    let mut table = table(std::iter::once(title).chain(stores.iter().map(|status| status.store.as_str())));
     let columns: Vec<BTreeMap<String, String>> = stores.iter().map(|status| metrics(status)).collect();
     let names: BTreeSet<&String> = columns.iter().flat_map(BTreeMap::keys).collect();
     for name in names {
@@ -213,7 +235,7 @@ mod tests {
         let mut scene = Scene::new(3, 3, 5);
         scene.kill(StoreId::new(2, 0));
         let health = assess(&scene.map, &scene.replies);
-        let text = summary(&scene.map, &health);
+        let text = summary(&scene.map, &health, &scene.replies);
         for part in ["FAILING", "stores  n2/0", "s1.15 and 16 more", "n2/0: timed out", "remedy  Start its node"] {
             assert!(text.contains(part), "{part}: {text}");
         }
@@ -223,12 +245,5 @@ mod tests {
         let json = json(&scene.map, &health, &scene.replies);
         assert_eq!((&json["health"], &json["summary"]["available"]), (&json!("failing"), &json!(0)));
         assert_eq!(json["problems"][0]["shards"].as_array().unwrap().len(), 32);
-    }
-
-    #[test]
-    fn a_pool_with_too_few_nodes_gets_a_note() {
-        let scene = Scene::new(1, 3, 0);
-        let text = summary(&scene.map, &assess(&scene.map, &scene.replies));
-        assert!(text.starts_with("HEALTHY") && text.contains("asks for 3 replicas"), "{text}");
     }
 }

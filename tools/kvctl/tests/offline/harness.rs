@@ -35,8 +35,8 @@ impl Fixture {
     pub fn empty() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = format!(
-            "version = 1\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
-             made = true\n",
+            "version = 3\ncluster = \"{:032x}\"\nnode = 3\nstores = 1\nincarnation = \"{INCARNATION:016x}\"\n\
+             seeded = false\ninitialized = true\nboots = 1\n",
             1
         );
         fs::write(dir.path().join("identity"), identity).unwrap();

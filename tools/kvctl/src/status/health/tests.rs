@@ -1,8 +1,10 @@
 use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated};
 use super::*;
 use ringkv::NodeId;
-use ringkv_wire::ids::ClusterId;
-use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
+use ringkv_wire::ids::{ClusterId, ReplicaId};
+use ringkv_wire::ring::topology::{PoolInfo, StoreReset};
+
+use crate::status::StoreStatus;
 
 const TERM: u64 = 5;
 const COMMIT: u64 = 100_000;
@@ -17,24 +19,26 @@ pub(crate) struct Scene {
 impl Scene {
     /// Returns a healthy cluster with one store per node, in which the first replica of each shard leads.
     pub fn new(nodes: u32, replicas: u8, shard_bits: u8) -> Scene {
+        Scene::with_pools(nodes, &[PoolInfo { id: 1, replicas, shard_bits }])
+    }
+
+    fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
         let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), 1);
         let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
-        let map =
-            ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], &[PoolInfo { id: 1, replicas, shard_bits }]);
+        let map = ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools);
         let report = |id: StoreId| StoreStatus {
             store: id.to_string(),
             node: id.node.0,
-            admitted: true,
-            settings: format!("{:016x}", map.settings_digest()),
             shards: map.shards_on(id).map(|shard| healthy_replica(shard, id)).collect(),
             ..StoreStatus::default()
         };
-        Scene { replies: stores(&map).into_iter().map(|id| (id, Ok(report(id)))).collect(), map }
+        let replies = nodes.iter().flat_map(NodeInfo::store_ids).map(|id| (id, Ok(report(id)))).collect();
+        Scene { replies, map }
     }
 
     /// Returns the store of replica number `at` of the first shard. Replica 0 leads.
     fn id(&self, at: usize) -> StoreId {
-        self.map.shards[0].replicas[at]
+        self.map.shards[0].replicas[at].store
     }
 
     fn store(&mut self, at: usize) -> &mut StoreStatus {
@@ -57,6 +61,25 @@ impl Scene {
         views.filter(|view| view.store == id.to_string()).for_each(|view| view.silent_ms = 60_000);
     }
 
+    /// Returns the names of the stores of these replicas.
+    fn names(&self, replicas: &[usize]) -> Vec<String> {
+        replicas.iter().map(|&at| self.id(at).to_string()).collect()
+    }
+
+    /// Lists a move of replica number `from` to the store `to` in the map.
+    fn start_move(&mut self, from: usize, to: StoreId) {
+        let replicas = &mut self.map.shards[0].replicas;
+        replicas[from].role = ReplicaRole::Leaving;
+        replicas.push(ReplicaInfo { store: to, id: ReplicaId(3), role: ReplicaRole::Joining });
+    }
+
+    /// Makes the store of the joining replica number `at` host it and answer the leader.
+    fn host_joining(&mut self, at: usize) {
+        self.store(at).shards = vec![ShardStatus { replica: 3, ..self.replica(1).clone() }];
+        let view = FollowerStatus { store: self.id(at).to_string(), ..self.view(1).clone() };
+        self.replica(0).followers.push(view);
+    }
+
     /// Puts follower number `at` behind its leader.
     fn lag(&mut self, at: usize, entries: u64, ms: u64) {
         self.view(at).matched = COMMIT - entries;
@@ -75,8 +98,8 @@ impl Scene {
 }
 
 fn healthy_replica(shard: &ShardInfo, id: StoreId) -> ShardStatus {
-    let leads = shard.replicas[0] == id;
-    let view = |store: &StoreId| FollowerStatus {
+    let leads = shard.replicas[0].store == id;
+    let view = |store: StoreId| FollowerStatus {
         store: store.to_string(),
         matched: COMMIT,
         silent_ms: 20,
@@ -86,12 +109,14 @@ fn healthy_replica(shard: &ShardInfo, id: StoreId) -> ShardStatus {
         shard: shard.id.to_string(),
         role: if leads { "leader" } else { "follower" }.to_owned(),
         term: TERM,
-        leader: Some(shard.replicas[0].to_string()),
+        leader: Some(shard.replicas[0].store.to_string()),
+        replica: 1,
+        voters: shard.stores().map(|store| store.to_string()).collect(),
         commit: COMMIT,
         applied: COMMIT,
         last: COMMIT,
         log_time_ms: LOG_TIME_MS,
-        followers: shard.replicas[1..].iter().filter(|_| leads).map(view).collect(),
+        followers: shard.stores().skip(1).filter(|_| leads).map(view).collect(),
         ..ShardStatus::default()
     }
 }
@@ -139,7 +164,7 @@ fn only_the_shards_of_a_dead_store_are_affected() {
     scene.kill(dead);
     let health = assess(&scene.map, &scene.replies);
     for (info, shard) in scene.map.shards.iter().zip(&health.shards) {
-        let expected = match info.replicas.iter().position(|&store| store == dead) {
+        let expected = match info.stores().position(|store| store == dead) {
             None => Available,
             Some(0) => Unavailable,
             Some(_) => UnderReplicated,
@@ -150,10 +175,10 @@ fn only_the_shards_of_a_dead_store_are_affected() {
 }
 
 #[test]
-fn a_dead_store_without_replicas_is_still_a_problem() {
+fn a_down_node_without_replicas_is_no_problem() {
     let mut scene = Scene::new(2, 1, 0);
     scene.replies.retain(|_, reply| !reply.as_ref().unwrap().shards.is_empty());
-    scene.expect(Available, Verdict::Degraded, &[Cause::NoAnswer]);
+    scene.expect(Available, Verdict::Healthy, &[]);
 }
 
 #[test]
@@ -244,21 +269,87 @@ fn full_disks_stop_writes_on_the_leader_or_on_a_majority() {
 }
 
 #[test]
-fn a_store_that_is_not_admitted_does_not_vote() {
+fn a_store_that_awaits_a_reset_does_not_vote() {
     let mut scene = one_shard();
-    scene.store(2).admitted = false;
-    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::NotAdmitted]);
-    scene.store(1).admitted = false;
-    scene.expect(Unavailable, Verdict::Failing, &[Cause::NotAdmitted, Cause::NoQuorum]);
+    scene.store(2).awaiting_reset = true;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::AwaitingReset]);
+    scene.store(1).awaiting_reset = true;
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::AwaitingReset, Cause::NoQuorum]);
 }
 
 #[test]
-fn a_store_with_other_settings_is_named() {
+fn a_silent_node_is_named_by_its_state_in_the_map() {
+    for (state, cause) in [(NodeState::Dead, Cause::Dead), (NodeState::Replaced, Cause::Replaced)] {
+        let mut scene = Scene::new(4, 3, 0);
+        let silent = scene.id(2);
+        scene.kill(silent);
+        scene.map.nodes[silent.node.0 as usize - 1].state = state;
+        scene.expect(UnderReplicated, Verdict::Degraded, &[cause]);
+    }
+}
+
+#[test]
+fn every_stage_of_a_move_is_healthy() {
+    let mut scene = Scene::new(4, 3, 0);
+    let spare = *scene.replies.keys().find(|&&store| scene.map.shards_on(store).count() == 0).unwrap();
+    scene.start_move(2, spare);
+    scene.expect(Available, Verdict::Healthy, &[]);
+    scene.host_joining(3);
+    scene.replica(0).learners = scene.names(&[3]);
+    (scene.view(3).needs_snapshot, scene.replica(3).rebuilding) = (true, true);
+    scene.expect(Available, Verdict::Healthy, &[]);
+
+    (scene.view(3).needs_snapshot, scene.replica(3).rebuilding) = (false, false);
+    scene.replica(0).learners.clear();
+    (scene.replica(0).voters, scene.replica(0).outgoing) = (scene.names(&[0, 1, 3]), scene.names(&[0, 1, 2]));
+    scene.expect(Available, Verdict::Healthy, &[]);
+    scene.replica(0).outgoing.clear();
+    scene.view(2).silent_ms = 60_000;
+    scene.expect(Available, Verdict::Healthy, &[]);
+}
+
+#[test]
+fn a_joint_configuration_needs_both_majorities_and_a_learner_is_in_neither() {
+    let mut scene = Scene::new(4, 3, 0);
+    let spare = *scene.replies.keys().find(|&&store| scene.map.shards_on(store).count() == 0).unwrap();
+    scene.start_move(2, spare);
+    scene.host_joining(3);
+    scene.replica(0).learners = scene.names(&[3]);
+    [1, 2].into_iter().for_each(|at| scene.kill(scene.id(at)));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum]);
+    scene.replica(0).learners.clear();
+    (scene.replica(0).voters, scene.replica(0).outgoing) = (scene.names(&[0, 1, 3]), scene.names(&[0, 1, 2]));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum]);
+}
+
+#[test]
+fn a_lost_replica_does_not_vote_through_its_replacement_on_the_same_store() {
     let mut scene = one_shard();
-    scene.store(2).settings = "0".repeat(16);
-    scene.store(2).shards.clear();
-    let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::OtherSettings, Cause::Missing]);
-    assert_eq!(health.problems[&Cause::OtherSettings].stores, [scene.id(2)].into());
+    let reset = scene.id(2);
+    scene.map.nodes[reset.node.0 as usize - 1].resets.push(StoreReset { store: 0, epoch: 2, token: 7 });
+    scene.view(2).silent_ms = 60_000;
+    scene.start_move(2, reset);
+    scene.host_joining(3);
+    scene.replica(0).learners = scene.names(&[3]);
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Lost]);
+    scene.kill(scene.id(1));
+    scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::Lost, Cause::NoQuorum]);
+}
+
+#[test]
+fn a_shard_is_under_replicated_until_it_has_the_replicas_that_the_nodes_allow() {
+    let mut scene = Scene::new(3, 1, 0);
+    scene.map.pools[0].replicas = 3;
+    scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::TooFewReplicas]);
+}
+
+#[test]
+fn a_meta_group_without_a_quorum_only_degrades_the_cluster() {
+    let pool = |id| PoolInfo { id, replicas: 3, shard_bits: 0 };
+    let mut scene = Scene::with_pools(3, &[pool(0), pool(1)]);
+    scene.replica(0).role = "precandidate".to_owned();
+    let health = scene.expect(Available, Verdict::Degraded, &[Cause::NoMetaQuorum]);
+    assert_eq!((health.meta.unwrap().state, health.shards.len()), (Unavailable, 1));
 }
 
 #[test]

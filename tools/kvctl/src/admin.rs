@@ -1,0 +1,176 @@
+//! The connection through which the administrative subcommands fetch maps and reports, and send commands.
+//!
+//! It does not use the data client, because it must work without any keyspace and with stores that the seed's map
+//! does not list yet.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use ringkv::cli::Seeds;
+use ringkv::{ClusterMap, StoreId};
+use ringkv_net::Dialer;
+use ringkv_net::admin::{self, AdminError};
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::ClusterId;
+use ringkv_wire::msg::admin::{AdminReply, Command, PlanReport};
+use ringkv_wire::ring::topology::NodeState;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::ClusterArgs;
+
+/// The time limit for connecting to one address. It leaves time to try another.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before a seed that did not answer is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The most nodes of the map that stand in for a seed which stops answering.
+const FALLBACKS_MAX: usize = 8;
+
+/// A cluster that has answered.
+pub struct Admin {
+    /// The newest map that has been fetched.
+    pub map: ClusterMap,
+    dialer: Dialer,
+    /// The seed that answered first, and then other nodes.
+    addresses: Vec<Address>,
+    args: ClusterArgs,
+}
+
+/// Returns an error for a command that kvctl refuses by itself.
+pub fn refused(reason: String) -> anyhow::Error {
+    AdminError::Refused(reason).into()
+}
+
+/// Returns a dialer for administrative connections.
+pub fn dialer() -> Dialer {
+    Dialer::new(DIAL_TIMEOUT)
+}
+
+/// Returns the addresses of the seeds. There is at least one.
+pub fn seed_addresses(args: &ClusterArgs) -> anyhow::Result<Vec<Address>> {
+    let seeds = Seeds::from_flag_or_env(&args.seeds);
+    let parse = |seed: &String| seed.parse::<Address>().map_err(|error| unreachable(args, &error.to_string()));
+    seeds.addresses().iter().map(parse).collect()
+}
+
+/// Returns an error that names the seeds and their source.
+fn unreachable(args: &ClusterArgs, cause: &str) -> anyhow::Error {
+    anyhow!(Seeds::from_flag_or_env(&args.seeds).explain(&ringkv::Error::Seed(cause.to_owned())))
+}
+
+/// Fetches the map of `seed`. A seed that cannot be reached may be starting, so it is tried until `deadline`.
+pub async fn probe(dialer: &Dialer, seed: &Address, deadline: Instant) -> Result<ClusterMap, AdminError> {
+    let mut last = AdminError::Unreachable(format!("{seed}: no answer in time; is kvnode running?"));
+    loop {
+        match timeout_at(deadline, admin::fetch_map(dialer, seed, ClusterId::default())).await {
+            Ok(Err(error @ AdminError::Unreachable(_))) if Instant::now() < deadline => last = error,
+            Ok(result) => return result,
+            Err(_) => return Err(last),
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns the cause in an error, without the words that suit only a whole command.
+fn cause(error: AdminError) -> String {
+    match error {
+        AdminError::Unreachable(cause) | AdminError::OutcomeUnknown(cause) => cause,
+        other => other.to_string(),
+    }
+}
+
+impl Admin {
+    /// Fetches the map from the seed that answers first.
+    pub async fn connect(args: &ClusterArgs) -> anyhow::Result<Admin> {
+        let (dialer, seeds, deadline) = (dialer(), seed_addresses(args)?, Instant::now() + args.timeout());
+        let ask = async |seed| (seed, probe(&dialer, seed, deadline).await);
+        let mut probes: FuturesUnordered<_> = seeds.iter().map(ask).collect();
+        let mut errors = Vec::new();
+        while let Some((seed, result)) = probes.next().await {
+            match result {
+                Ok(map) => {
+                    let active = map.nodes.iter().filter(|node| node.state == NodeState::Active);
+                    let others = active.map(|node| node.client_address.as_ref().unwrap_or(&node.address));
+                    let others = others.filter(|address| *address != seed).take(FALLBACKS_MAX);
+                    let addresses = std::iter::once(seed).chain(others).cloned().collect();
+                    return Ok(Admin { map, dialer: dialer.clone(), addresses, args: args.clone() });
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        match errors.iter().find(|error| matches!(error, AdminError::NoCluster(_))) {
+            Some(no_cluster) => Err(no_cluster.clone().into()),
+            None => Err(unreachable(args, &errors.pop().map(cause).unwrap_or_default())),
+        }
+    }
+
+    /// Fetches a map of at least `epoch`, unless [`Admin::map`] is that new.
+    pub async fn refresh(&mut self, epoch: u64) -> anyhow::Result<()> {
+        let deadline = Instant::now() + self.args.timeout();
+        while self.map.epoch < epoch {
+            let Some(address) = self.addresses.first().filter(|_| Instant::now() < deadline) else {
+                bail!("no node has sent the map of epoch {epoch} in time; check the cluster with `kvctl status`");
+            };
+            match timeout_at(deadline, admin::fetch_map(&self.dialer, address, self.map.cluster)).await {
+                Ok(Ok(map)) if map.epoch >= epoch => self.map = map,
+                _ => {
+                    self.addresses.rotate_left(1);
+                    sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn call(&self, command: Command) -> Result<AdminReply, AdminError> {
+        admin::call(&self.dialer, &self.addresses, rand::random(), command, self.args.meta_timeout()).await
+    }
+
+    /// Applies `command` at most once, and returns the epoch of a map that reflects it.
+    pub async fn apply(&self, command: Command) -> anyhow::Result<u64> {
+        match self.call(command).await? {
+            AdminReply::Done { epoch } => Ok(epoch),
+            other => Err(AdminError::OutcomeUnknown(format!("unexpected reply {other:?}")).into()),
+        }
+    }
+
+    /// Returns the moves that would follow the `assumed` commands, and fetches the map on which they are based.
+    pub async fn plan(&mut self, assumed: Vec<Command>) -> anyhow::Result<PlanReport> {
+        let report = match self.call(Command::Plan(assumed)).await {
+            Ok(AdminReply::Plan(report)) => report,
+            Ok(other) => bail!("unexpected reply {other:?}; use the kvctl of the nodes' build"),
+            // A plan changes nothing, so its outcome is not in doubt.
+            Err(AdminError::OutcomeUnknown(cause)) => {
+                bail!("the meta group does not answer ({cause}); check it with `kvctl status`")
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.refresh(report.epoch).await?;
+        Ok(report)
+    }
+
+    /// Fetches the status JSON of a store of `map`, in one attempt. The error is the cause.
+    pub async fn store_status(&self, map: &ClusterMap, store: StoreId) -> Result<String, String> {
+        self.ask_store(map, store, async |to| admin::fetch_status(&self.dialer, to, map.cluster, store).await).await
+    }
+
+    /// Fetches the map that a store of `map` has, in one attempt. The error is the cause.
+    pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
+        self.ask_store(map, store, async |to| admin::fetch_store_map(&self.dialer, to, map.cluster, store).await).await
+    }
+
+    async fn ask_store<T>(
+        &self,
+        map: &ClusterMap,
+        store: StoreId,
+        ask: impl AsyncFnOnce(&Address) -> Result<T, AdminError>,
+    ) -> Result<T, String> {
+        let address = map.client_address(store).ok_or("the map has no such store")?;
+        match timeout(self.args.timeout(), ask(address)).await {
+            Ok(Err(AdminError::NoCluster(_))) => Err(format!("{address}: the node there belongs to no cluster yet")),
+            Ok(result) => result.map_err(cause),
+            Err(_) => Err(format!("{address}: no reply within the timeout")),
+        }
+    }
+}

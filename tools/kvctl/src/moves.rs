@@ -1,0 +1,155 @@
+//! `kvctl moves`: shows, waits for, pauses and resumes replica moves.
+
+pub mod watch;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use ringkv_wire::msg::admin::{Command, MoveReport, PlanReport, SettingsChange};
+use serde_json::{Value, json};
+
+use crate::ClusterArgs;
+use crate::admin::Admin;
+use crate::output::{count, or_dash, print_result, table};
+use watch::{Goal, watch};
+
+/// The most moves that a table shows. The JSON has all.
+const ROWS_MAX: usize = 40;
+
+/// Arguments of `kvctl moves`.
+#[derive(Debug, clap::Args)]
+pub struct MovesArgs {
+    #[command(subcommand)]
+    command: Option<MovesCommand>,
+    /// Show progress bars until Ctrl-C.
+    #[arg(long, conflicts_with_all = ["wait", "json"])]
+    watch: bool,
+    /// Show progress bars until the cluster is at rest.
+    #[arg(long)]
+    wait: bool,
+    /// Stop waiting after this time, e.g. 10m, and exit with 3.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "wait")]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Debug, PartialEq, Eq, clap::Subcommand)]
+enum MovesCommand {
+    /// Pause replica moves until `kvctl moves resume`, including drains and the rebuilding of lost replicas.
+    Pause,
+    /// Resume paused moves.
+    Resume,
+}
+
+/// Runs `kvctl moves`.
+pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
+    if args.command.is_some() && (args.watch || args.wait) {
+        anyhow::bail!("--watch and --wait cannot be combined with pause or resume; run two commands");
+    }
+    let mut admin = Admin::connect(&args.cluster).await?;
+    if let Some(command) = args.command {
+        let paused = command == MovesCommand::Pause;
+        let change = SettingsChange { paused: Some(paused), ..SettingsChange::default() };
+        let epoch = admin.apply(Command::Configure(change)).await?;
+        let text = if paused { "Moves are paused. `kvctl moves resume` continues them." } else { "Moves are resumed." };
+        print_result(&args.cluster, json!({"epoch": epoch, "paused": paused}), text);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let report = if args.watch || args.wait {
+        match watch(&mut admin, if args.wait { Goal::AtRest } else { Goal::Never }, args.timeout).await {
+            Ok(report) => report,
+            Err(code) => return Ok(code),
+        }
+    } else {
+        admin.plan(Vec::new()).await?
+    };
+    print_result(&args.cluster, to_json(&report), describe(&report));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns whether no move is running or pending.
+pub fn is_at_rest(report: &PlanReport) -> bool {
+    report.unsettled == 0 && report.pending.is_empty()
+}
+
+/// Returns the running moves, and then the pending ones.
+pub fn all(report: &PlanReport) -> impl Iterator<Item = &MoveReport> {
+    report.running.iter().chain(&report.pending)
+}
+
+fn bytes_left(report: &PlanReport) -> u64 {
+    all(report).map(|step| step.bytes.saturating_sub(step.copied_bytes)).fold(0, u64::saturating_add)
+}
+
+/// Returns the number of moves and bytes, in one sentence.
+fn totals(report: &PlanReport) -> String {
+    let (running, pending) = (report.running.len(), report.pending.len());
+    match running + pending {
+        0 if is_at_rest(report) => "No moves: the cluster is at rest.".to_owned(),
+        0 => format!("No moves, but the cluster is waiting for {} to settle.", count(report.unsettled, "shard")),
+        moves => {
+            let (moves, left) = (count(moves, "move"), ByteSize(bytes_left(report)));
+            format!("{moves} ({running} running, {pending} pending), with about {left} to copy.")
+        }
+    }
+}
+
+/// Returns the reasons why moves may not proceed, each with its remedy.
+fn hindrances(report: &PlanReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    lines.extend(report.paused.then(|| "Moves are paused. `kvctl moves resume` continues them.".to_owned()));
+    if !report.down.is_empty() {
+        let nodes = report.down.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        lines.push(format!(
+            "These nodes have a store that is down, and receive no replicas: {nodes}. See `kvctl status`."
+        ));
+    }
+    lines.extend(report.obstacles.iter().map(|obstacle| format!("Blocked: {obstacle}")));
+    lines
+}
+
+/// Returns the totals, the hindrances and a table of the moves.
+pub fn describe(report: &PlanReport) -> String {
+    let mut lines = [vec![totals(report)], hindrances(report)].concat();
+    let mut moves = table(["shard", "from", "to", "reason", "size", "state"]);
+    for (at, step) in all(report).enumerate().take(ROWS_MAX) {
+        let state = match at < report.running.len() {
+            true => format!("running, {} copied", ByteSize(step.copied_bytes)),
+            false => "pending".to_owned(),
+        };
+        let (shard, size) = (step.shard.to_string(), ByteSize(step.bytes).to_string());
+        moves.add_row([shard, or_dash(step.from), or_dash(step.to), step.reason.clone(), size, state]);
+    }
+    lines.extend((moves.row_count() > 0).then(|| format!("\n{}", moves.trim_fmt())));
+    let hidden = all(report).count() - moves.row_count();
+    lines.extend((hidden > 0).then(|| format!(" and {hidden} more; --json lists all")));
+    lines.join("\n")
+}
+
+/// Returns the report with shards and stores written as in the tables.
+pub fn to_json(report: &PlanReport) -> Value {
+    let object = |step: &MoveReport| {
+        json!({
+            "shard": step.shard.to_string(),
+            "from": step.from.map(|store| store.to_string()),
+            "to": step.to.map(|store| store.to_string()),
+            "reason": step.reason,
+            "bytes": step.bytes,
+            "copied_bytes": step.copied_bytes,
+        })
+    };
+    json!({
+        "epoch": report.epoch,
+        "at_rest": is_at_rest(report),
+        "paused": report.paused,
+        "unsettled": report.unsettled,
+        "moves": all(report).count(),
+        "bytes_left": bytes_left(report),
+        "running": Value::from_iter(report.running.iter().map(object)),
+        "pending": Value::from_iter(report.pending.iter().map(object)),
+        "down": report.down,
+        "obstacles": report.obstacles,
+    })
+}
