@@ -77,8 +77,14 @@ counters! {
     disk_full_cleared,
     /// 1 if a fatal storage error stopped the store from serving, otherwise 0.
     failed,
-    /// 1 if the store was admitted to the cluster since it was opened, which happens at its first boot. Otherwise 0.
-    admitted,
+    /// Newer cluster maps that the store has made durable.
+    maps_installed,
+    /// Replicas created.
+    replicas_created,
+    /// Replicas deleted while the store was running.
+    replicas_deleted,
+    /// Raft configurations that the store has appended as a leader.
+    configurations_proposed,
     /// 1 if recovery truncated an incomplete tail of the WAL, which is normal after a crash. Otherwise 0.
     wal_tails_truncated,
     /// Entries that recovery found in the WAL after the flush points of their trees.

@@ -15,6 +15,7 @@ pub mod counters;
 pub mod digest;
 pub mod handle;
 pub mod host;
+pub mod map_file;
 pub mod node_context;
 pub mod observer;
 pub mod store;

@@ -6,7 +6,8 @@
 //!
 //! The store's state is divided into parts, each with its own module:
 //!
-//! - `net`: client connections, peer links and admission to the cluster.
+//! - `net`: client connections and peer links.
+//! - `cluster`: the cluster map, and the replicas that it creates and deletes.
 //! - `consensus`: Raft replication, snapshot transfer and corruption repair.
 //! - `wal`: group commit and WAL maintenance.
 //! - `background`: flushes, compactions, scrubbing and the throttle.
@@ -16,6 +17,7 @@
 //! `lookup` serves reads from a tree, `open` recovers the store, and `status` reports on it.
 
 mod background;
+mod cluster;
 mod consensus;
 mod lookup;
 mod loop_timing;
@@ -28,11 +30,11 @@ mod timers;
 mod wal;
 
 use self::background::Background;
+use self::cluster::{Cluster, Exit, ReplicaTaskResult};
 use self::consensus::Consensus;
 use self::consensus::snapshot::SnapshotTaskResult;
 use self::lookup::DiskReadResults;
 use self::loop_timing::LoopTiming;
-use self::net::admission::Admission;
 use self::net::{Net, ReplyTo};
 use self::shard_state::Shards;
 use self::slot::ReplicaKey;
@@ -40,17 +42,22 @@ use self::wal::WalState;
 use crate::config::{StoreConfig, StoreError};
 use crate::counters::StoreCounters;
 use crate::handle::{StoreHandle, StoreView};
-use crate::host::{ConnId, Host};
+use crate::host::Host;
+use crate::map_file::{MapFiles, StoredMap};
+use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
+use bytes::Bytes;
 use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{MemberId, Now, StoreId};
+use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Maximum duration of a graceful shutdown, ns. The store uses it to transfer leaderships and to finish pending work.
 const HANDOVER_NS: u64 = 1_000_000_000;
@@ -65,8 +72,9 @@ enum TaskResult {
     Flushed { key: ReplicaKey, index: u64, result: Result<(), StorageError> },
     Compacted { key: ReplicaKey, compacted: Result<bool, StorageError> },
     WalMaintained { result: Result<(), StorageError> },
-    PeerPersisted { conn: ConnId, store: StoreId, result: Result<(), StorageError> },
-    Admitted { result: Result<(), StorageError> },
+    MapSaved { files: MapFiles, result: Result<StoredMap, StorageError> },
+    MetaLoaded { term: u64, result: Result<Option<Bytes>, StorageError> },
+    Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scrubbed { next: Option<ScrubCursor>, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
@@ -102,14 +110,17 @@ impl<H: Host> Mailbox<H> {
 struct Store<H: Host> {
     host: H,
     config: StoreConfig,
+    /// The newest cluster map that is durable on this store.
+    map: Arc<ClusterMap>,
     handle: StoreHandle,
+    context: Option<Rc<dyn NodeContext>>,
     observer: Option<Rc<dyn StoreObserver>>,
     mailbox: Mailbox<H>,
     wal: WalState<DiskOf<H>>,
     engine: Engine<DiskOf<H>>,
     shards: Shards<DiskOf<H>>,
     net: Net,
-    admission: Admission,
+    cluster: Cluster,
     consensus: Consensus<DiskOf<H>>,
     background: Background,
     timing: LoopTiming,
@@ -126,12 +137,24 @@ struct Store<H: Host> {
 ///
 /// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. If the disk is full during
 /// recovery, the store retries until there is space. A fatal storage error after recovery does not end this function:
-/// the store keeps running and rejects reads and writes.
+/// the store keeps running and rejects reads and writes. A store with corrupt files runs without replicas until the meta
+/// leader resets it, unless the cluster has only one node.
 ///
 /// # Errors
-/// [`StoreError`] if recovery fails. The store has served nothing in that case.
+/// [`StoreError::Removed`] if the node was removed from the cluster. Another [`StoreError`] if recovery fails.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
-    let Some(store) = open::open(&host, config, &handle).await? else { return Ok(()) };
+    while let Some(store) = open::open(&host, config.clone(), &handle).await? {
+        match serve(&host, store, &handle).await {
+            None => break,
+            Some(Exit::Reopen) => {}
+            Some(Exit::Removed) => return Err(StoreError::Removed { store: config.id }),
+        }
+    }
+    Ok(())
+}
+
+/// Runs the event loop of an open store. Returns `None` after a requested shutdown.
+async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Option<Exit> {
     let store = Rc::new(RefCell::new(store));
     let view = {
         let store = store.clone();
@@ -143,17 +166,21 @@ pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> 
     let for_digest = store.clone();
     handle.attach_digest(Rc::new(move |shard| for_digest.borrow().digest(shard)));
     handle.attach(Rc::new(move || waker.wake()), view);
-    loop {
+    let exit = loop {
         let until = store.borrow_mut().next_deadline_ns();
         host.wait(until).await;
         let mut store = store.borrow_mut();
         store.run_once();
-        if store.should_exit() {
-            break;
+        if let Some(exit) = store.cluster.exit {
+            store.net.close(host);
+            break Some(exit);
         }
-    }
+        if store.should_exit() {
+            break None;
+        }
+    };
     handle.detach();
-    Ok(())
+    exit
 }
 
 impl<H: Host> Store<H> {
@@ -189,9 +216,9 @@ impl<H: Host> Store<H> {
     /// Returns the time at which the next iteration must run even if no event arrives, boot ns.
     fn next_deadline_ns(&mut self) -> u64 {
         let now = self.host.now().boot_ns;
-        let tick =
-            if self.admission.is_admitted() { self.shards.next_tick_ns(now, self.wal.is_disk_full()) } else { None };
-        let housekeeping = self.wal.next_maintenance_ns().min(self.timing.next_periodic_ns());
+        let tick = self.shards.next_tick_ns(now, self.wal.is_disk_full());
+        let housekeeping =
+            self.wal.next_maintenance_ns().min(self.timing.next_periodic_ns()).min(self.cluster.next_deadline_ns());
         let deadlines = [
             tick.unwrap_or(u64::MAX),
             self.net.links.next_deadline_ns(),
@@ -219,8 +246,9 @@ impl<H: Host> Store<H> {
                 TaskResult::Flushed { key, index, result } => self.on_flushed(now, key, index, result),
                 TaskResult::Compacted { key, compacted } => self.on_compacted(now, key, compacted),
                 TaskResult::WalMaintained { result } => self.on_wal_maintained(now, result),
-                TaskResult::PeerPersisted { conn, store, result } => self.on_peer_persisted(conn, store, result),
-                TaskResult::Admitted { result } => self.on_admission_persisted(now, result),
+                TaskResult::MapSaved { files, result } => self.on_map_saved(now, files, result),
+                TaskResult::MetaLoaded { term, result } => self.on_meta_loaded(now, term, result),
+                TaskResult::Replica(task) => self.on_replica_task_result(now, task),
                 TaskResult::Snapshot(task) => self.on_snapshot_task_result(now, task),
                 TaskResult::Scrubbed { next, bytes } => self.on_scrubbed(now, next, bytes),
                 TaskResult::ReplayRead { key, result } => {
@@ -234,9 +262,9 @@ impl<H: Host> Store<H> {
 
     /// Fires the timers that are due: reconnects, snapshot retries and Raft ticks.
     fn tick(&mut self, now: Now) {
-        self.net.links.tick(now, &self.host, &self.config);
+        self.connect_links(now);
         self.snapshot_tick(now);
-        if self.admission.is_admitted() && self.failed.is_none() {
+        if self.failed.is_none() {
             self.tick_replicas(now);
         }
     }
@@ -244,6 +272,7 @@ impl<H: Host> Store<H> {
     /// Starts the background and periodic work that is due, and advances a requested shutdown.
     fn housekeeping(&mut self, now: Now) {
         if self.failed.is_none() {
+            self.cluster_tick(now);
             self.maintain_wal(now);
             self.flush_for_memory(now);
             if self.timing.take_periodic_tick(now) {
@@ -252,6 +281,7 @@ impl<H: Host> Store<H> {
                 self.repair_tick(now);
                 self.balance_leaders(now);
                 self.propose_time_advances(now);
+                self.cluster_periodic_tick(now);
             }
         }
         if self.handle.is_stopping() {

@@ -12,10 +12,12 @@ mod compact;
 mod cpu_throttle;
 mod flush;
 mod flush_schedule;
+mod purge;
 mod scrub;
 mod write_throttle;
 
 use self::cpu_throttle::CpuThrottle;
+use self::purge::DroppedKeyspaces;
 use self::scrub::Scrub;
 use self::write_throttle::WriteThrottle;
 use ringkv_wire::ids::Now;
@@ -24,6 +26,7 @@ use ringkv_wire::ids::Now;
 #[derive(Default)]
 pub(super) struct Background {
     scrub: Scrub,
+    pub(super) dropped: DroppedKeyspaces,
     /// The end of the WAL when the last flush of any shard started, bytes.
     flush_position: u64,
     write_throttle: WriteThrottle,
@@ -61,6 +64,8 @@ pub(super) struct Maintenance {
     compacting_fully: bool,
     /// Earliest time to retry after a failed compaction, boot ns.
     compact_from_ns: u64,
+    /// The round in which the last purge of dropped keyspaces started, or 0 if that purge failed.
+    purged_round: u64,
 }
 
 impl Maintenance {

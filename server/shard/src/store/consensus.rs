@@ -9,11 +9,14 @@
 //! - `retention` coordinates Raft log compaction with the WAL.
 //! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a corrupt tree.
 //! - `balance` moves leadership between stores.
+//! - `membership` changes a group's voters to match the cluster map, and `meta_leader` proposes new maps.
 
 mod apply;
 mod balance;
 mod effects;
 mod input;
+mod membership;
+pub(super) mod meta_leader;
 mod read;
 pub(super) mod recover;
 mod repair;
@@ -26,6 +29,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+use self::meta_leader::MetaLeader;
 use self::snapshot::SnapshotTransfers;
 use crate::store::slot::ReplicaKey;
 use ringkv_storage::disk::Disk;
@@ -34,13 +38,14 @@ use ringkv_wire::ids::{Now, StoreId};
 /// The replication state that all Raft replicas of a store share.
 pub(super) struct Consensus<D: Disk> {
     snapshots: SnapshotTransfers<D>,
+    meta: MetaLeader,
     /// The last token issued.
     last_token: u64,
 }
 
 impl<D: Disk> Consensus<D> {
     pub(super) fn new() -> Consensus<D> {
-        Consensus { snapshots: SnapshotTransfers::default(), last_token: 1 }
+        Consensus { snapshots: SnapshotTransfers::default(), meta: MetaLeader::Inactive, last_token: 1 }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
@@ -62,6 +67,11 @@ impl<D: Disk> Consensus<D> {
     /// Returns the number of snapshots being sent or received.
     pub(super) fn snapshots_in_flight(&self) -> usize {
         self.snapshots.len()
+    }
+
+    /// Returns the bytes that the replica `key` has of the snapshot that it is fetching, and the snapshot's size.
+    pub(super) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
+        self.snapshots.incoming_progress(key)
     }
 
     pub(super) fn is_receiving_snapshot(&self, key: ReplicaKey) -> bool {

@@ -31,6 +31,8 @@ const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
 pub(super) struct PendingRead {
     pub(super) reply_to: ReplyTo,
     pub(super) keys: ReadKeys,
+    /// The epoch of the client's map.
+    pub(super) epoch: u64,
     /// Whether the lease confirmed the read, instead of ReadIndex. The reply reports this.
     pub(super) lease: bool,
 }
@@ -73,7 +75,7 @@ impl<H: Host> Store<H> {
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
     /// `Replied`.
     fn reply_from_memory(&mut self, slot: Slot, header: &StatusHeader, read: &PendingRead) -> CachedRead {
-        let (state, map, max_bytes) = (&self.shards[slot], &self.config.map, self.net.conns.max_reply_bytes());
+        let (state, map, max_bytes) = (&self.shards[slot], &self.map, self.net.conns.max_reply_bytes());
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
@@ -83,7 +85,7 @@ impl<H: Host> Store<H> {
         header.encode(read.keys.len() as u32, out);
         let keys = read.keys.iter().map(|(keyspace, key)| {
             let lookup_key = LookupKey::new(keyspace, key);
-            rejected = rejected.or_else(|| state.check_ownership(map, lookup_key));
+            rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
             lookup_key
         });
         state.tree.multi_get_cached(keys, |found| match found {

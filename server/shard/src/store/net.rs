@@ -3,11 +3,9 @@
 //! - `ingress` limits the client input of each iteration.
 //! - `inbound` handles handshakes, decodes requests and encodes replies.
 //! - `peers` maintains the outbound links to other stores.
-//! - `admission` decides whether a peer, or this store, may take part in the cluster.
 //!
 //! Output is buffered during an iteration and passed to the host at its end, in one send per connection.
 
-pub(super) mod admission;
 mod inbound;
 mod ingress;
 mod peers;
@@ -15,11 +13,14 @@ mod peers;
 use self::inbound::Conns;
 use self::ingress::Ingress;
 use self::peers::PeerLinks;
-use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
-use bytes::Bytes;
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerBody;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The connections of a store and their buffered input and output.
 pub(super) struct Net {
@@ -28,20 +29,51 @@ pub(super) struct Net {
     /// Outbound links to peers.
     pub(super) links: PeerLinks,
     ingress: Ingress,
-    /// The cluster map, encoded once for all map replies.
-    map_bytes: Bytes,
+    /// The cluster map as a meta message. It is encoded once for all peers and clients.
+    map_message: Vec<u8>,
 }
 
 impl Net {
-    pub(super) fn new(config: &StoreConfig, peers: &[StoreId], now: Now) -> Net {
-        let mut map_bytes = Vec::new();
-        config.map.encode(&mut map_bytes);
+    /// Creates a network layer without links. The caller calls [`Net::set_map`] next.
+    pub(super) fn new(map: Arc<ClusterMap>) -> Net {
         Net {
             conns: Conns::default(),
-            links: PeerLinks::new(peers, now),
+            links: PeerLinks::new(map),
             ingress: Ingress::default(),
-            map_bytes: Bytes::from(map_bytes),
+            map_message: Vec::new(),
         }
+    }
+
+    /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes, whose
+    /// next handshake then tells them that they were removed.
+    pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+        self.conns.close_peers(host, |peer| map.is_removed(peer.node));
+        self.map_message.clear();
+        MetaMessage::Map(map.clone()).encode(&mut self.map_message);
+        self.links.set_map(host, map, peers);
+    }
+
+    /// Returns the encoded map, which follows the first byte of its meta message.
+    fn map_bytes(&self) -> &[u8] {
+        self.map_message.get(1..).unwrap_or_default()
+    }
+
+    /// Sends the map to `peer`, unless the current connection has carried it already.
+    pub(super) fn send_map(&mut self, peer: StoreId) {
+        self.links.send_map(peer, &self.map_message);
+    }
+
+    /// Like [`Net::send_map`], but does not open a connection.
+    pub(super) fn send_map_if_linked(&mut self, peer: StoreId) {
+        if self.links.is_link_up(peer, Link::Bulk) {
+            self.send_map(peer);
+        }
+    }
+
+    /// Closes all connections.
+    pub(super) fn close<H: Host>(&mut self, host: &H) {
+        self.conns.close_all(host);
+        self.links.close_where(host, |_, _| true);
     }
 
     /// Passes the output of this iteration to the host, peer messages first.

@@ -1,28 +1,31 @@
-//! Opens a store: recovers the storage engine and the WAL, checks them against the cluster map, and builds the
-//! replicas.
+//! Opens a store: loads its cluster map, recovers the storage engine and the WAL, and builds the replicas.
+//!
+//! A store whose files are corrupt opens an empty scratch directory instead, and asks the meta leader for a reset. See
+//! `docs/design/cluster.md`.
 
-use crate::config::{StoreConfig, StoreError};
+use crate::config::{StoreConfig, StoreError, StoreLimits};
 use crate::counters::StoreCounters;
 use crate::handle::StoreHandle;
 use crate::host::{Host, NetEvent};
-use crate::observer::StoreObserver;
+use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::background::{Background, Maintenance};
+use crate::store::cluster::Cluster;
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::loop_timing::LoopTiming;
 use crate::store::net::Net;
-use crate::store::net::admission::Admission;
 use crate::store::shard_state::{ShardState, Shards};
 use crate::store::wal::WalState;
 use crate::store::{Mailbox, Store};
-use ringkv_storage::disk::Disk;
+use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
-use ringkv_storage::wal::{Recovered, Wal, WalOptions};
-use ringkv_wire::ids::{ShardId, StoreId};
-use std::collections::BTreeMap;
-use std::rc::Rc;
+use ringkv_storage::wal::{Record, Wal, WalOptions};
+use ringkv_wire::ids::{ReplicaId, ShardId};
+use ringkv_wire::ring::topology::ClusterMap;
 
+/// Size of a WAL segment in the scratch directory. That WAL stays empty.
+const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
 /// Delay before opening is retried on a full disk, ns.
 const OPEN_RETRY_NS: u64 = 500_000_000;
 
@@ -58,37 +61,72 @@ pub(super) async fn open<H: Host>(
     }
 }
 
+/// Returns the directory that holds the store's WAL and tables under `map`. Each reset starts a new one.
+fn data_dir(config: &StoreConfig, map: &ClusterMap) -> String {
+    match map.reset_epoch(config.id) {
+        0 => config.dir.clone(),
+        epoch => format!("{}.{epoch}", config.dir),
+    }
+}
+
+/// The recovered contents of a directory.
+struct Contents<D: Disk> {
+    engine: Engine<D>,
+    wal: Wal<D>,
+    states: Vec<ShardState<D>>,
+    /// The replicas that the WAL holds and that the map no longer lists.
+    unlisted: Vec<(ShardId, ReplicaId)>,
+    counters: StoreCounters,
+}
+
 /// Makes one attempt to open the store. The store neither serves nor votes before this returns.
 async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<Store<H>, StoreError> {
-    let id = config.id;
+    let (id, disk) = (config.id, host.disk());
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
-    let (engine, wal, recovered) = recover(&host, &config).await.map_err(storage_error)?;
-    check_wal_exists(&config, &recovered)?;
-    let mut counters = StoreCounters::from_recovery(&recovered.report);
-    let mut by_shard: BTreeMap<_, _> = recovered.shards.into_iter().map(|s| (s.state.shard, s)).collect();
-    let (mut states, mut records) = (Vec::new(), Vec::new());
-    for (at, info) in config.map.shards.iter().enumerate().filter(|(_, s)| s.replicas.contains(&config.id)) {
-        let builder = ReplicaBuilder::new(&config, at, info, by_shard.remove(&info.id));
-        let state = builder.build(engine.tree(info.id), &wal, &mut records, host.now(), host.random()).await;
-        let state = state.map_err(storage_error)?;
-        counters.entries_replayed += state.replica.unapplied_entries();
-        states.push(state);
+    let (mut files, stored) = MapFiles::load(&disk, &config.dir, config.wal_identity()).await.map_err(storage_error)?;
+    let directory = if config.initialized { DirectoryState::Unknown(host.random()) } else { DirectoryState::Unused };
+    let mut stored = stored.unwrap_or(StoredMap { map: config.map.clone(), directory });
+    check_map(&config, &stored.map)?;
+    let (contents, reset_token) = match recover_twice(&host, &config, &stored).await {
+        Ok(contents) => {
+            stored.directory = DirectoryState::InUse;
+            (contents, None)
+        }
+        // A single node has no peers from which it could rebuild anything.
+        Err(error @ StorageError::Corruption { .. }) if stored.map.nodes.len() > 1 => {
+            tracing::error!(store = %id, %error, "the store is corrupt; it is reset once its shards can do without it");
+            let token = if let DirectoryState::Unknown(token) = stored.directory { token } else { host.random() };
+            (open_scratch(&host, &config).await.map_err(storage_error)?, Some(token))
+        }
+        Err(error) => return Err(storage_error(error)),
+    };
+    // The loaded map may not be durable yet, and the store is about to act on it.
+    files.save(&disk, &stored).await.map_err(storage_error)?;
+    let Contents { engine, wal, mut states, unlisted, counters } = contents;
+    if let Some(observer) = handle.observer() {
+        observer.on_map(&stored.map);
+        unlisted.iter().for_each(|&(shard, replica)| observer.on_delete(shard, replica));
+        states.iter().for_each(|state| state.replica.notify_opened(&*observer));
     }
-    check_no_stray_shards(&config, by_shard.keys().next())?;
-    if !records.is_empty() {
+    if !unlisted.is_empty() {
+        let records = unlisted.iter().map(|&(shard, _)| Record::ShardRemoved(shard)).collect();
         wal.append(records).await.map_err(storage_error)?;
     }
-    let (peers, now) = (peers_of(&config), host.now());
+    let now = host.now();
     // Count each tree's idle time from the end of recovery, which may have taken long.
     states.iter_mut().for_each(|state| state.maintenance = Maintenance::new(now));
-    Ok(Store {
-        observer: notify_observer(&handle, &states),
+    let shards = Shards::new(states);
+    let orphans = engine.shards().into_iter().filter(|&shard| shards.slot(shard).is_none()).collect();
+    let mut store = Store {
+        observer: handle.observer(),
+        context: handle.context(),
         mailbox: Mailbox::new(host.clone()),
         wal: WalState::new(wal, now),
         engine,
-        shards: Shards::new(states),
-        net: Net::new(&config, &peers, now),
-        admission: Admission::new(&recovered.peers, recovered.admitted || peers.is_empty()),
+        shards,
+        net: Net::new(stored.map.clone()),
+        cluster: Cluster::new(files, stored.directory, reset_token, orphans),
+        map: stored.map,
         consensus: Consensus::new(),
         background: Background::default(),
         timing: LoopTiming::new(now),
@@ -99,33 +137,97 @@ async fn try_open<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) ->
         host,
         config,
         handle,
-    })
+    };
+    store.follow_map();
+    store.offer_map(store.config.map.clone());
+    Ok(store)
 }
 
-/// Opens the storage engine and the WAL, and returns them with the WAL's recovered contents.
+fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {
+    if map.is_removed(config.id.node) {
+        return Err(StoreError::Removed { store: config.id });
+    }
+    if map.cluster != config.map.cluster || map.address(config.id).is_none() {
+        let what = format!("the map of cluster {} does not list this store; use another data directory", map.cluster);
+        return Err(StoreError::Config { store: config.id, what });
+    }
+    Ok(())
+}
+
+/// Recovers the store's directory. Corruption counts only if it is found twice, because one read may have gone wrong.
+async fn recover_twice<H: Host>(
+    host: &H,
+    config: &StoreConfig,
+    stored: &StoredMap,
+) -> Result<Contents<H::Disk>, StorageError> {
+    let dir = data_dir(config, &stored.map);
+    check_nothing_is_lost(&host.disk(), config, &dir, stored.directory).await?;
+    match recover(host, config, &dir, &stored.map).await {
+        Err(StorageError::Corruption { .. }) => recover(host, config, &dir, &stored.map).await,
+        result => result,
+    }
+}
+
+/// Fails if the store has lost its WAL or its map. It must not start empty, because it may have voted or acknowledged
+/// entries.
+async fn check_nothing_is_lost<D: Disk>(
+    disk: &D,
+    config: &StoreConfig,
+    dir: &str,
+    state: DirectoryState,
+) -> Result<(), StorageError> {
+    let lost =
+        |path, what: &str| StorageError::Corruption { path, offset: 0, expected: what.into(), got: "none".into() };
+    let wal_dir = format!("{dir}/log");
+    match state {
+        DirectoryState::Unused => Ok(()),
+        DirectoryState::Unknown(_) => Err(lost(format!("{}.map.0", config.dir), "a valid copy of the cluster map")),
+        DirectoryState::InUse => match disk.list(&wal_dir).await {
+            Ok(names) if !names.is_empty() => Ok(()),
+            Ok(_) | Err(DiskError::NotFound { .. }) => Err(lost(wal_dir, "the WAL of an initialized store")),
+            Err(error) => Err(error.into()),
+        },
+    }
+}
+
+async fn open_scratch<H: Host>(host: &H, config: &StoreConfig) -> Result<Contents<H::Disk>, StorageError> {
+    let dir = format!("{}.reset", config.dir);
+    remove_dir_all(&host.disk(), &dir).await?;
+    let limits = StoreLimits { segment_bytes: SCRATCH_SEGMENT_BYTES, ..config.limits };
+    recover(host, &StoreConfig { limits, ..config.clone() }, &dir, &config.map).await
+}
+
+/// Opens the storage engine and the WAL in `dir`, and builds the replicas that `map` lists.
 async fn recover<H: Host>(
     host: &H,
     config: &StoreConfig,
-) -> Result<(Engine<H::Disk>, Wal<H::Disk>, Recovered), StorageError> {
+    dir: &str,
+    map: &ClusterMap,
+) -> Result<Contents<H::Disk>, StorageError> {
     let disk = host.disk();
-    disk.create_dir(&config.dir).await?;
-    let engine = Engine::open(disk.clone(), &config.dir, engine_options(config, host.random())).await?;
-    let (wal, recovered) = Wal::open(disk, &format!("{}/log", config.dir), wal_options(config)).await?;
-    Ok((engine, wal, recovered))
-}
-
-/// Fails if the WAL holds a shard that the cluster map does not assign to this store.
-fn check_no_stray_shards(config: &StoreConfig, stray: Option<&ShardId>) -> Result<(), StoreError> {
-    let Some(shard) = stray else { return Ok(()) };
-    let what = format!("WAL holds shard {shard}, which the cluster map assigns elsewhere; were the settings changed?");
-    Err(StoreError::Config { store: config.id, what })
-}
-
-/// Shows the recovered replicas to the observer, if there is one, and returns it.
-fn notify_observer<D: Disk>(handle: &StoreHandle, states: &[ShardState<D>]) -> Option<Rc<dyn StoreObserver>> {
-    let observer = handle.observer()?;
-    states.iter().for_each(|state| state.replica.notify_opened(&*observer));
-    Some(observer)
+    disk.create_dir(dir).await?;
+    let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
+    let (wal, recovered) = Wal::open(disk, &format!("{dir}/log"), wal_options(config)).await?;
+    let mut counters = StoreCounters::from_recovery(&recovered.report);
+    let (mut states, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new());
+    for found in recovered.shards {
+        let (shard, replica) = (found.state.shard, found.state.replica);
+        if replica.0 > map.epoch {
+            let (expected, got) = (format!("a map of epoch {} or later", replica.0), format!("epoch {}", map.epoch));
+            return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
+        }
+        let Some(builder) = ReplicaBuilder::new(config, map, shard).filter(|builder| builder.id() == replica) else {
+            unlisted.push((shard, replica));
+            continue;
+        };
+        let state = builder.recover(found, engine.tree(shard), &wal, &mut records, (host.now(), host.random())).await?;
+        counters.entries_replayed += state.replica.unapplied_entries();
+        states.push(state);
+    }
+    if !records.is_empty() {
+        wal.append(records).await?;
+    }
+    Ok(Contents { engine, wal, states, unlisted, counters })
 }
 
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
@@ -140,26 +242,4 @@ fn wal_options(config: &StoreConfig) -> WalOptions {
         segment_bytes: config.limits.segment_bytes,
         retention_bytes: config.limits.wal_retention_bytes,
     }
-}
-
-/// Fails if an initialized store has lost its WAL. It must not start empty, because it may have voted or acknowledged
-/// entries.
-fn check_wal_exists(config: &StoreConfig, recovered: &Recovered) -> Result<(), StoreError> {
-    let has_shards = config.map.shards.iter().any(|s| s.replicas.contains(&config.id));
-    if !config.initialized || !recovered.shards.is_empty() || !has_shards {
-        return Ok(());
-    }
-    let path = format!("{}/log", config.dir);
-    let (expected, got) = ("the WAL of an initialized store".into(), "none".into());
-    let source = StorageError::Corruption { path, offset: 0, expected, got };
-    Err(StoreError::Storage { store: config.id, source })
-}
-
-/// Returns the stores that share a shard with this one, sorted.
-fn peers_of(config: &StoreConfig) -> Vec<StoreId> {
-    let mine = config.map.shards.iter().filter(|s| s.replicas.contains(&config.id));
-    let mut peers: Vec<StoreId> = mine.flat_map(|s| s.replicas.iter().copied()).filter(|&s| s != config.id).collect();
-    peers.sort();
-    peers.dedup();
-    peers
 }

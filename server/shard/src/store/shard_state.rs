@@ -50,10 +50,13 @@ impl<D: Disk> ShardState<D> {
         ReplicaKey { shard: self.shard, id: self.replica.id() }
     }
 
-    /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it.
-    pub(super) fn check_ownership(&self, map: &ClusterMap, key: LookupKey<'_>) -> Option<Status> {
+    /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it. `epoch` is that of the
+    /// client's map.
+    pub(super) fn check_ownership(&self, map: &ClusterMap, epoch: u64, key: LookupKey<'_>) -> Option<Status> {
         let Some(info) = map.keyspaces.iter().find(|info| info.id == key.keyspace && key.keyspace.0 != 0) else {
-            return Some(Status::UnknownKeyspace);
+            // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
+            let is_behind = epoch > map.epoch && key.keyspace >= map.next_keyspace;
+            return Some(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
         };
         let part = info.routing.routing_key(key.key);
         // The routing key is usually the whole key, whose hash is already computed.
@@ -63,7 +66,7 @@ impl<D: Disk> ShardState<D> {
     }
 }
 
-/// All shards of a store.
+/// All shards of a store, in the order of their IDs.
 pub(super) struct Shards<D: Disk> {
     states: Vec<ShardState<D>>,
     by_shard: BTreeMap<ShardId, Slot>,
@@ -73,13 +76,28 @@ pub(super) struct Shards<D: Disk> {
 }
 
 impl<D: Disk> Shards<D> {
-    pub(super) fn new(states: Vec<ShardState<D>>) -> Shards<D> {
+    pub(super) fn new(mut states: Vec<ShardState<D>>) -> Shards<D> {
+        states.sort_by_key(|state| state.shard);
+        let slots = || (0..).map(Slot::new).zip(&states);
         Shards {
-            by_shard: states.iter().enumerate().map(|(index, state)| (state.shard, Slot::new(index))).collect(),
+            by_shard: slots().map(|(slot, state)| (state.shard, slot)).collect(),
             timers: TickTimers::new(states.iter().map(|state| state.replica.next_deadline_ns())),
+            dirty: slots().filter(|(_, state)| state.dirty).map(|(slot, _)| slot).collect(),
             states,
-            dirty: Vec::new(),
         }
+    }
+
+    /// Adds a replica. This invalidates all slots.
+    pub(super) fn insert(&mut self, state: ShardState<D>) {
+        assert!(self.slot(state.shard).is_none(), "a store hosts at most one replica of a shard");
+        self.states.push(state);
+        *self = Shards::new(std::mem::take(&mut self.states));
+    }
+
+    /// Removes a replica. This invalidates all slots.
+    pub(super) fn remove(&mut self, slot: Slot) {
+        self.states.remove(slot.index());
+        *self = Shards::new(std::mem::take(&mut self.states));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -103,11 +121,6 @@ impl<D: Disk> Shards<D> {
     /// Iterates over all slots in order, without borrowing `self`.
     pub(super) fn slots(&self) -> impl Iterator<Item = Slot> + use<D> {
         (0..self.states.len()).map(Slot::new)
-    }
-
-    /// Returns the slot that follows `slot`, wrapping around to [`Slot::FIRST`].
-    pub(super) fn slot_after(&self, slot: Slot) -> Slot {
-        Slot::new((slot.index() + 1) % self.states.len())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ShardState<D>> {

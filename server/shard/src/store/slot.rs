@@ -10,13 +10,14 @@ pub(crate) struct ReplicaKey {
     pub(super) id: ReplicaId,
 }
 
-/// Index of a shard in its store's `Shards`. Slots are assigned when the store opens and are not persisted.
+/// Index of a shard in its store's `Shards`. Slots change when a replica is created or deleted.
 ///
 /// The result of a task names its replica by [`ReplicaKey`], and the event loop looks the slot up again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot(usize);
 
 impl Slot {
+    #[cfg(test)]
     pub(super) const FIRST: Slot = Slot(0);
 
     pub(super) fn new(index: usize) -> Slot {

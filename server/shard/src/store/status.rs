@@ -10,13 +10,14 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use ringkv_core::raft::{PeerStatus, ProgressState};
 use ringkv_wire::frame::{self, Kind};
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::status::Status;
 use serde::Serialize;
 
 #[derive(Serialize)]
 struct ShardJson {
     shard: String,
+    replica: u64,
     role: String,
     term: u64,
     leader: Option<String>,
@@ -32,6 +33,11 @@ struct ShardJson {
     log_time_ms: u64,
     /// The tree is being replaced or repaired.
     rebuilding: bool,
+    /// The stores in the replica's active Raft configuration.
+    voters: Vec<String>,
+    outgoing: Vec<String>,
+    learners: Vec<String>,
+    table_bytes: u64,
     /// Empty unless the replica leads.
     followers: Vec<FollowerJson>,
 }
@@ -52,11 +58,10 @@ struct FollowerJson {
 struct StoreJson {
     store: String,
     node: u32,
-    admitted: bool,
+    epoch: u64,
+    awaiting_reset: bool,
     failed: Option<String>,
     disk_full: bool,
-    /// The digest of the store's cluster map without addresses, as 16 hex digits.
-    settings: String,
     connections: usize,
     memtable_bytes: usize,
     memory_budget_bytes: usize,
@@ -75,6 +80,7 @@ impl<H: Host> Store<H> {
             ShardView {
                 shard: state.shard,
                 generation: state.generation,
+                replica: state.replica.id(),
                 role: status.role,
                 term: status.term,
                 leader: status.leader,
@@ -88,7 +94,8 @@ impl<H: Host> Store<H> {
         });
         StoreView {
             id: self.config.id,
-            admitted: self.admission.is_admitted(),
+            map: self.map.clone(),
+            awaiting_reset: self.cluster.is_awaiting_reset(),
             failed: self.failed.is_some(),
             memtable_bytes: self.engine.memtable_bytes(),
             queues: self.queue_depths(),
@@ -124,6 +131,7 @@ impl<H: Host> Store<H> {
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
         let now_ns = self.host.now().boot_ns;
+        let stores = |members: &[MemberId]| members.iter().map(|member| member.store.to_string()).collect();
         let follower = |peer: PeerStatus| FollowerJson {
             store: peer.member.store.to_string(),
             matched: peer.matched,
@@ -131,9 +139,14 @@ impl<H: Host> Store<H> {
             needs_snapshot: peer.state == ProgressState::Snapshot,
         };
         let shards = self.shards.iter().map(|state| {
-            let status = state.replica.status();
+            let (status, config) = (state.replica.status(), state.replica.config());
             ShardJson {
                 shard: state.shard.to_string(),
+                replica: state.replica.id().0,
+                voters: stores(&config.voters),
+                outgoing: stores(&config.outgoing),
+                learners: stores(&config.learners),
+                table_bytes: state.tree.table_bytes(),
                 role: format!("{:?}", status.role).to_lowercase(),
                 term: status.term,
                 leader: status.leader.map(|s| s.to_string()),
@@ -151,17 +164,17 @@ impl<H: Host> Store<H> {
         let json = StoreJson {
             store: self.config.id.to_string(),
             node: self.config.id.node.0,
-            admitted: self.admission.is_admitted(),
+            epoch: self.map.epoch,
+            awaiting_reset: self.cluster.is_awaiting_reset(),
             failed: self.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.wal.is_disk_full(),
-            settings: format!("{:016x}", self.config.map.settings_digest()),
             connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),
             wal: format!("{:?}", self.wal.storage.stats()),
             engine: engine.named().collect(),
             counters: self.all_counters(),
-            gossip: self.handle.gossip_view(),
+            gossip: self.context.as_ref().and_then(|context| context.gossip_status()),
             shards: shards.collect(),
         };
         let mut body = Vec::new();

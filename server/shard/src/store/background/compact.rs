@@ -1,7 +1,8 @@
 //! Compaction scheduling: chooses the next tree to compact.
 //!
-//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, an idle tree
-//! gets a full compaction to reclaim space. The tree itself chooses the input tables.
+//! A store runs one compaction at a time. Trees that are due for compaction come first. If there are none, a tree is
+//! purged of dropped keyspaces, or an idle tree gets a full compaction to reclaim space.
+//! The tree itself chooses the input tables.
 
 use crate::host::Host;
 use crate::store::shard_state::ShardState;
@@ -23,6 +24,9 @@ impl<H: Host> Store<H> {
             return;
         }
         let urgent = self.pick_regular_compaction(now);
+        if let Some(slot) = self.pick_purge(now).filter(|_| urgent.is_none()) {
+            return self.start_purge(slot);
+        }
         let Some(slot) = urgent.or_else(|| self.pick_full_compaction(now)) else { return };
         let state = &mut self.shards[slot];
         (state.maintenance.compacting, state.maintenance.compacting_fully) = (true, urgent.is_none());
@@ -31,6 +35,17 @@ impl<H: Host> Store<H> {
             // Run a single step, then pick again: another tree may have become more urgent.
             let compacted =
                 if urgent.is_some() { tree.compact().await.map(|()| true) } else { tree.compact_fully_step().await };
+            mailbox.post(TaskResult::Compacted { key, compacted });
+        }));
+    }
+
+    fn start_purge(&mut self, slot: Slot) {
+        let (round, dropped) = (self.purge_round(), self.background.dropped.ids.clone());
+        let state = &mut self.shards[slot];
+        (state.maintenance.compacting, state.maintenance.purged_round) = (true, round);
+        let (key, tree, mailbox) = (state.key(), state.tree.clone(), self.mailbox.clone());
+        self.host.spawn(self.throttled(async move {
+            let compacted = tree.drop_keyspaces(&dropped).await;
             mailbox.post(TaskResult::Compacted { key, compacted });
         }));
     }
@@ -51,7 +66,7 @@ impl<H: Host> Store<H> {
         })
     }
 
-    fn may_compact(&self, now: Now, slot: Slot) -> bool {
+    pub(super) fn may_compact(&self, now: Now, slot: Slot) -> bool {
         let ShardState { maintenance, replica, .. } = &self.shards[slot];
         // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
         !self.consensus.is_receiving_snapshot(self.shards[slot].key())
@@ -71,6 +86,7 @@ impl<H: Host> Store<H> {
             }
             Err(error) => {
                 self.shards[slot].maintenance.compacting_fully = false;
+                self.shards[slot].maintenance.purged_round = 0;
                 self.shards[slot].maintenance.compact_from_ns = now.boot_ns + COMPACTION_RETRY_NS;
                 tracing::error!(store = %self.config.id, shard = %key.shard, %error, "compaction failed; retrying later");
                 self.check_corruption(now, slot);

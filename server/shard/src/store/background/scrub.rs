@@ -3,7 +3,7 @@
 //! It scans one tree after another. Each periodic tick (500 ms) grants it half of `scrub_bytes_per_s` as credit.
 
 use crate::host::Host;
-use crate::store::slot::Slot;
+use crate::store::slot::ReplicaKey;
 use crate::store::{Store, TaskResult};
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::ids::Now;
@@ -14,7 +14,8 @@ const SCRUB_INTERVAL_NS: u64 = 60_000_000_000;
 /// The scrubber's position and rate limit.
 #[derive(Default)]
 pub(super) struct Scrub {
-    slot: Slot,
+    /// The replica being scanned, or `None` between passes.
+    replica: Option<ReplicaKey>,
     position: ScrubCursor,
     /// A scrub task is running.
     running: bool,
@@ -25,17 +26,13 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
-    /// Grants one tick's credit. Returns whether a pass is in progress, after starting a new one if it is due.
-    fn refill(&mut self, now: Now, step_bytes: u64) -> bool {
+    /// Grants one tick's credit, and starts a new pass at the replica `first` if one is due.
+    fn refill(&mut self, now: Now, step_bytes: u64, first: Option<ReplicaKey>) {
         let step_bytes = step_bytes as i64;
         self.credit_bytes = (self.credit_bytes + step_bytes).min(step_bytes);
-        if self.slot == Slot::FIRST && self.position == ScrubCursor::default() {
-            if now.boot_ns < self.next_pass_ns {
-                return false;
-            }
-            self.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
+        if self.replica.is_none() && now.boot_ns >= self.next_pass_ns {
+            (self.replica, self.next_pass_ns) = (first, now.boot_ns + SCRUB_INTERVAL_NS);
         }
-        true
     }
 
     /// Starts a step if there is credit and no step is running. Returns the position to read from.
@@ -59,9 +56,9 @@ impl Scrub {
 impl<H: Host> Store<H> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
-        if self.background.scrub.refill(now, self.scrub_step_bytes()) {
-            self.continue_scrub();
-        }
+        let first = self.shards.iter().next().map(|state| state.key());
+        self.background.scrub.refill(now, self.scrub_step_bytes(), first);
+        self.continue_scrub();
     }
 
     fn scrub_step_bytes(&self) -> u64 {
@@ -69,7 +66,15 @@ impl<H: Host> Store<H> {
     }
 
     fn continue_scrub(&mut self) {
-        let Some(state) = self.shards.get(self.background.scrub.slot) else { return };
+        let scrub = &mut self.background.scrub;
+        let Some(current) = scrub.replica.filter(|_| !scrub.running) else { return };
+        // If the replica was deleted, the pass continues with the next one.
+        let state = self.shards.iter().find(|state| state.key() >= current);
+        scrub.replica = state.map(|state| state.key());
+        if scrub.replica != Some(current) {
+            scrub.position = ScrubCursor::default();
+        }
+        let Some(state) = state else { return };
         let Some(position) = self.background.scrub.begin_step() else { return };
         let scrub = state.tree.scrub(position, self.scrub_step_bytes());
         let mailbox = self.mailbox.clone();
@@ -80,14 +85,13 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn on_scrubbed(&mut self, now: Now, next: Option<ScrubCursor>, bytes: u64) {
-        let slot = self.background.scrub.slot;
         self.background.scrub.finish_step(next, bytes);
-        self.check_corruption(now, slot);
+        let Some(key) = self.background.scrub.replica else { return };
+        if let Some(slot) = self.shards.slot_of(key) {
+            self.check_corruption(now, slot);
+        }
         if next.is_none() {
-            self.background.scrub.slot = self.shards.slot_after(slot);
-            if self.background.scrub.slot == Slot::FIRST {
-                return; // The pass is complete.
-            }
+            self.background.scrub.replica = self.shards.iter().map(|state| state.key()).find(|&other| other > key);
         }
         self.continue_scrub();
     }

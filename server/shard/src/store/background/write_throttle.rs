@@ -65,7 +65,7 @@ impl<H: Host> Store<H> {
     ) {
         let now_ns = self.timing.iteration_start().boot_ns;
         let Some(due_ns) = self.background.write_throttle.charge(now_ns, bytes) else {
-            return self.send_write_reply(slot, reply_to, &results);
+            return self.send_write_reply(Some(slot), reply_to, &results);
         };
         self.counters.writes_throttled += 1;
         let reply = DelayedReply { due_ns, shard: self.shards[slot].shard, reply_to, results };
@@ -75,8 +75,7 @@ impl<H: Host> Store<H> {
     /// Sends the delayed replies that are due.
     pub(crate) fn send_due_replies(&mut self, now: Now) {
         while let Some(reply) = self.background.write_throttle.pop_due(now.boot_ns) {
-            let Some(slot) = self.shards.slot(reply.shard) else { continue };
-            self.send_write_reply(slot, reply.reply_to, &reply.results);
+            self.send_write_reply(self.shards.slot(reply.shard), reply.reply_to, &reply.results);
         }
     }
 }

@@ -46,6 +46,10 @@ impl<H: Host> Store<H> {
                 replica.applied_config = (entry.index, Bytes::copy_from_slice(&entry.body));
                 Vec::new()
             }
+            EntryKind::Map => {
+                self.apply_map(slot, entry);
+                Vec::new()
+            }
             EntryKind::Empty | EntryKind::AdvanceTime => Vec::new(),
         };
         if let Some(observer) = self.observer.as_ref().filter(|_| !replayed) {

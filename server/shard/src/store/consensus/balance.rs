@@ -9,7 +9,10 @@ use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
+use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
 
+/// One round of balancing transfers one leadership per this many replicas. Each transfer briefly delays requests.
+const REPLICAS_PER_TRANSFER: usize = 16;
 /// Minimum interval between two balancing transfers of one shard, ns. Each failed transfer doubles it, up to 6 times.
 const TRANSFER_COOLDOWN_NS: u64 = 10_000_000_000;
 /// A transfer counts as failed if the leadership returns within this time, ns.
@@ -18,13 +21,17 @@ const TRANSFER_FAILED_WINDOW_NS: u64 = 5_000_000_000;
 const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 
 impl<H: Host> Store<H> {
-    /// Transfers at most one leadership to its shard's preferred store, if that store is connected, healthy and up to
-    /// date.
+    /// Transfers some leaderships to their shards' preferred stores, if those are connected, healthy and up to date. A
+    /// shard that is moving keeps its leader, which is the source of the new replica.
     pub(crate) fn balance_leaders(&mut self, now: Now) {
         let me = self.config.id;
+        let mut transfers_left = self.shards.len().div_ceil(REPLICAS_PER_TRANSFER);
         for slot in self.shards.slots() {
             let state = &self.shards[slot];
-            let preferred = state.replica.preferred_leader;
+            let info = self.map.shard(state.shard).filter(|info| info.state == ShardState::Settled);
+            let Some(preferred) = info.and_then(|info| info.replicas.first()).map(ReplicaInfo::member) else {
+                continue;
+            };
             let cooled_down = now.boot_ns.saturating_sub(state.replica.last_transfer_ns)
                 > TRANSFER_COOLDOWN_NS << state.replica.failed_transfers.min(6);
             let corrupt = self.consensus.snapshots.corrupt_peers.contains_key(&(state.shard, preferred));
@@ -46,7 +53,10 @@ impl<H: Host> Store<H> {
                 replica.failed_transfers = if has_failed { replica.failed_transfers + 1 } else { 0 };
                 replica.last_transfer_ns = now.boot_ns;
                 self.step(slot, now, Input::TransferLeader { to: Some(preferred) });
-                return;
+                transfers_left -= 1;
+                if transfers_left == 0 {
+                    return;
+                }
             }
         }
     }
@@ -68,13 +78,7 @@ impl<H: Host> Store<H> {
             let due = now.boot_ns >= replica.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
             if due && !self.wal.is_disk_full() && replica.is_leader() && replica.sessions.needs_time_advance() {
                 replica.last_time_advance_ns = now.boot_ns;
-                let body_crc = ringkv_wire::checksum(&[]);
-                let token = self.consensus.new_token();
-                self.step(
-                    slot,
-                    now,
-                    Input::Propose { kind: EntryKind::AdvanceTime, body: Bytes::new(), body_crc, token },
-                );
+                self.propose_internal(now, slot, EntryKind::AdvanceTime, Bytes::new());
             }
         }
     }

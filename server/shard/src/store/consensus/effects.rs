@@ -85,7 +85,7 @@ impl<H: Host> Store<H> {
         self.reject_with(reply_to, header);
     }
 
-    fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
+    pub(super) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
         if let Some(reply_to) = self.shards[slot].replica.take_write(token) {
             self.reject_with(reply_to, self.status_header(Some(slot), status));
         }

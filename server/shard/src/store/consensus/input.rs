@@ -37,7 +37,7 @@ impl<H: Host> Store<H> {
                 return;
             }
         };
-        if !self.admission.is_admitted() || self.failed.is_some() {
+        if self.failed.is_some() {
             return;
         }
         let full = self.wal.is_disk_full() || self.is_memory_full();

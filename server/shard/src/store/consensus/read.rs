@@ -35,11 +35,12 @@ impl<H: Host> Store<H> {
             Err((slot, status)) => return self.reject_with(reply_to, self.status_header(slot, status)),
         };
         let replica = &mut self.shards[slot].replica;
+        let (keys, epoch) = (request.keys, request.header.epoch);
         let read_index = request.level == ReadLevel::ReadIndex;
         if !read_index && !replica.installing && replica.raft.read_by_lease(now, replica.applied) {
-            return self.serve_read(slot, PendingRead { reply_to, keys: request.keys, lease: true }, store_us);
+            return self.serve_read(slot, PendingRead { reply_to, keys, epoch, lease: true }, store_us);
         }
-        replica.reads_new[usize::from(read_index)].push(PendingRead { reply_to, keys: request.keys, lease: false });
+        replica.reads_new[usize::from(read_index)].push(PendingRead { reply_to, keys, epoch, lease: false });
         self.shards.mark_dirty(slot);
     }
 

@@ -16,49 +16,63 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{MemberId, Now, Position};
+use ringkv_wire::ids::{MemberId, Now, Position, ReplicaId, ShardId};
 use ringkv_wire::msg::config::Configuration;
-use ringkv_wire::ring::topology::ShardInfo;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo, ShardState as MapShardState};
 
-/// The inputs for recovering one replica.
+/// Builds the replica of one shard that the cluster map places on this store.
 pub(crate) struct ReplicaBuilder<'a> {
     me: MemberId,
     info: &'a ShardInfo,
     hash_range: (Position, Position),
-    recovered: Option<RecoveredShard>,
     session_bytes: usize,
 }
 
 impl<'a> ReplicaBuilder<'a> {
-    /// `at` is the shard's position in the cluster map. `recovered` is `None` if the WAL has no record of the shard.
-    pub(crate) fn new(
-        config: &StoreConfig,
-        at: usize,
-        info: &'a ShardInfo,
-        recovered: Option<RecoveredShard>,
-    ) -> ReplicaBuilder<'a> {
-        let (hash_range, session_bytes) = ((info.start, config.map.range_end(at)), config.limits.session_bytes);
-        ReplicaBuilder { me: MemberId::initial(config.id), info, hash_range, recovered, session_bytes }
+    /// Returns `None` unless `map` wants this store to host a replica of `shard`.
+    pub(crate) fn new(config: &StoreConfig, map: &'a ClusterMap, shard: ShardId) -> Option<ReplicaBuilder<'a>> {
+        let at = map.shard_index(shard)?;
+        let info = &map.shards[at];
+        let (hash_range, session_bytes) = ((info.start, map.range_end(at)), config.limits.session_bytes);
+        Some(ReplicaBuilder { me: map.replica_on(info, config.id)?.member(), info, hash_range, session_bytes })
     }
 
-    /// Builds the shard's state. The caller must make the records added to `records` durable before the store serves.
-    pub(crate) async fn build<D: Disk>(
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.me.replica
+    }
+
+    /// Returns the first WAL record of a new replica. Only the replicas of a new shard know their voters. Any other
+    /// replica learns them from the leader, and does not campaign until then.
+    pub(crate) fn first_record(&self) -> ShardRecord {
+        let founders = self.info.wanted().filter(|_| self.info.state == MapShardState::New);
+        let mut config = Vec::new();
+        Configuration::from_voters(&founders.map(ReplicaInfo::member).collect::<Vec<_>>()).encode(&mut config);
+        let (replica, config) = (self.me.replica, Bytes::from(config));
+        ShardRecord { replica, config, ..ShardRecord::new_voter(self.info.id, self.info.generation) }
+    }
+
+    /// Builds a new replica, whose [first record](ReplicaBuilder::first_record) is durable, on an empty tree.
+    pub(crate) fn create<D: Disk>(
         self,
+        record: ShardRecord,
+        tree: Tree<D>,
+        seed: (Now, u64),
+    ) -> Result<ShardState<D>, StorageError> {
+        let at = FlushPoint { config: record.config.clone(), ..FlushPoint::default() };
+        let sessions = (Sessions::new(self.session_bytes), None);
+        self.assemble(RecoveredShard { state: record, entries: Vec::new() }, &at, tree, sessions, seed)
+    }
+
+    /// Builds a replica from its files. The caller must make the records added to `records` durable before the store
+    /// serves. `seed` is the time and 64 random bits.
+    pub(crate) async fn recover<D: Disk>(
+        self,
+        RecoveredShard { mut state, mut entries }: RecoveredShard,
         tree: Tree<D>,
         wal: &Wal<D>,
         records: &mut Vec<Record>,
-        now: Now,
-        random: u64,
+        seed: (Now, u64),
     ) -> Result<ShardState<D>, StorageError> {
-        let is_new = self.recovered.is_none();
-        let (mut state, mut entries) = match self.recovered {
-            Some(found) => (found.state, found.entries),
-            None => (initial_shard_state(self.me, self.info), Vec::new()),
-        };
-        if state.replica != self.me.replica {
-            let (shard, stored, got) = (state.shard, state.replica, self.me.replica);
-            return Err(StorageError::ReplicaMismatch { shard, stored, got });
-        }
         let mut at = tree.flushed().unwrap_or_default();
         check_flushed_index(&state, &at)?;
         let ahead = tables_ahead_of_wal(&state, &entries, &at);
@@ -75,11 +89,22 @@ impl<'a> ReplicaBuilder<'a> {
             (at.config_index, at.config) = (state.config_index, state.config.clone());
         }
         state.flushed_index = at.index;
-        if is_new || ahead {
+        if ahead {
             records.push(Record::ShardState(state.clone()));
         }
         wal.set_flushed_index(self.info.id, at.index);
-        let (sessions, sessions_error) = load_sessions_or_corruption(&tree, self.session_bytes).await?;
+        let sessions = load_sessions_or_corruption(&tree, self.session_bytes).await?;
+        self.assemble(RecoveredShard { state, entries }, &at, tree, sessions, seed)
+    }
+
+    fn assemble<D: Disk>(
+        self,
+        RecoveredShard { state, entries }: RecoveredShard,
+        at: &FlushPoint,
+        tree: Tree<D>,
+        (sessions, sessions_error): (Sessions, Option<StorageError>),
+        (now, random): (Now, u64),
+    ) -> Result<ShardState<D>, StorageError> {
         let config = Configuration::decode(state.config.clone())
             .map_err(|e| corruption_error(state.shard, "a valid Raft configuration", e.to_string()))?;
         let initial = InitialState {
@@ -95,9 +120,7 @@ impl<'a> ReplicaBuilder<'a> {
             log_time_ms: at.log_time_ms,
             entries,
         };
-        let preferred = self.info.replicas.first().copied().map_or(self.me, MemberId::initial);
-        let raft = Raft::new(initial, now, random);
-        let replica = RaftReplica::new(raft, preferred, &at, sessions, sessions_error);
+        let replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
         Ok(ShardState::new(self.info, self.hash_range, tree, replica))
     }
 }
@@ -135,11 +158,4 @@ fn tables_ahead_of_wal(state: &ShardRecord, entries: &[Entry], at: &FlushPoint) 
     }
     let stored = entries.get((at.index - state.compacted_index - 1) as usize);
     stored.is_none_or(|entry| entry.term != at.term)
-}
-
-fn initial_shard_state(me: MemberId, info: &ShardInfo) -> ShardRecord {
-    let mut config = Vec::new();
-    let voters: Vec<_> = info.replicas.iter().copied().map(MemberId::initial).collect();
-    Configuration::from_voters(&voters).encode(&mut config);
-    ShardRecord { replica: me.replica, config: Bytes::from(config), ..ShardRecord::new_voter(info.id, info.generation) }
 }

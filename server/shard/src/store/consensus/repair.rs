@@ -62,7 +62,8 @@ impl<H: Host> Store<H> {
             self.check_corruption(now, slot);
             self.update_flushed_index(slot);
             let repair = &self.shards[slot].replica.repair;
-            if repair.apply_paused && !repair.task_running && !repair.state_lost && !repair.is_corrupt() {
+            if repair.apply_paused && !self.shards[slot].replica.is_busy() && !repair.state_lost && !repair.is_corrupt()
+            {
                 self.catch_up(slot);
             }
             if !self.shards[slot].replica.repair.is_corrupt() || !self.shards[slot].replica.has_peers() {
@@ -129,7 +130,7 @@ impl<H: Host> Store<H> {
     }
 
     /// If this replica leads, transfers leadership to the most up-to-date voter that is healthy and connected.
-    fn transfer_to_healthy_peer(&mut self, now: Now, slot: Slot) {
+    pub(super) fn transfer_to_healthy_peer(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         if !state.replica.is_leader() || now.boot_ns < state.replica.repair.next_transfer_ns {
             return;

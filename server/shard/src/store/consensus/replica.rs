@@ -16,7 +16,8 @@ use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
-use ringkv_wire::ids::{Generation, KeyspaceId, MemberId, Now, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, KeyspaceId, Now, ReplicaId, ShardId, StoreId};
+use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
@@ -49,8 +50,6 @@ pub(crate) struct RaftReplica {
     /// A snapshot is being installed. The replica receives no ticks or peer messages in the meantime.
     pub(super) installing: bool,
     pub(super) repair: Repair,
-    /// The shard's first replica in the cluster map, which should lead when it can.
-    pub(super) preferred_leader: MemberId,
     /// Proposals waiting to be applied, by token, each with its number of operations.
     pub(super) pending_writes: BTreeMap<u64, (ReplyTo, usize)>,
     /// Total operations in `pending_writes`. Applying them will grow the session table.
@@ -89,7 +88,6 @@ impl RaftReplica {
     /// Creates a replica whose tree is flushed up to `at`. `sessions_error` is set if the session table is corrupt.
     pub(super) fn new(
         raft: Raft,
-        preferred_leader: MemberId,
         at: &FlushPoint,
         sessions: Sessions,
         sessions_error: Option<StorageError>,
@@ -107,7 +105,6 @@ impl RaftReplica {
             wal_flushed_index: at.index,
             installing: false,
             repair: Repair::new(sessions_error),
-            preferred_leader,
             pending_writes: BTreeMap::new(),
             pending_write_ops: 0,
             reads_new: [Vec::new(), Vec::new()],
@@ -132,9 +129,20 @@ impl RaftReplica {
         self.raft.leader().map(|leader| leader.store)
     }
 
-    /// Returns whether the Raft group has other voters.
+    /// Returns whether the Raft group has other voters. A replica that does not know its voters yet has some.
     pub(crate) fn has_peers(&self) -> bool {
-        self.raft.config().1.voters.len() > 1
+        let (config, me) = (&self.raft.config().1, self.raft.id());
+        config.voters.is_empty() || config.voters.iter().chain(&config.outgoing).any(|&voter| voter != me)
+    }
+
+    /// Returns the active Raft configuration, which may be uncommitted.
+    pub(crate) fn config(&self) -> &Configuration {
+        &self.raft.config().1
+    }
+
+    /// Returns whether the replica has stopped for good, because it is being deleted or the store has failed.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.raft.is_stopped()
     }
 
     /// Returns the index of the last entry applied to the tree.
@@ -161,12 +169,12 @@ impl RaftReplica {
     pub(crate) fn allows_flush(&self) -> bool {
         // A replica that only replays entries into a repaired tree may flush, because the replay needs the memory.
         let is_being_replaced = self.repair.apply_paused && (self.repair.state_lost || self.repair.is_corrupt());
-        !self.installing && !is_being_replaced
+        !self.installing && !is_being_replaced && !self.is_stopped()
     }
 
     /// Returns whether the tree may be compacted. A corrupt tree is replaced instead, unless the replica has no peers.
     pub(crate) fn allows_compaction(&self) -> bool {
-        !self.installing && !self.repair.apply_paused && (!self.repair.is_corrupt() || !self.has_peers())
+        !self.is_rebuilding() && !self.is_stopped() && (!self.repair.is_corrupt() || !self.has_peers())
     }
 
     /// Returns the flush point for a flush that starts now.
@@ -334,7 +342,7 @@ impl<H: Host> Store<H> {
         if self.failed.is_some() {
             return Err((None, Status::StoreFailed));
         }
-        if !self.admission.is_admitted() {
+        if self.cluster.is_awaiting_reset() {
             return Err((None, Status::Starting));
         }
         let Some(slot) = self.shards.slot(shard) else { return Err((None, Status::Moved)) };

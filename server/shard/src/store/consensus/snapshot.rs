@@ -90,6 +90,20 @@ impl<D: Disk> SnapshotTransfers<D> {
         self.outgoing.len() + self.incoming.len()
     }
 
+    /// Drops all transfers of a replica that is being deleted.
+    pub(super) fn forget(&mut self, key: ReplicaKey) {
+        self.outgoing.retain(|_, outgoing| outgoing.key != key);
+        self.incoming.remove(&key);
+        self.lagging.retain(|(lagging, _), _| *lagging != key);
+    }
+
+    /// Returns the bytes that the replica `key` has of the snapshot that it is fetching, and the snapshot's size.
+    pub(super) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
+        let incoming = self.incoming.get(&key)?;
+        let bytes = |tables: &[OfferedTable]| tables.iter().fold(0, |sum: u64, table| sum.saturating_add(table.bytes));
+        Some((bytes(&incoming.tables[..incoming.table]).saturating_add(incoming.offset), bytes(&incoming.tables)))
+    }
+
     pub(super) fn next_deadline_ns(&self) -> u64 {
         let out = self
             .outgoing
@@ -244,8 +258,7 @@ impl<H: Host> Store<H> {
         let (key, snapshot) = (ReplicaKey { shard: message.shard, id: message.to }, message.snapshot);
         let from = MemberId { store: from, replica: message.from };
         let Some(slot) = self.shards.slot_of(key) else { return };
-        if !self.admission.is_admitted() || self.failed.is_some() || self.shards[slot].generation != message.generation
-        {
+        if self.shards[slot].replica.is_stopped() || self.shards[slot].generation != message.generation {
             return;
         }
         match message.body {

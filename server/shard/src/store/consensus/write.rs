@@ -33,16 +33,16 @@ impl<H: Host> Store<H> {
         if header.deadline_ms == 0 {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::Expired));
         }
-        let (state, map) = (&self.shards[slot], &self.config.map);
+        let (state, map) = (&self.shards[slot], &self.map);
         let keys = ops.ops.iter().map(|op| LookupKey::new(op.keyspace, op.key));
-        if let Some(status) = keys.filter_map(|key| state.check_ownership(map, key)).next() {
+        if let Some(status) = keys.filter_map(|key| state.check_ownership(map, header.epoch, key)).next() {
             return self.reject_with(reply_to, self.status_header(Some(slot), status));
         }
         // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
         // store.
         if let Err(results) = self.check_sessions(now, slot, &ops) {
             results.iter().for_each(|result| self.count_unexecuted(result));
-            return self.send_write_reply(slot, reply_to, &results);
+            return self.send_write_reply(Some(slot), reply_to, &results);
         }
         if self.wal.is_disk_full() {
             return self.reject_with(reply_to, self.status_header(Some(slot), Status::DiskFull));

@@ -10,7 +10,7 @@ use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::{Incarnation, Now, StoreId};
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
 use ringkv_wire::status::Status;
@@ -47,8 +47,6 @@ struct Conn {
     last_out_bytes: usize,
     /// Number of unanswered requests. Each part of a read counts separately.
     in_flight: usize,
-    /// The handshake is waiting for the peer's incarnation to become durable. Input before then violates the protocol.
-    handshaking: bool,
 }
 
 /// All inbound connections of a store.
@@ -183,6 +181,16 @@ impl Conns {
         each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
     }
 
+    /// Closes the connections of the stores for which `should_close` is true.
+    pub(super) fn close_peers<H: Host>(&self, host: &H, should_close: impl Fn(StoreId) -> bool) {
+        let peers = self.open.iter().filter(|(_, open)| open.role == Role::Store && should_close(open.peer));
+        peers.for_each(|(&conn, _)| host.close(conn));
+    }
+
+    pub(super) fn close_all<H: Host>(&self, host: &H) {
+        self.open.keys().for_each(|&conn| host.close(conn));
+    }
+
     fn remove(&mut self, conn: ConnId) {
         self.total_partial_bytes -= self.open.remove(&conn).map_or(0, |open| open.partial_bytes);
         self.unsent.retain(|&c| c != conn);
@@ -204,13 +212,11 @@ impl<H: Host> Store<H> {
 
     fn local_hello(&self, status: HandshakeStatus) -> Hello {
         Hello {
-            cluster: self.config.map.cluster,
+            cluster: self.map.cluster,
             role: Role::Store,
             status,
             from: self.config.id,
-            incarnation: self.config.incarnation,
-            epoch: self.config.map.epoch,
-            settings: self.config.map.settings_digest(),
+            epoch: self.map.epoch,
             ..Hello::client(Default::default(), Default::default())
         }
     }
@@ -228,7 +234,6 @@ impl<H: Host> Store<H> {
             self.host.close(conn);
             return;
         }
-        let is_new_peer = hello.role == Role::Store && !self.admission.is_persisted(hello.from);
         let decoder = Decoder::new(PARTIAL_BYTES_MAX);
         let peer = hello.from;
         let open = Conn {
@@ -240,20 +245,17 @@ impl<H: Host> Store<H> {
             open_reply: None,
             last_out_bytes: 0,
             in_flight: 0,
-            handshaking: is_new_peer,
         };
         self.net.conns.open.insert(conn, open);
-        if is_new_peer {
-            // Accept the peer only once its incarnation is durable, so that a wiped copy of it is rejected later.
-            self.persist_peer(hello.from, hello.incarnation, conn);
-        } else {
-            self.accept_handshake(conn);
+        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(status).encode()));
+        if hello.role == Role::Store {
+            self.compare_epochs(peer, hello.epoch);
         }
     }
 
     fn validate_handshake(&self, hello: &Hello) -> HandshakeStatus {
         let me = self.config.id;
-        let wrong_cluster = hello.cluster != self.config.map.cluster;
+        let wrong_cluster = hello.cluster != self.map.cluster;
         if !hello.is_version_compatible() {
             return HandshakeStatus::UnsupportedVersion;
         }
@@ -266,30 +268,11 @@ impl<H: Host> Store<H> {
         if wrong_node || (wrong_store && hello.target.node.0 != 0) {
             return HandshakeStatus::WrongStore;
         }
-        if hello.role == Role::Store {
-            if hello.settings != self.config.map.settings_digest() {
-                return HandshakeStatus::SettingsMismatch;
-            }
-            if !self.net.links.has_peer(hello.from) || hello.incarnation == Incarnation(0) {
-                return HandshakeStatus::UnknownIncarnation;
-            }
-            if !self.admission.accepts(hello.from, hello.incarnation) {
-                return HandshakeStatus::UnknownIncarnation;
-            }
+        // A node that the map does not list yet is accepted: it brings the newer map.
+        if hello.role == Role::Store && self.map.is_removed(hello.from.node) {
+            return HandshakeStatus::Removed;
         }
         HandshakeStatus::Accepted
-    }
-
-    /// Completes a handshake that waited for the peer's incarnation to become durable.
-    pub(super) fn finish_handshake(&mut self, conn: ConnId) {
-        if let Some(open) = self.net.conns.open.get_mut(&conn) {
-            open.handshaking = false;
-            self.accept_handshake(conn);
-        }
-    }
-
-    fn accept_handshake(&mut self, conn: ConnId) {
-        self.host.send(conn, Bytes::copy_from_slice(&self.local_hello(HandshakeStatus::Accepted).encode()));
     }
 
     fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
@@ -297,10 +280,6 @@ impl<H: Host> Store<H> {
             self.counters.received_after_close += 1;
             return;
         };
-        if open.handshaking {
-            self.host.close(conn);
-            return;
-        }
         open.decoder.feed_shared(bytes);
         loop {
             let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
@@ -331,7 +310,8 @@ impl<H: Host> Store<H> {
         match (message.kind, role) {
             (Kind::Peer, Role::Store) => self.on_peer_messages(now, conn, peer, message.body),
             (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
-            (Kind::Write | Kind::Read | Kind::Map | Kind::Status, _) => {
+            (Kind::Meta, Role::Store) => self.on_meta_frame(now, conn, peer, message.body),
+            (Kind::Write | Kind::Read | Kind::Map | Kind::Status | Kind::Admin, _) => {
                 open.in_flight += 1;
                 let busy = open.in_flight > self.config.limits.in_flight_requests
                     || self.host.backlog_bytes(conn) + open.out.len() > BACKLOG_BUSY_BYTES;
@@ -340,6 +320,7 @@ impl<H: Host> Store<H> {
                     Kind::Write => self.on_write_request(now, reply_to, message.body),
                     Kind::Read => self.on_read_request(now, reply_to, message.body),
                     Kind::Map => self.on_map_request(reply_to, message.body),
+                    Kind::Admin => self.on_admin_request(reply_to, &message.body),
                     _ => self.on_status_request(reply_to),
                 }
             }
@@ -352,9 +333,9 @@ impl<H: Host> Store<H> {
     }
 
     /// Replies to a write request, with one result per operation.
-    pub(crate) fn send_write_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult]) {
+    pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;
-        let mut header = self.status_header(Some(slot), Status::Ok);
+        let mut header = self.status_header(slot, Status::Ok);
         header.store_us = reply_to.elapsed_us(self.host.now());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode_with(Kind::WriteReply, reply_to.id, out, |body| encode_write_reply(&header, results, body));
@@ -389,7 +370,7 @@ impl<H: Host> Store<H> {
 
     /// Builds a reply header. With a `slot`, the header includes the shard's leader hint and applied index.
     pub(crate) fn status_header(&self, slot: Option<Slot>, status: Status) -> StatusHeader {
-        let mut header = StatusHeader { epoch: self.config.map.epoch, ..StatusHeader::new(status) };
+        let mut header = StatusHeader { epoch: self.map.epoch, ..StatusHeader::new(status) };
         if let Some(state) = slot.and_then(|slot| self.shards.get(slot)) {
             header.shard = state.shard;
             header.generation = state.generation;
@@ -406,10 +387,10 @@ impl<H: Host> Store<H> {
     /// Replies with the cluster map, or with only a header if the client's epoch is current.
     fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
-        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes.len());
+        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes().len());
         self.status_header(None, Status::Ok).encode(0, &mut reply);
-        if epoch < self.config.map.epoch {
-            reply.extend_from_slice(&self.net.map_bytes);
+        if epoch < self.map.epoch {
+            reply.extend_from_slice(self.net.map_bytes());
         }
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             frame::encode(Kind::MapReply, reply_to.id, &reply, out);

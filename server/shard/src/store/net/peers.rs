@@ -1,20 +1,27 @@
-//! Outbound links to peers, which are the stores that share a shard with this one.
+//! Outbound links to other stores.
 //!
-//! Each peer has a control link for Raft messages and a bulk link for snapshots, so that a snapshot never delays a
-//! heartbeat. After the handshake, a link carries data in one direction; the peer replies over its own links. A link
-//! that is down or congested drops messages, and the senders retry.
+//! A store has a control link for Raft messages and a bulk link for snapshots and meta messages to each peer, so that a
+//! snapshot never delays a heartbeat. After the handshake, a link carries data in one direction; the peer replies over
+//! its own links. A link that is down or congested drops messages, and the senders retry.
+//!
+//! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
+//! message and closed when it has been idle.
 
-use crate::config::StoreConfig;
 use crate::host::{ConnId, Host};
 use crate::store::Store;
+use crate::store::cluster::Exit;
 use crate::store::net::has_entries;
 use bytes::Bytes;
+use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
-use std::collections::BTreeMap;
+use ringkv_wire::ring::topology::{ClusterMap, NodeState};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Initial reconnect backoff, ns. It doubles with each failure.
 const RETRY_MIN_NS: u64 = 20_000_000;
@@ -27,13 +34,26 @@ const FAILURES_PER_WARNING: u32 = 16;
 const CONTROL_BACKLOG_BYTES: usize = 1 << 20;
 /// Unsent bytes above which a bulk link drops all messages.
 const BULK_BACKLOG_BYTES: usize = 16 << 20;
+/// A link that is not kept is closed after one to two such periods without a message, ns.
+const IDLE_NS: u64 = 15_000_000_000;
 
+#[derive(Default)]
 enum LinkState {
-    Down { retry_ns: u64 },
-    Opening { conn: ConnId },
-    Up { conn: ConnId },
+    /// The first connection attempt is due.
+    #[default]
+    New,
+    Down {
+        retry_ns: u64,
+    },
+    Opening {
+        conn: ConnId,
+    },
+    Up {
+        conn: ConnId,
+    },
 }
 
+#[derive(Default)]
 struct PeerLink {
     state: LinkState,
     failures: u32,
@@ -45,6 +65,10 @@ struct PeerLink {
     open_frame: Option<usize>,
     /// Size of the last output. The next buffer reserves twice as much.
     last_out_bytes: usize,
+    /// A message was offered to the link in the current idle period.
+    is_used: bool,
+    /// The epoch of the newest map that the current connection has carried.
+    sent_epoch: u64,
 }
 
 /// The links to all peers.
@@ -52,40 +76,75 @@ pub(crate) struct PeerLinks {
     by_peer: BTreeMap<(StoreId, Link), PeerLink>,
     /// Time of the next connection attempt, boot ns.
     next_connect_ns: u64,
-    /// Peers that have accepted a handshake from this store, and have therefore recorded its incarnation.
-    accepted_by: Vec<StoreId>,
-    peers: Vec<StoreId>,
+    /// End of the current idle period, boot ns.
+    idle_check_ns: u64,
+    /// The stores that share a shard with this one.
+    peers: BTreeSet<StoreId>,
+    map: Arc<ClusterMap>,
 }
 
 impl PeerLinks {
-    pub(super) fn new(peers: &[StoreId], now: Now) -> PeerLinks {
-        let peer_link = || PeerLink {
-            state: LinkState::Down { retry_ns: now.boot_ns },
-            failures: 0,
-            congested: false,
-            out: Vec::new(),
-            open_frame: None,
-            last_out_bytes: 0,
+    pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
+        PeerLinks { by_peer: BTreeMap::new(), next_connect_ns: 0, idle_check_ns: 0, peers: BTreeSet::new(), map }
+    }
+
+    /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
+    pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+        self.close_where(host, |peer, _| map.address(peer).is_none());
+        self.map = map;
+        for (&peer, link) in peers.iter().flat_map(|peer| [(peer, Link::Control), (peer, Link::Bulk)]) {
+            self.get_or_open(peer, link);
+        }
+        self.peers = peers;
+    }
+
+    /// Returns the link to `peer`, which is opened if necessary. Returns `None` if the map does not list `peer`.
+    fn get_or_open(&mut self, peer: StoreId, link: Link) -> Option<&mut PeerLink> {
+        let peer_link = match self.by_peer.entry((peer, link)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                self.map.address(peer)?;
+                self.next_connect_ns = 0;
+                entry.insert(PeerLink::default())
+            }
         };
-        let by_peer =
-            peers.iter().flat_map(|&p| [((p, Link::Control), peer_link()), ((p, Link::Bulk), peer_link())]).collect();
-        PeerLinks { by_peer, next_connect_ns: now.boot_ns, accepted_by: Vec::new(), peers: peers.to_vec() }
+        peer_link.is_used = true;
+        Some(peer_link)
     }
 
-    pub(super) fn has_peer(&self, peer: StoreId) -> bool {
-        self.peers.contains(&peer)
+    /// Closes and forgets each link for which `should_close`, given its peer and whether it was used, is true.
+    pub(super) fn close_where<H: Host>(&mut self, host: &H, should_close: impl Fn(StoreId, bool) -> bool) {
+        self.by_peer.retain(|&(peer, _), peer_link| {
+            let is_closed = should_close(peer, peer_link.is_used);
+            if let (true, LinkState::Opening { conn } | LinkState::Up { conn }) = (is_closed, &peer_link.state) {
+                host.close(*conn);
+            }
+            !is_closed
+        });
     }
 
-    /// Returns whether every peer has accepted a link from this store since it was opened.
-    pub(super) fn is_accepted_by_all(&self) -> bool {
-        self.peers.iter().all(|peer| self.accepted_by.contains(peer))
+    /// Closes the idle links to the stores that share no shard with this one.
+    pub(crate) fn close_idle<H: Host>(&mut self, now: Now, host: &H) {
+        if now.boot_ns >= self.idle_check_ns {
+            self.idle_check_ns = now.boot_ns + IDLE_NS;
+            let peers = self.peers.clone();
+            self.close_where(host, |peer, is_used| !is_used && !peers.contains(&peer));
+            self.by_peer.values_mut().for_each(|peer_link| peer_link.is_used = false);
+        }
+    }
+
+    /// Returns a random store that shares a shard with this one.
+    pub(crate) fn pick_peer(&self, random: u64) -> Option<StoreId> {
+        self.peers.iter().nth(random as usize % self.peers.len().max(1)).copied()
     }
 
     /// Returns whether the control link to `peer` is established.
     pub(crate) fn is_up(&self, peer: StoreId) -> bool {
-        self.by_peer
-            .get(&(peer, Link::Control))
-            .is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
+        self.is_link_up(peer, Link::Control)
+    }
+
+    pub(super) fn is_link_up(&self, peer: StoreId, link: Link) -> bool {
+        self.by_peer.get(&(peer, link)).is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
     }
 
     /// Returns the time of the next connection attempt, boot ns.
@@ -94,29 +153,28 @@ impl PeerLinks {
     }
 
     /// Connects the links that are down and whose backoff has ended.
-    pub(crate) fn tick<H: Host>(&mut self, now: Now, host: &H, config: &StoreConfig) {
+    /// `nearer` may return a better address than the map's, given the peer and the link's failures.
+    fn tick<H: Host>(&mut self, now: Now, host: &H, me: StoreId, nearer: impl Fn(StoreId, u32) -> Option<Address>) {
         if now.boot_ns < self.next_connect_ns {
             return;
         }
         self.next_connect_ns = u64::MAX;
         for (&(peer, link), peer_link) in &mut self.by_peer {
-            let LinkState::Down { retry_ns } = peer_link.state else { continue };
-            let Some(address) = config.map.address(peer) else { continue };
+            let retry_ns = match peer_link.state {
+                LinkState::New => 0,
+                LinkState::Down { retry_ns } => retry_ns,
+                LinkState::Opening { .. } | LinkState::Up { .. } => continue,
+            };
             if retry_ns > now.boot_ns {
                 self.next_connect_ns = self.next_connect_ns.min(retry_ns);
                 continue;
             }
-            let hello = Hello {
-                cluster: config.map.cluster,
-                role: Role::Store,
-                link,
-                from: config.id,
-                incarnation: config.incarnation,
-                epoch: config.map.epoch,
-                settings: config.map.settings_digest(),
-                ..Hello::client(Default::default(), peer)
+            let Some(address) = nearer(peer, peer_link.failures).or_else(|| self.map.address(peer).cloned()) else {
+                continue;
             };
-            peer_link.state = LinkState::Opening { conn: host.connect(address, hello) };
+            let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
+            let hello = Hello { cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
+            peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
         }
     }
 
@@ -128,7 +186,7 @@ impl PeerLinks {
     fn find_by_conn(&mut self, conn: ConnId) -> Option<(StoreId, &mut PeerLink)> {
         let uses_conn = |peer_link: &PeerLink| match peer_link.state {
             LinkState::Opening { conn: c } | LinkState::Up { conn: c } => c == conn,
-            LinkState::Down { .. } => false,
+            LinkState::New | LinkState::Down { .. } => false,
         };
         self.by_peer
             .iter_mut()
@@ -141,7 +199,7 @@ impl PeerLinks {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
-        peer_link.congested = false;
+        (peer_link.congested, peer_link.sent_epoch) = (false, 0);
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
         peer_link.open_frame = None;
@@ -151,7 +209,7 @@ impl PeerLinks {
 
     /// Queues a Raft message. It is dropped if the link is down, or if it carries entries and the link is congested.
     pub(crate) fn send(&mut self, to: StoreId, message: &PeerMessage) {
-        let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Control)) else { return };
+        let Some(peer_link) = self.get_or_open(to, Link::Control) else { return };
         // Also limit this iteration's output: when a peer returns, all of its shards need entries at once.
         let full = peer_link.congested || peer_link.out.len() > CONTROL_BACKLOG_BYTES;
         if !matches!(peer_link.state, LinkState::Up { .. }) || (full && has_entries(&message.body)) {
@@ -170,17 +228,24 @@ impl PeerLinks {
         message.encode(&mut peer_link.out);
     }
 
-    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested.
+    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested. A link
+    /// that is connecting for the first time keeps its messages.
     pub(crate) fn send_bulk(&mut self, to: StoreId, kind: Kind, body: &[u8]) -> bool {
-        let Some(peer_link) = self.by_peer.get_mut(&(to, Link::Bulk)) else { return false };
-        if !matches!(peer_link.state, LinkState::Up { .. })
-            || peer_link.congested
-            || peer_link.out.len() > BULK_BACKLOG_BYTES
-        {
+        let Some(peer_link) = self.get_or_open(to, Link::Bulk) else { return false };
+        if peer_link.failures > 0 || peer_link.congested || peer_link.out.len() > BULK_BACKLOG_BYTES {
             return false;
         }
         frame::encode(kind, 0, body, &mut peer_link.out);
         true
+    }
+
+    /// Queues `message`, which holds the current map, unless the connection has carried that map already.
+    pub(super) fn send_map(&mut self, to: StoreId, message: &[u8]) {
+        let epoch = self.map.epoch;
+        let is_new = self.get_or_open(to, Link::Bulk).is_some_and(|peer_link| peer_link.sent_epoch < epoch);
+        if is_new && self.send_bulk(to, Kind::Meta, message) {
+            self.by_peer.entry((to, Link::Bulk)).and_modify(|peer_link| peer_link.sent_epoch = epoch);
+        }
     }
 
     /// Passes this iteration's output to the host, and updates each link's congestion flag.
@@ -209,40 +274,38 @@ impl PeerLink {
 }
 
 impl<H: Host> Store<H> {
-    /// Handles the peer's reply to this store's hello.
-    pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
-        let Some((peer, &mut PeerLink { failures, .. })) = self.net.links.find_by_conn(conn) else {
-            self.host.close(conn);
-            return;
-        };
-        let same_incarnation = self.admission.accepts(peer, hello.incarnation);
-        if hello.status != HandshakeStatus::Accepted || hello.from != peer || !same_incarnation {
-            // Rate-limit this warning: the link is retried for as long as the peer's address leads to another node.
-            if failures % FAILURES_PER_WARNING == 0 {
-                let (store, status, reached) = (self.config.id, hello.status, hello.from);
-                tracing::warn!(%store, %peer, %reached, ?status, same_incarnation, "peer handshake failed");
+    /// Connects the links that are due.
+    pub(crate) fn connect_links(&mut self, now: Now) {
+        let (config, context) = (&self.config, &self.context);
+        self.net.links.tick(now, &self.host, config.id, |peer, failures| {
+            if peer.node == config.id.node {
+                return Some(config.local_address.clone());
             }
-            self.host.close(conn);
-            self.net.links.on_closed(now, conn, self.host.random());
-            return;
-        }
-        if !self.admission.is_persisted(peer) {
-            self.persist_peer(peer, hello.incarnation, conn);
-        } else {
-            self.mark_link_up(conn);
-            self.consensus.on_link_up(now, peer);
-        }
+            // Gossip is usually ahead of the map, but it falls behind if UDP is blocked. So the attempts alternate.
+            context.as_ref().filter(|_| failures % 2 == 0)?.announced_address(peer.node)
+        });
     }
 
-    /// Marks a link as established, once the peer's incarnation is durable. Returns `false` if `conn` is not a link.
-    pub(super) fn mark_link_up(&mut self, conn: ConnId) -> bool {
-        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return false };
-        peer_link.state = LinkState::Up { conn };
-        peer_link.failures = 0;
-        if !self.net.links.accepted_by.contains(&peer) {
-            self.net.links.accepted_by.push(peer);
+    /// Handles the peer's reply to this store's hello.
+    pub(super) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) {
+        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return self.host.close(conn) };
+        if hello.status == HandshakeStatus::Accepted && hello.from == peer {
+            (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
+            self.consensus.on_link_up(now, peer);
+            return self.compare_epochs(peer, hello.epoch);
         }
-        self.maybe_admit();
-        true
+        if hello.status == HandshakeStatus::Removed && hello.cluster == self.map.cluster {
+            self.cluster.exit = Some(Exit::Removed);
+        }
+        // A new node is expected at the address of a replaced one, and a founder waits briefly for its cluster.
+        let is_expected = self.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
+            || (hello.status == HandshakeStatus::NoCluster && peer_link.failures == 0);
+        // Rate-limit this warning: the link is retried for as long as the peer's address leads to another node.
+        if peer_link.failures % FAILURES_PER_WARNING == 0 && !is_expected {
+            let (store, status, reached) = (self.config.id, hello.status, hello.from);
+            tracing::warn!(%store, %peer, %reached, ?status, "peer handshake failed");
+        }
+        self.host.close(conn);
+        self.net.links.on_closed(now, conn, self.host.random());
     }
 }

@@ -3,7 +3,6 @@
 use crate::config::{StoreConfig, StoreLimits};
 use crate::handle::StoreHandle;
 use crate::host::{ConnId, Host, NetEvent};
-use crate::store::net::admission::Admission;
 use crate::store::shard_state::ShardState;
 use crate::store::slot::Slot;
 use crate::store::{Store, open};
@@ -12,10 +11,10 @@ use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_wire::address::Address;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClusterId, Generation, Incarnation, MemberId, Now, Position, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ClusterId, Generation, MemberId, Now, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
-use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo};
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -77,11 +76,14 @@ impl Harness {
     }
 
     fn open(disk: FaultDisk) -> Harness {
-        let shard = ShardInfo { id: SHARD, generation: Generation(1), start: Position(0), replicas: STORES.to_vec() };
-        let map = ClusterMap { shards: vec![shard], ..ClusterMap::from_members(ClusterId([7; 16]), &[], &[], &[]) };
+        let address: Address = "127.0.0.1:7400".parse().expect("a valid address");
+        let nodes = STORES.map(|store| NodeInfo::new(store.node, address.clone(), 1));
+        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0 };
+        let map = ClusterMap::from_members(ClusterId([7; 16]), &nodes, &[], &[pool]);
         let config = StoreConfig {
             id: STORES[0],
-            incarnation: Incarnation(1),
+            profile: nodes[0].profile(),
+            local_address: address,
             map: Arc::new(map),
             dir: "store".into(),
             initialized: false,
@@ -89,9 +91,9 @@ impl Harness {
         };
         let host = ManualHost { disk, now_ns: Rc::new(Cell::new(1_000_000_000)), tasks: Rc::default() };
         let opened = block_on(open::open(&host, config, &StoreHandle::new()));
-        let mut store = opened.expect("the store opens").expect("no shutdown was requested");
-        store.admission = Admission::new(&[], true);
-        Harness { store }
+        let mut harness = Harness { store: opened.expect("the store opens").expect("no shutdown was requested") };
+        harness.run();
+        harness
     }
 
     /// Cuts the power, and opens the store again.

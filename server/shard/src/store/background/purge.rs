@@ -1,0 +1,64 @@
+//! Frees the space of dropped keyspaces.
+//!
+//! A filter keeps their keys out of every later flush and compaction. A *purge* then rewrites the tables that still
+//! hold such keys. It runs in place of a compaction.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::slot::Slot;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::Tree;
+use ringkv_wire::ids::{KeyspaceId, Now};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Maximum number of dropped keyspaces that are purged, the most recently created first.
+const DROPPED_MAX: usize = 1 << 16;
+
+/// The keyspaces that the store's map shows as dropped.
+#[derive(Default)]
+pub(crate) struct DroppedKeyspaces {
+    pub(super) ids: Arc<BTreeSet<KeyspaceId>>,
+    /// The number of times that `ids` has changed.
+    changes: u64,
+}
+
+impl DroppedKeyspaces {
+    /// Sets the filter of `tree`. A cluster that never dropped a keyspace pays nothing for it.
+    pub(crate) fn restrict<D: Disk>(&self, tree: &Tree<D>) {
+        if !self.ids.is_empty() {
+            let ids = self.ids.clone();
+            tree.restrict_keys(move |keyspace, _| !ids.contains(&keyspace));
+        }
+    }
+}
+
+impl<H: Host> Store<H> {
+    pub(crate) fn follow_dropped_keyspaces(&mut self) {
+        let all = (1..self.map.next_keyspace.0).rev().map(KeyspaceId);
+        let ids: BTreeSet<_> = all.filter(|&id| self.map.is_dropped(id)).take(DROPPED_MAX).collect();
+        let dropped = &mut self.background.dropped;
+        if ids != *dropped.ids {
+            (dropped.ids, dropped.changes) = (Arc::new(ids), dropped.changes + 1);
+            self.shards.iter().for_each(|state| dropped.restrict(&state.tree));
+        }
+    }
+
+    /// Returns a number that grows whenever a tree may have received keys of a dropped keyspace. A peer's tables may
+    /// hold keys that the peer has not purged yet.
+    pub(super) fn purge_round(&self) -> u64 {
+        self.background.dropped.changes + self.counters.snapshots_installed + self.counters.corruptions_repaired
+    }
+
+    /// Picks a tree that was not purged in this round. A running flush may still use the previous filter.
+    pub(super) fn pick_purge(&self, now: Now) -> Option<Slot> {
+        let ids = &self.background.dropped.ids;
+        self.shards.slots().filter(|_| !ids.is_empty()).find(|&slot| {
+            let state = &self.shards[slot];
+            state.maintenance.purged_round != self.purge_round()
+                && !state.maintenance.flushing
+                && self.may_compact(now, slot)
+                && state.tree.may_hold_keyspaces(ids)
+        })
+    }
+}

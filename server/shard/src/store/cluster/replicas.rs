@@ -1,0 +1,202 @@
+//! The store reconciler: creates the replicas that the map lists on this store, and deletes all others.
+//!
+//! A new replica takes its first step only after its WAL record is durable. A deletion removes the WAL record first and
+//! the tree second, so a crash leaves at most an *orphan*: a tree without a record. A shard's next replica is created
+//! only after the tree of the previous one is gone.
+
+use crate::host::Host;
+use crate::map_file::split_path;
+use crate::store::background::Maintenance;
+use crate::store::consensus::recover::ReplicaBuilder;
+use crate::store::slot::ReplicaKey;
+use crate::store::{Store, TaskResult};
+use ringkv_storage::disk::{Disk, remove_dir_all};
+use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::wal::{Record, ShardState as ShardRecord};
+use ringkv_wire::ids::{Now, ShardId};
+use std::collections::BTreeSet;
+
+/// Delay before a failed deletion of a tree is retried, ns.
+const DROP_RETRY_NS: u64 = 1_000_000_000;
+
+/// The creations and deletions in progress.
+pub(super) struct ReplicaChanges {
+    /// The shards for which a task is running.
+    running: BTreeSet<ShardId>,
+    orphans: BTreeSet<ShardId>,
+    /// Earliest time at which an orphan is dropped, boot ns.
+    drop_from_ns: u64,
+    /// The last epoch whose replicas the store had exactly.
+    reconciled_epoch: u64,
+    /// A task is deleting unused files.
+    deleting_files: bool,
+    /// The directories of earlier resets are gone.
+    old_dirs_deleted: bool,
+}
+
+impl ReplicaChanges {
+    pub(super) fn new(orphans: BTreeSet<ShardId>) -> ReplicaChanges {
+        let (running, deleting_files, old_dirs_deleted) = Default::default();
+        ReplicaChanges { running, orphans, drop_from_ns: 0, reconciled_epoch: 0, deleting_files, old_dirs_deleted }
+    }
+}
+
+/// The result of a task of the store reconciler.
+pub(crate) enum ReplicaTaskResult {
+    Recorded(ShardRecord, Result<(), StorageError>),
+    RecordRemoved(ShardId, Result<(), StorageError>),
+    TreeDropped(ShardId, Result<(), StorageError>),
+    FilesDeleted { old_dirs: bool },
+}
+
+impl<H: Host> Store<H> {
+    /// Takes the next step toward the map's replicas. Returns whether work remains.
+    pub(super) fn reconcile_replicas(&mut self, now: Now) -> bool {
+        if self.cluster.changes.reconciled_epoch == self.map.epoch || self.cluster.is_awaiting_reset() {
+            return false;
+        }
+        let map = self.map.clone();
+        let is_listed = |key: &ReplicaKey| {
+            ReplicaBuilder::new(&self.config, &map, key.shard).is_some_and(|builder| builder.id() == key.id)
+        };
+        let unlisted: Vec<ReplicaKey> =
+            self.shards.iter().map(|state| state.key()).filter(|key| !is_listed(key)).collect();
+        for &key in &unlisted {
+            if let Some(slot) = self.shards.slot_of(key).filter(|&slot| self.retire_replica(now, slot)) {
+                self.shards.remove(slot);
+                self.remove_record(key);
+            }
+        }
+        let changes = &self.cluster.changes;
+        let due = changes.orphans.difference(&changes.running).filter(|_| now.boot_ns >= changes.drop_from_ns);
+        for shard in due.copied().collect::<Vec<_>>() {
+            let drop_tree = self.engine.drop_tree(shard);
+            self.spawn_change(shard, async move { ReplicaTaskResult::TreeDropped(shard, drop_tree.await) });
+        }
+        let shards = map.shards_on(self.config.id).map(|info| info.id);
+        let missing: Vec<ShardId> = shards.filter(|&shard| self.shards.slot(shard).is_none()).collect();
+        for &shard in &missing {
+            let changes = &self.cluster.changes;
+            let must_wait = changes.running.contains(&shard) || changes.orphans.contains(&shard);
+            let builder = ReplicaBuilder::new(&self.config, &map, shard);
+            let Some(builder) = builder.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
+            let record = builder.first_record();
+            let append = self.wal.storage.append(vec![Record::ShardState(record.clone())]);
+            self.spawn_change(shard, async move { ReplicaTaskResult::Recorded(record, append.await) });
+        }
+        let changes = &mut self.cluster.changes;
+        let is_done =
+            unlisted.is_empty() && missing.is_empty() && changes.running.is_empty() && changes.orphans.is_empty();
+        if is_done {
+            changes.reconciled_epoch = map.epoch;
+        }
+        !is_done
+    }
+
+    fn spawn_change(&mut self, shard: ShardId, task: impl Future<Output = ReplicaTaskResult> + 'static) {
+        self.cluster.changes.running.insert(shard);
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move { mailbox.post(TaskResult::Replica(task.await)) });
+    }
+
+    fn remove_record(&mut self, ReplicaKey { shard, id }: ReplicaKey) {
+        if let Some(observer) = &self.observer {
+            observer.on_delete(shard, id);
+        }
+        tracing::debug!(store = %self.config.id, %shard, "deleting a replica");
+        self.counters.replicas_deleted += 1;
+        let append = self.wal.storage.append(vec![Record::ShardRemoved(shard)]);
+        self.spawn_change(shard, async move { ReplicaTaskResult::RecordRemoved(shard, append.await) });
+    }
+
+    pub(crate) fn on_replica_task_result(&mut self, now: Now, task: ReplicaTaskResult) {
+        self.cluster.wake();
+        let changes = &mut self.cluster.changes;
+        match task {
+            ReplicaTaskResult::Recorded(_, Err(error)) | ReplicaTaskResult::RecordRemoved(_, Err(error)) => {
+                self.fail(now, error);
+            }
+            ReplicaTaskResult::Recorded(record, Ok(())) => {
+                changes.running.remove(&record.shard);
+                self.start_replica(now, record);
+            }
+            ReplicaTaskResult::RecordRemoved(shard, Ok(())) => {
+                changes.running.remove(&shard);
+                changes.orphans.insert(shard);
+            }
+            ReplicaTaskResult::TreeDropped(shard, result) => {
+                changes.running.remove(&shard);
+                match result {
+                    Ok(()) => _ = changes.orphans.remove(&shard),
+                    Err(error) => {
+                        changes.drop_from_ns = now.boot_ns + DROP_RETRY_NS;
+                        tracing::warn!(store = %self.config.id, %shard, %error, "cannot delete a replica; retrying");
+                    }
+                }
+            }
+            ReplicaTaskResult::FilesDeleted { old_dirs } => {
+                changes.deleting_files = false;
+                changes.old_dirs_deleted |= old_dirs;
+            }
+        }
+    }
+
+    /// Starts a replica whose first record is durable, unless a newer map has unlisted it in the meantime.
+    fn start_replica(&mut self, now: Now, record: ShardRecord) {
+        if self.failed.is_some() {
+            return;
+        }
+        let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.map.clone());
+        let Some(builder) = ReplicaBuilder::new(&self.config, &map, key.shard).filter(|builder| builder.id() == key.id)
+        else {
+            return self.remove_record(key);
+        };
+        let mut state = match builder.create(record, self.engine.tree(key.shard), (now, self.host.random())) {
+            Ok(state) => state,
+            Err(error) => return self.fail(now, error),
+        };
+        state.maintenance = Maintenance::new(now);
+        self.background.dropped.restrict(&state.tree);
+        if let Some(observer) = &self.observer {
+            state.replica.notify_opened(&**observer);
+        }
+        tracing::debug!(store = %self.config.id, shard = %key.shard, "created a replica");
+        self.counters.replicas_created += 1;
+        self.shards.insert(state);
+    }
+
+    /// Deletes the tables that a reader has kept after their tree was dropped. Also deletes the directories of earlier
+    /// resets, once all replicas that were lost with them have been replaced.
+    pub(super) fn delete_unused_files(&mut self) {
+        let (me, changes) = (self.config.id, &self.cluster.changes);
+        let replicas = || self.map.shards.iter().flat_map(|shard| &shard.replicas);
+        let old_dirs = !changes.old_dirs_deleted
+            && !self.cluster.is_awaiting_reset()
+            && !replicas().any(|replica| replica.store == me && self.map.is_lost(replica));
+        if changes.deleting_files || (!old_dirs && !self.engine.has_obsolete_files()) {
+            return;
+        }
+        self.cluster.changes.deleting_files = true;
+        let (base, current) = (self.config.dir.clone(), self.map.reset_epoch(me));
+        let (engine, disk, mailbox) = (self.engine.clone(), self.host.disk(), self.mailbox.clone());
+        self.host.spawn(async move {
+            engine.purge_obsolete_files().await;
+            let old_dirs = old_dirs && delete_old_dirs(&disk, &base, current).await.is_ok();
+            mailbox.post(TaskResult::Replica(ReplicaTaskResult::FilesDeleted { old_dirs }));
+        });
+    }
+}
+
+/// Deletes the scratch directory of the store whose first directory is `base`, and its directories from before the
+/// reset of the epoch `current`.
+async fn delete_old_dirs<D: Disk>(disk: &D, base: &str, current: u64) -> Result<(), DiskError> {
+    let (parent, base_name) = split_path(base);
+    for name in disk.list(parent).await? {
+        let Some(suffix) = name.strip_prefix(base_name) else { continue };
+        let epoch = if suffix.is_empty() { Some(0) } else { suffix.strip_prefix('.').and_then(|n| n.parse().ok()) };
+        if suffix == ".reset" || epoch.is_some_and(|epoch: u64| epoch < current) {
+            remove_dir_all(disk, &format!("{base}{suffix}")).await?;
+        }
+    }
+    Ok(())
+}

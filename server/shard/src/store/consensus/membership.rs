@@ -1,0 +1,88 @@
+//! Runs the group reconciler for the shards that this store leads, and stops the replicas that it deletes.
+//!
+//! See `docs/design/raft-membership.md` for the steps of a membership change.
+
+use crate::host::Host;
+use crate::store::Store;
+use crate::store::slot::Slot;
+use bytes::Bytes;
+use ringkv_core::raft::{Input, ReconcileStep, Target};
+use ringkv_wire::entry::EntryKind;
+use ringkv_wire::ids::Now;
+use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
+use ringkv_wire::status::Status;
+
+impl<H: Host> Store<H> {
+    /// Takes the next step in each group that this store leads. Returns whether a shard of this store is not settled.
+    pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
+        let (map, mut is_changing) = (self.map.clone(), false);
+        for slot in self.shards.slots() {
+            let state = &self.shards[slot];
+            // A deleted pool's ID may return, so the listed shard is this group only if it lists this replica.
+            let is_listed = |replica: &ReplicaInfo| replica.member() == state.replica.raft.id();
+            let Some(info) = map.shard(state.shard).filter(|info| info.replicas.iter().any(is_listed)) else {
+                continue;
+            };
+            let is_settled = info.state == ShardState::Settled;
+            is_changing |= !is_settled;
+            if !state.replica.is_leader() {
+                continue;
+            }
+            let wanted: Vec<_> = info.wanted().map(ReplicaInfo::member).collect();
+            let Ok(target) = Target::new(info.revision, &wanted) else { continue };
+            match state.replica.raft.reconcile(&target, now) {
+                // A leader with a full disk can append no configuration, so another voter must move the shard.
+                ReconcileStep::Propose(_) | ReconcileStep::Wait if self.wal.is_disk_full() => {
+                    if !is_settled {
+                        self.transfer_to_healthy_peer(now, slot);
+                    }
+                }
+                ReconcileStep::Propose(config) => {
+                    let mut body = Vec::new();
+                    config.encode(&mut body);
+                    let is_appended = self.propose_internal(now, slot, EntryKind::Configuration, body.into());
+                    self.counters.configurations_proposed += u64::from(is_appended);
+                }
+                ReconcileStep::TransferLeader(to) => self.step(slot, now, Input::TransferLeader { to: Some(to) }),
+                ReconcileStep::Settled if !is_settled => self.cluster.reporter.on_settled(info.id, info.revision),
+                // A newer map arrives by itself, because stores compare their epochs.
+                ReconcileStep::Settled | ReconcileStep::Wait | ReconcileStep::FetchMap => {}
+            }
+        }
+        is_changing
+    }
+
+    /// Proposes an entry for which no client waits. Returns whether the leader has appended it.
+    pub(super) fn propose_internal(&mut self, now: Now, slot: Slot, kind: EntryKind, body: Bytes) -> bool {
+        let last_index = self.shards[slot].replica.raft.last_index();
+        let (body_crc, token) = (ringkv_wire::checksum(&body), self.consensus.new_token());
+        self.step(slot, now, Input::Propose { kind, body, body_crc, token });
+        self.shards[slot].replica.raft.last_index() > last_index
+    }
+
+    /// Stops a replica that the map no longer lists. Returns `true` once the replica has no work left, so that the
+    /// caller may delete it. The caller repeats the call until then.
+    pub(crate) fn retire_replica(&mut self, now: Now, slot: Slot) -> bool {
+        let state = &self.shards[slot];
+        // Raft must learn the outcome of a snapshot installation.
+        if state.replica.is_busy() {
+            return false;
+        }
+        self.consensus.snapshots.forget(state.key());
+        if !state.replica.is_stopped() {
+            self.step(slot, now, Input::Stop);
+        }
+        if self.shards.is_dirty(slot) || self.shards[slot].maintenance.is_busy() {
+            return false;
+        }
+        // Only a replica that had paused applying can still have requests.
+        while let Some((&token, _)) = self.shards[slot].replica.pending_writes.first_key_value() {
+            self.fail_write(slot, token, Status::Unknown);
+        }
+        let reads = std::mem::take(&mut self.shards[slot].replica.reads_awaiting_apply);
+        for read in reads.into_iter().flat_map(|(_, reads)| reads) {
+            self.reject(read.reply_to, Status::Moved);
+        }
+        true
+    }
+}

@@ -1,0 +1,140 @@
+//! The meta group's state machine, and the [`Controller`] that runs while this store leads that group.
+//!
+//! Each entry holds a whole cluster map, and applying it writes one key. A new leader reads that key and then starts the
+//! controller, so the map needs no code of its own in recovery, snapshots or repair.
+
+use crate::host::Host;
+use crate::store::shard_state::INTERNAL_KEYSPACE;
+use crate::store::slot::Slot;
+use crate::store::{Store, TaskResult};
+use bytes::Bytes;
+use ringkv_core::meta::Controller;
+use ringkv_storage::error::StorageError;
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::meta::MetaMessage;
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
+use std::sync::Arc;
+
+/// The key of the map in the meta shard's internal keyspace. Until the first entry, the founders' map is the state.
+const MAP_KEY: &[u8] = b"map";
+/// Delay before a leader checks again whether it can start its controller, ns.
+const START_RETRY_NS: u64 = 20_000_000;
+
+/// This store's role as the meta leader. Each variant but the first holds the term.
+pub(crate) enum MetaLeader {
+    Inactive,
+    /// A task is reading the map from the tree.
+    Loading(u64),
+    Active(u64, Box<Controller>),
+}
+
+impl<H: Host> Store<H> {
+    pub(super) fn apply_map(&mut self, slot: Slot, entry: &Entry) {
+        // This should not fail: the leader decoded the body before proposing it, and every copy is checksummed.
+        let map = ClusterMap::decode(entry.body.clone()).ok().filter(|_| entry.shard == ShardId::META);
+        let Some(map) = map.map(Arc::new) else {
+            return tracing::error!(shard = %entry.shard, index = entry.index, "skipping an invalid map entry");
+        };
+        self.shards[slot].tree.put(entry.index, INTERNAL_KEYSPACE, MAP_KEY, Bytes::copy_from_slice(&entry.body));
+        let now = self.timing.iteration_start();
+        if let Some(controller) = self.controller() {
+            controller.on_committed(now, map.clone());
+        }
+        self.offer_map(map);
+    }
+
+    /// Returns the slot and the term of the meta replica if it leads.
+    fn meta_leadership(&self) -> Option<(Slot, u64)> {
+        let slot = self.shards.slot(ShardId::META).filter(|&slot| self.shards[slot].replica.is_leader())?;
+        Some((slot, self.shards[slot].replica.raft.term()))
+    }
+
+    /// Returns the controller if this store leads the meta group and has started it in the current term.
+    pub(crate) fn controller(&mut self) -> Option<&mut Controller> {
+        let (_, current) = self.meta_leadership()?;
+        match &mut self.consensus.meta {
+            MetaLeader::Active(term, controller) if *term == current => Some(controller),
+            _ => None,
+        }
+    }
+
+    /// Starts or stops the controller, and carries out its output. Returns the time at which to call again, boot ns, if
+    /// that is sooner than the next periodic tick.
+    pub(crate) fn lead_meta(&mut self, now: Now) -> u64 {
+        let Some((slot, current)) = self.meta_leadership() else {
+            self.consensus.meta = MetaLeader::Inactive;
+            return u64::MAX;
+        };
+        let replica = &self.shards[slot].replica;
+        if self.wal.is_disk_full() {
+            self.transfer_to_healthy_peer(now, slot);
+            return u64::MAX;
+        }
+        if !replica.raft.has_lease(now) || replica.is_rebuilding() {
+            return now.boot_ns + START_RETRY_NS;
+        }
+        match self.consensus.meta {
+            MetaLeader::Active(term, _) if term == current => return self.poll_controller(now, slot),
+            MetaLeader::Loading(term) if term == current => {}
+            _ if replica.unapplied_entries() > 0 => return now.boot_ns + START_RETRY_NS,
+            _ => {
+                self.consensus.meta = MetaLeader::Loading(current);
+                let (get, mailbox) = (self.shards[slot].tree.get(INTERNAL_KEYSPACE, MAP_KEY), self.mailbox.clone());
+                self.host.spawn(async move {
+                    let result = get.await.map(|found| found.map(|found| found.value));
+                    mailbox.post(TaskResult::MetaLoaded { term: current, result });
+                });
+            }
+        }
+        u64::MAX
+    }
+
+    /// Starts the controller with the map from the tree, and tells all stores where to report.
+    pub(crate) fn on_meta_loaded(&mut self, now: Now, term: u64, result: Result<Option<Bytes>, StorageError>) {
+        let Some((slot, _)) = self.meta_leadership().filter(|&(_, current)| current == term) else { return };
+        let stored = match result {
+            Ok(stored) => stored.and_then(|bytes| ClusterMap::decode(bytes).ok()).map(Arc::new),
+            // No other store can have a newer map than the only voter, so its own map file replaces the corrupt key.
+            Err(error) if error.is_corruption() && !self.shards[slot].replica.has_peers() => None,
+            Err(error) => {
+                tracing::warn!(store = %self.config.id, %error, "the meta leader cannot read the map; retrying");
+                self.consensus.meta = MetaLeader::Inactive;
+                return self.check_corruption(now, slot);
+            }
+        };
+        let map = stored.into_iter().chain([self.newest_map()]).max_by_key(|map| map.epoch);
+        let map = map.unwrap_or_else(|| self.map.clone());
+        tracing::info!(store = %self.config.id, term, epoch = map.epoch, "this store leads the meta group");
+        self.consensus.meta = MetaLeader::Active(term, Box::new(Controller::new(map.clone(), now)));
+        for store in map.nodes.iter().flat_map(NodeInfo::store_ids) {
+            self.send_meta(store, MetaMessage::Leader(Some(self.config.id)));
+        }
+        self.offer_map(map);
+    }
+
+    fn poll_controller(&mut self, now: Now, slot: Slot) -> u64 {
+        let context = self.context.clone();
+        let Some(controller) = self.controller() else { return u64::MAX };
+        if now.boot_ns < controller.next_epoch_ns() {
+            return controller.next_epoch_ns();
+        }
+        let out = controller.poll(now, &|node| context.as_ref().is_some_and(|context| context.is_down(node)));
+        for (to, id, reply) in out.replies {
+            self.send_meta(to, MetaMessage::Reply(id, reply));
+        }
+        let Some(map) = out.propose else { return u64::MAX };
+        let mut body = Vec::new();
+        map.encode(&mut body);
+        let body = Bytes::from(body);
+        let is_valid = ClusterMap::decode(body.clone())
+            .inspect_err(|error| tracing::error!(%error, "the controller has built an invalid map; please report this"))
+            .is_ok();
+        if is_valid && self.propose_internal(now, slot, EntryKind::Map, body) {
+            out.events.iter().for_each(|event| tracing::info!(epoch = map.epoch, "{event}"));
+        } else if let Some(controller) = self.controller() {
+            controller.on_rejected();
+        }
+        u64::MAX
+    }
+}
