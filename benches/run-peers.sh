@@ -22,8 +22,8 @@ usage: benches/run-peers.sh [options]
   --client-cpus LIST CPUs for kvbench, one thread on each                         [$client_cpus]
   --port N           first of 9 consecutive ports on 127.0.0.1                    [$port]
   --out DIR          directory for reports, one file per store and batch size     [target/peers/DATE]
-  --bin DIR          directory that holds kvnode and kvbench                      [target/dist]
-Build first: cargo build --profile dist -p kvnode -p kvbench --features kvbench/etcd
+  --bin DIR          directory that holds kvnode, kvctl and kvbench               [target/dist]
+Build first: cargo build --profile dist -p kvnode -p kvctl -p kvbench --features kvbench/etcd
 The etcd feature needs Debian's protobuf-compiler and libprotobuf-dev. Without the feature, etcd is skipped.
 The other stores come from Debian's redis-server and etcd-server packages.
 Exit code: 0 on success, 1 if calls failed, 2 if nothing could be measured.

@@ -2,7 +2,7 @@
 # Measures the "Time per stage" figures of docs/performance.md and prints them as Markdown tables. The baselines and the
 # store's read path come from the micro-benchmarks, and the latency breakdown from kvbench against three nodes.
 # Arguments are passed to run-peers.sh. Takes about 4 minutes. Needs jq.
-#   cargo build --profile dist -p kvnode -p kvbench && benches/run-stages.sh
+#   cargo build --profile dist -p kvnode -p kvctl -p kvbench && benches/run-stages.sh
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 command -v jq >/dev/null || { echo "jq is not installed" >&2; exit 2; }

@@ -16,8 +16,8 @@ usage: benches/run-targets.sh [options]
   --nice N      nice value of the servers and kvbench; other than 0 needs root      [$nice]
   --port N      first of 9 consecutive ports on 127.0.0.1                           [$port]
   --out DIR     directory for runs.jsonl, which has one line per run                [target/targets/DATE]
-  --bin DIR     directory that holds kvnode and kvbench                             [target/dist]
-Needs 2 CPUs and jq. Build first: cargo build --profile dist -p kvnode -p kvbench
+  --bin DIR     directory that holds kvnode, kvctl and kvbench                      [target/dist]
+Needs 2 CPUs and jq. Build first: cargo build --profile dist -p kvnode -p kvctl -p kvbench
 Exit code: 0 on success, 1 if calls failed, 2 if nothing could be measured.
 TEXT
 }

@@ -1,7 +1,7 @@
 # Helpers that start servers on loopback. The scripts in this directory source this file after they set bin, out, port,
 # server_cpus, keys and value_bytes. When the script exits, the servers are stopped and their data is removed.
-for tool in kvnode kvbench; do
-    [ -x "$bin/$tool" ] || { echo "$bin/$tool not found; run: cargo build --profile dist -p kvnode -p kvbench" >&2; exit 2; }
+for tool in kvnode kvctl kvbench; do
+    [ -x "$bin/$tool" ] || { echo "$bin/$tool not found; run: cargo build --profile dist -p kvnode -p kvctl -p kvbench" >&2; exit 2; }
 done
 mkdir -p "$out"
 dir=$(mktemp -d "$out/data-XXXXXX")
@@ -53,15 +53,16 @@ wait_for_port() {
 # start_ringkv NODES: starts a cluster with one replica per node. The memtable budget is large enough for all keys,
 # because the other stores also serve them from memory.
 start_ringkv() {
-    local i members=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
+    local i seeds=() mib=$((keys * (value_bytes + 80) / (1 << 19) + 64))
     printf '[memory]\nmemtable_mib = %d\ncache_mib = %d\n' "$mib" "$mib" >"$dir/data/kvnode.toml"
-    for i in $(seq 1 "$1"); do members+=(--member "$i@127.0.0.1:$((port + i))/1"); done
+    for i in $(seq 1 "$1"); do seeds+=("127.0.0.1:$((port + i))"); done
     for i in $(seq 1 "$1"); do
-        spawn "kvnode-$i" "$bin/kvnode" --node-id "$i" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + i))" --stores 1 \
-            --cores 1 --pin none --cluster 5a0c1d7e3b9f48268e11d2c4f6a7b809 "${members[@]}" --replicas "$1" --config "$dir/data/kvnode.toml"
+        spawn "kvnode-$i" "$bin/kvnode" --data-dir "$dir/data/$i" --listen "127.0.0.1:$((port + i))" --stores 1 \
+            --cores 1 --pin none --seeds "$(IFS=,; echo "${seeds[*]}")" --config "$dir/data/kvnode.toml"
     done
     for i in $(seq 1 "$1"); do wait_for_port $((port + i)); done
-    target=(--seeds "127.0.0.1:$((port + 1))")
+    target=(--seeds "${seeds[0]}")
+    "$bin/kvctl" "${target[@]}" cluster init --nodes "$1" --replicas "$1" >>"$dir/kvctl.log"
 }
 
 start_redis() {

@@ -14,7 +14,7 @@ use ringkv_wire::ids::{ClusterId, Generation, ShardId};
 use ringkv_wire::msg::client::{ReadRequest, StatusHeader, WriteRequest, WriteResult, encode_write_reply, put_found};
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,8 +26,8 @@ const POLL_INTERVAL_NS: u64 = 50_000;
 
 /// Returns a map of 3 nodes with 1 store each, and 16 shards.
 fn map() -> ClusterMap {
-    let member = |node: u32| Member::new(NodeId(node), SocketAddr::from(([127, 0, 0, node as u8], 7000)).into(), 1);
-    let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
+    let member = |node: u32| NodeInfo::new(NodeId(node), SocketAddr::from(([127, 0, 0, node as u8], 7000)).into(), 1);
+    let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default() };
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4 };
     ClusterMap::from_members(ClusterId([1; 16]), &[member(1), member(2), member(3)], &[keyspace], &[pool])
 }

@@ -19,7 +19,7 @@ use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::{ClientId, ClusterId, Incarnation, NodeId, Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -114,8 +114,8 @@ struct Harness {
 impl Harness {
     fn new() -> Harness {
         let address: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let member = Member::new(NodeId(1), address.into(), 1);
-        let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::Whole };
+        let member = NodeInfo::new(NodeId(1), address.into(), 1);
+        let keyspace = KeyspaceInfo { id: KEYSPACE, name: "default".into(), pool: 1, routing: Routing::default() };
         let pool = PoolInfo { id: 1, replicas: 1, shard_bits: SHARD_BITS };
         let map = Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[member], &[keyspace], &[pool]));
         let host = BenchHost::new();

@@ -45,6 +45,7 @@ async fn keyspaces_are_isolated() {
     other.put("key", "1").await.expect("put");
     assert_eq!(client.get("key").await, Ok(None));
     assert_eq!(client.keyspace("nowhere").await.err(), Some(Error::NoKeyspace("nowhere".into())));
+    assert_eq!(client.stats().await.expect("stats").map_refetches, 1, "only an unknown name refreshes the map");
     let named = Client::builder().seeds(fake.seeds()).keyspace("nowhere").connect().await;
     assert_eq!(named.err(), Some(Error::NoKeyspace("nowhere".into())));
 }
@@ -352,4 +353,21 @@ async fn busy_runtime_submits_more_than_one_slice_per_poll() {
         () = busy => {}
     }
     assert!(polls < 10, "took {polls} polls; one slice per poll would take 50");
+}
+
+#[tokio::test]
+async fn seed_without_a_cluster_names_the_remedy() {
+    use ringkv_wire::hello::{HandshakeStatus, Hello};
+    use tokio::io::AsyncWriteExt;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind to a free port");
+    let builder = Client::builder().seeds([listener.local_addr().expect("local address")]);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let Ok(hello) = ringkv_net::read_hello(&mut stream).await else { continue };
+            let _ = stream.write_all(&Hello { status: HandshakeStatus::NoCluster, ..hello }.encode()).await;
+        }
+    });
+    let error = builder.connect_timeout(Duration::from_secs(1)).connect().await.expect_err("there is no cluster");
+    assert_eq!((&error, error.advice()), (&Error::NoCluster, Advice::Retry));
+    assert!(error.to_string().contains("kvctl cluster init"), "{error}");
 }

@@ -12,6 +12,7 @@
 //! `tests/replay.rs` runs every target on the stable toolchain, with its seeds, mutations of them, and
 //! `corpus/<target>`. The `fuzz` subdirectory wraps the same targets for cargo-fuzz.
 
+mod cluster_seeds;
 mod edits;
 mod embedded;
 mod fixed_checksums;
@@ -34,7 +35,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 22] = [
     Target { name: "frame", run: wire::frame },
     Target { name: "hello", run: wire::hello },
     Target { name: "request", run: wire::request },
@@ -42,6 +43,8 @@ pub const TARGETS: [Target; 20] = [
     Target { name: "peer", run: wire::peer },
     Target { name: "snapshot", run: wire::snapshot },
     Target { name: "map", run: wire::map },
+    Target { name: "admin", run: wire::admin },
+    Target { name: "meta", run: wire::meta },
     Target { name: "gossip", run: gossip::gossip },
     Target { name: "operations", run: wire::operations },
     Target { name: "sessions", run: wire::sessions },

@@ -1,5 +1,6 @@
 //! Seed inputs for the fuzz targets: valid encodings, and edits aimed at specific fields.
 
+use crate::cluster_seeds::{self, cluster_map};
 use crate::edits::{encode_edit, sample_edits};
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
@@ -13,7 +14,7 @@ use ringkv_storage::sst::properties::Properties;
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClientId, ClusterId, Generation, KeyspaceId, MemberId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::{
     ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
     encode_write_reply, put_read_result,
@@ -22,13 +23,12 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody, SnapshotMessage};
-use ringkv_wire::ring::hash::{Routing, key_hash};
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, Member, PoolInfo};
+use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::status::Status;
 
 const SHARD: ShardId = ShardId(0x0100_0005);
 
-fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+pub(crate) fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     encode(&mut out);
     out
@@ -48,6 +48,8 @@ pub fn seeds(name: &str) -> Vec<Vec<u8>> {
         "peer" => peers(),
         "snapshot" => snapshots(),
         "map" => vec![encoded(|out| cluster_map().encode(out)), encoded(|out| configuration().encode(out))],
+        "admin" => cluster_seeds::admin(),
+        "meta" => cluster_seeds::meta(),
         "operations" => {
             vec![encoded(|out| operations().encode(out)), encoded(|out| entry().encode(out))]
         }
@@ -208,19 +210,6 @@ fn snapshots() -> Vec<Vec<u8>> {
         body,
     };
     bodies.into_iter().map(|body| encoded(|out| message(body).encode(out))).collect()
-}
-
-fn cluster_map() -> ClusterMap {
-    let member = |id: u32| {
-        let address = |port| std::net::SocketAddr::from(([127, 0, 0, id as u8], port)).into();
-        let client_address = format!("db{id}.example.com:7400").parse().ok();
-        Member { rack: "r".into(), client_address, ..Member::new(NodeId(id), address(7400), 1) }
-    };
-    let members = [member(1), member(2), member(3)];
-    let keyspaces =
-        vec![KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Prefix(b'/') }];
-    let pools = vec![PoolInfo { id: 1, replicas: 3, shard_bits: 2 }];
-    ClusterMap::from_members(ClusterId([1; 16]), &members, &keyspaces, &pools)
 }
 
 fn sessions() -> Vec<u8> {

@@ -6,10 +6,13 @@ use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::entry::{Entry, Operations};
 use ringkv_wire::frame::{self, Decoder, FRAME_HEADER_BYTES};
 use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest};
 use ringkv_wire::msg::client::{
     ReadRequest, StatusHeader, WriteRequest, decode_read_reply, decode_write_reply, encode_write_reply, put_read_result,
 };
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
@@ -166,14 +169,39 @@ pub fn snapshot(bytes: &[u8]) {
 pub fn map(bytes: &[u8]) {
     let body = Bytes::copy_from_slice(bytes);
     let map = ClusterMap::decode(body.clone()).map(|map| {
+        let locator = map.shard_locator();
         for keyspace in &map.keyspaces {
-            let _ignored = map.shard_of(keyspace.id, bytes);
+            let located = locator.find(keyspace.id, bytes).map(|at| &map.shards[at]);
+            assert!(located.is_some() && located == map.shard_of(keyspace.id, bytes), "a key has no single shard");
         }
-        let _any_number = map.settings_digest();
+        for (at, shard) in map.shards.iter().enumerate() {
+            assert!(shard.start <= map.range_end(at) && map.shard_index(shard.id) == Some(at));
+        }
         encoded(|out| map.encode(out))
     });
     assert_round_trip(bytes, map);
     assert_round_trip(bytes, Configuration::decode(body).map(|config| encoded(|out| config.encode(out))));
+}
+
+/// Decodes the input as an admin request and as an admin reply.
+///
+/// One message has many JSON texts, so the round trip must keep the value instead of the bytes.
+pub fn admin(bytes: &[u8]) {
+    if let Ok(request) = AdminRequest::decode(bytes) {
+        // Optional fields that the input omits make the text longer.
+        let text = encoded(|out| request.encode(out));
+        assert!(text.len() > ADMIN_REQUEST_BYTES_MAX || AdminRequest::decode(&text) == Ok(request));
+    }
+    if let Ok(reply) = AdminReply::decode(bytes) {
+        assert_eq!(AdminReply::decode(&encoded(|out| reply.encode(out))), Ok(reply));
+    }
+}
+
+/// Decodes a meta message. The round trip must keep its value.
+pub fn meta(bytes: &[u8]) {
+    if let Ok(message) = MetaMessage::decode(Bytes::copy_from_slice(bytes)) {
+        assert_eq!(MetaMessage::decode(encoded(|out| message.encode(out)).into()), Ok(message));
+    }
 }
 
 /// Decodes the input as a Raft log entry and as the operations in an entry's body.

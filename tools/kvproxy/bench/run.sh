@@ -13,11 +13,11 @@
 #   REQUESTS  requests per measurement (default: 2000000); depth 1 uses 5% of this number
 #
 # Prints one JSON line per measurement, with operations per second and p50 and p99 latency in ms.
-# Builds kvproxy and kvnode with the dist profile. Requires redis-server, redis-cli and redis-benchmark.
+# Builds kvproxy, kvnode and kvctl with the dist profile. Requires redis-server, redis-cli and redis-benchmark.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 mode=${1:?usage: run.sh ring|cluster [DEPTH ...]}; shift
-cargo build --profile dist -p kvproxy -p kvnode
+cargo build --profile dist -p kvproxy -p kvnode -p kvctl
 depths=("${@:-1}"); [ $# -gt 0 ] || depths=(1 16 64)
 pinned=(taskset -c "${SERVERS:-0}")
 dir=$(mktemp -d)
@@ -43,12 +43,12 @@ case $mode in
         for depth in "${depths[@]}"; do measure redis-directly 27101 "$depth"; measure kvproxy-ring 27100 "$depth"; done
         ;;
     cluster)
-        members=()
-        for n in 1 2 3; do members+=(--member "$n@127.0.0.1:$((27200 + n * 10))"); done
+        seeds=127.0.0.1:27210,127.0.0.1:27220,127.0.0.1:27230
         for n in 1 2 3; do
-            start target/dist/kvnode --data-dir "$dir/$n" --node-id "$n" --listen "127.0.0.1:$((27200 + n * 10))" --stores 1 --cores 1 \
-                --pin none --spin-us 0 --cluster 000102030405060708090a0b0c0d0e0f "${members[@]}"
+            start target/dist/kvnode --data-dir "$dir/$n" --listen "127.0.0.1:$((27200 + n * 10))" --seeds "$seeds" \
+                --stores 1 --cores 1 --pin none --spin-us 0
         done
+        target/dist/kvctl --seeds 127.0.0.1:27210 cluster init --nodes 3 >>"$dir/log"
         start target/dist/kvproxy --seeds 127.0.0.1:27210 --listen 127.0.0.1:27200
         wait_ready 27200
         # Wait until every shard has a leader.

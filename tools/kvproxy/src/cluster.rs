@@ -13,23 +13,47 @@ use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use crate::ring::printable;
+use batch::BatchResults;
 use op::Op;
 use ringkv::Client;
+use std::cell::RefCell;
 use std::rc::Rc;
 use tokio::task::spawn_local;
 
 /// The backend for a ringkv cluster.
 pub struct Cluster {
-    client: Client,
+    /// The name of the keyspace. The proxy follows the name if the keyspace is dropped and created again.
+    keyspace: String,
+    client: RefCell<Rc<Client>>,
     /// Limit on the total size of the values in one reply.
     max_reply_bytes: usize,
     metrics: Rc<Metrics>,
 }
 
 impl Cluster {
-    /// Creates a backend that uses `client`. A reply whose values exceed `max_reply_bytes` is replaced by an error.
-    pub fn new(client: Client, max_reply_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
-        Rc::new(Cluster { client, max_reply_bytes, metrics })
+    /// Creates a backend that uses `client`, whose keyspace has the name `keyspace`.
+    ///
+    /// A reply whose values exceed `max_reply_bytes` is replaced by an error.
+    pub fn new(client: Client, keyspace: String, max_reply_bytes: usize, metrics: Rc<Metrics>) -> Rc<Cluster> {
+        Rc::new(Cluster { keyspace, client: RefCell::new(Rc::new(client)), max_reply_bytes, metrics })
+    }
+
+    /// Runs the first batch of `ops`. Returns its results and its number of commands.
+    ///
+    /// If the keyspace was dropped and has a successor, the proxy switches to it. It repeats the batch there only if no
+    /// write can have been applied before the drop.
+    async fn run_batch(&self, ops: &[Op]) -> (BatchResults, usize) {
+        let (client, (batch, count)) = (self.client.borrow().clone(), batch::next(ops));
+        let results = batch.run(&client, self.max_reply_bytes).await;
+        if results.found_keyspace_dropped()
+            && let Ok(successor) = Box::pin(client.keyspace(&self.keyspace)).await
+        {
+            self.client.replace(Rc::new(successor.clone()));
+            if results.had_no_effect() {
+                return (Box::pin(batch::next(ops).0.run(&successor, self.max_reply_bytes)).await, count);
+            }
+        }
+        (results, count)
     }
 
     /// Creates an empty pipeline whose replies are encoded in `version`.
@@ -78,8 +102,7 @@ impl Pipeline {
         let (mut slots, mut ops) = (slots.into_iter(), &ops[..]);
         let mut out = Vec::new();
         while !ops.is_empty() {
-            let (batch, count) = batch::next(ops);
-            let results = batch.run(&self.cluster.client, self.cluster.max_reply_bytes).await;
+            let (results, count) = self.cluster.run_batch(ops).await;
             let (batch_ops, rest) = ops.split_at(count);
             for (op, slot) in batch_ops.iter().zip(slots.by_ref()) {
                 out.clear();

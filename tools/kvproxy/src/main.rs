@@ -163,10 +163,11 @@ async fn run(args: ServeArgs) -> anyhow::Result<()> {
         Backend::Ring(Router::start(&args.redis, &metrics).await?)
     } else {
         let seeds = Seeds::from_flag_or_env(&args.seeds);
-        let builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(args.keyspace);
+        let builder = ringkv::Client::builder().seeds(seeds.addresses()).keyspace(&args.keyspace);
         let client = builder.call_timeout(Duration::from_millis(args.timeout_ms)).connect().await;
         Backend::Cluster(Cluster::new(
             client.map_err(|error| anyhow!(seeds.explain(&error)))?,
+            args.keyspace,
             limits.output_bytes,
             metrics.clone(),
         ))

@@ -181,6 +181,24 @@ pub struct BatchResults {
 }
 
 impl BatchResults {
+    /// Returns whether any key failed because the keyspace was dropped.
+    pub fn found_keyspace_dropped(&self) -> bool {
+        let is_dropped = |error: &Error| matches!(error, Error::KeyspaceDropped { .. });
+        self.reads.iter().any(|read| matches!(read, ReadResult::Fetched(Err(error)) if is_dropped(error)))
+            || self.write_errors().flatten().any(is_dropped)
+    }
+
+    /// Returns whether every set and remove failed, and was definitely not applied.
+    pub fn had_no_effect(&self) -> bool {
+        self.write_errors().all(|error| error.is_some_and(|error| error.outcome() == Outcome::NotApplied))
+    }
+
+    /// Returns the error of each set and remove, or `None` if it succeeded.
+    fn write_errors(&self) -> impl Iterator<Item = Option<&Error>> {
+        let written = self.written.iter().map(|result| result.as_ref().err());
+        written.chain(self.removed.iter().map(|result| result.as_ref().err()))
+    }
+
     /// Appends the reply to `op`, which must be a command of this batch. On failure, appends only an error reply.
     pub fn write_reply(&self, op: &Op, version: Version, out: &mut Vec<u8>) {
         let start = out.len();
@@ -275,6 +293,9 @@ fn check_write_errors<'e>(keys: usize, errors: impl Iterator<Item = &'e Error>) 
 /// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOTAPPLIED` or `UNKNOWN`.
 fn error_text(error: &Error) -> String {
     match (error.advice(), error.outcome()) {
+        (Advice::FixRequest, _) if matches!(error, Error::KeyspaceDropped { .. }) => {
+            "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`".into()
+        }
         (Advice::FixRequest, _) => format!("ERR {error}"),
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied | Outcome::Unknown) => format!("UNKNOWN {error}"),

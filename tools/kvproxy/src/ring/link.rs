@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 /// The destination of one reply.
 struct Waiter {
-    /// `None` for the link's own `HELLO`, whose reply is discarded.
+    /// `None` for the link's own `HELLO`, whose reply is only checked.
     outbox: Option<Rc<Outbox>>,
     slot: ReplySlot,
 }
@@ -47,6 +47,18 @@ struct Queue {
     waiting: VecDeque<Waiter>,
     /// Number of entries at the back of `waiting` whose commands are still in `out`.
     unsent: usize,
+}
+
+impl Queue {
+    /// Returns whether the server has yet to answer the link's `HELLO`.
+    fn awaits_hello(&self) -> bool {
+        self.waiting.front().is_some_and(|waiter| waiter.outbox.is_none())
+    }
+
+    /// Removes the waiter of the oldest command that was taken for writing. The server cannot reply to the others.
+    fn pop_sent(&mut self) -> Option<Waiter> {
+        if self.waiting.len() > self.unsent { self.waiting.pop_front() } else { None }
+    }
 }
 
 impl Link {
@@ -132,8 +144,9 @@ impl Link {
         self.abort_requested.set(false);
         let (mut replies, mut write_buf, mut sent) = (ReplyDecoder::default(), self.handshake(), 0);
         loop {
-            // Take all queued commands as the next write. From now on, they count as possibly applied.
-            if sent == write_buf.len() {
+            // Take all queued commands as the next write. From now on, they count as possibly applied. They wait
+            // for the reply to `HELLO`, because a server that rejects it would run them and reply in RESP2.
+            if sent == write_buf.len() && !self.queue.borrow().awaits_hello() {
                 write_buf.clear();
                 sent = 0;
                 let mut queue = self.queue.borrow_mut();
@@ -161,7 +174,7 @@ impl Link {
 
     /// Returns the bytes to send first: nothing for RESP2, and `HELLO 3` for RESP3.
     ///
-    /// For `HELLO`, it also queues a waiter that discards the reply. That waiter's slot is only a placeholder.
+    /// For `HELLO`, it also queues a waiter for the reply. That waiter's slot is only a placeholder.
     fn handshake(&self) -> Vec<u8> {
         if self.version == Version::Two {
             return Vec::new();
@@ -178,16 +191,26 @@ impl Link {
             read => zero_if_would_block(read)?,
         };
         self.progressed.set(self.progressed.get() || bytes > 0);
-        let mut unsolicited = false;
+        let mut violation = None;
         let on_reply = |reply: Reply<'_>| {
-            let waiter = self.queue.borrow_mut().waiting.pop_front();
-            unsolicited |= waiter.is_none();
-            if let Some(Waiter { outbox: Some(outbox), slot }) = waiter {
-                outbox.complete(slot, reply);
+            if violation.is_none() {
+                violation = self.deliver(reply).err();
             }
         };
         replies.feed(scratch.get(..bytes).unwrap_or_default(), on_reply).map_err(io::Error::other)?;
-        if unsolicited { Err(io::Error::other("server sent a reply while no command was pending")) } else { Ok(()) }
+        violation.map_or(Ok(()), Err)
+    }
+
+    /// Passes `reply` to its client. Fails if no command awaits a reply, or if the reply rejects `HELLO`.
+    fn deliver(&self, reply: Reply<'_>) -> io::Result<()> {
+        let waiter = self.queue.borrow_mut().pop_sent();
+        match (waiter, reply) {
+            (None, _) => return Err(io::Error::other("server sent a reply while no command was pending")),
+            (Some(Waiter { outbox: Some(outbox), slot }), reply) => outbox.complete(slot, reply),
+            (Some(_), Reply::Complete([b'%', ..])) => {}
+            (Some(_), _) => return Err(io::Error::other("server rejected HELLO 3; use RESP2, or Redis 6 or later")),
+        }
+        Ok(())
     }
 
     /// Fails all pending commands: with `UNKNOWN` if they may have been sent, otherwise with `NOTAPPLIED`.
@@ -242,6 +265,15 @@ mod tests {
             timeout(Duration::from_secs(30), failed.notified()).await.unwrap();
         });
         assert!(take_text(&outbox).starts_with("-NOTAPPLIED 127.0.0.1:1 cannot be reached: "));
+    }
+
+    #[test]
+    fn reply_is_never_matched_to_an_unsent_command() {
+        let (link, outbox) = (Link::new("a:1", Version::Two, Rc::default()), outbox());
+        link.send(b"*1\r\n$4\r\nPING\r\n", &outbox, outbox.reserve());
+        let error = link.deliver(Reply::Complete(b"+early\r\n")).unwrap_err();
+        link.fail_pending(&error);
+        assert!(take_text(&outbox).starts_with("-NOTAPPLIED a:1 cannot be reached: server sent a reply"));
     }
 
     #[test]

@@ -134,3 +134,21 @@ fn check_pipelines(client: &mut Client) {
         .send(format!("*3\r\n$3\r\nSET\r\n$1\r\nl\r\n${}\r\n{large}\r\nSTRLEN l\r\nGET l\r\n", large.len()).as_bytes());
     client.expect(&format!("+OK\r\n:{0}\r\n${0}\r\n{large}\r\n", large.len()));
 }
+
+#[test]
+fn proxy_follows_a_keyspace_that_is_dropped_and_created_again() {
+    let cluster = Cluster::start();
+    let proxy = cluster.proxy(&[]);
+    let mut client = proxy.connect();
+    let connect = || ringkv::blocking::Client::connect(ringkv::Client::builder().seeds(&cluster.seeds)).unwrap();
+    let old = connect();
+    client.assert_reply("SET a 1", "+OK\r\n");
+    old.drop_keyspace("default").unwrap();
+    assert!(matches!(old.drop_keyspace("default"), Err(ringkv::AdminError::Refused(_))));
+    wait_until("the keyspace is gone", || client.request("SET a 2").starts_with("-ERR the proxy's keyspace was dropped"));
+    connect().create_keyspace("default").unwrap();
+    wait_until("the keyspace is back", || client.request("SET b 3") == "+OK");
+    client.assert_reply("MGET a b", "*2\r\n$-1\r\n$1\r\n3\r\n");
+    assert!(matches!(old.get("b"), Err(ringkv::Error::KeyspaceDropped { .. })), "a handle must keep its keyspace");
+    assert_eq!(old.keyspace("default").unwrap().get("b").unwrap().as_deref(), Some(&b"3"[..]));
+}

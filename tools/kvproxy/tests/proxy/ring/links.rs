@@ -80,9 +80,24 @@ fn protocol_switch_waits_for_earlier_commands() {
     (0..25).for_each(|_| drop(client.read_line()));
     let mut three = fake.accept_link();
     expect_command(&mut three, "HELLO 3");
+    three.send(b"%0\r\n");
     expect_command(&mut three, "GET a");
-    three.send(b"%0\r\n>2\r\n+invalidate\r\n_\r\n|1\r\n+ttl\r\n:5\r\n$1\r\n1\r\n");
+    three.send(b">2\r\n+invalidate\r\n_\r\n|1\r\n+ttl\r\n:5\r\n$1\r\n1\r\n");
     client.expect("|1\r\n+ttl\r\n:5\r\n$1\r\n1\r\n");
+}
+
+#[test]
+fn server_that_rejects_resp3_gets_no_commands() {
+    let (fake, proxy) = start_fake();
+    let mut client = proxy.connect();
+    client.send(b"HELLO 3\r\nINCR a\r\n");
+    (0..26).for_each(|_| drop(client.read_line()));
+    let mut link = fake.accept_link();
+    expect_command(&mut link, "HELLO 3");
+    link.send(b"-ERR unknown command 'HELLO'\r\n");
+    let reply = client.read_line();
+    assert!(reply.starts_with("-NOTAPPLIED ") && reply.contains("rejected HELLO 3"), "{reply}");
+    assert_eq!(link.read_to_end(), "");
 }
 
 #[test]

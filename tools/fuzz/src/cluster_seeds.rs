@@ -1,0 +1,82 @@
+//! Seed inputs for the cluster map, and for the admin and meta messages.
+
+use crate::seeds::encoded;
+use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, MoveReport, PlanReport, SettingsChange};
+use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::{
+    ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ReplicaInfo, ReplicaRole, ShardState, StoreReset,
+};
+
+fn node(id: u32) -> NodeInfo {
+    let address = std::net::SocketAddr::from(([127, 0, 0, id as u8], 7400)).into();
+    let client_address = format!("db{id}.example.com:7400").parse().ok();
+    NodeInfo { rack: "r".into(), client_address, ..NodeInfo::new(NodeId(id), address, 1) }
+}
+
+/// Returns a map in which a store that was reset replaces its lost replica of the meta shard.
+pub fn cluster_map() -> ClusterMap {
+    let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Prefix(b'/') };
+    let pools = [0, 1].map(|id| PoolInfo { id, replicas: 3, shard_bits: id });
+    let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[1, 2, 3].map(node), &[keyspace], &pools);
+    (map.epoch, map.requests) = (3, vec![7]);
+    let meta = &mut map.shards[0];
+    let store = meta.replicas[0].store;
+    (meta.state, meta.replicas[0].role) = (ShardState::Moving, ReplicaRole::Leaving);
+    meta.replicas.push(ReplicaInfo { store, id: ReplicaId(3), role: ReplicaRole::Joining });
+    map.nodes[store.node.0 as usize - 1].resets.push(StoreReset { store: 0, epoch: 2, token: 5 });
+    map
+}
+
+fn requests() -> [AdminRequest; 7] {
+    let (name, settings) = (|| "users".to_owned(), SettingsChange { paused: Some(true), ..SettingsChange::default() });
+    let commands = [
+        Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings }),
+        Command::Join(node(4).profile()),
+        Command::CreateKeyspace { name: name(), routing: Routing::Prefix(b'/'), replicas: Some(5), shards: None },
+        Command::AlterKeyspace { name: name(), replicas: 5, whole_pool: true },
+        Command::DropKeyspace { name: name() },
+        Command::Configure(settings),
+        Command::Plan(vec![Command::Drain(NodeId(1)), Command::Activate(NodeId(2)), Command::Remove(NodeId(3))]),
+    ];
+    commands.map(|command| AdminRequest { id: 7, command })
+}
+
+fn replies() -> [AdminReply; 5] {
+    let (shard, to) = (ShardId::META, Some(StoreId::new(4, 0)));
+    let running = vec![MoveReport { shard, from: None, to, reason: "missing".into(), bytes: 9, copied_bytes: 3 }];
+    [
+        AdminReply::Done { epoch: 9 },
+        AdminReply::Plan(PlanReport { running, down: vec![NodeId(2)], ..PlanReport::default() }),
+        AdminReply::Refused("no".into()),
+        AdminReply::Unavailable("later".into()),
+        AdminReply::NoCluster,
+    ]
+}
+
+pub fn admin() -> Vec<Vec<u8>> {
+    let requests = requests().map(|request| encoded(|out| request.encode(out)));
+    requests.into_iter().chain(replies().map(|reply| encoded(|out| reply.encode(out)))).collect()
+}
+
+pub fn meta() -> Vec<Vec<u8>> {
+    let shard = ShardId::META;
+    let report = StoreReport {
+        epoch: 3,
+        profile: Some(node(1).profile()),
+        reset_token: Some(5),
+        settled: vec![(shard, 3)],
+        sizes: vec![(shard, 100)],
+        incoming: vec![(shard, 1, 2)],
+    };
+    let messages = [
+        MetaMessage::Map(cluster_map().into()),
+        MetaMessage::Epoch(3),
+        MetaMessage::Report(report),
+        MetaMessage::Leader(Some(StoreId::new(1, 0))),
+    ];
+    let forwarded = requests().map(MetaMessage::Request).into_iter();
+    let messages = messages.into_iter().chain(forwarded).chain(replies().map(|reply| MetaMessage::Reply(7, reply)));
+    messages.map(|message| encoded(|out| message.encode(out))).collect()
+}
