@@ -16,7 +16,7 @@ use ringkv_wire::address::Address;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClientId, ClusterId, Incarnation, NodeId, Now, StoreId};
+use ringkv_wire::ids::{ClientId, ClusterId, NodeId, Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader, StatusHeader, WriteRequest};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
@@ -121,7 +121,8 @@ impl Harness {
         let host = BenchHost::new();
         let config = StoreConfig {
             id: StoreId::new(1, 0),
-            incarnation: Incarnation(1),
+            profile: map.nodes[0].profile(),
+            local_address: address.into(),
             map: map.clone(),
             dir: "store-0000".into(),
             initialized: false,

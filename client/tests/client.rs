@@ -60,7 +60,7 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
     assert_eq!(state.requests.len(), 200);
     for recorded in &state.requests {
         let shard = fake.map.shard(recorded.tokens[0].0).expect("shard is in the map");
-        assert_eq!((recorded.store, recorded.attempt), (shard.replicas[0], 0));
+        assert_eq!((recorded.store, recorded.attempt), (shard.replicas[0].store, 0));
     }
 }
 
@@ -68,12 +68,12 @@ async fn every_key_goes_to_its_leader_without_a_second_hop() {
 async fn redirects_are_followed_and_remembered() {
     let (fake, client) = connected().await;
     let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard");
-    let leader = shard.replicas[2];
+    let leader = shard.replicas[2].store;
     fake.state().leaders.insert(shard.id, leader);
     client.put("key", "10").await.expect("put");
     client.put("key", "11").await.expect("put");
     let recorded: Vec<StoreId> = fake.state().requests.iter().map(|s| s.store).collect();
-    assert_eq!(recorded, [shard.replicas[0], leader, leader]);
+    assert_eq!(recorded, [shard.replicas[0].store, leader, leader]);
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn oversized_keys_and_values_are_not_sent() {
 async fn client_fails_over_when_a_store_is_down() {
     let (fake, client) = connected().await;
     let shard = fake.map.shard_of(ringkv::KeyspaceId(1), b"key").expect("key has a shard").clone();
-    let (failed, next) = (shard.replicas[0], shard.replicas[1]);
+    let (failed, next) = (shard.replicas[0].store, shard.replicas[1].store);
     client.put("key", "1").await.expect("put");
     {
         let mut state = fake.state();

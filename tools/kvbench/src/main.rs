@@ -181,7 +181,7 @@ fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<Stri
     let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
-        ("shards", map.shards.len()),
+        ("shards", map.shards.iter().filter(|shard| shard.id != ringkv::ShardId::META).count()),
         ("connections_at_most", connections_per_store * stores),
     ];
     counts.map(|(name, count)| (name.to_owned(), Value::from(count))).into()
