@@ -145,7 +145,9 @@ fn proxy_follows_a_keyspace_that_is_dropped_and_created_again() {
     client.assert_reply("SET a 1", "+OK\r\n");
     old.drop_keyspace("default").unwrap();
     assert!(matches!(old.drop_keyspace("default"), Err(ringkv::AdminError::Refused(_))));
-    wait_until("the keyspace is gone", || client.request("SET a 2").starts_with("-ERR the proxy's keyspace was dropped"));
+    wait_until("the keyspace is gone", || {
+        client.request("SET a 2").starts_with("-ERR the proxy's keyspace was dropped")
+    });
     connect().create_keyspace("default").unwrap();
     wait_until("the keyspace is back", || client.request("SET b 3") == "+OK");
     client.assert_reply("MGET a b", "*2\r\n$-1\r\n$1\r\n3\r\n");
