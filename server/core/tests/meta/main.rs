@@ -1,0 +1,6 @@
+//! Tests of the controller against a model of the stores and their Raft groups.
+
+mod commands;
+mod model;
+mod random;
+mod repair;

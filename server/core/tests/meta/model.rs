@@ -1,0 +1,169 @@
+//! A controller with idealized stores. Each group switches its voters in one step, and reports one step later.
+
+use ringkv_core::meta::{self, Controller};
+use ringkv_wire::ids::{ClusterId, MemberId, NodeId, Now, ShardId, StoreId};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, PlanReport, SettingsChange};
+use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile, ReplicaInfo, ShardInfo, ShardState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub const REPLACE_AFTER_S: u64 = 20;
+const STEPS_PER_S: u64 = 4;
+
+pub fn profile(number: u32, stores: u16) -> NodeProfile {
+    NodeInfo::new(NodeId(number), format!("kv-{number}:7400").parse().expect("a valid address"), stores).profile()
+}
+
+pub struct Model {
+    pub map: Arc<ClusterMap>,
+    controller: Controller,
+    now: Now,
+    /// The nodes that send no reports and whose replicas do not vote.
+    pub stopped: BTreeSet<NodeId>,
+    /// The nodes that gossip calls down.
+    pub gossip_down: BTreeSet<NodeId>,
+    /// The stores that ask for a reset, each with its token.
+    pub corrupt: BTreeMap<StoreId, u64>,
+    /// The revision and the voters that each group has committed.
+    groups: BTreeMap<ShardId, (u64, Vec<MemberId>)>,
+    /// The number of replicas that moves have added to data shards.
+    pub copied: usize,
+    last_id: u64,
+    replies: BTreeMap<u64, AdminReply>,
+}
+
+impl Model {
+    /// Returns a settled cluster.
+    pub fn new(nodes: u32, stores: u16, shards: u32) -> Model {
+        let settings = SettingsChange { replace_after_ms: Some(REPLACE_AFTER_S * 1000), ..SettingsChange::default() };
+        let options = InitOptions { shards: Some(shards), settings, ..InitOptions::default() };
+        let profiles: Vec<_> = (1..=nodes).map(|number| profile(number, stores)).collect();
+        let map = Arc::new(meta::found(ClusterId([7; 16]), &profiles, &options).expect("valid options"));
+        let (now, stopped, gossip_down, corrupt, groups, replies) = Default::default();
+        let controller = Controller::new(map.clone(), now);
+        let mut model =
+            Model { map, controller, now, stopped, gossip_down, corrupt, groups, copied: 0, last_id: 0, replies };
+        model.run(2);
+        model
+    }
+
+    pub fn kill(&mut self, node: u32) {
+        self.stopped.insert(NodeId(node));
+        self.gossip_down.insert(NodeId(node));
+    }
+
+    pub fn revive(&mut self, node: u32) {
+        self.stopped.remove(&NodeId(node));
+        self.gossip_down.remove(&NodeId(node));
+    }
+
+    pub fn elect_new_leader(&mut self) {
+        self.controller = Controller::new(self.map.clone(), self.now);
+    }
+
+    pub fn run(&mut self, seconds: u64) {
+        (0..seconds * STEPS_PER_S).for_each(|_| self.step());
+    }
+
+    pub fn command(&mut self, command: Command) -> AdminReply {
+        self.last_id += 1;
+        self.request(self.last_id, command)
+    }
+
+    pub fn request(&mut self, id: u64, command: Command) -> AdminReply {
+        self.controller.on_request(StoreId::new(1, 0), AdminRequest { id, command });
+        for _ in 0..4 * STEPS_PER_S {
+            self.step();
+            if let Some(reply) = self.replies.remove(&id) {
+                return reply;
+            }
+        }
+        panic!("request {id} got no reply");
+    }
+
+    pub fn apply(&mut self, command: Command) {
+        let reply = self.command(command);
+        assert!(matches!(reply, AdminReply::Done { .. }), "{reply:?}");
+    }
+
+    pub fn plan(&mut self, assumed: Vec<Command>) -> PlanReport {
+        match self.command(Command::Plan(assumed)) {
+            AdminReply::Plan(report) => report,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub fn replicas_on(&self, node: u32) -> usize {
+        self.map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node.0 == node).count()
+    }
+
+    /// Checks that every shard has settled on its wanted number of live replicas, and that the map stays as it is.
+    pub fn assert_at_rest(&mut self) {
+        for shard in &self.map.shards {
+            let wanted = self.map.wanted_replicas(self.map.pool(shard.id.pool()).expect("the shard has a pool"));
+            let live = shard.replicas.iter().filter(|replica| self.is_live(replica.member())).count();
+            assert_eq!(
+                (shard.state, shard.replicas.len(), live),
+                (ShardState::Settled, wanted.into(), wanted.into()),
+                "{shard:?}"
+            );
+        }
+        let epoch = self.map.epoch;
+        self.run(5);
+        assert_eq!(self.map.epoch, epoch, "the map still changes");
+    }
+
+    fn is_live(&self, MemberId { store, replica }: MemberId) -> bool {
+        !self.stopped.contains(&store.node)
+            && !self.corrupt.contains_key(&store)
+            && replica.0 >= self.map.reset_epoch(store)
+    }
+
+    pub fn step(&mut self) {
+        self.now.boot_ns += 1_000_000_000 / STEPS_PER_S;
+        let map = self.map.clone();
+        self.corrupt.retain(|&store, token| map.last_reset(store).is_none_or(|reset| reset.token != *token));
+        let mut settled: Vec<_> = self.groups.iter().map(|(&shard, group)| (shard, group.0)).collect();
+        map.shards.iter().for_each(|shard| self.advance_group(shard));
+        for store in map.nodes.iter().flat_map(NodeInfo::store_ids).filter(|store| !self.stopped.contains(&store.node))
+        {
+            let (reset_token, settled) = (self.corrupt.get(&store).copied(), std::mem::take(&mut settled));
+            let report = StoreReport { epoch: map.epoch, reset_token, settled, ..StoreReport::default() };
+            self.controller.on_report(self.now, store, report);
+        }
+        let out = self.controller.poll(self.now, &|node| self.gossip_down.contains(&node));
+        self.replies.extend(out.replies.into_iter().map(|(_, id, reply)| (id, reply)));
+        if let Some(next) = out.propose {
+            self.commit(next);
+        }
+    }
+
+    fn advance_group(&mut self, shard: &ShardInfo) {
+        let wanted: Vec<_> = shard.wanted().map(ReplicaInfo::member).collect();
+        let voters = self.groups.get(&shard.id).map_or(&wanted, |group| &group.1);
+        let has_majority =
+            |set: &[MemberId]| set.iter().filter(|&&member| self.is_live(member)).count() > set.len() / 2;
+        let learners_are_live = wanted.iter().all(|member| voters.contains(member) || self.is_live(*member));
+        if has_majority(voters) && has_majority(&wanted) && learners_are_live {
+            self.groups.insert(shard.id, (shard.revision, wanted));
+        }
+    }
+
+    fn commit(&mut self, next: ClusterMap) {
+        let mut bytes = Vec::new();
+        next.encode(&mut bytes);
+        assert_eq!(ClusterMap::decode(bytes.into()).as_ref(), Ok(&next));
+        assert_eq!(next.epoch, self.map.epoch + 1);
+        self.groups.retain(|&shard, _| next.shard(shard).is_some());
+        for shard in &next.shards {
+            let is_listed = |voter: &MemberId| shard.replicas.iter().any(|replica| replica.member() == *voter);
+            let voters = self.groups.get(&shard.id).map(|group| &group.1);
+            assert!(voters.into_iter().flatten().all(is_listed), "a voter was unlisted: {voters:?}, {shard:?}");
+            let is_copy = |replica: &&ReplicaInfo| replica.id.0 == next.epoch && shard.state == ShardState::Moving;
+            self.copied += shard.replicas.iter().filter(is_copy).filter(|_| shard.id != ShardId::META).count();
+        }
+        self.map = Arc::new(next);
+        self.controller.on_committed(self.now, self.map.clone());
+    }
+}

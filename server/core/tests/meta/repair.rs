@@ -1,0 +1,79 @@
+//! Dead, wiped and corrupt nodes.
+
+use crate::model::{Model, REPLACE_AFTER_S, profile};
+use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
+use ringkv_wire::msg::admin::{AdminReply, Command};
+use ringkv_wire::ring::topology::{NodeProfile, NodeState};
+
+#[test]
+fn node_is_evacuated_only_if_it_is_silent_and_gossip_calls_it_down() {
+    let mut model = Model::new(4, 2, 16);
+    let lost = model.map.shards[1..].iter().filter(|shard| shard.stores().any(|store| store.node.0 == 2)).count();
+    let epoch = model.map.epoch;
+    for (is_silent, is_down, seconds) in [(true, false, 100), (false, true, 100), (true, true, REPLACE_AFTER_S - 1)] {
+        model.stopped.extend(is_silent.then_some(NodeId(2)));
+        model.gossip_down.extend(is_down.then_some(NodeId(2)));
+        model.run(seconds);
+        model.revive(2);
+        model.run(2);
+        assert_eq!(model.map.epoch, epoch, "silent: {is_silent}, down: {is_down}");
+    }
+    model.kill(2);
+    model.run(REPLACE_AFTER_S + 20);
+    model.assert_at_rest();
+    assert_eq!((model.map.nodes[1].state, model.replicas_on(2), model.copied), (NodeState::Dead, 0, lost));
+    model.revive(2);
+    model.run(20);
+    model.assert_at_rest();
+    assert!(model.replicas_on(2) >= 12);
+}
+
+#[test]
+fn dead_node_keeps_its_replicas_without_a_spare_node() {
+    let mut model = Model::new(3, 1, 16);
+    model.kill(3);
+    model.run(3 * REPLACE_AFTER_S);
+    assert_eq!(model.replicas_on(3), 17);
+    assert!(model.plan(Vec::new()).obstacles.iter().any(|obstacle| obstacle.contains("no spare node")));
+}
+
+#[test]
+fn wiped_node_replaces_its_predecessor_once_that_is_silent() {
+    let mut model = Model::new(3, 1, 16);
+    let join = Command::Join(NodeProfile { incarnation: Incarnation(99), ..profile(2, 1) });
+    assert!(matches!(model.command(join.clone()), AdminReply::Unavailable(_)));
+    model.stopped.insert(NodeId(2));
+    model.run(4);
+    model.apply(join.clone());
+    model.apply(join);
+    model.run(15);
+    model.assert_at_rest();
+    assert_eq!(model.map.nodes.iter().map(|node| node.id.0).collect::<Vec<_>>(), [1, 3, 4]);
+}
+
+#[test]
+fn corrupt_store_is_reset_only_while_its_shards_have_a_majority_elsewhere() {
+    let mut model = Model::new(3, 1, 16);
+    let (first, second) = (StoreId::new(1, 0), StoreId::new(2, 0));
+    model.corrupt.extend([(first, 11), (second, 22)]);
+    let epoch = model.map.epoch;
+    model.run(3 * REPLACE_AFTER_S);
+    assert_eq!(model.map.epoch, epoch);
+    model.corrupt.remove(&second);
+    model.run(15);
+    model.assert_at_rest();
+    assert_eq!((model.map.last_reset(first).map(|reset| reset.token), model.copied), (Some(11), 16));
+}
+
+#[test]
+fn move_to_a_node_that_dies_is_cancelled() {
+    for steps in 0..6 {
+        let mut model = Model::new(3, 1, 16);
+        model.apply(Command::Join(profile(4, 1)));
+        (0..steps).for_each(|_| model.step());
+        model.kill(4);
+        model.run(REPLACE_AFTER_S + 20);
+        model.assert_at_rest();
+        assert_eq!(model.replicas_on(4), 0);
+    }
+}
