@@ -55,11 +55,12 @@ pub enum ClusterCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct SettingsArgs {
-    /// Time for which a node must be down before its replicas are rebuilt elsewhere, e.g. 90s or 1h. A new cluster
+    /// Time for which a node must be down before its replicas are rebuilt elsewhere, from 1s to 1year, e.g. 90s. A new cluster
     /// has 10m.
     #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
     replace_after: Option<u64>,
-    /// Bytes per second that one node receives for new replicas, e.g. 200MB, or `unlimited`. A new cluster has 64MiB.
+    /// Bytes per second that one node receives for new replicas: at least 64KiB, e.g. 200MB, or `unlimited`. A new
+    /// cluster has 64MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     move_rate: Option<u64>,
 }

@@ -37,7 +37,9 @@ pub struct MovesArgs {
 
 #[derive(Debug, PartialEq, Eq, clap::Subcommand)]
 enum MovesCommand {
-    /// Pause replica moves until `kvctl moves resume`, including drains and the rebuilding of lost replicas.
+    /// Start no more moves until `kvctl moves resume`. Moves that are running finish.
+    ///
+    /// The pause also holds back drains, and the rebuilding of lost replicas.
     Pause,
     /// Resume paused moves.
     Resume,

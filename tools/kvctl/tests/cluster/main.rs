@@ -1,0 +1,9 @@
+//! Tests of kvctl's online commands on `kvnode` processes. Build `kvnode` first.
+
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
+
+mod founding;
+mod harness;
+mod health;
+mod keyspaces;
+mod membership;
