@@ -4,6 +4,7 @@ use ringkv_storage::wal::inspect::{DiskRecord, LocatedRecord, RecoveryPoint};
 use ringkv_storage::wal::{ReplicaState, ShardState};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
 use ringkv_wire::ids::{MemberId, ShardId};
+use ringkv_wire::ring::topology::ClusterMap;
 use serde_json::{Map, Value, json};
 
 use crate::offline::unquoted;
@@ -171,6 +172,10 @@ fn entry_details(entry: &Entry) -> Value {
         EntryKind::Empty => json!({ "entry": "empty" }),
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),
+        EntryKind::Map => match ClusterMap::decode(entry.body.clone()) {
+            Ok(map) => json!({ "entry": "map", "bytes": bytes, "epoch": map.epoch }),
+            Err(error) => json!({ "entry": "map", "bytes": bytes, "error": error.to_string() }),
+        },
         EntryKind::Operations => match Operations::decode(entry.body.clone()) {
             Ok(operations) => {
                 let of = |kind| operations.ops.iter().filter(|op| op.kind == kind).count();
