@@ -139,6 +139,11 @@ impl Controller {
         self.next_epoch_ns
     }
 
+    /// Returns whether requests are queued, so that the caller should poll again as soon as it may.
+    pub fn has_requests(&self) -> bool {
+        !self.queue.is_empty() && !self.proposing
+    }
+
     /// Answers requests and proposes the next map. `is_down` tells whether gossip has declared a node down.
     ///
     /// Call this after each input, but not before [`Controller::next_epoch_ns`], and at least twice per second. The
@@ -190,6 +195,8 @@ impl Controller {
                 out.replies.push((from, id, AdminReply::Refused(reason.clone())));
             } else if let Command::Plan(assumed) = &command {
                 out.replies.push((from, id, self.plan(health, assumed)));
+                // Planning is slow, and the caller must also send heartbeats.
+                return false;
             } else {
                 match commands::apply(next, &command, health) {
                     Ok(event) => {

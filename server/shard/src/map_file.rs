@@ -157,8 +157,13 @@ async fn write<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> Result<(), DiskEr
     };
     let mut buf = DiskBuf::zeroed(bytes.len());
     buf[..bytes.len()].copy_from_slice(bytes);
-    if disk.size(&file).await? < buf.len() as u64 {
-        disk.allocate(&file, (2 * buf.len() as u64).max(FILE_BYTES_MIN)).await?;
+    // The file grows early, so that a larger map still fits after the disk has filled up.
+    let (size, needed) = (disk.size(&file).await?, buf.len() as u64);
+    if size < 2 * needed {
+        match disk.allocate(&file, (4 * needed).max(FILE_BYTES_MIN)).await {
+            Err(DiskError::NoSpace { .. }) if size >= needed => {}
+            result => result?,
+        }
     }
     disk.write_durable(&file, 0, buf).await.0
 }

@@ -163,10 +163,17 @@ impl ClusterMap {
     }
 
     /// Returns the number of replicas that each shard of `pool` should have now: the pool's replica count, or the
-    /// number of active and dead nodes if that is lower. A single node therefore needs one replica.
+    /// number of nodes if that is lower. A single node therefore needs one replica.
+    ///
+    /// The meta group also shrinks when nodes drain, but not below the size of a data shard.
     pub fn wanted_replicas(&self, pool: &PoolInfo) -> u8 {
-        let nodes = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Dead));
-        nodes.take(pool.replicas.into()).count().max(1) as u8
+        let count = |states: &[NodeState]| self.nodes.iter().filter(|node| states.contains(&node.state)).count();
+        let mut nodes = count(&[NodeState::Active, NodeState::Dead, NodeState::Draining]);
+        if pool.id == META_POOL {
+            let data = self.pools.iter().filter(|pool| pool.id != META_POOL).map(|pool| usize::from(pool.replicas));
+            nodes = count(&[NodeState::Active, NodeState::Dead]).max(data.max().unwrap_or(0).min(nodes));
+        }
+        nodes.min(pool.replicas.into()).max(1) as u8
     }
 
     /// Returns whether `node` was a member and has been removed.

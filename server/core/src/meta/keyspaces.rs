@@ -92,10 +92,12 @@ fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: 
     let pool = PoolInfo { id, ..wanted };
     check_capacity(map, hosts, pool)?;
     // A new shard cannot move before it has elected a leader, so all its replicas start on nodes that are up.
-    let up: Vec<NodeInfo> = hosts.iter().filter(|node| !health.down.contains(&node.id)).cloned().collect();
+    let has_failed_store = |node: &NodeInfo| node.store_ids().any(|store| health.failed.contains(&store));
+    let up: Vec<NodeInfo> =
+        hosts.iter().filter(|node| !health.down.contains(&node.id) && !has_failed_store(node)).cloned().collect();
     if up.len() < hosts.len().min(pool.replicas.into()) {
         let replicas = pool.replicas;
-        let reason = format!("a new pool with {replicas} replicas cannot start while nodes are down; restart them");
+        let reason = format!("a new pool with {replicas} replicas cannot start while stores are down; restart them");
         return Err(Refusal::NotYet(reason));
     }
     map.last_pool = id;

@@ -41,11 +41,16 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
     let node = |info: &NodeInfo| planner::Node {
         state: match info.state {
             NodeState::Active => planner::NodeState::Active,
-            NodeState::Draining => planner::NodeState::Draining,
-            NodeState::Dead | NodeState::Replaced => planner::NodeState::Evacuating,
+            // Replacing a node shows that the operator knows of its loss, so it is no sign of a partition.
+            NodeState::Draining | NodeState::Replaced => planner::NodeState::Draining,
+            NodeState::Dead => planner::NodeState::Evacuating,
         },
         down: health.down.contains(&info.id),
-        failed_stores: info.store_ids().filter(|id| health.failed.contains(id)).map(|id| id.store).collect(),
+        failed_stores: info
+            .store_ids()
+            .filter(|id| info.state == NodeState::Replaced || health.failed.contains(id))
+            .map(|id| id.store)
+            .collect(),
         ..planner::Node::from(info)
     };
     let replica = |info: &ReplicaInfo| planner::Replica { store: info.store, lost: map.is_lost(info) };

@@ -1,5 +1,6 @@
 //! Dead, wiped and corrupt nodes.
 
+use crate::commands::pause;
 use crate::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
@@ -76,4 +77,31 @@ fn move_to_a_node_that_dies_is_cancelled() {
         model.assert_at_rest();
         assert_eq!(model.replicas_on(4), 0);
     }
+}
+
+#[test]
+fn node_that_is_wiped_again_during_its_rebuild_is_replaced_again() {
+    let mut model = Model::new(3, 1, 64);
+    for (old, incarnation) in [(3, 98), (4, 99)] {
+        model.kill(old);
+        model.run(4);
+        model.apply(Command::Join(NodeProfile { incarnation: Incarnation(incarnation), ..profile(3, 1) }));
+        model.run(2);
+        assert!(model.replicas_on(3) > 0 && model.replicas_on(old + 1) > 0, "the rebuild must be under way");
+    }
+    model.run(60);
+    model.assert_at_rest();
+    assert_eq!(model.map.nodes.iter().map(|node| node.id.0).collect::<Vec<_>>(), [1, 2, 5]);
+}
+
+#[test]
+fn drain_waits_instead_of_lowering_the_replica_count_when_its_spare_node_is_removed() {
+    let mut model = Model::new(3, 1, 16);
+    for command in [pause(true), Command::Join(profile(4, 1)), Command::Drain(NodeId(1)), Command::Remove(NodeId(4))] {
+        model.apply(command);
+    }
+    model.apply(pause(false));
+    model.run(20);
+    model.assert_at_rest();
+    assert_eq!(model.replicas_on(1), 17);
 }

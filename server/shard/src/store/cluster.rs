@@ -12,7 +12,7 @@ mod maps;
 mod replicas;
 mod reporter;
 
-pub(super) use self::replicas::ReplicaTaskResult;
+pub(super) use self::replicas::{ReplicaTaskResult, delete_old_dirs};
 
 use self::admin::Forwards;
 use self::maps::Maps;

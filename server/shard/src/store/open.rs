@@ -9,7 +9,7 @@ use crate::handle::StoreHandle;
 use crate::host::{Host, NetEvent};
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::background::{Background, Maintenance};
-use crate::store::cluster::Cluster;
+use crate::store::cluster::{Cluster, delete_old_dirs};
 use crate::store::consensus::Consensus;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::loop_timing::LoopTiming;
@@ -164,6 +164,11 @@ async fn recover_twice<H: Host>(
     check_nothing_is_lost(&host.disk(), config, &dir, stored.directory).await?;
     match recover(host, config, &dir, &stored.map).await {
         Err(StorageError::Corruption { .. }) => recover(host, config, &dir, &stored.map).await,
+        // The files from before a reset may take up the space that the new directory needs.
+        Err(error @ StorageError::Disk(DiskError::NoSpace { .. })) => {
+            delete_old_dirs(&host.disk(), &config.dir, stored.map.reset_epoch(config.id)).await?;
+            Err(error)
+        }
         result => result,
     }
 }

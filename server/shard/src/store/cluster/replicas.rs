@@ -189,7 +189,7 @@ impl<H: Host> Store<H> {
 
 /// Deletes the scratch directory of the store whose first directory is `base`, and its directories from before the
 /// reset of the epoch `current`.
-async fn delete_old_dirs<D: Disk>(disk: &D, base: &str, current: u64) -> Result<(), DiskError> {
+pub(crate) async fn delete_old_dirs<D: Disk>(disk: &D, base: &str, current: u64) -> Result<(), DiskError> {
     let (parent, base_name) = split_path(base);
     for name in disk.list(parent).await? {
         let Some(suffix) = name.strip_prefix(base_name) else { continue };

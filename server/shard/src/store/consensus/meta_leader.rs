@@ -120,10 +120,11 @@ impl<H: Host> Store<H> {
             return controller.next_epoch_ns();
         }
         let out = controller.poll(now, &|node| context.as_ref().is_some_and(|context| context.is_down(node)));
+        let next_ns = if controller.has_requests() { controller.next_epoch_ns() } else { u64::MAX };
         for (to, id, reply) in out.replies {
             self.send_meta(to, MetaMessage::Reply(id, reply));
         }
-        let Some(map) = out.propose else { return u64::MAX };
+        let Some(map) = out.propose else { return next_ns };
         let mut body = Vec::new();
         map.encode(&mut body);
         let body = Bytes::from(body);
