@@ -23,6 +23,7 @@ use crate::throttle::{
     yield_ratio,
 };
 use crate::tree::single_flight::InflightReads;
+use crate::tree::snapshot::ReceivedTables;
 use crate::tree::{Tree, TreeState};
 use crate::util::pages::PagePool;
 use pinning::RepinState;
@@ -220,6 +221,8 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) compactions: Cell<u64>,
     pub(crate) failures: Cell<u64>,
     trees: RefCell<BTreeMap<ShardId, Rc<TreeState<D>>>>,
+    /// The tables of unfinished snapshots that recovery found and no receiver has taken yet.
+    pub(crate) received: ReceivedTables<D>,
     pub(crate) ids: IdAllocator,
     next_cache_id: Cell<u64>,
 }
@@ -228,8 +231,8 @@ impl<D: Disk> Engine<D> {
     /// Opens the engine in `dir`, and creates the directory if necessary.
     ///
     /// Recovers the manifest and switches to a new one, pins the indexes and filters that fit the budget, and deletes
-    /// table files that the manifest does not list. A missing or corrupt table does not fail the call and affects only
-    /// its own tree: see [`Tree::corruption`].
+    /// table files that the manifest does not list, except those of [`Engine::discard_received_tables`]. A missing or
+    /// corrupt table does not fail the call and affects only its own tree: see [`Tree::corruption`].
     ///
     /// # Errors
     /// Fails if the manifest is corrupt, if a file has an unsupported format version, or on a disk error.
@@ -276,6 +279,7 @@ impl<D: Disk> Engine<D> {
             compactions: Cell::new(0),
             failures: Cell::new(0),
             trees: RefCell::default(),
+            received: ReceivedTables::default(),
             ids,
             next_cache_id: Cell::new(1),
         });
@@ -284,7 +288,7 @@ impl<D: Disk> Engine<D> {
             state.trees.borrow_mut().insert(shard, tree);
         }
         let orphans = files.iter().filter(|name| table_number(name).is_none_or(|number| !live.contains(&number)));
-        state.context.obsolete.extend(orphans.map(|name| join(&state.tables_dir, name)));
+        state.received.recover(&state, orphans.map(String::as_str).collect());
         state.purge_and_repin().await;
         Ok(Engine(state))
     }
@@ -416,6 +420,12 @@ impl<D: Disk> Engine<D> {
         async move { state.repin().await }
     }
 
+    /// Makes obsolete the tables that unfinished snapshots had received before the engine was opened, unless
+    /// [`Tree::receive`] has taken them.
+    pub fn discard_received_tables(&self) {
+        self.0.received.clear();
+    }
+
     /// Whether any obsolete files await deletion.
     pub fn has_obsolete_files(&self) -> bool {
         !self.0.context.obsolete.is_empty()
@@ -489,6 +499,7 @@ impl<D: Disk> EngineState<D> {
             table_bytes: self.options.table_bytes,
             full: false,
             log_time_ms: 0,
+            hold: None,
         }
     }
 

@@ -20,6 +20,7 @@ mod cache_warmup;
 pub(crate) mod compact;
 mod drop_keyspace;
 mod flush;
+mod hold;
 pub(crate) mod iter;
 mod multi_get;
 pub(crate) mod run;
@@ -33,9 +34,11 @@ pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
+pub use hold::CompactionHold;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 
+use crate::compaction::picker::Hold;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -139,6 +142,11 @@ pub(crate) struct TreeState<D: Disk> {
     version: RefCell<Rc<Version<D>>>,
     /// Cached result of [`Tree::needs_compaction`], with the version's health score at that time.
     compaction_due: Cell<Option<(usize, bool)>>,
+    /// The newest compaction hold, while any of its `holders` exists.
+    hold: Cell<Option<Hold>>,
+    holders: Cell<usize>,
+    /// Whether the tree was dropped from the engine.
+    is_retired: Cell<bool>,
     /// Selects the keys that the tree owns. `None` means all keys.
     key_filter: RefCell<Option<KeyFilter>>,
     /// Table sizes of the current version.
@@ -185,6 +193,9 @@ impl<D: Disk> TreeState<D> {
             lookups_since_flush: Cell::default(),
             version: RefCell::new(Rc::new(version)),
             compaction_due: Cell::default(),
+            hold: Cell::default(),
+            holders: Cell::default(),
+            is_retired: Cell::default(),
             key_filter: RefCell::default(),
             level_sizes: Cell::new(sizes),
             flush_lock: AsyncMutex::default(),
@@ -205,6 +216,7 @@ impl<D: Disk> TreeState<D> {
 
     /// Takes the tree out of the engine's accounts, and marks its tables obsolete. Old handles can still read it.
     pub(crate) fn retire(&self, engine: &EngineState<D>) {
+        self.is_retired.set(true);
         let frozen: usize = self.frozen.borrow().iter().map(|frozen| frozen.memtable.bytes()).sum();
         engine.count_memtable(-((self.active.borrow().bytes() + frozen) as isize));
         engine.update_level_sizes(self.level_sizes.take(), LevelSizes::default());
@@ -496,7 +508,7 @@ impl<D: Disk> Tree<D> {
         match self.state.compaction_due.get() {
             Some((cached, due)) if cached == health => due,
             _ => {
-                let due = version.pick_compaction(&self.engine.compaction_options()).is_some();
+                let due = version.pick_compaction(&self.compaction_options()).is_some();
                 self.state.compaction_due.set(Some((health, due)));
                 due
             }
@@ -552,9 +564,15 @@ impl<D: Disk> Tree<D> {
 
     /// Makes `version` current, and updates the log time and the throttle's inputs.
     fn install_version(&self, version: Version<D>) {
-        let (before, now) = (self.state.level_sizes.get(), version.level_sizes(&self.engine.compaction_options()));
         self.set_log_time(version.log_time_ms());
         self.state.version.replace(Rc::new(version));
+        self.update_compaction_inputs();
+    }
+
+    /// Updates the throttle's inputs after a change of the tables or of the hold.
+    fn update_compaction_inputs(&self) {
+        let (before, now) =
+            (self.state.level_sizes.get(), self.state.version().level_sizes(&self.compaction_options()));
         self.state.compaction_due.set(None);
         self.state.level_sizes.set(now);
         self.engine.update_level_sizes(before, now);

@@ -9,6 +9,10 @@
 //!
 //! Each candidate has a score in percent of its trigger, so 100 means due. The candidate with the highest score wins.
 
+mod hold;
+
+pub use hold::Hold;
+
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
 use crate::util::hash::mix;
@@ -84,6 +88,8 @@ pub struct CompactionOptions {
     pub full: bool,
     /// Log time against which expiry is checked, in milliseconds.
     pub log_time_ms: u64,
+    /// The tables that a snapshot transfer needs unchanged, if any.
+    pub hold: Option<Hold>,
 }
 
 impl CompactionOptions {
@@ -146,6 +152,9 @@ fn level_target_bytes(level: u8, tables: &[TableMeta<'_>]) -> u64 {
 ///
 /// Small last-level tables are joined only when no other compaction is due.
 pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
+    if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
+        return hold.pick(tables, options);
+    }
     let base = base_level(tables, options);
     let groups =
         overlap_groups(tables, base).into_iter().filter_map(|group| pick_level0(tables, &group, base, options));
@@ -211,8 +220,12 @@ fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u
 }
 
 /// Returns the estimated compaction debt in bytes: the inputs of all overlap groups that are due, plus the amount by
-/// which each level exceeds its target size.
+/// which each level exceeds its target size. Work that a hold postpones does not count, because slower writes
+/// would not help.
 pub fn debt_bytes(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u64 {
+    if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
+        return hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
+    }
     let base = base_level(tables, options);
     let groups =
         overlap_groups(tables, base).into_iter().filter_map(|group| pick_level0(tables, &group, base, options));

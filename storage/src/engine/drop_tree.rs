@@ -40,6 +40,7 @@ impl<D: Disk> Engine<D> {
 
 impl<D: Disk> EngineState<D> {
     fn forget_tree(&self, shard: ShardId) {
+        self.received.discard(shard);
         let removed = self.trees.borrow_mut().remove(&shard);
         if let Some(tree) = removed {
             tree.retire(self);

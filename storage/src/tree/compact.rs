@@ -59,7 +59,7 @@ impl<D: Disk> Tree<D> {
 
     /// Runs one of the compactions of [`Tree::compact_fully`]. Returns false if none was left.
     pub fn compact_fully_step(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        self.pick_and_compact(self.engine.compaction_options().for_full_compaction(), Rc::new(self.local_writer()))
+        self.pick_and_compact(self.compaction_options().for_full_compaction(), Rc::new(self.local_writer()))
     }
 
     /// Like [`Tree::compact`], but `write` produces the output tables. If `is_full` is set, runs one step of
@@ -69,7 +69,7 @@ impl<D: Disk> Tree<D> {
         is_full: bool,
         write: impl CompactionWriter<D>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let options = self.engine.compaction_options();
+        let options = self.compaction_options();
         let compacting =
             self.pick_and_compact(if is_full { options.for_full_compaction() } else { options }, Rc::new(write));
         async move { compacting.await.map(drop) }
@@ -98,7 +98,7 @@ impl<D: Disk> Tree<D> {
 
     /// Whether [`Tree::compact_fully`] has any work to do.
     pub(crate) fn can_compact_fully(&self) -> bool {
-        self.state.version().pick_compaction(&self.engine.compaction_options().for_full_compaction()).is_some()
+        self.state.version().pick_compaction(&self.compaction_options().for_full_compaction()).is_some()
     }
 
     /// Returns the number of tables above the last level.
@@ -147,6 +147,9 @@ impl<D: Disk> Tree<D> {
         let opened = if compaction.trivial_move && inputs.iter().flat_map(|run| run.live_tables()).all(can_move) {
             None
         } else {
+            // Under a hold, level-0 output is split like a flush. One table would join all overlap groups.
+            let is_split = compaction.level == 0 && self.state.hold.get().is_some();
+            let (boundaries, min_table_bytes) = if is_split { self.level0_split() } else { (Vec::new(), 0) };
             let output = OutputOptions {
                 is_flush: false,
                 level: compaction.level,
@@ -155,8 +158,8 @@ impl<D: Disk> Tree<D> {
                 table_bytes: compaction.table_bytes,
                 key_filter: self.state.key_filter(),
                 log_time_ms: before.log_time_ms(),
-                boundaries: Vec::new(),
-                min_table_bytes: 0,
+                boundaries,
+                min_table_bytes,
             };
             let opened = OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?;
             if are_mostly_cached(&inputs) {

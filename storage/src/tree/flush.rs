@@ -139,8 +139,9 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Returns output options that split the flush at the first keys of the tables that it will be compacted with.
-    fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
+    /// Returns the keys at which a level-0 run is split, and the minimum size of its tables in bytes. The keys are the
+    /// first keys of the tables that the run will be compacted with.
+    pub(super) fn level0_split(&self) -> (Vec<Vec<u8>>, u64) {
         let version = self.state.version();
         let metas = version.table_metas();
         let base = base_level(&metas, &self.engine.compaction_options());
@@ -159,7 +160,11 @@ impl<D: Disk> Tree<D> {
         }
         boundaries.sort();
         boundaries.dedup();
-        let min_table_bytes = self.engine.options.table_bytes / MIN_TABLE_DIVISOR;
+        (boundaries, self.engine.options.table_bytes / MIN_TABLE_DIVISOR)
+    }
+
+    fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
+        let (boundaries, min_table_bytes) = self.level0_split();
         OutputOptions {
             is_flush: true,
             level: 0,

@@ -3,18 +3,23 @@
 //! The sender reads from a [`TableSet`], and the receiver writes to a [`SnapshotReceiver`]. Both sides verify
 //! checksums, so corruption does not spread between replicas.
 
+mod marker;
+
 use crate::disk::{ALIGN, Disk, DiskBuf, OpenMode};
+use crate::engine::EngineState;
 use crate::error::StorageError;
 use crate::limits::{LAST_LEVEL, TABLE_BYTES_MAX};
-use crate::manifest::{Bounds, FlushPoint, TableEntry};
+use crate::manifest::{Bounds, FlushPoint, TableEntry, join};
 use crate::sst::TableId;
-use crate::sst::reader::{Table, TableRef};
+use crate::sst::reader::{Table, TableRef, table_name};
 use crate::sst::verify::verify_table;
 use crate::sst::writer::TempFile;
 use crate::tree::Tree;
 use crate::tree::run::LiveTable;
 use crate::tree::version::Version;
 use bytes::Bytes;
+use marker::{marker_name, parse_marker};
+use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::snapshot::OfferedTable;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,18 +93,63 @@ fn assign_levels<D: Disk>(tables: Vec<Arc<Table<D>>>) -> Vec<LiveTable<D>> {
 
 /// A table that is being received.
 struct IncomingTable<D: Disk> {
-    file: D::File,
+    /// The open file, or `None` once the table is durable and verified.
+    file: Option<D::File>,
     table_ref: TableRef,
     received: u64,
     /// Received bytes after the last complete page, which are not written yet.
     tail: Vec<u8>,
     temp_file: TempFile,
+    /// Deletes the table's marker file when the table is installed or discarded.
+    marker: Option<TempFile>,
+}
+
+type IncomingTables<D> = BTreeMap<[u8; 16], IncomingTable<D>>;
+
+/// The finished tables of the snapshots that a restart interrupted, by shard.
+pub(crate) struct ReceivedTables<D: Disk>(RefCell<BTreeMap<ShardId, IncomingTables<D>>>);
+
+impl<D: Disk> Default for ReceivedTables<D> {
+    fn default() -> ReceivedTables<D> {
+        ReceivedTables(RefCell::default())
+    }
+}
+
+impl<D: Disk> ReceivedTables<D> {
+    /// Takes the tables that have a marker from `orphans`, the names of the files that the manifest does not list. The
+    /// other files become obsolete.
+    pub(crate) fn recover(&self, engine: &EngineState<D>, mut orphans: BTreeSet<&str>) {
+        let temp_file = |name: &str| TempFile::new(join(&engine.tables_dir, name), engine.context.obsolete.clone());
+        for name in orphans.clone() {
+            let Some((shard, table_ref)) = parse_marker(name) else { continue };
+            let table = table_name(table_ref.number);
+            if orphans.remove(table.as_str()) {
+                orphans.remove(name);
+                let (temp_file, marker, received) = (temp_file(&table), Some(temp_file(name)), table_ref.bytes);
+                let incoming = IncomingTable { file: None, table_ref, received, tail: Vec::new(), temp_file, marker };
+                self.0.borrow_mut().entry(shard).or_default().insert(table_ref.id.0, incoming);
+            }
+        }
+        engine.context.obsolete.extend(orphans.into_iter().map(|name| join(&engine.tables_dir, name)));
+    }
+
+    pub(crate) fn discard(&self, shard: ShardId) {
+        self.take(shard);
+    }
+
+    fn take(&self, shard: ShardId) -> IncomingTables<D> {
+        self.0.borrow_mut().remove(&shard).unwrap_or_default()
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.borrow_mut().clear();
+    }
 }
 
 /// Receives a snapshot of a tree, table by table. Dropping it before the install discards the received files.
 pub struct SnapshotReceiver<D: Disk> {
     tree: Tree<D>,
-    incoming: RefCell<BTreeMap<[u8; 16], IncomingTable<D>>>,
+    incoming: RefCell<IncomingTables<D>>,
 }
 
 impl<D: Disk> Tree<D> {
@@ -109,8 +159,10 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Starts receiving a snapshot that will replace this tree.
+    ///
+    /// The first receiver after a restart has the tables that were [finished](SnapshotReceiver::finish) before it.
     pub fn receive(&self) -> SnapshotReceiver<D> {
-        SnapshotReceiver { tree: self.clone(), incoming: RefCell::default() }
+        SnapshotReceiver { tree: self.clone(), incoming: RefCell::new(self.engine.received.take(self.shard())) }
     }
 }
 
@@ -135,6 +187,36 @@ impl<D: Disk> SnapshotReceiver<D> {
             self.incoming.borrow_mut().insert(table, incoming);
         }
         received
+    }
+
+    /// Syncs and verifies a completely received table, and marks it so that it survives a restart.
+    ///
+    /// [`SnapshotReceiver::install`] syncs and verifies the tables for which this was not called.
+    ///
+    /// # Errors
+    /// Fails if the table is incomplete or corrupt, or on a disk error. The table then restarts from offset 0.
+    pub async fn finish(&self, table: [u8; 16]) -> Result<(), StorageError> {
+        let mut incoming = self.take_verified(table).await?;
+        if incoming.marker.is_none() {
+            let engine = &self.tree.engine;
+            let path = join(&engine.tables_dir, &marker_name(self.tree.shard(), incoming.table_ref));
+            incoming.marker = Some(TempFile::new(path.clone(), engine.context.obsolete.clone()));
+            engine.disk.open(&path, OpenMode::Create).await?;
+            engine.disk.sync_dir(&engine.tables_dir).await?;
+        }
+        self.incoming.borrow_mut().insert(table, incoming);
+        Ok(())
+    }
+
+    /// Discards the received tables that are not in `wanted`, so that the receiver can serve another snapshot.
+    pub fn retain(&self, wanted: &[OfferedTable]) {
+        let wanted: BTreeSet<_> = wanted.iter().map(|table| (table.id, table.bytes)).collect();
+        self.incoming.borrow_mut().retain(|id, incoming| wanted.contains(&(*id, incoming.table_ref.bytes)));
+    }
+
+    /// Whether the receiver holds no received table.
+    pub fn is_empty(&self) -> bool {
+        self.incoming.borrow().is_empty()
     }
 
     /// Returns the number of bytes received of `table`, which is the offset of its next chunk.
@@ -172,7 +254,7 @@ impl<D: Disk> SnapshotReceiver<D> {
         let temp_file = TempFile::new(path.clone(), engine.context.obsolete.clone());
         let file = engine.disk.open(&path, OpenMode::Create).await?;
         let table_ref = TableRef { id: TableId(table), number, bytes: total };
-        Ok(IncomingTable { file, table_ref, received: 0, tail: Vec::new(), temp_file })
+        Ok(IncomingTable { file: Some(file), table_ref, received: 0, tail: Vec::new(), temp_file, marker: None })
     }
 
     async fn append(
@@ -195,9 +277,7 @@ impl<D: Disk> SnapshotReceiver<D> {
             return Err(transfer_error(id, format!("a chunk at offset {have}"), format!("offset {offset}")));
         }
         let fresh = bytes.get((have - offset) as usize..).unwrap_or_default();
-        if fresh.is_empty() {
-            return Ok(());
-        }
+        let Some(file) = incoming.file.as_ref().filter(|_| !fresh.is_empty()) else { return Ok(()) };
         incoming.tail.extend_from_slice(fresh);
         incoming.received = end;
         // Disk writes must be page-aligned, so keep a partial page for the next chunk.
@@ -207,13 +287,13 @@ impl<D: Disk> SnapshotReceiver<D> {
             let mut buf = DiskBuf::for_writing(pages);
             buf.copy_from_slice(&incoming.tail[..pages]);
             incoming.tail.drain(..pages);
-            self.tree.engine.disk.write_at(&incoming.file, at, buf).await.0?;
+            self.tree.engine.disk.write_at(file, at, buf).await.0?;
         }
         Ok(())
     }
 
-    /// Verifies the received tables completely, and atomically replaces the tree's tables and memtables with the
-    /// snapshot.
+    /// Verifies the received tables that are not finished, and atomically replaces the tree's tables and memtables with
+    /// the snapshot.
     ///
     /// `tables` lists the table ids in the order of [`TableSet::list`]. It may include tables that the tree already
     /// [has](SnapshotReceiver::has).
@@ -240,9 +320,9 @@ impl<D: Disk> SnapshotReceiver<D> {
                 tables.push(local);
                 continue;
             }
-            let table_ref = self.sync_table(*id).await?;
-            let table = engine.open_table(table_ref).await?;
-            verify_table(&table).await?;
+            let incoming = self.take_verified(*id).await?;
+            let table = engine.open_table(incoming.table_ref).await?;
+            self.incoming.borrow_mut().insert(*id, incoming);
             if table.properties().version_max > at.index {
                 return Err(transfer_error(
                     *id,
@@ -273,18 +353,19 @@ impl<D: Disk> SnapshotReceiver<D> {
         Ok(())
     }
 
-    /// Checks that a table was received completely, syncs its file and returns its reference.
-    async fn sync_table(&self, id: [u8; 16]) -> Result<TableRef, StorageError> {
-        let found = self
-            .incoming
-            .borrow()
-            .get(&id)
-            .map(|incoming| (incoming.file.clone(), incoming.table_ref, incoming.received));
-        let Some((file, table_ref, received)) = found else { return Err(transfer_error(id, "the table", "nothing")) };
+    /// Removes a table from the receiver, and returns it if it is complete, durable and verified.
+    async fn take_verified(&self, id: [u8; 16]) -> Result<IncomingTable<D>, StorageError> {
+        let taken = self.incoming.borrow_mut().remove(&id);
+        let Some(mut incoming) = taken else { return Err(transfer_error(id, "the table", "nothing")) };
+        let (table_ref, received) = (incoming.table_ref, incoming.received);
         if received != table_ref.bytes {
             return Err(transfer_error(id, format!("{} bytes", table_ref.bytes), format!("{received} bytes")));
         }
-        self.tree.engine.disk.sync(&file).await?;
-        Ok(table_ref)
+        if let Some(file) = incoming.file.take() {
+            incoming.tail = Vec::new();
+            self.tree.engine.disk.sync(&file).await?;
+            verify_table(&self.tree.engine.open_table(table_ref).await?).await?;
+        }
+        Ok(incoming)
     }
 }

@@ -248,3 +248,89 @@ fn multi_level_snapshot_is_installed_unchanged() {
     }
     leader.check();
 }
+
+#[test]
+fn finished_tables_survive_a_crash_at_every_write() {
+    let leader = leader();
+    let set = leader.tree.tables();
+    for writes in 0.. {
+        let mut follower = follower();
+        let receiver = follower.tree.receive();
+        transfer(&set, &receiver, usize::MAX).unwrap();
+        follower.disk.crash_after_writes(writes);
+        let finished = ids(&set).into_iter().take_while(|id| block_on(receiver.finish(*id)).is_ok()).count();
+        follower.reopen(follower.disk.crash_power()).unwrap();
+        follower.check();
+        let receiver = follower.tree.receive();
+        for (at, table) in set.list().into_iter().enumerate() {
+            if receiver.received(table.id) < table.bytes {
+                assert!(at >= finished, "a finished table was lost");
+                let bytes = block_on(set.read(table.id, 0, table.bytes as usize)).unwrap();
+                block_on(receiver.write(table.id, table.bytes, 0, &bytes)).unwrap();
+            }
+        }
+        block_on(receiver.install(set.flush_point(), &ids(&set))).unwrap();
+        assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
+        assert_eq!(follower.disk.paths().iter().filter(|path| path.contains("/tables/")).count(), 3);
+        if finished == 3 {
+            break;
+        }
+    }
+}
+
+#[test]
+fn finished_tables_are_deleted_if_no_snapshot_needs_them() {
+    let (leader, mut follower) = (leader(), follower());
+    let (set, receiver) = (leader.tree.tables(), follower.tree.receive());
+    transfer(&set, &receiver, usize::MAX).unwrap();
+    ids(&set).into_iter().for_each(|id| block_on(receiver.finish(id)).unwrap());
+    receiver.retain(&set.list()[..2]);
+    block_on(follower.engine.purge_obsolete_files());
+    follower.reopen(follower.disk.crash_process()).unwrap();
+    assert_eq!(table_files(&follower.disk).len(), 3);
+    follower.engine.discard_received_tables();
+    block_on(follower.engine.purge_obsolete_files());
+    assert_eq!(follower.disk.paths().iter().filter(|path| path.contains("/tables/")).count(), 1);
+}
+
+/// Writes 60 of 6,000 keys, flushes them, and runs the compactions that are due.
+fn write_round(replica: &mut Replica, round: u32) {
+    for key in 0..60u32 {
+        let key = (key * 7919 + round * 104_729) % 6000;
+        let value: Vec<u8> = (0..400).map(|at: u32| ((key + at + round).pow(2) % 251) as u8).collect();
+        replica.write(1, &key.to_be_bytes(), (key % 11 != 0).then_some(&value));
+    }
+    replica.flush().unwrap();
+    while replica.tree.needs_compaction() {
+        block_on(replica.tree.compact()).unwrap();
+    }
+}
+
+#[test]
+fn a_hold_keeps_the_tables_until_the_tree_has_doubled() {
+    let mut leader = Replica::new(FaultDisk::new(4));
+    (0..40).for_each(|round| write_round(&mut leader, round));
+    let (held, bytes, runs) = (ids(&leader.tree.tables()), leader.tree.table_bytes(), leader.tree.run_count());
+    let hold = leader.tree.hold_compactions();
+    let is_intact = |leader: &Replica| held.iter().all(|id| ids(&leader.tree.tables()).contains(id));
+    for round in 40..50 {
+        write_round(&mut leader, round);
+        assert!(is_intact(&leader) && leader.tree.run_count() <= runs + 3, "round {round}");
+        assert!(leader.engine.stats().debt_bytes == 0 && !leader.tree.needs_full_compaction());
+    }
+    for round in 50..130 {
+        write_round(&mut leader, round);
+        assert!(leader.tree.table_bytes() <= 2 * bytes + 3 * (8 << 10) || !is_intact(&leader));
+    }
+    assert!(!is_intact(&leader), "the hold must not let the tree grow without limit");
+    leader.check();
+    drop(hold);
+    block_on(leader.tree.compact_fully()).unwrap();
+    assert_eq!(leader.tree.run_count(), 1);
+
+    // A hold that outlives its tree leaves the engine's accounts alone.
+    let hold = leader.tree.hold_compactions();
+    block_on(leader.engine.drop_tree(crate::harness::SHARD)).unwrap();
+    drop(hold);
+    assert_eq!(leader.engine.stats().table_bytes, 0);
+}

@@ -1,0 +1,48 @@
+//! Compaction hold: keeps a tree's tables unchanged while a snapshot transfer copies them in rounds.
+
+use crate::compaction::picker::{CompactionOptions, Hold};
+use crate::disk::Disk;
+use crate::tree::Tree;
+
+/// Keeps compactions away from the tables that a tree had at [`Tree::hold_compactions`], until it is dropped.
+pub struct CompactionHold<D: Disk> {
+    tree: Tree<D>,
+}
+
+impl<D: Disk> Tree<D> {
+    /// Excludes the current tables from later compactions. A running compaction still finishes.
+    ///
+    /// Newer tables are compacted only with each other, and the postponed work does not count as compaction debt. The
+    /// hold has no effect while the tree has more than doubled in size, or has more than 6 times `runs_max` sorted
+    /// runs. If there are several holds, the newest one sets the tables and the size for all.
+    pub fn hold_compactions(&self) -> CompactionHold<D> {
+        let options = &self.engine.options;
+        // The constant part lets a small tree take a few flushes.
+        let tree_bytes_max = 2 * self.table_bytes() + options.table_bytes * options.runs_max as u64;
+        self.state.holders.set(self.state.holders.get() + 1);
+        self.set_hold(Some(Hold { first_number: self.engine.ids.next_file_number(), tree_bytes_max }));
+        CompactionHold { tree: self.clone() }
+    }
+
+    /// Returns the picker options for a regular compaction of this tree.
+    pub(super) fn compaction_options(&self) -> CompactionOptions {
+        CompactionOptions { hold: self.state.hold.get(), ..self.engine.compaction_options() }
+    }
+
+    fn set_hold(&self, hold: Option<Hold>) {
+        self.state.hold.set(hold);
+        if !self.state.is_retired.get() {
+            self.update_compaction_inputs();
+        }
+    }
+}
+
+impl<D: Disk> Drop for CompactionHold<D> {
+    fn drop(&mut self) {
+        let holders = &self.tree.state.holders;
+        holders.set(holders.get() - 1);
+        if holders.get() == 0 {
+            self.tree.set_hold(None);
+        }
+    }
+}
