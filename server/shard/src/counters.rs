@@ -65,12 +65,16 @@ counters! {
     corruptions_found,
     /// Corrupt trees that were replaced with a peer's tables.
     corruptions_repaired,
-    /// Snapshots offered to lagging followers or to peers under repair.
+    /// Snapshots that a peer has begun to fetch, or has resumed after a reconnect.
     snapshots_sent,
     /// Snapshots installed.
     snapshots_installed,
     /// Incoming snapshots that were aborted or superseded.
     snapshots_interrupted,
+    /// Table bytes sent in snapshot transfers, including repeated chunks.
+    snapshot_bytes_sent,
+    /// Table bytes received in snapshot transfers, without duplicates.
+    snapshot_bytes_received,
     /// Times that the WAL could not allocate its next segment.
     disk_full,
     /// Times that a disk-full condition ended.

@@ -78,7 +78,8 @@ impl<D: Disk> Consensus<D> {
         self.snapshots.incoming.contains_key(&key)
     }
 
-    pub(super) fn is_receiving_any_snapshot(&self) -> bool {
-        !self.snapshots.incoming.is_empty()
+    /// Returns whether a snapshot transfer is waiting for a flush or a compaction.
+    pub(super) fn snapshot_awaits_job(&self) -> bool {
+        self.snapshots.awaits_job
     }
 }

@@ -125,8 +125,7 @@ impl<H: Host> Store<H> {
         if std::mem::replace(&mut throttle.reads_seen, self.counters.reads) != self.counters.reads {
             throttle.mark_active(now);
         }
-        // A snapshot is installed only after the old tree's jobs have finished, and its sender soon times out.
-        let is_urgent = self.consensus.is_receiving_any_snapshot()
+        let is_urgent = self.consensus.snapshot_awaits_job()
             || now.boot_ns < throttle.boosted_until_ns
             || self.wal.is_disk_full()
             || self.stop_by_ns.is_some();

@@ -9,6 +9,7 @@ use crate::store::net::ReplyTo;
 use crate::store::slot::{ReplicaKey, Slot};
 use crate::store::{Store, TaskResult};
 use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
+use ringkv_core::raft::Input;
 use ringkv_storage::wal::{HardState, Record};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::peer::PeerMessage;
@@ -68,10 +69,16 @@ impl<H: Host> Store<H> {
         }
         self.serve_confirmed_reads(slot);
         for fetch in effects.fetch.drain(..) {
-            self.fetch_entries(key, fetch);
+            if fetch.from == 1 && self.shards[slot].replica.raft.config().1.learners.contains(&fetch.to) {
+                // A new replica gets a snapshot unless the whole log is in memory, because only a snapshot obeys the
+                // rate limit and the pause. Raft requests one when entries are missing.
+                self.step(slot, now, Input::Fetched { to: fetch.to, entries: Vec::new() });
+            } else {
+                self.fetch_entries(key, fetch);
+            }
         }
         for to in effects.snapshot.drain(..) {
-            self.offer_snapshot(now, slot, to);
+            self.queue_snapshot(now, slot, to);
         }
     }
 

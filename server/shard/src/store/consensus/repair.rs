@@ -15,7 +15,7 @@ use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::SnapshotBody;
 use std::collections::BTreeMap;
 
-/// Maximum number of concurrent repairs per store. Incoming snapshots count toward the limit.
+/// Maximum number of concurrent repairs per store. The incoming snapshots of voters count toward the limit.
 const REPAIRS_MAX: usize = 2;
 /// Time to wait for a reply to a repair request before trying the next peer, ns. It doubles once, after all peers have
 /// been tried. Requests are cheap, and a longer backoff would only delay the repair.
@@ -57,7 +57,7 @@ impl<H: Host> Store<H> {
         let awaits_reply =
             |repair: &&Repair| repair.request_id > 0 && now.boot_ns < repair.requested_ns + REQUEST_TIMEOUT_NS;
         let requested = self.shards.iter().map(|state| &state.replica.repair).filter(awaits_reply).count();
-        let mut running = self.consensus.snapshots.incoming.len() + requested;
+        let mut running = self.consensus.snapshots.incoming_for_voters() + requested;
         for slot in self.shards.slots() {
             self.check_corruption(now, slot);
             self.update_flushed_index(slot);
@@ -120,10 +120,10 @@ impl<H: Host> Store<H> {
         let state = &self.shards[slot];
         let healthy = !state.replica.repair.is_corrupt() && !state.replica.installing;
         let flushed = state.tree.flushed().map_or(0, |at| at.index);
-        if healthy && flushed >= index {
-            return self.offer_snapshot(now, slot, from);
+        if healthy && flushed >= index && self.offer_on_request(now, slot, from) {
+            return;
         }
-        if healthy && state.replica.applied >= index {
+        if healthy && flushed < index && self.shards[slot].replica.applied >= index {
             self.flush_for_peer(now, slot);
         }
         self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);

@@ -74,7 +74,7 @@ impl<H: Host> Store<H> {
     fn after_wal_maintenance(&mut self, now: Now, pause_ns: u64, more: bool) {
         self.wal.schedule_maintenance(now, pause_ns, more);
         self.wal.update_disk_full(&mut self.counters);
-        self.retain_wal_for_followers(now);
+        self.retain_wal_for_followers();
         self.flush_for_wal(now);
         self.start_compaction(now);
         self.compact_raft_logs(now);

@@ -1,0 +1,130 @@
+//! Installs a completely received snapshot, and resets the replica to it (Raft §7).
+
+use super::SnapshotTaskResult;
+use super::rate::Round;
+use crate::host::Host;
+use crate::store::consensus::replica::Repair;
+use crate::store::consensus::session_table::load_sessions;
+use crate::store::shard_state::ShardState;
+use crate::store::slot::{ReplicaKey, Slot};
+use crate::store::{Store, TaskResult};
+use ringkv_core::raft::Input;
+use ringkv_core::sessions::Sessions;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::FlushPoint;
+use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState as ShardRecord};
+use ringkv_wire::ids::{MemberId, Now};
+use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::snapshot::SnapshotBody;
+use std::rc::Rc;
+
+/// The snapshot that a task is installing.
+pub(crate) struct Installation {
+    key: ReplicaKey,
+    at: FlushPoint,
+    from: MemberId,
+    snapshot: u64,
+    round: Round,
+}
+
+impl<H: Host> Store<H> {
+    /// Installs a completely received snapshot, as a Raft snapshot or as a repair. If another task is using the tree,
+    /// [`Store::snapshot_tick`] retries later.
+    pub(super) fn install_snapshot(&mut self, slot: Slot, key: ReplicaKey) {
+        let ShardState { maintenance, replica, .. } = &self.shards[slot];
+        if maintenance.is_busy() || replica.is_busy() {
+            return;
+        }
+        let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
+        let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
+        let needed = replica.raft.needs_snapshot(index, term);
+        if !needed && self.can_repair_from(slot, index, term) {
+            if let Some(pending) = self.replace_tree(slot, incoming) {
+                self.consensus.snapshots.incoming.insert(key, pending);
+            }
+            return;
+        }
+        // The log may have caught up during the transfer. Installing would then discard entries that may be
+        // acknowledged.
+        if !needed {
+            return self.send_not_needed(slot, incoming.from, incoming.snapshot, index);
+        }
+        let state = &mut self.shards[slot];
+        let (tree, at, round) = (state.tree.clone(), incoming.flush_point, incoming.round);
+        let installation =
+            Installation { key, at: at.clone(), from: incoming.from, snapshot: incoming.snapshot, round };
+        let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
+        let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
+        state.replica.installing = true;
+        let budget = self.config.limits.session_bytes;
+        let mailbox = self.mailbox.clone();
+        self.host.spawn(async move {
+            let result = match receiver.install(at, &ids).await {
+                Ok(()) => load_sessions(&tree, budget).await,
+                Err(error) => Err(error),
+            };
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::Installed { installation, result }));
+        });
+    }
+
+    /// Resets the replica to an installed snapshot, records the snapshot in the WAL, and notifies Raft and the sender.
+    pub(super) fn on_snapshot_installed(
+        &mut self,
+        now: Now,
+        installation: Installation,
+        result: Result<Sessions, StorageError>,
+    ) {
+        let Installation { key, at, from, snapshot, round } = installation;
+        let Some(slot) = self.shards.slot_of(key) else { return };
+        let state = &mut self.shards[slot];
+        assert!(state.replica.installing, "a snapshot installation finished without being started");
+        state.replica.installing = false;
+        if self.failed.is_some() {
+            return; // The store acknowledges nothing now. Recovery will find the tables ahead of the WAL.
+        }
+        let sessions = match result {
+            Ok(sessions) => sessions,
+            // The tables were replaced, but the state in memory cannot be made to match them.
+            Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => return self.fail(now, error),
+            Err(error) => {
+                self.counters.snapshots_interrupted += 1;
+                tracing::warn!(shard = %key.shard, %error, "cannot install snapshot; aborting the transfer");
+                return self.send_snapshot_aborted(key, from, snapshot);
+            }
+        };
+        let Ok(config) = Configuration::decode(at.config.clone()) else { return };
+        debug_assert!(at.index > state.replica.applied, "a snapshot must advance the applied index");
+        let (term, vote) = state.replica.raft.hard_state();
+        state.replica.reset_applied(&at, sessions);
+        (state.replica.last_delivered, state.replica.wal_flushed_index) = (at.index, at.index);
+        self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
+        state.replica.repair = Repair::default();
+        let record = ShardRecord {
+            shard: key.shard,
+            generation: state.generation,
+            replica: key.id,
+            state: ReplicaState::Voter,
+            hard: HardState { term, vote },
+            compacted_index: at.index,
+            compacted_term: at.term,
+            flushed_index: at.index,
+            acknowledged_index: 0,
+            config_index: at.config_index,
+            config: at.config.clone(),
+        };
+        // The tables are already durable. After a crash before this record, recovery finds them ahead of the WAL.
+        self.wal.queue_records([Record::ShardState(record)]);
+        let (index, config) = (at.index, (at.config_index, config));
+        let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
+        self.step(slot, now, input);
+        self.wal.storage.set_flushed_index(key.shard, index);
+        if let Some(observer) = &self.observer {
+            observer.on_flush(key.shard, index);
+        }
+        self.keep_tables(now, slot, None, Some(from), Some(round));
+        self.counters.snapshots_installed += 1;
+        tracing::info!(store = %self.config.id, shard = %key.shard, index, "snapshot installed");
+        let body = SnapshotBody::Installed { index };
+        self.send_snapshot_message(key, from, snapshot, body);
+    }
+}

@@ -1,0 +1,354 @@
+//! The receiving side of a snapshot transfer: accepts an offer, and fetches its tables within the rate limit.
+
+use super::rate::{Round, chunk_bytes};
+use super::window::Window;
+use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
+use crate::host::Host;
+use crate::store::slot::{ReplicaKey, Slot};
+use crate::store::{Store, TaskResult};
+use bytes::Bytes;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
+use ringkv_wire::ids::{MemberId, Now};
+use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
+use std::rc::Rc;
+
+/// Time without a chunk after which the receiver repeats its requests, or sends a keepalive if it has none, ns.
+const RESEND_NS: u64 = 500_000_000;
+/// Time without a reply after which an offer from another replica displaces a transfer, ns.
+const DISPLACE_NS: u64 = 4 * RESEND_NS;
+/// Time for which a complete snapshot waits for its replica, not counting a running compaction, ns.
+const INSTALL_WAIT_NS: u64 = 10_000_000_000;
+/// Time for which a replica keeps its received tables for another offer, ns.
+const KEEP_NS: u64 = 60_000_000_000;
+/// Time for which a move asks its previous source for tables before it accepts those of another replica, ns.
+const ASK_SOURCE_NS: u64 = 5_000_000_000;
+
+/// A snapshot that is being fetched.
+pub(in crate::store::consensus) struct IncomingSnapshot<D: Disk> {
+    pub(in crate::store::consensus) from: MemberId,
+    pub(in crate::store::consensus) snapshot: u64,
+    pub(in crate::store::consensus) flush_point: FlushPoint,
+    pub(in crate::store::consensus) tables: Vec<OfferedTable>,
+    /// The task that writes chunks holds a second reference.
+    pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<D>>,
+    /// Whether the rate limit and the pause apply.
+    pub(super) is_move: bool,
+    pub(super) round: Round,
+    window: Window,
+    /// Bytes that have arrived in this round.
+    received_bytes: u64,
+    /// Time of the sender's last message, of the last new request, and of the next repetition or keepalive.
+    heard_ns: u64,
+    requested_ns: u64,
+    resend_ns: u64,
+    /// Time since which the snapshot is complete and waits for its replica.
+    pub(super) complete_ns: Option<u64>,
+}
+
+/// What a replica keeps between two snapshots, so that it need not fetch the same tables again.
+pub(super) struct Kept<D: Disk> {
+    /// The tables of an interrupted snapshot.
+    receiver: Option<Rc<SnapshotReceiver<D>>>,
+    /// Keeps the tables of the installed snapshot in the tree.
+    _hold: CompactionHold<D>,
+    /// The replica whose tables these are. The tables of other replicas have other IDs.
+    source: Option<MemberId>,
+    /// Time of the first request to `source` for another offer.
+    asked_ns: Option<u64>,
+    /// The round that was just installed.
+    installed: Option<Round>,
+    /// A flush beyond this index shows that the replica follows the log again.
+    flushed_index: u64,
+    until_ns: u64,
+}
+
+/// Returns the length of the prefix of `table` that need not be fetched.
+fn stored_bytes<D: Disk>(receiver: &SnapshotReceiver<D>, table: &OfferedTable) -> u64 {
+    if receiver.has(table.id) { table.bytes } else { receiver.received(table.id).min(table.bytes) }
+}
+
+fn missing_bytes<D: Disk>(receiver: &SnapshotReceiver<D>, tables: &[OfferedTable]) -> u64 {
+    tables.iter().map(|table| table.bytes - stored_bytes(receiver, table)).fold(0, u64::saturating_add)
+}
+
+impl<D: Disk> IncomingSnapshot<D> {
+    /// Returns the bytes that the replica has of the snapshot, and the snapshot's size.
+    pub(in crate::store::consensus) fn progress(&self) -> (u64, u64) {
+        let total = self.tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add);
+        (total.saturating_sub(self.round.bytes.saturating_sub(self.received_bytes)), total)
+    }
+
+    fn is_writing(&self) -> bool {
+        Rc::strong_count(&self.receiver) > 1
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Starts fetching an offered snapshot if Raft or a repair needs it, and the store can take it now.
+    pub(super) fn on_offer(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, body: SnapshotBody) {
+        let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, config, tables, .. } = body else {
+            return;
+        };
+        let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
+        let running = self.consensus.snapshots.incoming.get(&key);
+        if replica.is_busy() || running.is_some_and(|running| (running.from, running.snapshot) == (from, snapshot)) {
+            return;
+        }
+        if !replica.raft.needs_snapshot(index, index_term) && !self.can_repair_from(slot, index, index_term) {
+            return self.send_not_needed(slot, from, snapshot, index);
+        }
+        if running.is_some_and(|running| running.from == from || now.boot_ns >= running.heard_ns + DISPLACE_NS) {
+            self.abort_snapshot(now, key);
+        }
+        let is_move = self.is_joining(slot);
+        if !self.can_receive(key, is_move) || (is_move && self.ask_previous_source(now, key, from, index)) {
+            return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
+        }
+        let kept = self.consensus.snapshots.kept.remove(&key);
+        let previous = kept.as_ref().filter(|kept| kept.source == Some(from)).and_then(|kept| kept.installed);
+        let receiver = kept.and_then(|kept| kept.receiver).unwrap_or_else(|| Rc::new(self.shards[slot].tree.receive()));
+        receiver.retain(&tables);
+        let round = Round::after(previous, missing_bytes(&receiver, &tables));
+        let Round { bytes, speedup } = round;
+        tracing::info!(store = %self.config.id, shard = %key.shard, %from, index, bytes, speedup, "fetching snapshot");
+        let mut encoded = Vec::new();
+        config.encode(&mut encoded);
+        let incoming = IncomingSnapshot {
+            from,
+            snapshot,
+            flush_point: FlushPoint { index, term: index_term, log_time_ms, config_index, config: encoded.into() },
+            tables,
+            receiver,
+            is_move,
+            round,
+            window: Window::default(),
+            received_bytes: 0,
+            heard_ns: now.boot_ns,
+            requested_ns: 0,
+            resend_ns: now.boot_ns,
+            complete_ns: None,
+        };
+        self.consensus.snapshots.incoming.insert(key, incoming);
+        self.consensus.snapshots.tick_by(now.boot_ns);
+    }
+
+    /// Ends a transfer because the log already holds the snapshot's last entry. Replication can continue after it.
+    pub(super) fn send_not_needed(&mut self, slot: Slot, from: MemberId, snapshot: u64, index: u64) {
+        let body = SnapshotBody::Installed { index: self.shards[slot].replica.applied.max(index) };
+        self.send_snapshot_message(self.shards[slot].key(), from, snapshot, body);
+    }
+
+    fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
+        let snapshots = &self.consensus.snapshots;
+        let receiver = snapshots.kept.get(&key).and_then(|kept| kept.receiver.as_ref());
+        let is_writing = receiver.is_some_and(|receiver| Rc::strong_count(receiver) > 1);
+        let is_blocked = is_writing || snapshots.incoming.contains_key(&key) || (is_move && self.are_moves_paused());
+        !is_blocked && has_free_slot(snapshots.incoming.values().map(|incoming| incoming.is_move), is_move)
+    }
+
+    /// After a leader change, asks the previous source for tables that reach `index`. Most of its tables are already
+    /// here. Returns `false` if the replica should take the offer of `from` instead.
+    fn ask_previous_source(&mut self, now: Now, key: ReplicaKey, from: MemberId, index: u64) -> bool {
+        let Some(kept) = self.consensus.snapshots.kept.get_mut(&key) else { return false };
+        let Some(source) = kept.source.filter(|source| *source != from && self.net.links.is_up(source.store)) else {
+            return false;
+        };
+        let asks = now.boot_ns < *kept.asked_ns.get_or_insert(now.boot_ns) + ASK_SOURCE_NS;
+        if asks {
+            self.send_snapshot_message(key, source, self.host.random(), SnapshotBody::RepairRequest { index });
+        }
+        asks
+    }
+
+    /// Abandons an incoming snapshot and notifies its sender. The received tables are kept for the next offer.
+    pub(super) fn abort_snapshot(&mut self, now: Now, key: ReplicaKey) {
+        let Some(incoming) = self.consensus.snapshots.incoming.remove(&key) else { return };
+        self.counters.snapshots_interrupted += 1;
+        self.send_snapshot_aborted(key, incoming.from, incoming.snapshot);
+        if let Some(slot) = self.shards.slot_of(key) {
+            let source = Some(incoming.from).filter(|_| incoming.received_bytes > 0);
+            self.keep_tables(now, slot, Some(incoming.receiver), source, None);
+        }
+    }
+
+    /// Reports a failed transfer as `Installed` at index 0, so that the sender can make a new offer without waiting for
+    /// its timeout.
+    pub(in crate::store::consensus) fn send_snapshot_aborted(
+        &mut self,
+        key: ReplicaKey,
+        from: MemberId,
+        snapshot: u64,
+    ) {
+        self.send_snapshot_message(key, from, snapshot, SnapshotBody::Installed { index: 0 });
+    }
+
+    pub(super) fn keep_tables(
+        &mut self,
+        now: Now,
+        slot: Slot,
+        receiver: Option<Rc<SnapshotReceiver<H::Disk>>>,
+        source: Option<MemberId>,
+        installed: Option<Round>,
+    ) {
+        let (key, tree) = (self.shards[slot].key(), &self.shards[slot].tree);
+        let (flushed_index, until_ns) = (tree.flushed().map_or(0, |at| at.index), now.boot_ns + KEEP_NS);
+        let kept = Kept {
+            receiver,
+            _hold: tree.hold_compactions(),
+            source,
+            asked_ns: None,
+            installed,
+            flushed_index,
+            until_ns,
+        };
+        self.consensus.snapshots.kept.insert(key, kept);
+        self.consensus.snapshots.tick_by(now.boot_ns);
+    }
+
+    /// Takes over the tables that the replicas had received before the store restarted.
+    pub(super) fn resume_incoming(&mut self, now: Now) {
+        for slot in self.shards.slots() {
+            let receiver = self.shards[slot].tree.receive();
+            if !receiver.is_empty() || (self.is_joining(slot) && self.shards[slot].tree.table_count() > 0) {
+                self.keep_tables(now, slot, Some(Rc::new(receiver)), None, None);
+            }
+        }
+        self.engine.discard_received_tables();
+    }
+
+    /// Handles a chunk, or the empty reply to a keepalive.
+    pub(super) fn on_chunk(&mut self, now: Now, key: ReplicaKey, snapshot: u64, at: ([u8; 16], u64), data: Bytes) {
+        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let Some(incoming) = incoming.filter(|incoming| incoming.snapshot == snapshot) else { return };
+        let bytes = data.len() as u64;
+        incoming.heard_ns = now.boot_ns;
+        if incoming.window.on_chunk(at.0, at.1, data) {
+            incoming.received_bytes += bytes;
+            incoming.resend_ns = now.boot_ns + RESEND_NS;
+            self.counters.snapshot_bytes_received += bytes;
+            self.advance_incoming(now, key);
+        }
+    }
+
+    /// Writes the chunks that are ready and requests more, or installs the snapshot if it is complete.
+    pub(super) fn advance_incoming(&mut self, now: Now, key: ReplicaKey) {
+        self.write_chunks(key);
+        self.request_chunks(now, key);
+        let (Some(slot), Some(incoming)) = (self.shards.slot_of(key), self.consensus.snapshots.incoming.get_mut(&key))
+        else {
+            return;
+        };
+        if incoming.is_writing() || !incoming.window.is_drained(&incoming.tables) {
+            return;
+        }
+        if missing_bytes(&incoming.receiver, &incoming.tables) == 0 {
+            incoming.complete_ns.get_or_insert(now.boot_ns);
+            return self.install_snapshot(slot, key);
+        }
+        // A compaction that was running at the time of the offer has removed a table that was skipped.
+        (incoming.window, incoming.complete_ns) = (Window::default(), None);
+        self.request_chunks(now, key);
+    }
+
+    fn write_chunks(&mut self, key: ReplicaKey) {
+        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let Some(incoming) = incoming.filter(|incoming| !incoming.is_writing()) else { return };
+        let chunks = incoming.window.take_ready();
+        if chunks.is_empty() {
+            return;
+        }
+        let (receiver, snapshot, mailbox) = (incoming.receiver.clone(), incoming.snapshot, self.mailbox.clone());
+        let write = async move {
+            for chunk in chunks {
+                receiver.write(chunk.table.id, chunk.table.bytes, chunk.offset, &chunk.data).await?;
+                if chunk.ends_table() {
+                    receiver.finish(chunk.table.id).await?;
+                }
+            }
+            Ok(())
+        };
+        self.host.spawn(async move {
+            let result = write.await;
+            mailbox.post(TaskResult::Snapshot(SnapshotTaskResult::ChunksWritten { key, snapshot, result }));
+        });
+    }
+
+    /// Fills the window, as far as the rate limit allows.
+    fn request_chunks(&mut self, now: Now, key: ReplicaKey) {
+        let (is_paused, limit) = (self.are_moves_paused(), self.move_bytes_per_s());
+        loop {
+            let snapshots = &mut self.consensus.snapshots;
+            let Some(incoming) = snapshots.incoming.get_mut(&key).filter(|i| !(i.is_move && is_paused)) else { return };
+            let IncomingSnapshot { window, tables, receiver, round, .. } = incoming;
+            let limit = limit.filter(|_| incoming.is_move);
+            let bytes_max = chunk_bytes(limit.map_or(u64::MAX, |limit| limit.saturating_mul(round.speedup)));
+            let Some(bytes) = window.next_bytes(tables, |table| stored_bytes(receiver, table), bytes_max) else {
+                return;
+            };
+            let cost = f64::from(bytes) / round.speedup as f64;
+            if let Some(Err(retry_ns)) = limit.map(|limit| snapshots.bucket.take(now.boot_ns, limit, cost)) {
+                return snapshots.tick_by(retry_ns);
+            }
+            if window.unanswered().next().is_none() {
+                incoming.resend_ns = now.boot_ns + RESEND_NS;
+            }
+            incoming.requested_ns = now.boot_ns;
+            let (to, snapshot, fetch) = (incoming.from, incoming.snapshot, window.request(tables, bytes));
+            self.send_snapshot_message(key, to, snapshot, fetch);
+        }
+    }
+
+    /// Advances all incoming transfers, and discards the kept tables that no offer has needed.
+    pub(super) fn tick_incoming(&mut self, now: Now) {
+        // The transfer that has waited longest gets the next tokens.
+        let mut keys: Vec<_> = self.consensus.snapshots.incoming.iter().map(|(k, i)| (i.requested_ns, *k)).collect();
+        keys.sort();
+        for (_, key) in keys {
+            match self.shards.slot_of(key) {
+                Some(slot) => self.tick_transfer(now, slot, key),
+                None => self.consensus.snapshots.forget(key),
+            }
+        }
+        let mut kept = std::mem::take(&mut self.consensus.snapshots.kept);
+        kept.retain(|key, kept| {
+            let Some(slot) = self.shards.slot_of(*key) else { return false };
+            if self.are_moves_paused() && self.is_joining(slot) {
+                kept.until_ns = now.boot_ns + KEEP_NS;
+            }
+            let state = &self.shards[slot];
+            let has_flushed = state.tree.flushed().is_some_and(|at| at.index > kept.flushed_index);
+            now.boot_ns < kept.until_ns && (!has_flushed || state.replica.repair.is_corrupt())
+        });
+        self.consensus.snapshots.kept = kept;
+    }
+
+    fn tick_transfer(&mut self, now: Now, slot: Slot, key: ReplicaKey) {
+        let (is_move, state) = (self.is_joining(slot), &self.shards[slot]);
+        let Some(incoming) = self.consensus.snapshots.incoming.get_mut(&key) else { return };
+        incoming.is_move = is_move;
+        let (from, snapshot, at) = (incoming.from, incoming.snapshot, &incoming.flush_point);
+        if !state.replica.raft.needs_snapshot(at.index, at.term) && !state.replica.repair.is_corrupt() {
+            let index = at.index;
+            self.consensus.snapshots.incoming.remove(&key);
+            return self.send_not_needed(slot, from, snapshot, index);
+        }
+        if state.maintenance.is_compacting() {
+            incoming.complete_ns = incoming.complete_ns.map(|_| now.boot_ns);
+        }
+        let deadline_ns = incoming.complete_ns.map_or(incoming.heard_ns + SILENCE_NS, |ns| ns + INSTALL_WAIT_NS);
+        if now.boot_ns >= deadline_ns || self.failed.is_some() {
+            return self.abort_snapshot(now, key);
+        }
+        self.advance_incoming(now, key);
+        let incoming = self.consensus.snapshots.incoming.get_mut(&key);
+        let Some(incoming) = incoming.filter(|incoming| now.boot_ns >= incoming.resend_ns) else { return };
+        // Back off while the sender is silent, because the first replies may only be slow.
+        incoming.resend_ns = now.boot_ns + RESEND_NS.max(now.boot_ns.saturating_sub(incoming.heard_ns) / 2);
+        let mut fetches: Vec<_> = incoming.window.unanswered().collect();
+        if fetches.is_empty() {
+            fetches.push(SnapshotBody::Fetch { table: [0; 16], offset: 0, bytes: 0 });
+        }
+        fetches.into_iter().for_each(|fetch| self.send_snapshot_message(key, from, snapshot, fetch));
+    }
+}
