@@ -14,12 +14,12 @@ fn loaded(seed: u64) -> Replica {
     let mut replica = Replica::new(FaultDisk::new(seed));
     for round in 0..3u8 {
         (0..40u8).for_each(|key| replica.write(1, &[round, key], Some(&[key; 1000])));
-        replica.flush().unwrap();
+        replica.flush().expect("flush failed");
     }
     replica.write(1, b"unflushed", Some(b"v"));
     let other = replica.engine.tree(OTHER);
     other.put(1, KeyspaceId(1), b"k", Bytes::from_static(b"v"));
-    block_on(other.flush(flush_point(1), Vec::new())).unwrap();
+    block_on(other.flush(flush_point(1), Vec::new())).expect("flush failed");
     replica
 }
 
@@ -27,7 +27,7 @@ fn assert_only_other_tree(engine: &Engine<FaultDisk>, disk: &FaultDisk) {
     assert_eq!(engine.shards(), [OTHER]);
     let (stats, other) = (engine.stats(), engine.tree(OTHER));
     assert_eq!((stats.memtable_bytes, stats.table_bytes), (0, other.table_bytes()));
-    assert_eq!((scan_all(&other).unwrap().len(), table_files(disk).len()), (1, 1));
+    assert_eq!((scan_all(&other).expect("read failed").len(), table_files(disk).len()), (1, 1));
 }
 
 #[test]

@@ -298,11 +298,11 @@ fn write_round(replica: &mut Replica, round: u32) {
     for key in 0..60u32 {
         let key = (key * 7919 + round * 104_729) % 6000;
         let value: Vec<u8> = (0..400).map(|at: u32| ((key + at + round).pow(2) % 251) as u8).collect();
-        replica.write(1, &key.to_be_bytes(), (key % 11 != 0).then_some(&value));
+        replica.write(1, &key.to_be_bytes(), (!key.is_multiple_of(11)).then_some(&value));
     }
-    replica.flush().unwrap();
+    replica.flush().expect("flush failed");
     while replica.tree.needs_compaction() {
-        block_on(replica.tree.compact()).unwrap();
+        block_on(replica.tree.compact()).expect("compaction failed");
     }
 }
 

@@ -28,6 +28,7 @@ use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
+use ringkv_wire::ring::topology::ReplicaRole;
 use sender::{Outgoing, Route};
 use std::collections::BTreeMap;
 
@@ -87,18 +88,9 @@ impl<D: Disk> SnapshotTransfers<D> {
         self.incoming.values().filter(|incoming| !incoming.is_move).count()
     }
 
-    /// Drops all transfers of a replica that is being deleted.
-    pub(super) fn forget(&mut self, key: ReplicaKey) {
-        self.outgoing.retain(|_, outgoing| outgoing.key != key);
-        self.incoming.remove(&key);
-        self.lagging.retain(|(lagging, _), _| *lagging != key);
-    }
-
     /// Returns the bytes that the replica `key` has of the snapshot that it is fetching, and the snapshot's size.
     pub(super) fn incoming_progress(&self, key: ReplicaKey) -> Option<(u64, u64)> {
-        let incoming = self.incoming.get(&key)?;
-        let bytes = |tables: &[OfferedTable]| tables.iter().fold(0, |sum: u64, table| sum.saturating_add(table.bytes));
-        Some((bytes(&incoming.tables[..incoming.table]).saturating_add(incoming.offset), bytes(&incoming.tables)))
+        self.incoming.get(&key).map(IncomingSnapshot::progress)
     }
 
     pub(super) fn next_deadline_ns(&self) -> u64 {
@@ -114,7 +106,7 @@ impl<D: Disk> SnapshotTransfers<D> {
         to_store.for_each(|(_, outgoing)| outgoing.on_link_up(now));
     }
 
-    /// Drops all transfer state of a deleted replica.
+    /// Drops all transfer state of a replica that is being deleted.
     pub(super) fn forget(&mut self, key: ReplicaKey) {
         self.outgoing.retain(|(from, _), _| *from != key);
         self.incoming.remove(&key);
@@ -151,19 +143,25 @@ pub(crate) enum SnapshotTaskResult {
 }
 
 impl<H: Host> Store<H> {
-    //POLICY
+    /// Returns whether a move is adding the replica and it does not vote yet. Only then are its transfers limited.
     fn is_joining(&self, slot: Slot) -> bool {
-        std::env::var("TR_RATE").is_ok() && !self.shards[slot].replica.repair.is_corrupt()
+        let (shard, raft) = (self.shards[slot].shard, &self.shards[slot].replica.raft);
+        let (me, config) = (raft.id(), &raft.config().1);
+        let listed = self.map.shard(shard).and_then(|info| info.replicas.iter().find(|replica| replica.member() == me));
+        listed.is_some_and(|replica| replica.role == ReplicaRole::Joining)
+            && !config.voters.contains(&me)
+            && !config.outgoing.contains(&me)
     }
 
     fn are_moves_paused(&self) -> bool {
-        false
+        self.map.settings.paused
     }
 
+    /// Returns this store's share of the node's rate limit, or `None` if there is no limit.
     fn move_bytes_per_s(&self) -> Option<u64> {
-        std::env::var("TR_RATE").ok()?.parse().ok()
+        let (rate, stores) = (self.map.settings.move_bytes_per_s, self.config.profile.stores);
+        (rate > 0).then(|| rate.div_ceil(stores.max(1).into()))
     }
-    //END
 
     /// Sends `body` from the replica `key` to `to`. Does nothing if the store no longer has that replica.
     pub(super) fn send_snapshot_message(&mut self, key: ReplicaKey, to: MemberId, snapshot: u64, body: SnapshotBody) {

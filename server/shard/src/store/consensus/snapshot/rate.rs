@@ -52,8 +52,8 @@ pub(super) struct Round {
 impl Round {
     /// Returns a round of `bytes` that follows the installed round `previous`.
     ///
-    /// A round carries what clients wrote during the previous one. If that is more than half of the previous round, the
-    /// rate doubles. The move would never end at a rate below the write rate.
+    /// A round carries the writes made during the previous one. If they exceed half of the previous round, the rate
+    /// doubles. The move would never end at a rate below the write rate.
     pub(super) fn after(previous: Option<Round>, bytes: u64) -> Round {
         let speedup = previous.map_or(1, |round| round.speedup << u32::from(bytes > round.bytes / 2));
         Round { bytes, speedup: speedup.min(SPEEDUP_MAX) }

@@ -46,7 +46,7 @@ pub(in crate::store::consensus) struct IncomingSnapshot<D: Disk> {
     pub(super) complete_ns: Option<u64>,
 }
 
-/// What a replica keeps between two snapshots, so that it need not fetch the same tables again.
+/// The state that a replica keeps between two snapshots, so that it need not fetch the same tables again.
 pub(super) struct Kept<D: Disk> {
     /// The tables of an interrupted snapshot.
     receiver: Option<Rc<SnapshotReceiver<D>>>,
@@ -74,7 +74,7 @@ fn missing_bytes<D: Disk>(receiver: &SnapshotReceiver<D>, tables: &[OfferedTable
 
 impl<D: Disk> IncomingSnapshot<D> {
     /// Returns the bytes that the replica has of the snapshot, and the snapshot's size.
-    pub(in crate::store::consensus) fn progress(&self) -> (u64, u64) {
+    pub(super) fn progress(&self) -> (u64, u64) {
         let total = self.tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add);
         (total.saturating_sub(self.round.bytes.saturating_sub(self.received_bytes)), total)
     }
