@@ -1,7 +1,7 @@
 //! Node startup: turns a [`Config`] into running cores and hands them to the [`Supervisor`].
 //!
-//! [`run`] resolves the members, locks the data directory, probes the machine, selects the I/O backend, binds the port
-//! and starts one thread per core. The decisions are pure functions in [`plan`].
+//! [`run`] locks the data directory, probes the machine, binds the port, founds or joins a cluster if necessary, and
+//! starts one thread per core. The decisions are pure functions in [`plan`].
 
 pub mod plan;
 pub mod probe;
@@ -9,10 +9,10 @@ pub mod store_factory;
 
 use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
-use crate::boot::store_factory::NodeStoreFactory;
-use crate::cluster::members::Members;
+use crate::boot::store_factory::{NodeStoreFactory, StoreContext};
+use crate::cluster::{self, SharedMap};
 use crate::config::Config;
-use crate::data_dir::{DataDir, Identity};
+use crate::data_dir::{DataDir, Membership};
 use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, CoreMessage, StoreExit};
@@ -21,75 +21,76 @@ use crate::host::listener::HELLO_TIMEOUT;
 use crate::host::mailbox::Mailbox;
 use crate::supervisor::Supervisor;
 use crate::sys::affinity;
+use crate::sys::signals::ShutdownSignals;
 use ringkv_net::Dialer;
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::limits::STORES_MAX;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::LocalSet;
 
-/// Starts the node and blocks until it shuts down. Handles SIGTERM and SIGINT once the cores are running.
+/// Starts the node and blocks until it shuts down. A node without a cluster first waits for one.
 ///
 /// # Errors
-/// Returns a [`NodeError`] if startup fails, or if all stores exit without a shutdown request.
+/// Returns a [`NodeError`] if startup fails, if the node is removed, or if all stores exit without a shutdown request.
 pub fn run(config: Config) -> Result<(), NodeError> {
     let start = |source| NodeError::Start { what: "the main thread's runtime", source };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build().map_err(start)?;
-    let open_files = probe::raise_open_files();
+    let signals = runtime.block_on(async { ShutdownSignals::listen(config.exit_on_stdin_close) });
+    let mut signals = signals.map_err(|source| NodeError::Start { what: "the signal handlers", source })?;
     let allowed = affinity::allowed_cpus();
-    let dialer = Dialer::new(HELLO_TIMEOUT);
-    let members = runtime.block_on(Members::resolve(&config, &dialer))?;
-    let expected = members.expected_identity(&config, &allowed)?;
-    // The pools come first, so that a refused shard count creates no directory.
-    let pools = members.pools(&config, &expected, Identity::read(&config.data_dir)?)?;
-    let mut dir = DataDir::open(&config.data_dir, &expected)?;
-    let stores = dir.identity().stores;
-    let map = Arc::new(members.map(&config, dir.identity().cluster, stores, &pools));
-    dir.check_settings(&map)?;
-
+    let default_stores = plan::requested_cores(&config, &allowed).clamp(1, STORES_MAX.into()) as u16;
+    let mut dir = DataDir::open(&config.data_dir, config.stores, default_stores)?;
+    let limits = plan::limits(probe::raise_open_files(), dir.identity().stores);
     let probes = Probes::run(dir.path());
-    let cores = plan::cores(&config, stores, &allowed)?;
-    let memlock_bytes = plan::memlock_per_core(&config, &probes, &map.nodes, cores.len());
-    let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
+    let cores = plan::cores(&config, dir.identity().stores, &allowed)?;
+    // A node that cannot start its cores must fail before a cluster counts on it.
+    plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = listen(config.listen, BIND_TIMEOUT)?;
-    log_startup_summary(&config, &map, &dir, &probes, &host, &cores);
+
+    let entered = LocalSet::new().block_on(&runtime, async {
+        tokio::select! {
+            entered = cluster::enter(&config, &mut dir, &listener, limits.handshakes_max) => Ok(entered),
+            reason = signals.next() => Err(reason),
+        }
+    });
+    let Ok(entered) = entered.inspect_err(|reason| tracing::info!("shutting down: {reason}")) else { return Ok(()) };
+    let map: SharedMap = entered?;
+    let (first_map, membership) = (map.get(), map.membership());
+
+    let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();
+    let memlock_bytes = plan::memlock_per_core(&config, &probes, &others, cores.len());
+    let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
+    log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot());
+    cluster::start_upkeep(runtime.handle(), &config, dir.path(), &map);
 
     let (opened_tx, opened_rx) = unbounded_channel();
     let (exit_tx, exit_rx) = unbounded_channel();
-    let limits = plan::limits(open_files, stores);
     let launcher = CoreLauncher {
         factory: NodeStoreFactory {
-            node: config.node,
-            incarnation: dir.identity().incarnation,
-            map,
+            profile: config.profile(dir.identity().incarnation, dir.identity().stores),
+            local_address: config.local_address(),
+            map: first_map,
             initialized: dir.identity().initialized,
             limits: config.store_limits,
             opened_tx,
-            gossip,
+            context: StoreContext { gossip, map: map.clone() },
         },
         data_dir: dir.path(),
         host,
         spin: config.spin,
         memlock_bytes: usize::try_from(memlock_bytes).unwrap_or(usize::MAX),
         limits,
-        dialer,
+        dialer: Dialer::new(HELLO_TIMEOUT),
         runtime: runtime.handle().clone(),
         exit_tx,
     };
-    let mut mailboxes: Vec<Mailbox<CoreMessage>> = Vec::new();
-    for (number, core) in cores.iter().enumerate() {
-        let started = launcher.start(number, core);
-        mailboxes.push(started.map_err(|source| NodeError::Start { what: "a core thread", source })?);
-    }
-    // Dropping the launcher's senders lets the channels close with the cores.
-    drop(launcher);
-    let supervisor =
-        Supervisor { dir, listener, cores, mailboxes, limits, exit_on_stdin_close: config.exit_on_stdin_close };
-    supervisor.run(&runtime, opened_rx, exit_rx)
+    let mailboxes = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
+    Supervisor { dir, listener, cores, mailboxes, limits, signals, map }.run(&runtime, opened_rx, exit_rx)
 }
 
 /// The settings shared by all core threads.
@@ -106,6 +107,11 @@ struct CoreLauncher<'a> {
 }
 
 impl CoreLauncher<'_> {
+    /// Starts every core. The launcher's senders are then dropped, so that the channels close with the cores.
+    fn start_all(self, cores: &[CorePlan]) -> io::Result<Vec<Mailbox<CoreMessage>>> {
+        cores.iter().enumerate().map(|(number, core)| self.start(number, core)).collect()
+    }
+
     /// Starts a core. If the backend was selected automatically and fails to start, falls back to epoll.
     fn start(&self, number: usize, core: &CorePlan) -> io::Result<Mailbox<CoreMessage>> {
         match self.start_on(self.host.kind, number, core) {
@@ -170,7 +176,7 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
 /// Logs one line with the probe results and the chosen settings. `kvctl demo` parses the I/O backend from it.
 fn log_startup_summary(
     config: &Config,
-    map: &ClusterMap,
+    Membership { cluster, node }: Membership,
     dir: &DataDir,
     probes: &Probes,
     host: &HostPlan,
@@ -178,15 +184,14 @@ fn log_startup_summary(
 ) {
     let cpus: Vec<String> = cores.iter().filter_map(|c| c.cpu).map(|cpu| cpu.to_string()).collect();
     let pinned = if cpus.is_empty() { "not pinned".to_owned() } else { format!("pinned to CPU {}", cpus.join(",")) };
-    let cluster = map.cluster;
-    let advertised = map.node(config.node).map_or_else(String::new, |own| match &own.client_address {
-        Some(for_clients) => format!("{} to nodes and {for_clients} to clients", own.address),
-        None => own.address.to_string(),
-    });
+    let advertised = match &config.advertise_client {
+        Some(for_clients) => format!("{} to nodes and {for_clients} to clients", config.advertise),
+        None => config.advertise.to_string(),
+    };
     tracing::info!(
         "node {} of cluster {cluster}: {} stores on {} cores, {pinned}, spin {} us; I/O backend {host} ({probes}); \
          data in {}; listening on {}, advertising {advertised}",
-        config.node.0,
+        node.0,
         dir.identity().stores,
         cores.len(),
         config.spin.as_micros(),

@@ -1,5 +1,104 @@
-//! Cluster membership at startup, taken from the configuration or fetched from a seed node.
+//! The node's part in cluster membership: founding, joining, and keeping its copy of the cluster map current.
+//!
+//! [`enter`] runs before the stores open, and [`start_upkeep`] while they run. `docs/design/cluster.md` explains the
+//! design.
 
-pub mod members;
-mod pools;
-pub mod seeds;
+mod init;
+mod join;
+mod lobby;
+mod seeds;
+mod shared_map;
+mod upkeep;
+
+pub use shared_map::SharedMap;
+pub use upkeep::start_upkeep;
+
+use crate::config::{Config, ConfigError};
+use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
+use crate::error::NodeError;
+use crate::host::listener::accept_loop;
+use lobby::Lobby;
+use ringkv_wire::ids::ClusterId;
+use ringkv_wire::msg::admin::InitOptions;
+use ringkv_wire::ring::topology::ClusterMap;
+use seeds::Seeds;
+use std::net::TcpListener;
+use std::rc::Rc;
+
+/// Returns the map with which the node starts. A new node first founds or joins a cluster, which may take any time.
+///
+/// On return, the node's membership is durable. The caller must run the future on a `LocalSet`, and drop that set
+/// before it uses `listener` again. Cancelling the future, or a crash, leaves a directory from which a later call
+/// continues.
+///
+/// # Errors
+/// Fails if the cluster refuses or has removed the node, or if the data directory cannot be read or written.
+pub async fn enter(
+    config: &Config,
+    dir: &mut DataDir,
+    listener: &TcpListener,
+    handshakes_max: usize,
+) -> Result<SharedMap, NodeError> {
+    let (membership, map) = match (dir.identity().membership, saved_map::load(dir.path(), dir.identity())) {
+        (Some(membership), Some(map)) => (membership, map),
+        (Some(membership), None) => (membership, recover_map(config, dir, membership).await?),
+        (None, Some(map)) => (dir.record_membership(&map)?, map),
+        (None, None) if config.seeds.is_empty() => found_alone(config, dir)?,
+        (None, None) => wait_for_cluster(config, dir, listener, handshakes_max).await?,
+    };
+    if map.is_removed(membership.node) {
+        return Err(NodeError::Removed(membership.node));
+    }
+    Ok(SharedMap::new(membership, map))
+}
+
+fn found_alone(config: &Config, dir: &mut DataDir) -> Result<(Membership, ClusterMap), NodeError> {
+    let Identity { incarnation, stores, seeded, .. } = *dir.identity();
+    if seeded {
+        return Err(DirError::SeedsRequired { dir: dir.path().to_owned() }.into());
+    }
+    let nodes = [config.profile(incarnation, stores)];
+    let map = ringkv_core::meta::found(ClusterId(rand::random()), &nodes, &InitOptions::default());
+    let map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
+    let membership = dir.record_membership(&map)?;
+    tracing::info!("founded the single-node cluster {}; others join it with --seeds {}", map.cluster, config.advertise);
+    Ok((membership, map))
+}
+
+/// Waits until the node has joined the cluster of its seeds, or has founded one on request.
+async fn wait_for_cluster(
+    config: &Config,
+    dir: &mut DataDir,
+    listener: &TcpListener,
+    handshakes_max: usize,
+) -> Result<(Membership, ClusterMap), NodeError> {
+    dir.mark_seeded()?;
+    let profile = config.profile(dir.identity().incarnation, dir.identity().stores);
+    let seeds = Seeds::new(config.seeds.clone());
+    let (lobby, mut founded) = Lobby::new(profile.clone(), seeds.clone());
+    let lobby = Rc::new(lobby);
+    let socket = listener.try_clone().and_then(tokio::net::TcpListener::from_std);
+    let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
+    let acceptor = lobby.clone();
+    tokio::task::spawn_local(accept_loop(socket, handshakes_max, move |stream, hello| acceptor.admit(stream, hello)));
+    // Only this choice decides the node's cluster, so concurrent requests cannot give it two.
+    let (map, verb) = tokio::select! {
+        joined = join::join(&seeds, &profile) => (joined?, "joined"),
+        Some(map) = founded.recv() => (map, "founded"),
+    };
+    let membership = dir.record_membership(&map)?;
+    tracing::info!("{verb} cluster {} as node {} of {} nodes", map.cluster, membership.node.0, map.nodes.len());
+    lobby.close(map.clone()).await;
+    Ok((membership, map))
+}
+
+/// Fetches a map from the seeds, for a member that has lost all its copies.
+async fn recover_map(config: &Config, dir: &DataDir, membership: Membership) -> Result<ClusterMap, NodeError> {
+    if config.seeds.is_empty() {
+        let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
+        return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+    }
+    let map = join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await;
+    saved_map::write(dir.path(), &map)?;
+    Ok(map)
+}

@@ -1,15 +1,14 @@
-//! The data directory: its exclusive lock and its identity check (`storage/FORMAT.md` §4).
+//! The data directory: its exclusive lock, its identity and the node's copy of the cluster map (`storage/FORMAT.md` §4).
 //!
-//! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the cluster, the node, the
-//! store count and the fixed settings, so that a node with other settings cannot open the data by mistake.
+//! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the incarnation and the store
+//! count, and later the cluster and the node ID.
 
 mod identity;
-mod settings;
+pub mod saved_map;
 
-pub use identity::Identity;
-pub use settings::FixedSettings;
+pub use identity::{Identity, Membership};
 
-use ringkv_wire::ids::{ClusterId, NodeId};
+use ringkv_wire::ids::Incarnation;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -26,26 +25,27 @@ pub enum DirError {
         /// The content of the lock file (`pid N`), or `unknown`.
         holder: String,
     },
-    /// The directory was created with a different node ID, cluster ID or store count.
-    #[error("{dir} belongs to {theirs}, not to {ours}; use another --data-dir or restore the original settings")]
-    Foreign {
-        /// The data directory.
-        dir: PathBuf,
-        /// A description of the recorded value.
-        theirs: String,
-        /// A description of the configured value.
-        ours: String,
-    },
-    /// A setting that determines where keys are stored differs from the recorded one.
+    /// The directory was created with another store count.
     #[error(
-        "{dir} was created with other settings: {changes}; existing keys could become unreachable, so no data was \
-         modified; restore the old settings, or create a new cluster in empty directories"
+        "{dir} has {recorded} stores, not {configured}; restore --stores {recorded}, or drain and remove the node and \
+         join again with an empty directory"
     )]
-    SettingsChanged {
+    StoresChanged {
         /// The data directory.
         dir: PathBuf,
-        /// Each changed setting with its old and new value.
-        changes: String,
+        /// The store count in the identity file.
+        recorded: u16,
+        /// The store count in the configuration.
+        configured: u16,
+    },
+    /// The node has no seeds, but it may have asked to join a cluster before.
+    #[error(
+        "{dir} belongs to a node that was waiting to join a cluster; pass --seeds again, or delete the directory to \
+         found a new single-node cluster"
+    )]
+    SeedsRequired {
+        /// The data directory.
+        dir: PathBuf,
     },
     /// Another version of ringkv created the directory.
     #[error(
@@ -60,7 +60,7 @@ pub enum DirError {
         /// The version that this build reads.
         known: i64,
     },
-    /// The identity file is invalid, or it is missing although stores exist.
+    /// The identity file is invalid or is missing although stores exist, or no cluster map is readable.
     #[error("{dir}: {what}; no data was modified")]
     Corruption {
         /// The data directory.
@@ -88,26 +88,15 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// The identity that the configuration requires of the data directory.
-#[derive(Clone, Copy, Debug)]
-pub struct ExpectedIdentity {
-    /// The node ID.
-    pub node: NodeId,
-    /// The cluster ID. `None` accepts any ID, and gives a new directory a random one.
-    pub cluster: Option<ClusterId>,
-    /// The store count. `None` accepts any count.
-    pub stores: Option<u16>,
-    /// The store count for a new directory if `stores` is `None`.
-    pub stores_if_new: u16,
-}
-
 impl DataDir {
     /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
     ///
+    /// `stores` is the configured store count. If it is `None`, a new directory gets `default_stores`.
+    ///
     /// # Errors
-    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, of another version or
-    /// different from `expected`.
-    pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<DataDir, DirError> {
+    /// Fails if the directory is locked or inaccessible, or if its identity is corrupt, of another version or has
+    /// another store count.
+    pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
             move |source| DirError::Io { path, what, source }
@@ -120,21 +109,21 @@ impl DataDir {
             None => {
                 reject_orphan_stores(&path)?;
                 let identity = Identity {
-                    cluster: expected.cluster.unwrap_or_else(|| ClusterId(rand::random())),
-                    node: expected.node,
-                    stores: expected.stores.unwrap_or(expected.stores_if_new),
-                    incarnation: ringkv_wire::ids::Incarnation(rand::random_range(1..=u64::MAX)),
+                    incarnation: Incarnation(rand::random_range(1..=u64::MAX)),
+                    stores: stores.unwrap_or(default_stores),
+                    seeded: false,
+                    membership: None,
                     initialized: false,
                     boots: 0,
-                    settings: FixedSettings::default(),
                 };
                 identity.write(&path).map_err(fail("write the identity file", &path))?;
                 identity
             }
         };
-        let dir = DataDir { path, identity, _lock: lock };
-        dir.check(expected)?;
-        Ok(dir)
+        if let Some(configured) = stores.filter(|&stores| stores != identity.stores) {
+            return Err(DirError::StoresChanged { dir: path, recorded: identity.stores, configured });
+        }
+        Ok(DataDir { path, identity, _lock: lock })
     }
 
     /// Returns the directory's identity.
@@ -147,72 +136,72 @@ impl DataDir {
         &self.path
     }
 
-    /// Durably records that every store has created its WAL. Later boots treat a missing WAL as corruption.
+    /// Durably records that the node is about to contact seeds. It then never founds a cluster by itself.
     ///
     /// # Errors
     /// Fails if the identity file cannot be written.
-    pub fn mark_initialized(&mut self) -> io::Result<()> {
-        if self.identity.initialized {
-            return Ok(());
-        }
-        let updated = Identity { initialized: true, ..self.identity.clone() };
-        updated.write(&self.path)?;
-        self.identity = updated;
-        Ok(())
+    pub fn mark_seeded(&mut self) -> Result<(), DirError> {
+        self.update(Identity { seeded: true, ..self.identity })
+    }
+
+    /// Durably records the node's first map, and then the cluster and the node ID that the map gives this incarnation.
+    ///
+    /// After a crash between the two steps, the next start finds the map and repeats the call.
+    ///
+    /// # Errors
+    /// Fails if `map` does not list the incarnation, or if a file cannot be written.
+    pub fn record_membership(&mut self, map: &ClusterMap) -> Result<Membership, DirError> {
+        let Some(membership) = Membership::find(map, self.identity.incarnation) else {
+            let what = "the cluster map does not list this node".into();
+            return Err(DirError::Corruption { dir: self.path.clone(), what });
+        };
+        saved_map::write(&self.path, map)?;
+        self.update(Identity { membership: Some(membership), ..self.identity })?;
+        Ok(membership)
+    }
+
+    /// Durably records that every store has created its files. Later boots treat missing files as corruption.
+    ///
+    /// # Errors
+    /// Fails if the identity file cannot be written.
+    pub fn mark_initialized(&mut self) -> Result<(), DirError> {
+        self.update(Identity { initialized: true, ..self.identity })
     }
 
     /// Durably increments the boot count and returns it. The first start has the count 1.
     ///
     /// # Errors
     /// Fails if the identity file cannot be written, or if the count is at its maximum.
-    pub fn count_boot(&mut self) -> io::Result<u32> {
-        let boots = self.identity.boots.checked_add(1).ok_or_else(|| io::Error::other("`boots` is at its maximum"))?;
-        let updated = Identity { boots, ..self.identity.clone() };
-        updated.write(&self.path)?;
-        self.identity = updated;
+    pub fn count_boot(&mut self) -> Result<u32, DirError> {
+        let at_maximum = || DirError::Corruption { dir: self.path.clone(), what: "`boots` is at its maximum".into() };
+        let boots = self.identity.boots.checked_add(1).ok_or_else(at_maximum)?;
+        self.update(Identity { boots, ..self.identity })?;
         Ok(boots)
     }
 
-    /// Checks that `map` keeps every key where earlier boots stored it, and records its [`FixedSettings`].
-    ///
-    /// # Errors
-    /// [`DirError::SettingsChanged`] if a recorded setting has changed; nothing is written then. [`DirError::Io`] if
-    /// the identity file cannot be written.
-    pub fn check_settings(&mut self, map: &ClusterMap) -> Result<(), DirError> {
-        let identity = Identity { settings: FixedSettings::of(map), ..self.identity.clone() };
-        if let Some(changes) = self.identity.settings.changes(&identity.settings) {
-            return Err(DirError::SettingsChanged { dir: self.path.clone(), changes });
-        }
+    fn update(&mut self, identity: Identity) -> Result<(), DirError> {
         if identity != self.identity {
-            identity.write(&self.path).map_err(|source| DirError::Io {
-                path: self.path.clone(),
-                what: "write the identity file",
-                source,
-            })?;
+            let failed = |source| DirError::Io { path: self.path.clone(), what: "write the identity file", source };
+            identity.write(&self.path).map_err(failed)?;
             self.identity = identity;
         }
         Ok(())
     }
+}
 
-    fn check(&self, expected: &ExpectedIdentity) -> Result<(), DirError> {
-        let (actual, wants) = (&self.identity, expected);
-        let foreign = |theirs: String, ours: String| Err(DirError::Foreign { dir: self.path.clone(), theirs, ours });
-        if actual.node != wants.node {
-            return foreign(format!("node {}", actual.node.0), format!("node {}", wants.node.0));
-        }
-        match wants.cluster {
-            Some(cluster) if cluster != actual.cluster => {
-                return foreign(format!("cluster {}", actual.cluster), format!("cluster {cluster}"));
-            }
-            _ => {}
-        }
-        match wants.stores {
-            Some(stores) if stores != actual.stores => {
-                foreign(format!("a node with {} stores", actual.stores), format!("a node with {stores} stores"))
-            }
-            _ => Ok(()),
-        }
-    }
+/// Returns the name of the directory of store number `store`.
+pub fn store_dir(store: u16) -> String {
+    format!("store-{store:04}")
+}
+
+/// Replaces the file `name` in `dir` atomically and durably: write, fsync, rename, fsync the directory.
+fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let temporary = dir.join(format!("{name}.new"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
 fn lock(dir: &Path) -> Result<File, DirError> {

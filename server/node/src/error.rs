@@ -2,6 +2,7 @@
 
 use crate::config::ConfigError;
 use crate::data_dir::DirError;
+use ringkv_wire::ids::NodeId;
 use std::io;
 use std::net::SocketAddr;
 
@@ -30,18 +31,24 @@ pub enum NodeError {
         /// The OS error.
         source: io::Error,
     },
+    /// The node cannot join the cluster of its seeds. Holds the cause and a remedy.
+    #[error("cannot join a cluster: {0}")]
+    Join(String),
+    /// The node was removed from its cluster.
+    #[error("node {} was removed from the cluster; delete its data directory to join again as a new node", .0.0)]
+    Removed(NodeId),
     /// All stores exited without a shutdown request. Holds the last store's error.
     #[error("all stores have exited: {0}")]
     NoStores(String),
 }
 
 impl NodeError {
-    /// Returns the process exit code: 2 for the configuration, 3 for the data directory, and 1 otherwise.
+    /// Returns the process exit code: 2 for the configuration, 3 for the data directory or a removal, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
             NodeError::Config(_) => 2,
-            NodeError::Dir(_) => 3,
-            NodeError::Listen { .. } | NodeError::Start { .. } | NodeError::NoStores(_) => 1,
+            NodeError::Dir(_) | NodeError::Removed(_) => 3,
+            NodeError::Listen { .. } | NodeError::Start { .. } | NodeError::Join(_) | NodeError::NoStores(_) => 1,
         }
     }
 }

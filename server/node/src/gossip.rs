@@ -1,7 +1,7 @@
 //! The node's gossip task, which drives [`ringkv_core::gossip`] over UDP on the main thread's runtime.
 //!
-//! The task shares two values with the stores: they add to the set of failed stores, and they read the [`View`] for a
-//! status reply. Nothing else depends on the task, so a failure of gossip is logged and never stops the node.
+//! The task follows the members of the node's newest map. The stores add to its set of failed stores, and read its
+//! [`View`]. Serving does not depend on the task, so a failure of gossip is logged and never stops the node.
 //! `docs/design/gossip.md` explains the design.
 
 mod names;
@@ -9,7 +9,9 @@ mod view;
 
 pub use view::View;
 
+use crate::cluster::SharedMap;
 use crate::config::Config;
+use crate::data_dir::{DirError, Membership};
 use crate::sys::clock;
 use names::Names;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, State};
@@ -19,7 +21,6 @@ use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,25 +61,21 @@ impl GossipHandle {
     }
 }
 
-/// Starts gossip on `runtime`, unless this node is the only member of `map`.
+/// Starts gossip on `runtime`, among the members of `map`.
 ///
 /// `boot` is the durable boot count of this start, or the reason why it could not be written. Without it, the node does
 /// not gossip. The handle's view then holds the reason.
-pub fn start(runtime: &Handle, config: &Config, map: Arc<ClusterMap>, boot: io::Result<u32>) -> GossipHandle {
+pub fn start(runtime: &Handle, config: &Config, map: SharedMap, boot: Result<u32, DirError>) -> GossipHandle {
     let handle = GossipHandle { view: watch::Sender::default(), failed_stores: watch::Sender::default() };
-    let Some(own) = map.node(config.node).filter(|_| map.nodes.len() > 1) else {
-        handle.publish(View::stopped("the cluster has only one node".into()));
-        return handle;
-    };
-    let details = Details { client_address: own.client_address.clone(), ..Details::new(own.address.clone()) };
+    let Membership { cluster, node } = map.membership();
+    let details = Details { client_address: config.advertise_client.clone(), ..Details::new(config.advertise.clone()) };
     let boot = boot.map_err(|e| format!("cannot write the boot count: {e}; check the disk and restart the node"));
     let gossip = boot.and_then(|boot| {
-        let identity = Identity { cluster: map.cluster, node: config.node, boot };
+        let identity = Identity { cluster, node, boot };
         Gossip::new(identity, details.clone(), config.gossip).map_err(|e| e.to_string())
     });
     match gossip {
         Ok(mut gossip) => {
-            gossip.set_members(map.epoch, map.nodes.iter().map(|node| (node.id, node.address.clone())));
             gossip.set_seeds(config.seeds.clone());
             let (listen, handle) = (config.listen, handle.clone());
             runtime.spawn(async move {
@@ -118,7 +115,7 @@ struct Task {
     gossip: Gossip,
     /// This node's addresses.
     details: Details,
-    map: Arc<ClusterMap>,
+    map: SharedMap,
     socket: UdpSocket,
     names: Names,
     handle: GossipHandle,
@@ -131,6 +128,8 @@ impl Task {
         // The extra byte reveals an oversized datagram.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         let mut out = Output::default();
+        let mut maps = self.map.subscribe();
+        self.set_members(&self.map.get());
         loop {
             let wait = Duration::from_nanos(self.gossip.next_deadline_ns().saturating_sub(clock::now().boot_ns));
             tokio::select! {
@@ -142,6 +141,7 @@ impl Task {
                     }
                 },
                 Some((targets, bytes)) = self.names.next_resolved() => self.send(&targets, &bytes),
+                Ok(()) = maps.changed() => self.set_members(&self.map.get()),
                 () = tokio::time::sleep(wait) => {}
             }
             let now = clock::now();
@@ -158,12 +158,15 @@ impl Task {
                 match event {
                     Event::StateChanged(node, state) => self.log_state(node, state),
                     Event::DetailsChanged(node) => self.log_details(node),
-                    // The map never changes while the node runs, so there is none to fetch.
-                    Event::NewerEpoch(_) => {}
+                    Event::NewerEpoch(epoch) => self.map.report_epoch(epoch),
                     Event::CloneDetected { boot } => return self.stop_as_clone(boot),
                 }
             }
         }
+    }
+
+    fn set_members(&mut self, map: &ClusterMap) {
+        self.gossip.set_members(map.epoch, map.nodes.iter().map(|node| (node.id, node.address.clone())));
     }
 
     fn announce_failed_stores(&mut self) {
@@ -204,20 +207,13 @@ impl Task {
     }
 
     fn log_details(&self, node: NodeId) {
-        let (Some(status), Some(listed)) = (self.gossip.node(clock::now(), node), self.map.node(node)) else { return };
+        let Some(status) = self.gossip.node(clock::now(), node) else { return };
         let (id, address) = (node.0, &status.details.address);
         let failed: Vec<u16> = status.details.failed_stores.iter().collect();
         if failed.is_empty() {
             tracing::info!("node {id} at {address} has boot count {}", status.boot);
         } else {
             tracing::warn!("node {id} at {address} has the failed stores {failed:?}; see its log and check its disk");
-        }
-        if *address != listed.address {
-            tracing::warn!(
-                "node {id} announces the address {address}, but this node's stores connect to {}; if the node has \
-                 moved, update the member list and restart this node",
-                listed.address
-            );
         }
     }
 

@@ -1,8 +1,8 @@
 //! The ringkv server process, which runs the stores of `ringkv_shard` on real threads, sockets and files.
 //!
-//! [`config`] loads the settings. [`boot`] resolves the [`cluster`] members, opens the [`data_dir`] and starts one
-//! thread per core, each with a [`host`] per store. The main thread then runs the [`supervisor`] and [`gossip`]
-//! until shutdown. `docs/operations.md` describes how to run a cluster.
+//! [`config`] loads the settings. [`boot`] opens the [`data_dir`], founds or joins a [`cluster`], and starts one thread
+//! per core, each with a [`host`] per store. The main thread then runs the [`supervisor`] and [`gossip`] until
+//! shutdown. `docs/operations.md` describes how to run a cluster.
 
 pub mod boot;
 pub mod cluster;

@@ -2,24 +2,26 @@
 //!
 //! The supervisor reads the hello of each connection to the node's port and hands the socket to a store's core. Its
 //! runtime also runs the stores' dials. SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of
-//! 10 s, ends the wait for the stores.
+//! 10 s, ends the wait for the stores. A node that is removed from its cluster shuts down in the same way.
 
 use crate::boot::plan::CorePlan;
+use crate::cluster::SharedMap;
 use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::host::core_thread::{ConnLimits, CoreMessage, StoreExit};
 use crate::host::listener;
 use crate::host::mailbox::Mailbox;
-use ringkv_wire::hello::{ANY_STORE, Hello};
+use crate::sys::signals::ShutdownSignals;
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::ClusterId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::io;
+use std::io::Write;
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::LocalSet;
 
@@ -40,8 +42,10 @@ pub struct Supervisor {
     pub mailboxes: Vec<Mailbox<CoreMessage>>,
     /// The connection limits. Only `handshakes_max` applies to the listener.
     pub limits: ConnLimits,
-    /// Whether the node shuts down when standard input closes.
-    pub exit_on_stdin_close: bool,
+    /// The requests to shut down.
+    pub signals: ShutdownSignals,
+    /// The node's newest map, which tells when the node has been removed.
+    pub map: SharedMap,
 }
 
 /// Hands accepted connections to stores.
@@ -50,7 +54,10 @@ struct Dispatcher {
     stores: Vec<Mailbox<CoreMessage>>,
     /// The stores that have not exited. The core of an exited store may no longer read its mailbox.
     running: RefCell<BTreeSet<u16>>,
+    /// The stores that are still opening their files.
+    opening: RefCell<BTreeSet<u16>>,
     next: Cell<usize>,
+    cluster: ClusterId,
 }
 
 impl Dispatcher {
@@ -69,6 +76,13 @@ impl Dispatcher {
 
     fn dispatch(&self, stream: TcpStream, hello: Hello) {
         let Some(store) = self.pick(&hello) else { return };
+        if hello.role == Role::Admin && self.opening.borrow().contains(&store) {
+            // Recovery may take long. A new node that took the silence for a missing seed might found a second cluster.
+            // A hello always fits the empty send buffer, so the write does not block.
+            let reply = listener::rejection(HandshakeStatus::Starting, self.cluster).encode();
+            let _ = stream.into_std().and_then(|mut socket| socket.write_all(&reply));
+            return;
+        }
         let mailbox = &self.stores[usize::from(store)];
         if mailbox.queued() >= HANDOVERS_MAX {
             tracing::debug!(store, "closing a new connection: the store's core is not taking connections");
@@ -87,8 +101,8 @@ impl Supervisor {
     /// `opened` and `ended` receive one message per store when it opens and when it exits.
     ///
     /// # Errors
-    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Start`] if the listener or
-    /// the signal handlers cannot be set up.
+    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Removed`] if the cluster has
+    /// removed the node. [`NodeError::Start`] if the listener cannot be set up.
     pub fn run(
         self,
         runtime: &Runtime,
@@ -102,7 +116,9 @@ impl Supervisor {
         let count = self.cores.iter().map(|c| c.stores.len()).sum();
         let core_of = |store: u16| self.cores.iter().position(|c| c.stores.contains(&store)).unwrap_or(0);
         let stores = (0..count).map(|store| self.mailboxes[core_of(store as u16)].clone()).collect();
-        Dispatcher { stores, running: RefCell::new((0..count as u16).collect()), next: Cell::new(0) }
+        let running: RefCell<BTreeSet<u16>> = RefCell::new((0..count as u16).collect());
+        let (opening, cluster) = (running.clone(), self.map.membership().cluster);
+        Dispatcher { stores, running, opening, next: Cell::new(0), cluster }
     }
 
     async fn serve(
@@ -112,19 +128,23 @@ impl Supervisor {
     ) -> Result<(), NodeError> {
         let start = |source| NodeError::Start { what: "the listener", source };
         let dispatcher = Rc::new(self.dispatcher());
-        let mut unopened = dispatcher.running.borrow().clone();
         let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(start)?;
         let acceptor = dispatcher.clone();
         // The listener also runs during a shutdown, because a leadership transfer may need a new link.
         let dispatch = move |stream, hello| acceptor.dispatch(stream, hello);
         tokio::task::spawn_local(listener::accept_loop(socket, self.limits.handshakes_max, dispatch));
-        let mut signals = ShutdownSignals::listen(self.exit_on_stdin_close).map_err(start)?;
 
         let (mut last_error, mut stopping) = (String::new(), false);
         let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::MAX));
         while !dispatcher.running.borrow().is_empty() {
+            let request = async {
+                tokio::select! {
+                    reason = self.signals.next() => reason,
+                    () = self.map.removed(), if !stopping => "the node was removed from the cluster",
+                }
+            };
             tokio::select! {
-                reason = signals.next() => {
+                reason = request => {
                     if stopping {
                         tracing::warn!("{reason} during shutdown; exiting immediately");
                         break;
@@ -135,7 +155,8 @@ impl Supervisor {
                     deadline.as_mut().reset(tokio::time::Instant::now() + SHUTDOWN_TIMEOUT);
                 }
                 Some(store) = opened.recv() => {
-                    if unopened.remove(&store) && unopened.is_empty() {
+                    let mut opening = dispatcher.opening.borrow_mut();
+                    if opening.remove(&store) && opening.is_empty() {
                         self.on_all_stores_open();
                     }
                 }
@@ -155,6 +176,9 @@ impl Supervisor {
                 }
             }
         }
+        if self.map.is_removed() {
+            return Err(NodeError::Removed(self.map.membership().node));
+        }
         if stopping {
             tracing::info!("shutdown complete");
             return Ok(());
@@ -166,46 +190,7 @@ impl Supervisor {
         match self.dir.mark_initialized() {
             Ok(()) => tracing::info!("all stores are open"),
             // Not fatal: the next start treats a missing WAL as a first boot, just as this start did.
-            Err(e) => tracing::error!(error = %e, "cannot mark the identity file as initialized"),
+            Err(e) => tracing::error!("{e}"),
         }
     }
-}
-
-/// The sources of shutdown requests.
-struct ShutdownSignals {
-    terminate: Signal,
-    interrupt: Signal,
-    stdin: UnboundedReceiver<()>,
-}
-
-impl ShutdownSignals {
-    fn listen(exit_on_stdin_close: bool) -> io::Result<ShutdownSignals> {
-        Ok(ShutdownSignals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            stdin: on_stdin_close(exit_on_stdin_close),
-        })
-    }
-
-    /// Waits for the next request and returns its description. Cancel-safe.
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            Some(()) = self.stdin.recv() => "standard input closed",
-        }
-    }
-}
-
-/// Returns a channel that receives one message when standard input closes, or none unless `enabled`.
-fn on_stdin_close(enabled: bool) -> UnboundedReceiver<()> {
-    let (closed, receiver) = tokio::sync::mpsc::unbounded_channel();
-    if enabled {
-        std::thread::spawn(move || {
-            // Discard the input. A read error counts as a close.
-            let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
-            let _ = closed.send(());
-        });
-    }
-    receiver
 }

@@ -3,7 +3,7 @@
 //! The fuzz targets for binary decoders are in `tools/fuzz`. These two are here because tools may not import `kvnode`.
 
 use kvnode::config::{Config, Flags};
-use kvnode::data_dir::{FixedSettings, Identity};
+use kvnode::data_dir::{Identity, Membership};
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
 use std::fs;
 
@@ -47,7 +47,7 @@ fn mutated_config_never_panics() {
         match Config::load(Flags { config: Some(path.clone()), ..Flags::default() }) {
             Ok(config) => {
                 accepted += 1;
-                assert!(config.node.0 > 0 && config.listen.port() > 0, "{config:?}");
+                assert!(!config.name.is_empty() && config.listen.port() > 0, "{config:?}");
             }
             Err(error) => {
                 rejected += 1;
@@ -62,13 +62,12 @@ fn mutated_config_never_panics() {
 fn mutated_identity_round_trips_or_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let good = Identity {
-        cluster: ClusterId([0x5a; 16]),
-        node: NodeId(3),
+        membership: Some(Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) }),
         stores: 2,
         incarnation: Incarnation(0x1122_3344_5566_7788),
         initialized: true,
         boots: 3,
-        settings: FixedSettings([("pool 1 shard_bits".to_owned(), "4".to_owned())].into()),
+        seeded: true,
     };
     good.write(dir.path()).unwrap();
     let path = dir.path().join("identity");

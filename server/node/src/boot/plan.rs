@@ -4,7 +4,7 @@ use crate::boot::probe::Probes;
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
-use ringkv_wire::ring::topology::Member;
+use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
 /// Locked memory per glommio executor, in bytes: the preferred amount, and below it the minimum.
 const MEMLOCK_BYTES: u64 = 2 << 20;
@@ -58,16 +58,18 @@ pub fn cores(config: &Config, stores: u16, allowed: &[usize]) -> Result<Vec<Core
 
 /// Returns the locked-memory budget of each glommio executor, in bytes (at most 2 MiB).
 ///
-/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among the members on this machine, each of which is
-/// assumed to run `executors` executors. They are the members with a loopback address or with the IP address that this
-/// node binds. Names are not resolved, so the count may be too low. A core then fails to start on glommio.
-pub fn memlock_per_core(config: &Config, probes: &Probes, members: &[Member], executors: usize) -> u64 {
+/// `RLIMIT_MEMLOCK` applies per user, so the limit is divided among the nodes on this machine, each of which is assumed
+/// to run `executors` executors. They are this node, and those of the `others` that are not dead or replaced and have a
+/// loopback address or the IP address that this node binds. Names are not resolved and nodes may join later, so the
+/// count may be too low. A core then fails to start on glommio, and falls back to epoll.
+pub fn memlock_per_core(config: &Config, probes: &Probes, others: &[&NodeInfo], executors: usize) -> u64 {
     let Some(limit) = probes.lockable_bytes else { return MEMLOCK_BYTES };
-    let is_local = |member: &&Member| {
-        let ip = member.address.socket_addr().map(|address| address.ip());
-        member.id == config.node || member.address.is_loopback() || ip == Some(config.listen.ip())
+    let is_local = |node: &NodeInfo| {
+        let ip = node.address.socket_addr().map(|address| address.ip());
+        node.address.is_loopback() || ip == Some(config.listen.ip())
     };
-    let colocated_nodes = members.iter().filter(is_local).count().max(1);
+    let may_run = |node: &NodeInfo| matches!(node.state, NodeState::Active | NodeState::Draining);
+    let colocated_nodes = 1 + others.iter().filter(|node| may_run(node) && is_local(node)).count();
     (limit / (colocated_nodes * executors.max(1)) as u64).min(MEMLOCK_BYTES)
 }
 
@@ -134,7 +136,7 @@ mod tests {
     use clap::Parser;
 
     fn config(args: &str) -> Config {
-        let base = "kvnode --data-dir /nowhere --listen 127.0.0.1:7000 --node-id 1 ";
+        let base = "kvnode --data-dir /nowhere --listen 127.0.0.1:7000 ";
         let args = format!("{base}{args}");
         Config::load(crate::config::Flags::try_parse_from(args.split_whitespace()).unwrap()).unwrap()
     }
@@ -166,8 +168,9 @@ mod tests {
 
     #[test]
     fn locked_memory_is_shared_by_the_nodes_of_a_machine() {
-        let member = |id, address: &str| Member::new(ringkv_wire::ids::NodeId(id), address.parse().unwrap(), 1);
-        let members = [member(1, "db1:1"), member(2, "127.0.0.2:1"), member(3, "10.0.0.1:1"), member(4, "db1:2")];
+        let member = |id, address: &str| NodeInfo::new(ringkv_wire::ids::NodeId(id), address.parse().unwrap(), 1);
+        let dead = NodeInfo { state: NodeState::Dead, ..member(5, "127.0.0.5:1") };
+        let members = [&member(2, "127.0.0.2:1"), &member(3, "10.0.0.1:1"), &member(4, "db1:2"), &dead];
         let config = config("");
         let probes = |lockable_bytes| Probes { uring: Ok(()), direct_io: true, lockable_bytes };
         assert_eq!(memlock_per_core(&config, &probes(None), &members, 2), MEMLOCK_BYTES);

@@ -1,59 +1,102 @@
 //! The production [`StoreFactory`], which runs a `ringkv_shard` store on a host.
 
+use crate::cluster::SharedMap;
+use crate::data_dir::store_dir;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{RunningStore, StoreFactory};
-use ringkv_shard::config::{StoreConfig, StoreLimits};
+use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
 use ringkv_shard::handle::StoreHandle;
 use ringkv_shard::host::Host;
-use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_shard::node_context::NodeContext;
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::{NodeId, StoreId};
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::mpsc::UnboundedSender;
 
 /// The settings shared by all stores of a node.
 #[derive(Clone, Debug)]
 pub struct NodeStoreFactory {
-    /// The ID of this node.
-    pub node: NodeId,
-    /// The incarnation of the node's data directory.
-    pub incarnation: Incarnation,
-    /// The cluster map.
+    /// What the node states about itself.
+    pub profile: NodeProfile,
+    /// The address at which the node's stores reach each other.
+    pub local_address: Address,
+    /// The map with which the node starts. It lists the node.
     pub map: Arc<ClusterMap>,
-    /// Whether every store has created its WAL. If so, a missing WAL is corruption and not a first boot.
+    /// Whether every store has created its files. If so, a missing file is corruption and not a first boot.
     pub initialized: bool,
     /// Memory and file sizes of each store.
     pub limits: StoreLimits,
     /// Receives the number of each store when it has opened.
     pub opened_tx: UnboundedSender<u16>,
-    /// Announces failed stores, and provides the node's view for status replies.
+    /// The state that the stores share.
+    pub context: StoreContext,
+}
+
+/// The production [`NodeContext`]. Each call holds a lock only to clone or replace a pointer.
+#[derive(Clone, Debug)]
+pub struct StoreContext {
+    /// Announces failed stores, and provides the node's view of the other nodes.
     pub gossip: GossipHandle,
+    /// The node's newest map.
+    pub map: SharedMap,
+}
+
+impl NodeContext for StoreContext {
+    fn announced_address(&self, node: NodeId) -> Option<Address> {
+        self.gossip.view().announced_address(node).cloned()
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.gossip.view().is_down(node)
+    }
+
+    fn newest_map(&self) -> Option<Arc<ClusterMap>> {
+        Some(self.map.get())
+    }
+
+    fn on_map(&self, map: &Arc<ClusterMap>) {
+        self.map.offer(map);
+    }
+
+    fn gossip_status(&self) -> Option<serde_json::Value> {
+        serde_json::to_value(&*self.gossip.view()).ok()
+    }
 }
 
 impl StoreFactory for NodeStoreFactory {
     fn build<H: Host>(&self, host: H, store: u16) -> RunningStore {
         let handle = StoreHandle::new();
         let config = StoreConfig {
-            id: StoreId { node: self.node, store },
-            incarnation: self.incarnation,
+            id: StoreId { node: self.context.map.membership().node, store },
+            profile: self.profile.clone(),
+            local_address: self.local_address.clone(),
             map: self.map.clone(),
-            dir: format!("store-{store:04}"),
+            dir: store_dir(store),
             initialized: self.initialized,
             limits: self.limits,
         };
-        let opened = self.opened_tx.clone();
+        let (opened, gossip, context) = (self.opened_tx.clone(), self.context.gossip.clone(), self.context.clone());
         handle.on_open(move || {
             // The receiver is gone if the node is already shutting down.
             let _ = opened.send(store);
         });
-        let [for_view, for_failure, for_exit] = [(); 3].map(|()| self.gossip.clone());
-        handle.set_gossip_view(move || serde_json::to_value(&*for_view.view()).unwrap_or_default());
-        handle.on_failure(move || for_failure.report_failed_store(store));
+        handle.on_failure(move || gossip.report_failed_store(store));
+        handle.set_context(Rc::new(self.context.clone()));
         let task = ringkv_shard::store::run(host, config, handle.clone());
-        RunningStore {
-            run: Box::pin(async move {
-                task.await.inspect_err(|_| for_exit.report_failed_store(store)).map_err(|e| e.to_string())
-            }),
-            stop: Box::new(move || handle.shutdown()),
-        }
+        let run = async move {
+            match task.await {
+                Ok(()) => {}
+                // The supervisor reports the removal once, for all stores.
+                Err(StoreError::Removed { .. }) => context.map.report_removal(),
+                Err(error) => {
+                    context.gossip.report_failed_store(store);
+                    return Err(error.to_string());
+                }
+            }
+            Ok(())
+        };
+        RunningStore { run: Box::pin(run), stop: Box::new(move || handle.shutdown()) }
     }
 }

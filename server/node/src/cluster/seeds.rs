@@ -1,180 +1,199 @@
-//! Fetches the cluster map from seed nodes, for a node that has no member list.
+//! A survey of the node's seeds: one handshake with each of their IP addresses, which tells the seed's cluster.
 
-use crate::config::ConfigError;
-use ringkv_net::Dialer;
+use crate::host::listener::HELLO_TIMEOUT;
+use futures_util::future::join_all;
+use ringkv_net::{Dialer, Resolver, admin};
 use ringkv_wire::address::Address;
-use ringkv_wire::frame::{self, Decoder, Kind};
-use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello};
-use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
-use ringkv_wire::limits::MESSAGE_BYTES_MAX;
-use ringkv_wire::msg::node::{decode_map_reply, encode_map_request};
-use ringkv_wire::ring::topology::ClusterMap;
-use std::io;
-use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::{ClientId, ClusterId, Incarnation, StoreId};
+use ringkv_wire::msg::admin::{AdminRequest, Command};
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
 
-/// The pause between two passes over the seeds.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Deadline for a seed's lookup and entire reply, so that one slow seed cannot keep the others from being tried.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of IP addresses that are contacted for one name. The lowest ones are used, so that all nodes agree.
+const IPS_PER_SEED_MAX: usize = 16;
+/// The time limit for telling a seed that this node is waiting. The seed has just answered a handshake.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Tries the seeds in order, repeatedly, until one returns its cluster map. Each pass resolves their names again.
-///
-/// An outdated seed may lead to another cluster. If `cluster` is known, a map of another cluster is therefore returned
-/// only if every seed gave one, so that the caller can report the mismatch.
-///
-/// # Errors
-/// Fails with each seed's last error once `timeout` has passed. The timeout is checked after each pass.
-pub async fn fetch(
-    dialer: &Dialer,
-    seeds: &[Address],
-    cluster: Option<ClusterId>,
-    timeout: Duration,
-) -> Result<ClusterMap, ConfigError> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        let mut errors = Vec::new();
-        let mut foreign = 0;
-        for seed in seeds {
-            match request_map(dialer, seed, REPLY_TIMEOUT).await {
-                Ok(map) if cluster.is_none_or(|cluster| cluster == map.cluster) => return Ok(map),
-                Ok(map) => {
-                    foreign += 1;
-                    if foreign == seeds.len() {
-                        return Ok(map);
-                    }
-                    errors.push(format!("{seed}: the node belongs to another cluster"));
-                }
-                Err(e) => errors.push(format!("{seed}: {e}")),
+/// The node's seeds, and the means to contact them.
+#[derive(Clone, Debug)]
+pub(super) struct Seeds {
+    pub addresses: Vec<Address>,
+    pub dialer: Dialer,
+    resolver: Resolver,
+}
+
+/// What a survey has found at one IP address of a seed.
+#[derive(Clone, Debug)]
+pub(super) struct Probe {
+    /// The seed as configured.
+    pub seed: Address,
+    /// The IP address, or `None` if the name did not resolve.
+    pub ip: Option<SocketAddr>,
+    pub state: SeedState,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SeedState {
+    /// No handshake succeeded, for this reason.
+    Unreachable(String),
+    /// The seed has no cluster. By the incarnation, a node recognizes itself among its seeds.
+    Waiting(Incarnation),
+    /// The seed belongs to a cluster. The epoch is 0 while the seed is starting.
+    Member { cluster: ClusterId, epoch: u64 },
+}
+
+impl Seeds {
+    pub fn new(addresses: Vec<Address>) -> Seeds {
+        Seeds { addresses, dialer: Dialer::new(HELLO_TIMEOUT), resolver: Resolver::system() }
+    }
+
+    /// Contacts all seeds at once, and returns the results in the order of their IP addresses. Takes at most 2 s.
+    pub async fn survey(&self) -> Vec<Probe> {
+        let deadline = Instant::now() + HELLO_TIMEOUT;
+        let mut probes = join_all(self.addresses.iter().map(|seed| self.probe_seed(seed, deadline))).await.concat();
+        probes.sort_by_key(|probe| probe.ip);
+        probes
+    }
+
+    /// Tells each of the `probes` that has no cluster that the node `profile` is waiting for one.
+    pub async fn announce(&self, probes: &[Probe], profile: &NodeProfile) {
+        let request = &AdminRequest { id: rand::random(), command: Command::Join(profile.clone()) };
+        let waiting = probes.iter().filter(|probe| matches!(probe.state, SeedState::Waiting(_)));
+        // The replies do not matter: the next survey shows what has become of each seed.
+        join_all(waiting.map(|probe| async move {
+            let to = probe.address();
+            timeout(ANNOUNCE_TIMEOUT, admin::request(&self.dialer, &to, ClusterId::default(), request)).await
+        }))
+        .await;
+    }
+
+    /// Fetches a map of `cluster` that is newer than `epoch`, from the first of the `probes` that delivers one.
+    pub async fn fetch_newer(&self, probes: &[Probe], cluster: ClusterId, epoch: u64) -> Option<ClusterMap> {
+        let offered_epoch = |probe: &Probe| match probe.state {
+            SeedState::Member { cluster: theirs, epoch } if theirs == cluster => epoch,
+            _ => 0,
+        };
+        let mut newer: Vec<&Probe> = probes.iter().filter(|probe| offered_epoch(probe) > epoch).collect();
+        newer.sort_by_key(|probe| std::cmp::Reverse(offered_epoch(probe)));
+        for probe in newer {
+            match admin::fetch_map(&self.dialer, &probe.address(), cluster).await {
+                Ok(map) => return Some(map),
+                Err(e) => tracing::debug!("cannot fetch the cluster map: {e}"),
             }
         }
-        let errors = errors.join("; ");
-        if Instant::now() >= deadline {
-            return Err(ConfigError(format!("cannot fetch the cluster map from any seed: {errors}")));
+        None
+    }
+
+    async fn probe_seed(&self, seed: &Address, deadline: Instant) -> Vec<Probe> {
+        let resolved = timeout_at(deadline, self.resolver.resolve(seed)).await;
+        let mut ips = match resolved.unwrap_or_else(|_| Err("the lookup timed out".into())) {
+            Ok(ips) => ips,
+            Err(e) => {
+                let state = SeedState::Unreachable(ringkv_net::DialError::Lookup(e).to_string());
+                return vec![Probe { seed: seed.clone(), ip: None, state }];
+            }
+        };
+        ips.sort_unstable();
+        ips.dedup();
+        ips.truncate(IPS_PER_SEED_MAX);
+        join_all(ips.into_iter().map(|ip| async move {
+            let state = timeout_at(deadline, self.handshake(ip)).await;
+            let state = state.unwrap_or_else(|_| SeedState::Unreachable("the connection timed out".into()));
+            Probe { seed: seed.clone(), ip: Some(ip), state }
+        }))
+        .await
+    }
+
+    async fn handshake(&self, ip: SocketAddr) -> SeedState {
+        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
+        match self.dialer.dial(&ip.into(), hello).await {
+            Err(e) => SeedState::Unreachable(e.to_string()),
+            Ok((_, Hello { cluster, epoch, .. })) if cluster != ClusterId::default() => {
+                SeedState::Member { cluster, epoch }
+            }
+            Ok((_, Hello { status: HandshakeStatus::Accepted, client, .. })) => {
+                SeedState::Waiting(Incarnation(u128::from_le_bytes(client.0) as u64))
+            }
+            Ok((_, Hello { status, .. })) => SeedState::Unreachable(format!("the handshake failed with {status:?}")),
         }
-        tracing::debug!("cannot fetch the cluster map from any seed; retrying: {errors}");
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn request_map(dialer: &Dialer, seed: &Address, timeout: Duration) -> io::Result<ClusterMap> {
-    tokio::time::timeout(timeout, exchange(dialer, seed)).await?
+impl Probe {
+    /// Returns the address that leads to the probed node.
+    pub fn address(&self) -> Address {
+        self.ip.map_or_else(|| self.seed.clone(), Address::from)
+    }
+
+    /// Returns the seed's cluster, if it has one.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        match self.state {
+            SeedState::Member { cluster, .. } => Some(cluster),
+            SeedState::Unreachable(_) | SeedState::Waiting(_) => None,
+        }
+    }
 }
 
-async fn exchange(dialer: &Dialer, seed: &Address) -> io::Result<ClusterMap> {
-    let hello = Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE));
-    let (mut socket, hello) = dialer.dial(seed, hello).await.map_err(io::Error::other)?;
-    if hello.status != HandshakeStatus::Accepted {
-        return Err(io::Error::other(format!("handshake rejected with status {:?}", hello.status)));
-    }
-    let mut request = Vec::new();
-    frame::encode_with(Kind::Map, 1, &mut request, |body| encode_map_request(0, body));
-    socket.write_all(&request).await?;
-    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
-    let mut chunk = vec![0; 64 << 10];
-    loop {
-        if let Some(message) = decoder.next().map_err(io::Error::other)? {
-            let (header, map) = decode_map_reply(message.body).map_err(io::Error::other)?;
-            return map
-                .ok_or_else(|| io::Error::other(format!("reply has no cluster map (status {:?})", header.status)));
+impl fmt::Display for Probe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "seed {}", self.seed)?;
+        if self.address() != self.seed {
+            write!(f, " at {}", self.address())?;
         }
-        match socket.read(&mut chunk).await? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            n => decoder.feed(&chunk[..n]),
+        match &self.state {
+            SeedState::Unreachable(reason) => write!(f, " is unreachable ({reason})"),
+            SeedState::Waiting(_) => write!(f, " has no cluster yet"),
+            SeedState::Member { cluster, .. } => write!(f, " belongs to cluster {cluster}"),
         }
     }
+}
+
+/// Describes the results of a survey for the operator.
+pub(super) fn describe(probes: &[Probe]) -> String {
+    probes.iter().map(Probe::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Describes the mistake if a node advertises a loopback address although one of its seeds is on another machine.
+pub(super) fn loopback_mistake(probes: &[Probe], advertised: &Address) -> Option<String> {
+    let has_loopback_ip = |seed| probes.iter().any(|probe| probe.seed == *seed && probe.address().is_loopback());
+    let remote = probes.iter().find(|probe| probe.ip.is_some() && !has_loopback_ip(&probe.seed))?;
+    advertised.is_loopback().then(|| {
+        format!(
+            "this node advertises the loopback address {advertised}, at which the seed {} cannot reach it; pass \
+             --insecure, and --listen or --advertise with an address that the other machines can reach",
+            remote.seed
+        )
+    })
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use ringkv_wire::hello::HELLO_BYTES;
-    use ringkv_wire::ids::{KeyspaceId, NodeId};
-    use ringkv_wire::msg::client::StatusHeader;
-    use ringkv_wire::msg::node::encode_map_reply;
-    use ringkv_wire::ring::hash::Routing;
-    use ringkv_wire::ring::topology::{KeyspaceInfo, Member, PoolInfo};
-    use std::io::{Read, Write};
-    use std::net::TcpListener;
 
-    fn dialer() -> Dialer {
-        Dialer::new(Duration::from_secs(20))
+    pub fn probe(seed: &str, ip: &str, state: SeedState) -> Probe {
+        Probe { seed: seed.parse().unwrap(), ip: ip.parse().ok(), state }
     }
 
-    fn map() -> ClusterMap {
-        let member = Member::new(NodeId(1), "db1:7000".parse().unwrap(), 1);
-        let keyspace = KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool: 1, routing: Routing::Whole };
-        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 10 };
-        ClusterMap::from_members(ClusterId([1; 16]), &[member], &[keyspace], &[pool])
-    }
-
-    /// Starts a seed that answers one request with `map`.
-    fn serve_once(map: ClusterMap) -> Address {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().into();
-        std::thread::spawn(move || {
-            let (mut socket, _) = listener.accept().unwrap();
-            let mut hello = [0; HELLO_BYTES];
-            socket.read_exact(&mut hello).unwrap();
-            let answer = Hello { status: HandshakeStatus::Accepted, ..Hello::decode(&hello).unwrap() };
-            let header = StatusHeader {
-                shard: Default::default(),
-                generation: Default::default(),
-                status: ringkv_wire::status::Status::Ok,
-                level: 0,
-                leader: None,
-                epoch: 1,
-                log_time_ms: 0,
-                index: 0,
-                store_us: 0,
-            };
-            let (mut body, mut out) = (Vec::new(), answer.encode().to_vec());
-            encode_map_reply(&header, Some(&map), &mut body);
-            frame::encode(Kind::MapReply, 1, &body, &mut out);
-            socket.write_all(&out).unwrap();
-            // Wait until the client disconnects.
-            let _ = socket.read_to_end(&mut Vec::new());
-        });
-        address
+    #[test]
+    fn loopback_address_is_a_mistake_only_with_a_remote_seed() {
+        let at = |seed, ip| probe(seed, ip, SeedState::Unreachable(String::new()));
+        let mistake = |probes: &[Probe], own: &str| loopback_mistake(probes, &own.parse().unwrap());
+        let remote = [at("127.0.0.2:1", "127.0.0.2:1"), at("db1:1", "10.0.0.1:1")];
+        assert!(mistake(&remote, "127.0.0.1:1").unwrap().contains("the seed db1:1 cannot reach it"));
+        assert_eq!(mistake(&remote, "db2:1"), None);
+        let local = [at("db1:1", "10.0.0.1:1"), at("db1:1", "127.0.1.1:1"), at("unresolved:1", "")];
+        assert_eq!(mistake(&local, "127.0.0.1:1"), None);
     }
 
     #[tokio::test]
-    async fn map_is_fetched_from_the_reachable_seed() {
-        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let seeds = [unreachable.into(), serve_once(map())];
-        assert_eq!(fetch(&dialer(), &seeds, None, Duration::from_secs(20)).await.unwrap(), map());
-    }
-
-    #[tokio::test]
-    async fn seed_of_another_cluster_is_used_only_if_all_seeds_are_foreign() {
-        let (own, foreign) = (Some(map().cluster), ClusterMap { cluster: ClusterId([2; 16]), ..map() });
-        let seeds = [serve_once(foreign.clone()), serve_once(map())];
-        assert_eq!(fetch(&dialer(), &seeds, own, Duration::ZERO).await.unwrap(), map());
-        assert_eq!(fetch(&dialer(), &[serve_once(foreign.clone())], own, Duration::ZERO).await.unwrap(), foreign);
-    }
-
-    #[tokio::test]
-    async fn slow_seed_reply_times_out() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let seed = std::thread::spawn(move || {
-            let (mut socket, _) = listener.accept().unwrap();
-            // Send one byte every 20 ms until the client disconnects, which is long before a hello is complete.
-            let given = (0..HELLO_BYTES).take_while(|_| {
-                std::thread::sleep(Duration::from_millis(20));
-                socket.write_all(&[0]).is_ok()
-            });
-            given.count()
-        });
-        let error = request_map(&dialer(), &address.into(), Duration::from_millis(100)).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}");
-        assert!(seed.join().unwrap() < HELLO_BYTES, "the client waited for the entire hello");
-    }
-
-    #[tokio::test]
-    async fn error_names_unreachable_seeds() {
-        let unreachable = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let message = fetch(&dialer(), &[unreachable.into()], None, Duration::ZERO).await.unwrap_err().to_string();
-        assert!(message.contains(&unreachable.to_string()), "{message}");
+    async fn survey_reports_silent_and_closed_ports() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let text = describe(&Seeds::new(vec![silent.local_addr().unwrap().into(), closed.into()]).survey().await);
+        assert!(text.contains("timed out") && text.contains(&format!("seed {closed} is unreachable")), "{text}");
     }
 }

@@ -1,12 +1,9 @@
 //! The schema of the TOML configuration file, and its conversion to configuration types.
 
-use crate::config::{ConfigError, Cores, parse};
+use crate::config::{ConfigError, Cores, parse, retired};
 use ringkv_core::gossip;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
-use ringkv_wire::ids::{KeyspaceId, NodeId};
-use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{KeyspaceInfo, Member};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
@@ -18,7 +15,9 @@ pub struct ConfigFile {
     pub listen: Option<String>,
     pub advertise: Option<String>,
     pub advertise_client: Option<String>,
-    pub node: Option<u32>,
+    pub name: Option<String>,
+    pub rack: Option<String>,
+    pub weight: Option<u16>,
     pub stores: Option<u16>,
     pub cores: Option<CoresEntry>,
     pub pin: Option<String>,
@@ -26,10 +25,6 @@ pub struct ConfigFile {
     pub io_backend: Option<String>,
     pub seeds: Vec<String>,
     pub insecure: bool,
-    pub cluster: Option<String>,
-    pub member: Vec<MemberEntry>,
-    pub pool: Vec<PoolConfig>,
-    pub keyspace: Vec<KeyspaceEntry>,
     pub memory: MemoryEntry,
     pub tables: TablesEntry,
     pub gossip: GossipEntry,
@@ -41,41 +36,6 @@ pub struct ConfigFile {
 pub enum CoresEntry {
     Count(usize),
     List(String),
-}
-
-/// A `[[member]]` table.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MemberEntry {
-    id: u32,
-    address: String,
-    client_address: Option<String>,
-    stores: Option<u16>,
-    weight: Option<u16>,
-    #[serde(default)]
-    rack: String,
-}
-
-/// A `[[pool]]` table.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PoolConfig {
-    /// The pool ID.
-    pub id: u8,
-    /// Number of replicas of each shard, at least 1.
-    pub replicas: u8,
-    /// Base-2 logarithm of the shard count. `None` takes the data directory's value, or the default for a new one.
-    pub shard_bits: Option<u8>,
-}
-
-/// A `[[keyspace]]` table. `routing` is `whole` (the default), `hashtag`, or `prefix:` followed by one ASCII character.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct KeyspaceEntry {
-    id: u32,
-    name: String,
-    pool: u8,
-    routing: Option<String>,
 }
 
 /// The `[memory]` table. Sizes are in MiB per store, except `session_mib`, which is per shard.
@@ -139,7 +99,9 @@ impl ConfigFile {
         let path_display = path.display();
         let text =
             std::fs::read_to_string(path).map_err(|e| ConfigError(format!("cannot read {path_display}: {e}")))?;
-        toml::from_str(&text).map_err(|e| ConfigError(format!("cannot parse {path_display}: {e}")))
+        let invalid = |e| ConfigError(format!("cannot parse {path_display}: {e}"));
+        retired::reject_keys(&toml::from_str(&text).map_err(invalid)?)?;
+        toml::from_str(&text).map_err(invalid)
     }
 }
 
@@ -150,38 +112,6 @@ impl CoresEntry {
             CoresEntry::List(list) => parse::cores(&list),
         }
     }
-}
-
-impl MemberEntry {
-    pub fn resolve(self) -> Result<Member, ConfigError> {
-        let address = |text: &str| parse::address(&format!("member {}", self.id), text);
-        let member = Member::new(NodeId(self.id), address(&self.address)?, self.stores.unwrap_or(1));
-        let client_address = self.client_address.as_deref().map(address).transpose()?;
-        Ok(Member { client_address, weight: self.weight.unwrap_or(member.weight), rack: self.rack, ..member })
-    }
-}
-
-impl KeyspaceEntry {
-    pub fn resolve(self) -> Result<KeyspaceInfo, ConfigError> {
-        let routing = match self.routing.as_deref() {
-            None | Some("whole") => Routing::Whole,
-            Some("hashtag") => Routing::HashTag,
-            Some(other) => match other.strip_prefix("prefix:").map(str::as_bytes) {
-                Some([delimiter]) => Routing::Prefix(*delimiter),
-                _ => {
-                    let message =
-                        format!("keyspace {}: routing {other:?} must be whole, hashtag or prefix:C", self.name);
-                    return Err(ConfigError(message));
-                }
-            },
-        };
-        Ok(KeyspaceInfo { id: KeyspaceId(self.id), name: self.name, pool: self.pool, routing })
-    }
-}
-
-/// Returns the keyspace that is used if the file defines none.
-pub fn default_keyspace(pool: u8) -> KeyspaceInfo {
-    KeyspaceInfo { id: KeyspaceId(1), name: "default".into(), pool, routing: Routing::Whole }
 }
 
 impl MemoryEntry {

@@ -1,35 +1,47 @@
 //! Command-line flags. The docstrings are the `--help` text.
 
+use crate::config::retired::RetiredFlags;
 use std::path::PathBuf;
 
 /// Runs one node of a ringkv cluster. Without arguments, runs a single node on 127.0.0.1:7400.
 ///
-/// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time; 2 if the configuration is
-/// invalid; 3 if the data directory is inaccessible, locked, belongs to another node or was created with other
-/// settings, or if its identity file is corrupt or of another version. A store with a corrupt WAL or manifest exits
-/// without affecting the other stores. If all stores have exited, the exit code is 1.
+/// To form a cluster, start every node with the same --seeds, and run `kvctl cluster init` once. A node that starts later with
+/// these seeds joins by itself.
+///
+/// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
+/// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
+/// inaccessible, locked, corrupt, of another version or made for another number of stores.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {
     /// TOML configuration file; flags override its settings
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory for all of this node's files [default for a single node: ringkv-data]
+    /// Directory for all of this node's files [default: ringkv-data]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Local address to bind; the node needs only this port [default for a single node: 127.0.0.1:7400]
+    /// Local address to bind; the node needs only this port [default: 127.0.0.1:7400]
     #[arg(long, value_name = "IP:PORT")]
     pub listen: Option<String>,
-    /// Address at which others reach this node [default: from the member entry, otherwise --listen unless a wildcard]
+    /// Address at which others reach this node [default: --listen, unless that is a wildcard]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Address at which clients reach this node [default: from the member entry, otherwise --advertise]
+    /// Address at which clients reach this node [default: --advertise]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise_client: Option<String>,
-    /// ID of this node, at least 1 [default for a single node: 1]
+    /// Nodes through which this node joins and finds its cluster. Without seeds, a new node founds its own cluster
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub seeds: Vec<String>,
+    /// Unique name of this node. A new node replaces a silent node of the same name [default: --advertise]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Rack or zone of this node. A shard's replicas go to distinct racks where possible [default: none]
+    #[arg(long, value_name = "NAME")]
+    pub rack: Option<String>,
+    /// Relative share of the replicas that this node hosts [default: 100]
     #[arg(long, value_name = "N")]
-    pub node_id: Option<u32>,
-    /// Number of stores, fixed at the first boot [default: from the member entry, otherwise one per core]
+    pub weight: Option<u16>,
+    /// Number of stores, fixed at the first boot [default: one per core]
     #[arg(long, value_name = "N")]
     pub stores: Option<u16>,
     /// Number of core threads, or a list of CPUs for them (0,2 or 4-7) [default: one per allowed CPU]
@@ -44,25 +56,13 @@ pub struct Flags {
     /// I/O backend: glommio (io_uring), epoll, or auto (glommio if it works, otherwise epoll) [default: auto]
     #[arg(long, value_name = "auto|glommio|epoll")]
     pub io_backend: Option<String>,
-    /// Addresses of nodes to fetch the cluster map from if no members are listed
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
-    pub seeds: Vec<String>,
-    /// Cluster ID: 32 hex digits, the same on every member
-    #[arg(long, value_name = "HEX")]
-    pub cluster: Option<String>,
-    /// A cluster member; repeat the flag for every member, including this node. A second address is for clients
-    #[arg(long, value_name = "ID@HOST:PORT[,HOST:PORT][/STORES]")]
-    pub member: Vec<String>,
-    /// Replicas per shard in the first pool; fixed at the first boot [default: 3]
-    #[arg(long, value_name = "N")]
-    pub replicas: Option<u8>,
-    /// The first pool has 2^N shards; fixed at the first boot [default: 8 replicas per store, at least 16 shards]
-    #[arg(long, value_name = "N")]
-    pub shard_bits: Option<u8>,
     /// Allow listening on a non-loopback address, although there is no encryption or authentication
     #[arg(long)]
     pub insecure: bool,
     /// Shut down gracefully when stdin closes, e.g. when the parent process exits
     #[arg(long)]
     pub exit_on_stdin_close: bool,
+    /// Flags of earlier versions, which are refused
+    #[command(flatten)]
+    pub retired: RetiredFlags,
 }

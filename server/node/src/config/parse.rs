@@ -2,8 +2,6 @@
 
 use crate::config::{ConfigError, Cores, IoBackendChoice, Pin};
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::{ClusterId, NodeId};
-use ringkv_wire::ring::topology::Member;
 use std::net::SocketAddr;
 
 /// Parses `auto`, `glommio` or `epoll`.
@@ -55,16 +53,12 @@ fn cpus(option: &str, text: &str) -> Result<Vec<usize>, ConfigError> {
     Ok(cpus)
 }
 
-/// Parses a cluster ID: 32 hex digits, not all zero.
-pub fn cluster(text: &str) -> Result<ClusterId, ConfigError> {
-    let invalid = || ConfigError(format!("cluster id {text:?} must be 32 hex digits and not all zero"));
-    if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Err(invalid());
-    }
-    match u128::from_str_radix(text, 16) {
-        Ok(id) if id != 0 => Ok(ClusterId(id.to_be_bytes())),
-        _ => Err(invalid()),
-    }
+/// Parses a list of `HOST:PORT`, and returns it sorted and without duplicates.
+pub fn seeds(texts: &[String]) -> Result<Vec<Address>, ConfigError> {
+    let mut seeds = texts.iter().map(|text| address("seeds", text.trim())).collect::<Result<Vec<_>, _>>()?;
+    seeds.sort();
+    seeds.dedup();
+    Ok(seeds)
 }
 
 /// Parses `HOST:PORT`. `setting` names the source in the error.
@@ -79,16 +73,4 @@ pub fn listen(text: &str) -> Result<SocketAddr, ConfigError> {
             "listen: {text:?} must be a local IP:PORT, such as 0.0.0.0:7400 or [::1]:7400; give a name to --advertise"
         ))
     })
-}
-
-/// Parses `ID@HOST:PORT[,HOST:PORT][/STORES]`. The second address is for clients. The store count defaults to 1.
-pub fn member(text: &str) -> Result<Member, ConfigError> {
-    let invalid = || ConfigError(format!("member {text:?} must have the form ID@HOST:PORT[,HOST:PORT][/STORES]"));
-    let (id, rest) = text.split_once('@').ok_or_else(invalid)?;
-    let (addresses, stores) = rest.split_once('/').unwrap_or((rest, "1"));
-    let (id, stores) = (id.parse().map_err(|_| invalid())?, stores.parse().map_err(|_| invalid())?);
-    let (for_nodes, for_clients) = addresses.split_once(',').map_or((addresses, None), |(a, b)| (a, Some(b)));
-    let address = |text| address(&format!("member {id}"), text);
-    let client_address = for_clients.map(address).transpose()?;
-    Ok(Member { client_address, ..Member::new(NodeId(id), address(for_nodes)?, stores) })
 }

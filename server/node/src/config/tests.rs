@@ -9,156 +9,117 @@ fn load_error(args: &str) -> String {
     load(args).unwrap_err().to_string()
 }
 
-const BASE: &str = "--data-dir /nowhere --listen 127.0.0.1:7000 --node-id 1";
-const ID: &str = "000102030405060708090a0b0c0d0e0f";
-
-#[test]
-fn minimal_config_uses_defaults() {
-    let config = load(BASE).unwrap();
-    assert_eq!(config.node, NodeId(1));
-    assert_eq!((config.pin, config.io_backend, config.spin), (Pin::Auto, IoBackendChoice::Auto, Duration::ZERO));
-    assert_eq!(config.keyspaces[0].name, "default");
-    assert_eq!(config.pools[0].replicas, 3);
-    assert!(config.members.is_empty() && config.cluster.is_none());
-}
-
 #[test]
 fn no_arguments_give_a_single_node_on_loopback() {
     let config = load("").unwrap();
-    assert_eq!((config.node, config.listen.to_string()), (NodeId(1), "127.0.0.1:7400".to_owned()));
-    assert_eq!(config.data_dir, PathBuf::from("ringkv-data"));
+    assert_eq!([config.listen.to_string(), config.advertise.to_string(), config.name], ["127.0.0.1:7400"; 3]);
+    assert_eq!((config.data_dir, config.weight, config.seeds), (PathBuf::from("ringkv-data"), 100, Vec::new()));
+    assert_eq!((config.pin, config.io_backend, config.spin), (Pin::Auto, IoBackendChoice::Auto, Duration::ZERO));
 }
 
 #[test]
-fn wildcard_listen_needs_no_advertise_with_a_member_list() {
-    load(&format!("--data-dir d --node-id 1 --listen 0.0.0.0:7000 --insecure --cluster {ID} --member 1@db1:1"))
-        .unwrap();
+fn seeds_are_sorted_and_keep_the_other_defaults() {
+    let config = load("--seeds db2:1,db1:1 --seeds db2:1").unwrap();
+    assert_eq!(config.seeds, ["db1:1".parse().unwrap(), "db2:1".parse().unwrap()]);
+    assert_eq!((config.listen.port(), config.data_dir), (7400, PathBuf::from("ringkv-data")));
 }
 
 #[test]
-fn members_are_parsed_from_flags() {
-    let config = load(&format!(
-        "{BASE} --cluster {ID} --member 1@127.0.0.1:7000/2 --member 2@db2:7100,[fd00::2]:17100 --replicas 2 --shard-bits 6"
-    ))
-    .unwrap();
-    assert_eq!(config.members.len(), 2);
-    assert_eq!(config.members[0], Member::new(NodeId(1), "127.0.0.1:7000".parse().unwrap(), 2));
-    let second = Member::new(NodeId(2), "db2:7100".parse().unwrap(), 1);
-    assert_eq!(config.members[1], Member { client_address: "[fd00::2]:17100".parse().ok(), ..second });
-    assert_eq!(config.cluster.unwrap().to_string(), ID);
-    assert_eq!((config.pools[0].replicas, config.pools[0].shard_bits), (2, Some(6)));
+fn local_address_is_loopback_for_a_wildcard() {
+    for (listen, local) in [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:1", "[::1]:1"), ("10.0.0.1:1", "10.0.0.1:1")] {
+        let config = load(&format!("--listen {listen} --insecure --advertise db1:2")).unwrap();
+        assert_eq!((config.local_address().to_string(), config.name), (local.to_owned(), "db1:2".to_owned()));
+    }
 }
 
 #[test]
 fn flags_override_config_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("node.toml");
-    let text = format!(
-        r#"
-        node = 2
-        data_dir = "/nowhere"
-        listen = "127.0.0.1:7100"
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = r#"
+        name = "two"
+        rack = "a"
+        weight = 50
+        seeds = ["db1:7000"]
+        advertise_client = "outside:9002"
         stores = 2
         cores = "0,2-3"
         pin = "none"
         spin_us = 5
         io_backend = "epoll"
-        cluster = "{ID}"
-        [[member]]
-        id = 1
-        address = "127.0.0.1:7000"
-        rack = "a"
-        [[member]]
-        id = 2
-        address = "127.0.0.1:7100"
-        client_address = "outside:9002"
-        stores = 2
-        [[pool]]
-        id = 3
-        replicas = 2
-        shard_bits = 5
-        [[keyspace]]
-        id = 4
-        name = "users"
-        pool = 3
-        routing = "prefix:/"
         [memory]
         cache_mib = 8
         [tables]
         compression = "zstd"
-        "#
-    );
-    std::fs::write(&path, text).unwrap();
-    let config = load(&format!("--config {} --spin-us 7 --cores 4", path.display())).unwrap();
-    assert_eq!((config.node, config.stores, config.spin), (NodeId(2), Some(2), Duration::from_micros(7)));
+        "#;
+    std::fs::write(file.path(), text).unwrap();
+    let config = load(&format!("--config {} --spin-us 7 --cores 4 --rack b", file.path().display())).unwrap();
+    assert_eq!((config.name.as_str(), config.rack.as_str(), config.weight), ("two", "b", 50));
+    assert_eq!((config.stores, config.spin, config.seeds.len()), (Some(2), Duration::from_micros(7), 1));
     assert_eq!(
         (config.cores, config.pin, config.io_backend),
         (Some(Cores::Count(4)), Pin::None, IoBackendChoice::Epoll)
     );
-    assert_eq!(config.members[1].client_address, "outside:9002".parse().ok());
+    assert_eq!(config.advertise_client, "outside:9002".parse().ok());
     assert_eq!(config.store_limits.cache_bytes, 8 << 20);
     assert_eq!(config.store_limits.compression, ringkv_storage::sst::block::compression::Compression::Zstd);
-    assert_eq!(config.keyspaces[0].routing, ringkv_wire::ring::hash::Routing::Prefix(b'/'));
-    let config = load(&format!("--config {}", path.display())).unwrap();
+    let config = load(&format!("--config {}", file.path().display())).unwrap();
     assert_eq!(config.cores, Some(Cores::Cpus(vec![0, 2, 3])));
 }
 
 #[test]
-fn errors_name_the_invalid_setting() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("node.toml");
-    std::fs::write(&path, "nods = 2").unwrap();
-    let (long, no_sessions) = (dir.path().join("long.toml"), dir.path().join("sessions.toml"));
-    std::fs::write(&long, format!("[[keyspace]]\nid = 1\nname = \"{}\"\npool = 1", "n".repeat(256))).unwrap();
-    std::fs::write(&no_sessions, "[memory]\nsession_mib = 0").unwrap();
-    let member_0 = dir.path().join("member.toml");
-    std::fs::write(&member_0, "member = [{ id = 0, address = 'db0:1' }, { id = 1, address = 'db1:1' }]").unwrap();
+fn errors_name_the_invalid_flag() {
     for (args, expected) in [
-        ("--seeds db1:7000 --listen 127.0.0.1:7000 --node-id 1".to_owned(), "data-dir is missing"),
-        ("--seeds db1:7000 --data-dir /nowhere --node-id 1".to_owned(), "listen is missing"),
-        ("--member 1@db1:7000 --data-dir /nowhere".to_owned(), "node-id is missing"),
-        ("--listen db1:7000".to_owned(), "give a name to --advertise"),
-        ("--listen 0.0.0.0:7000 --insecure".to_owned(), "pass --advertise"),
-        ("--listen [::]:7000 --insecure --advertise-client db1:7000".to_owned(), "pass --advertise"),
-        ("--advertise 0.0.0.0:7000".to_owned(), "cannot advertise 0.0.0.0:7000"),
-        ("--advertise-client db1".to_owned(), "advertise-client: invalid address"),
-        ("--stores 1025".to_owned(), "1 to 1024 stores"),
-        (format!("{BASE} --seeds db1:7000,db2"), "seeds: invalid address \"db2\""),
-        (format!("{BASE} --cluster {ID} --member 1@db1:7000,[::]:7000"), "cannot advertise [::]:7000"),
-        (format!("{BASE} --cluster {ID} --config {}", member_0.display()), "member's id must be at least 1"),
-        ("--data-dir /nowhere --listen 127.0.0.1:0 --node-id 1".to_owned(), "needs a port"),
-        ("--data-dir /nowhere --listen 0.0.0.0:7000 --node-id 1".to_owned(), "--insecure"),
-        ("--data-dir /nowhere --listen 127.0.0.1:7000 --node-id 0".to_owned(), "at least 1"),
-        (format!("{BASE} --member 1@127.0.0.1:7000"), "needs a cluster id"),
-        (format!("{BASE} --cluster {ID} --member 2@127.0.0.1:7000"), "not among the members"),
-        (format!("{BASE} --cluster {ID} --member 1@127.0.0.1:7000 --member 1@127.0.0.1:8000"), "listed twice"),
-        (format!("{BASE} --cluster {ID} --member 1-127.0.0.1:7000"), "ID@HOST:PORT"),
-        (format!("{BASE} --cluster {ID} --member 1@127.0.0.1:7000/0"), "1 to 1024 stores"),
-        (format!("{BASE} --cluster xyz"), "32 hex"),
-        (format!("{BASE} --cores 0"), "1 to 1024"),
-        (format!("{BASE} --cores 3-1"), "not a list of distinct CPUs"),
-        (format!("{BASE} --pin 1,1"), "not a list of distinct CPUs"),
-        (format!("{BASE} --io-backend kqueue"), "must be auto, glommio or epoll"),
-        (format!("{BASE} --replicas 0"), "replicas"),
-        (format!("{BASE} --config {}", long.display()), "at most 255 bytes"),
-        (format!("{BASE} --config {}", no_sessions.display()), "session_mib"),
-        (format!("{BASE} --config {}", path.display()), "nods"),
-        (format!("{BASE} --config /nowhere/at/all"), "/nowhere/at/all"),
+        ("--listen db1:7000", "give a name to --advertise"),
+        ("--listen 0.0.0.0:7000 --insecure", "pass --advertise"),
+        ("--listen [::]:7000 --insecure --advertise-client db1:7000", "pass --advertise"),
+        ("--advertise 0.0.0.0:7000", "cannot connect to 0.0.0.0:7000"),
+        ("--advertise-client [::]:7000", "cannot connect to [::]:7000"),
+        ("--advertise-client db1", "advertise-client: invalid address"),
+        ("--stores 1025", "1 to 1024 stores"),
+        ("--stores 0", "1 to 1024 stores"),
+        ("--seeds db1:7000,db2", "seeds: invalid address \"db2\""),
+        ("--listen 127.0.0.1:0", "needs a port"),
+        ("--listen 0.0.0.0:7000", "--insecure"),
+        ("--name=", "1 to 255 bytes"),
+        (&format!("--rack {}", "r".repeat(256)), "1 to 255 bytes"),
+        ("--cores 0", "1 to 1024"),
+        ("--cores 3-1", "not a list of distinct CPUs"),
+        ("--pin 1,1", "not a list of distinct CPUs"),
+        ("--io-backend kqueue", "must be auto, glommio or epoll"),
+        ("--config /nowhere/at/all", "/nowhere/at/all"),
+        ("--member 1@db1:1 --member 2@db2:1", "--member no longer exists: start every node with --seeds"),
+        ("--node-id 1", "use --name"),
+        ("--cluster 00", "generates the cluster ID"),
+        ("--replicas 3", "init --replicas"),
+        ("--shard-bits 4", "init --shards"),
     ] {
-        let message = load_error(&args);
+        let message = load_error(args);
         assert!(message.contains(expected), "{args}: {message}");
     }
 }
 
 #[test]
-fn example_config_is_valid() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/example.toml");
-    for (node, listen) in [(1, 7400), (2, 7500), (3, 7600)] {
-        let args = format!("--config {path} --node-id {node} --listen 127.0.0.1:{listen} --data-dir data/{node}");
-        let config = load(&args).unwrap();
-        let own = config.members.iter().find(|m| m.id == config.node).unwrap();
-        assert_eq!((own.address.socket_addr(), own.stores), (Some(config.listen), 2));
+fn errors_name_the_invalid_key() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (text, expected) in [
+        ("nods = 2", "nods"),
+        ("[memory]\nsession_mib = 0", "session_mib"),
+        ("node = 2", "`node` no longer exists: the cluster assigns node IDs"),
+        ("cluster = '00'", "`cluster` no longer exists"),
+        ("[[member]]\nid = 1", "--seeds"),
+        ("[[pool]]\nid = 1", "kvctl keyspace create"),
+        ("[[keyspace]]\nid = 1", "kvctl keyspace create"),
+    ] {
+        std::fs::write(file.path(), text).unwrap();
+        let message = load_error(&format!("--config {}", file.path().display()));
+        assert!(message.contains(expected), "{text}: {message}");
     }
+}
+
+#[test]
+fn example_config_is_valid() {
+    let config = load(concat!("--config ", env!("CARGO_MANIFEST_DIR"), "/example.toml")).unwrap();
+    assert!(config.seeds.len() == 3 && config.seeds.contains(&config.advertise), "{config:?}");
 }
 
 #[test]

@@ -1,48 +1,62 @@
 //! The `identity` file: TOML text that records the owner of a data directory (`storage/FORMAT.md` §4).
 
-use crate::data_dir::{DirError, FixedSettings};
+use crate::data_dir::{DirError, replace_file};
 use ringkv_wire::ids::{ClusterId, Incarnation, NodeId};
+use ringkv_wire::limits::STORES_MAX;
+use ringkv_wire::ring::topology::ClusterMap;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 /// The format version that this build reads and writes.
-const VERSION: i64 = 2;
+const VERSION: i64 = 3;
 const FILE_NAME: &str = "identity";
-const TEMP_FILE_NAME: &str = "identity.new";
 
 /// The identity of a data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
+    /// A random non-zero number chosen at creation. It distinguishes this directory from a wiped and recreated one.
+    pub incarnation: Incarnation,
+    /// The number of stores.
+    pub stores: u16,
+    /// Whether the node has waited for a cluster with seeds. A cluster may then list it already.
+    pub seeded: bool,
+    /// The cluster and the node ID, once the node has founded or joined a cluster.
+    pub membership: Option<Membership>,
+    /// Whether every store has created its files.
+    pub initialized: bool,
+    /// The number of times that the node has started as a member. Gossip orders the node's records by it.
+    pub boots: u32,
+}
+
+/// A node's place in a cluster. It never changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Membership {
     /// The cluster ID.
     pub cluster: ClusterId,
     /// The node ID.
     pub node: NodeId,
-    /// The number of stores.
-    pub stores: u16,
-    /// A random non-zero number chosen at creation. It distinguishes this directory from a wiped and recreated one.
-    pub incarnation: Incarnation,
-    /// Whether every store has created its WAL.
-    pub initialized: bool,
-    /// The number of times that the node has started. Gossip orders the node's records by it.
-    pub boots: u32,
-    /// The settings that determine where keys are stored. Empty until the first map is recorded.
-    pub settings: FixedSettings,
+}
+
+impl Membership {
+    /// Returns the membership of the node that `map` lists with `incarnation`.
+    pub fn find(map: &ClusterMap, incarnation: Incarnation) -> Option<Membership> {
+        let node = map.nodes.iter().find(|node| node.incarnation == incarnation)?;
+        Some(Membership { cluster: map.cluster, node: node.id })
+    }
 }
 
 #[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
 struct IdentityFile {
     version: i64,
-    cluster: String,
-    node: u32,
-    stores: u16,
     incarnation: String,
-    #[serde(rename = "made")]
+    stores: u16,
+    seeded: bool,
+    cluster: Option<String>,
+    node: Option<u32>,
     initialized: bool,
-    #[serde(default)]
     boots: u32,
-    settings: FixedSettings,
 }
 
 /// Parsed before the other fields, because a newer format may have different ones.
@@ -74,36 +88,36 @@ impl Identity {
             Ok(n) if digits.len() == length && n != 0 => Ok(n),
             _ => Err(corrupt(format!("{what} {digits:?} must be {length} hex digits and not all zero"))),
         };
-        let cluster = ClusterId(hex("cluster", &text.cluster, 32)?.to_be_bytes());
         let incarnation = Incarnation(hex("incarnation", &text.incarnation, 16)? as u64);
-        if text.stores == 0 || text.node == 0 {
-            return Err(corrupt("node and stores must be at least 1".into()));
+        let membership = match (&text.cluster, text.node) {
+            (Some(cluster), Some(node @ 1..)) => {
+                Some(Membership { cluster: ClusterId(hex("cluster", cluster, 32)?.to_be_bytes()), node: NodeId(node) })
+            }
+            (None, None) if !text.initialized => None,
+            _ => return Err(corrupt("a member needs a cluster ID and a node ID of at least 1".into())),
+        };
+        let IdentityFile { stores, seeded, initialized, boots, .. } = text;
+        if !(1..=STORES_MAX).contains(&stores) {
+            return Err(corrupt(format!("stores must be 1 to {STORES_MAX}")));
         }
-        let (node, stores, initialized, settings) = (NodeId(text.node), text.stores, text.initialized, text.settings);
-        Ok(Some(Identity { cluster, node, stores, incarnation, initialized, boots: text.boots, settings }))
+        Ok(Some(Identity { incarnation, stores, seeded, membership, initialized, boots }))
     }
 
-    /// Replaces the identity file in `dir` atomically and durably: write, fsync, rename, fsync the directory.
+    /// Replaces the identity file in `dir` atomically and durably.
     ///
     /// # Errors
     /// Returns the first I/O error. The file then has either its old or its new content.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let text = IdentityFile {
             version: VERSION,
-            cluster: self.cluster.to_string(),
-            node: self.node.0,
-            stores: self.stores,
             incarnation: format!("{:016x}", self.incarnation.0),
+            stores: self.stores,
+            seeded: self.seeded,
+            cluster: self.membership.map(|membership| membership.cluster.to_string()),
+            node: self.membership.map(|membership| membership.node.0),
             initialized: self.initialized,
             boots: self.boots,
-            settings: self.settings.clone(),
         };
-        let text = toml::to_string(&text).map_err(io::Error::other)?;
-        let temporary = dir.join(TEMP_FILE_NAME);
-        let mut file = File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, dir.join(FILE_NAME))?;
-        File::open(dir)?.sync_all()
+        replace_file(dir, FILE_NAME, toml::to_string(&text).map_err(io::Error::other)?.as_bytes())
     }
 }

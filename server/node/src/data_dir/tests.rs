@@ -1,71 +1,88 @@
 use super::*;
+use ringkv_wire::ids::{ClusterId, NodeId};
+use ringkv_wire::ring::topology::NodeInfo;
 
-fn expected(node: u32) -> ExpectedIdentity {
-    ExpectedIdentity { node: NodeId(node), cluster: Some(ClusterId([3; 16])), stores: None, stores_if_new: 2 }
+fn open(path: &Path) -> Result<DataDir, DirError> {
+    DataDir::open(path, None, 2)
+}
+
+/// Returns a map that lists the node of `dir` as node 7.
+fn map_with(dir: &DataDir) -> ClusterMap {
+    let node = NodeInfo::new(NodeId(7), "db7:7400".parse().unwrap(), 2);
+    let node = NodeInfo { incarnation: dir.identity().incarnation, ..node };
+    ClusterMap::from_members(ClusterId([3; 16]), &[node], &[], &[])
 }
 
 #[test]
 fn identity_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("deep/data");
-    let mut first = DataDir::open(&path, &expected(1)).unwrap();
-    assert_eq!((first.identity().stores, first.identity().initialized), (2, false));
-    let incarnation = first.identity().incarnation;
-    assert_ne!(incarnation.0, 0);
+    let mut first = open(&path).unwrap();
+    assert!(matches!(first.identity(), Identity { stores: 2, membership: None, initialized: false, .. }));
+    first.mark_seeded().unwrap();
+    let membership = first.record_membership(&map_with(&first)).unwrap();
+    assert_eq!(membership, Membership { cluster: ClusterId([3; 16]), node: NodeId(7) });
     assert_eq!([first.count_boot().unwrap(), first.count_boot().unwrap()], [1, 2]);
     first.mark_initialized().unwrap();
+    let identity = *first.identity();
     drop(first);
-    let reopened =
-        DataDir::open(&path, &ExpectedIdentity { stores: Some(2), stores_if_new: 9, ..expected(1) }).unwrap();
-    assert_eq!(reopened.identity().incarnation, incarnation);
-    assert_eq!((reopened.identity().initialized, reopened.identity().boots), (true, 2));
-    // Without a configured cluster ID, the directory's ID is used.
-    drop(reopened);
-    let reopened = DataDir::open(&path, &ExpectedIdentity { cluster: None, ..expected(1) }).unwrap();
-    assert_eq!(reopened.identity().cluster, ClusterId([3; 16]));
+    let reopened = DataDir::open(&path, Some(2), 9).unwrap();
+    assert_eq!(*reopened.identity(), identity);
+    assert_eq!(saved_map::load(&path, &identity), Some(map_with(&reopened)));
+}
+
+#[test]
+fn saved_map_is_used_only_if_it_is_intact_and_lists_the_node() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (own, other) = (open(dir.path()).unwrap(), open(other.path()).unwrap());
+    let load = || saved_map::load(dir.path(), own.identity());
+    saved_map::write(dir.path(), &map_with(&other)).unwrap();
+    assert_eq!(load(), None);
+    // This is the state after a crash between the two steps of `record_membership`.
+    saved_map::write(dir.path(), &map_with(&own)).unwrap();
+    assert_eq!(load(), Some(map_with(&own)));
+    let mut bytes = std::fs::read(dir.path().join("map")).unwrap();
+    bytes[40] ^= 1;
+    std::fs::write(dir.path().join("map"), bytes).unwrap();
+    assert_eq!(load(), None);
 }
 
 #[test]
 fn second_open_fails_while_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let first = DataDir::open(dir.path(), &expected(1)).unwrap();
-    let message = DataDir::open(dir.path(), &expected(1)).unwrap_err().to_string();
+    let first = open(dir.path()).unwrap();
+    let message = open(dir.path()).unwrap_err().to_string();
     assert!(message.contains("another process") && message.contains(&std::process::id().to_string()), "{message}");
     drop(first);
-    DataDir::open(dir.path(), &expected(1)).unwrap();
+    open(dir.path()).unwrap();
 }
 
 #[test]
-fn foreign_directory_is_rejected() {
+fn changed_store_count_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    drop(DataDir::open(dir.path(), &expected(1)).unwrap());
-    for wrong in [
-        expected(2),
-        ExpectedIdentity { cluster: Some(ClusterId([4; 16])), ..expected(1) },
-        ExpectedIdentity { stores: Some(3), ..expected(1) },
-    ] {
-        assert!(matches!(DataDir::open(dir.path(), &wrong), Err(DirError::Foreign { .. })), "{wrong:?}");
-    }
+    drop(open(dir.path()).unwrap());
+    assert!(matches!(DataDir::open(dir.path(), Some(3), 2), Err(DirError::StoresChanged { recorded: 2, .. })));
 }
 
 #[test]
 fn other_version_or_corrupt_identity_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("identity");
+    let with = |keys: &str| {
+        format!("version = 3\nincarnation = \"0000000000000001\"\nstores = 1\nseeded = true\nboots = 0\n{keys}")
+    };
     for (text, unsupported) in [
-        ("version = 3\nfuture = true\n", true),
-        ("version = 1\n", true),
-        ("", false),
-        ("version = 2\n", false),
-        (
-            "version = 2\ncluster = \"xx\"\nnode = 1\nstores = 1\nincarnation = \"0000000000000001\"\nmade = true\n\
-             [settings]\n",
-            false,
-        ),
-        ("not toml at all", false),
+        ("version = 4\nfuture = true\n".into(), true),
+        ("version = 2\n".into(), true),
+        (String::new(), false),
+        ("version = 3\n".into(), false),
+        (with("initialized = false\ncluster = \"xx\"\nnode = 1\n"), false),
+        (with("initialized = false\nnode = 1\n"), false),
+        (with("initialized = true\n"), false),
+        ("not toml at all".into(), false),
     ] {
-        std::fs::write(&path, text).unwrap();
-        let error = DataDir::open(dir.path(), &expected(1)).unwrap_err();
+        std::fs::write(&path, &text).unwrap();
+        let error = open(dir.path()).unwrap_err();
         assert_eq!(matches!(error, DirError::UnsupportedVersion { .. }), unsupported, "{error}");
         assert!(unsupported || matches!(error, DirError::Corruption { .. }), "{error}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
@@ -76,6 +93,6 @@ fn other_version_or_corrupt_identity_is_rejected_and_unchanged() {
 fn stores_without_identity_file_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("store-0000")).unwrap();
-    assert!(matches!(DataDir::open(dir.path(), &expected(1)), Err(DirError::Corruption { .. })));
+    assert!(matches!(open(dir.path()), Err(DirError::Corruption { .. })));
     assert!(!dir.path().join("identity").exists());
 }

@@ -1,8 +1,9 @@
 //! The node's gossip view, which is the `gossip` field of a store's status reply (PROTOCOL.md §6.3).
 
 use ringkv_core::gossip::{Gossip, NodeStatus, State};
-use ringkv_wire::ids::Now;
-use serde::Serialize;
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::{NodeId, Now};
+use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// This node's view of the members. The view is empty before the first round.
@@ -20,25 +21,47 @@ pub struct View {
 #[derive(Debug, Serialize)]
 struct NodeView {
     node: u32,
-    state: &'static str,
+    #[serde(serialize_with = "state_name")]
+    state: State,
     boot: u32,
-    address: String,
+    address: Address,
     failed_stores: Vec<u16>,
     phi: Option<f64>,
 }
 
+fn state_name<S: Serializer>(state: &State, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(match state {
+        State::Unknown => "unknown",
+        State::Alive => "alive",
+        State::Suspect => "suspect",
+        State::Down => "down",
+    })
+}
+
 impl View {
+    /// Returns the address that `node` has announced since this node started.
+    ///
+    /// The address of a down node is withheld. That node may have moved to where UDP does not reach it, and the cluster
+    /// map then has the newer address.
+    pub fn announced_address(&self, node: NodeId) -> Option<&Address> {
+        self.node(node).filter(|view| view.boot != 0 && view.state != State::Down).map(|view| &view.address)
+    }
+
+    /// Returns whether gossip has declared `node` down.
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|view| view.state == State::Down)
+    }
+
+    fn node(&self, node: NodeId) -> Option<&NodeView> {
+        self.nodes.binary_search_by_key(&node.0, |view| view.node).ok().map(|at| &self.nodes[at])
+    }
+
     pub(super) fn of(gossip: &Gossip, now: Now, socket_errors: u64) -> View {
         let node = |status: NodeStatus<'_>| NodeView {
             node: status.node.0,
-            state: match status.state {
-                State::Unknown => "unknown",
-                State::Alive => "alive",
-                State::Suspect => "suspect",
-                State::Down => "down",
-            },
+            state: status.state,
             boot: status.boot,
-            address: status.details.address.to_string(),
+            address: status.details.address.clone(),
             failed_stores: status.details.failed_stores.iter().collect(),
             phi: status.phi,
         };

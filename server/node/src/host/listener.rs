@@ -6,6 +6,7 @@ use crate::host::LINGER_TIMEOUT;
 use ringkv_net::{DialError, read_hello};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -89,18 +90,27 @@ async fn await_hello(mut stream: TcpStream, pending: &RefCell<PendingHandshakes>
             if total.is_power_of_two() {
                 tracing::warn!(total, "rejected a connection from {}: {error}", stream.peer_addr()?);
             }
-            tokio::time::timeout(LINGER_TIMEOUT, reject_version(&mut stream)).await??;
+            reject(stream, HandshakeStatus::UnsupportedVersion, ClusterId::default()).await?;
             Err(io::Error::other(error))
         }
         Err(error) => Err(io::Error::other(error)),
     }
 }
 
-/// Tells the remote side which versions this build supports, and then waits for it to close the connection.
-async fn reject_version(stream: &mut TcpStream) -> io::Result<()> {
-    let (role, status) = (Role::Store, HandshakeStatus::UnsupportedVersion);
-    let reply = Hello { role, status, ..Hello::client(Default::default(), Default::default()) };
-    stream.write_all(&reply.encode()).await?;
-    stream.shutdown().await?;
-    tokio::io::copy(stream, &mut tokio::io::sink()).await.map(drop)
+/// Returns the hello with which the node itself, and not a store, rejects a handshake. `cluster` may be zero.
+pub fn rejection(status: HandshakeStatus, cluster: ClusterId) -> Hello {
+    Hello { role: Role::Store, status, cluster, ..Hello::client(Default::default(), Default::default()) }
+}
+
+/// Rejects a handshake with `status`, and then waits up to 1 s for the remote side to close the connection.
+///
+/// # Errors
+/// Fails if the connection breaks or stays open.
+pub async fn reject(mut stream: TcpStream, status: HandshakeStatus, cluster: ClusterId) -> io::Result<()> {
+    let exchange = async {
+        stream.write_all(&rejection(status, cluster).encode()).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+    };
+    tokio::time::timeout(LINGER_TIMEOUT, exchange).await?
 }

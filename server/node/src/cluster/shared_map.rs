@@ -1,0 +1,77 @@
+//! The newest cluster map of a running node, which its stores, its gossip task and its supervisor share.
+
+use crate::data_dir::Membership;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The newest committed map that the node has. Clones share their state, and any thread may use them.
+#[derive(Clone, Debug)]
+pub struct SharedMap {
+    membership: Membership,
+    map: watch::Sender<Arc<ClusterMap>>,
+    /// The last epoch of which gossip has heard.
+    heard_epoch: watch::Sender<u64>,
+    removed: watch::Sender<bool>,
+}
+
+impl SharedMap {
+    pub(super) fn new(membership: Membership, map: ClusterMap) -> SharedMap {
+        let map = watch::Sender::new(Arc::new(map));
+        SharedMap { membership, map, heard_epoch: watch::Sender::new(0), removed: watch::Sender::new(false) }
+    }
+
+    /// Returns the node's cluster and ID.
+    pub fn membership(&self) -> Membership {
+        self.membership
+    }
+
+    /// Returns the newest map.
+    pub fn get(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone()
+    }
+
+    /// Adopts the committed map `map`, if it belongs to the node's cluster and has a higher epoch.
+    pub fn offer(&self, map: &Arc<ClusterMap>) {
+        let adopted = self.map.send_if_modified(|newest| {
+            let is_newer = map.cluster == newest.cluster && map.epoch > newest.epoch;
+            if is_newer {
+                *newest = map.clone();
+            }
+            is_newer
+        });
+        if adopted && map.is_removed(self.membership.node) {
+            self.report_removal();
+        }
+    }
+
+    /// Returns a receiver that is notified of each later map.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.map.subscribe()
+    }
+
+    /// Records that another node claims to have a map of `epoch`.
+    pub fn report_epoch(&self, epoch: u64) {
+        self.heard_epoch.send_replace(epoch);
+    }
+
+    pub(super) fn heard_epochs(&self) -> watch::Receiver<u64> {
+        self.heard_epoch.subscribe()
+    }
+
+    /// Records that the cluster has removed this node.
+    pub fn report_removal(&self) {
+        self.removed.send_replace(true);
+    }
+
+    /// Returns whether the cluster has removed this node.
+    pub fn is_removed(&self) -> bool {
+        *self.removed.borrow()
+    }
+
+    /// Waits until the cluster has removed this node. Cancel-safe.
+    pub async fn removed(&self) {
+        // The channel cannot close, because `self` holds its sender.
+        let _ = self.removed.subscribe().wait_for(|&removed| removed).await;
+    }
+}

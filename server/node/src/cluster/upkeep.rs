@@ -1,0 +1,82 @@
+//! The background tasks of a member: they fetch newer maps from the seeds, and save the node's copy of the map.
+//!
+//! The stores normally learn each map from their peers. The seeds help a node whose peers have all been replaced.
+
+use crate::cluster::SharedMap;
+use crate::cluster::seeds::{Probe, Seeds, loopback_mistake};
+use crate::config::Config;
+use crate::data_dir::saved_map;
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ring::topology::ClusterMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// The time between two surveys of the seeds.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the stores get to learn a map of which gossip has heard, before the node asks its seeds.
+const CATCH_UP_TIME: Duration = Duration::from_secs(2);
+
+/// Starts the tasks on `runtime`. They run until it is dropped, and their failures are only logged.
+pub fn start_upkeep(runtime: &Handle, config: &Config, data_dir: &Path, map: &SharedMap) {
+    runtime.spawn(save_maps(data_dir.to_owned(), map.get(), map.subscribe()));
+    if !config.seeds.is_empty() {
+        runtime.spawn(follow_seeds(Seeds::new(config.seeds.clone()), config.advertise.clone(), map.clone()));
+    }
+}
+
+/// Saves each map that changes the set of nodes or their addresses, from which a store without files finds its peers.
+async fn save_maps(dir: PathBuf, mut saved: Arc<ClusterMap>, mut maps: watch::Receiver<Arc<ClusterMap>>) {
+    while maps.changed().await.is_ok() {
+        let map = maps.borrow_and_update().clone();
+        let [new, old] = [&map, &saved].map(|map| map.nodes.iter().map(|node| (node.id, &node.address)));
+        if new.eq(old) {
+            continue;
+        }
+        let dir = dir.clone();
+        match tokio::task::spawn_blocking(move || saved_map::write(&dir, &map).map(|()| map)).await {
+            Ok(Ok(map)) => saved = map,
+            Ok(Err(e)) => tracing::warn!("{e}; the node keeps its older copy, and tries again with the next map"),
+            // The runtime is shutting down.
+            Err(_) => return,
+        }
+    }
+}
+
+async fn follow_seeds(seeds: Seeds, advertised: Address, map: SharedMap) {
+    let cluster = map.membership().cluster;
+    let mut heard_epochs = map.heard_epochs();
+    let mut logged = None;
+    loop {
+        let probes = seeds.survey().await;
+        let mistake = foreign_seeds(&probes, cluster).or_else(|| loopback_mistake(&probes, &advertised));
+        if let Some(mistake) = mistake.as_ref().filter(|_| mistake != logged) {
+            tracing::error!("{mistake}");
+        }
+        logged = mistake;
+        if let Some(newer) = seeds.fetch_newer(&probes, cluster, map.get().epoch).await {
+            map.offer(&Arc::new(newer));
+        }
+        let stores_stay_behind = async {
+            while heard_epochs.changed().await.is_ok() {
+                let epoch = *heard_epochs.borrow_and_update();
+                tokio::time::sleep(CATCH_UP_TIME).await;
+                if map.get().epoch < epoch {
+                    return;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(SURVEY_INTERVAL, stores_stay_behind).await;
+    }
+}
+
+/// Describes the mistake if a seed belongs to another cluster than `own`.
+fn foreign_seeds(probes: &[Probe], own: ClusterId) -> Option<String> {
+    let foreign: Vec<&Probe> = probes.iter().filter(|probe| probe.cluster().is_some_and(|id| id != own)).collect();
+    let ignored = if foreign.len() == probes.len() { "all its seeds" } else { "that seed" };
+    let first = foreign.first()?;
+    Some(format!("{first}, but this node belongs to cluster {own}; the node ignores {ignored}; correct --seeds"))
+}
