@@ -2,7 +2,8 @@
 
 mod node;
 
-use node::{CLUSTER, IO_BACKENDS, Node, NodeEnv, handshake};
+use kvnode::data_dir::Identity;
+use node::{IO_BACKENDS, Node, NodeEnv, handshake};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus};
 use ringkv_wire::ids::StoreId;
 use std::net::TcpStream;
@@ -56,7 +57,7 @@ fn restarts_with_a_different_core_count() {
         assert_eq!(code, 0, "{log}");
     }
     let identity = std::fs::read_to_string(env.data_dir().join("identity")).unwrap();
-    assert!(identity.contains("made = true"), "{identity}");
+    assert!(identity.contains("initialized = true"), "{identity}");
 }
 
 #[test]
@@ -83,11 +84,11 @@ fn one_port_skips_exited_stores() {
         let env = NodeEnv::new(2);
         let args = ["--cores", "2", "--io-backend", io_backend];
         Node::start(&env, &args).terminate();
+        // An I/O error, unlike corruption, ends the store.
         std::fs::remove_dir_all(env.data_dir().join("store-0001/log")).unwrap();
+        std::fs::write(env.data_dir().join("store-0001/log"), "not a directory").unwrap();
         let node = Node::spawn(&env, &args);
-        while !node.log().contains("store 1 exited") || handshake(env.address(), StoreId::new(1, 0)).is_none() {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        node.wait_for_log("store 1 exited");
         for _ in 0..4 {
             let (_socket, reply) = handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap();
             assert_eq!(reply.from, StoreId::new(1, 0));
@@ -96,31 +97,35 @@ fn one_port_skips_exited_stores() {
 }
 
 #[test]
-fn a_node_learns_the_members_from_a_seed() {
-    let (first, second) = (NodeEnv::new(1), NodeEnv::new(1));
-    let members = [format!("1@{}", first.address()), format!("2@{}", second.address())];
-    let mut args = vec!["--node-id", "1", "--cluster", CLUSTER, "--replicas", "2"];
-    members.iter().for_each(|member| args.extend(["--member", member]));
-    let one = Node::spawn_as(&first, &args);
-    let seed = first.address().to_string();
-    let two = Node::spawn_as(&second, &["--node-id", "2", "--seeds", &seed]);
-    let mut reply = None;
-    for _ in 0..400 {
-        reply = handshake(second.address(), StoreId::new(2, 0)).map(|(_, hello)| hello);
-        if reply.is_some() {
-            break;
+fn waiting_node_rejects_clients_stops_on_request_and_never_founds_by_itself() {
+    let env = NodeEnv::new(1);
+    let args = ["--exit-on-stdin-close", "--seeds", &env.address().to_string()];
+    let node = Node::spawn(&env, &args);
+    node.wait_for_log("has no cluster yet; to found a new cluster, start all its nodes and run `kvctl cluster init`");
+    assert_eq!(handshake(env.address(), StoreId::new(0, ANY_STORE)).unwrap().1.status, HandshakeStatus::NoCluster);
+    assert_eq!(node.terminate().0, 0);
+    let mut node = Node::spawn(&env, &args);
+    node.close_stdin();
+    assert_eq!(node.wait().0, 0);
+    let (code, log) = Node::spawn(&env, &[]).wait();
+    assert!(code == 3 && log.contains("pass --seeds again"), "{code}: {log}");
+    assert!(!env.data_dir().join("store-0000").exists());
+}
+
+#[test]
+fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
+    let env = NodeEnv::new(1);
+    Node::start(&env, &[]).terminate();
+    let (path, dir) = (env.data_dir().join("identity"), env.data_dir());
+    let identity = Identity::read(&dir).unwrap().unwrap();
+    for entry in std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if entry != path && !entry.ends_with("map") {
+            std::fs::remove_dir_all(&entry).or_else(|_| std::fs::remove_file(&entry)).unwrap();
         }
-        std::thread::sleep(Duration::from_millis(50));
     }
-    let reply = reply.unwrap();
-    assert_eq!((reply.from, reply.cluster.to_string()), (StoreId::new(2, 0), CLUSTER.to_owned()));
-    // A node that is not a member fails to start.
-    let third = NodeEnv::new(1);
-    let (code, log) = Node::spawn_as(&third, &["--node-id", "3", "--seeds", &seed]).wait();
-    assert_eq!(code, 2, "{log}");
-    assert!(log.contains("not among"), "{log}");
-    assert_eq!(two.terminate().0, 0);
-    assert_eq!(one.terminate().0, 0);
+    Identity { membership: None, initialized: false, boots: 0, ..identity }.write(&dir).unwrap();
+    Node::start(&env, &[]).terminate();
+    assert_eq!(Identity::read(&dir).unwrap(), Some(identity));
 }
 
 #[test]
@@ -134,23 +139,18 @@ fn two_processes_do_not_share_a_directory() {
 }
 
 #[test]
-fn foreign_or_newer_directory_is_rejected() {
+fn other_store_count_or_format_version_is_rejected() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
-    let other = ["--cluster", "ffffffffffffffffffffffffffffffff", "--member"];
-    let member = format!("1@{}", env.address());
-    let (code, log) = Node::spawn_standalone(&env, &[other[0], other[1], other[2], &member]).wait();
-    assert_eq!(code, 3, "{log}");
-    assert!(log.contains(CLUSTER) && log.contains("belongs to"), "{log}");
-    let (code, log) = Node::spawn(&env, &["--shard-bits", "5"]).wait();
-    assert_eq!(code, 3, "{log}");
-    assert!(log.contains("pool 1 shard_bits was 4 and is now 5"), "{log}");
+    let (code, log) = Node::spawn(&env, &["--stores", "2"]).wait();
+    assert!(code == 3 && log.contains("has 1 stores, not 2; restore --stores 1"), "{code}: {log}");
     let identity = env.data_dir().join("identity");
-    let text = std::fs::read_to_string(&identity).unwrap().replace("version = 2", "version = 3");
-    std::fs::write(&identity, text).unwrap();
-    let (code, log) = Node::spawn(&env, &[]).wait();
-    assert_eq!(code, 3, "{log}");
-    assert!(log.contains("newer"), "{log}");
+    let text = std::fs::read_to_string(&identity).unwrap();
+    for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 4", "a newer")] {
+        std::fs::write(&identity, text.replace("version = 3", version)).unwrap();
+        let (code, log) = Node::spawn(&env, &[]).wait();
+        assert!(code == 3 && log.contains(remedy), "{code}: {log}");
+    }
 }
 
 #[test]
@@ -158,13 +158,13 @@ fn bad_settings_and_used_ports_are_rejected() {
     let env = NodeEnv::new(1);
     let (code, log) = Node::spawn(&env, &["--cores", "none"]).wait();
     assert_eq!(code, 2, "{log}");
-    let (code, log) = Node::spawn_standalone(&env, &["--listen", "0.0.0.0:7000"]).wait();
+    let (code, log) = Node::spawn(&env, &["--listen", "0.0.0.0:7000"]).wait();
     assert_eq!(code, 2, "{log}");
     assert!(log.contains("--insecure"), "{log}");
-    let (code, log) = Node::spawn(&env, &["--advertise", "elsewhere:7000"]).wait();
+    let (code, log) = Node::spawn(&env, &["--member", "1@db1:7000"]).wait();
     assert_eq!(code, 2, "{log}");
-    assert!(log.contains("advertise is elsewhere:7000, but the member list has"), "{log}");
-    let (code, log) = Node::spawn_standalone(&env, &["--stores", "0"]).wait();
+    assert!(log.contains("start every node with --seeds"), "{log}");
+    let (code, log) = Node::spawn(&env, &["--stores", "0"]).wait();
     assert_eq!((code, env.data_dir().exists()), (2, false), "invalid settings must not create the directory: {log}");
     let taken = std::net::TcpListener::bind(env.address()).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();

@@ -5,8 +5,10 @@
 mod sandbox;
 
 use ringkv::blocking::Client;
+use ringkv_net::{Dialer, admin};
+use ringkv_wire::msg::admin::{Command, InitOptions};
 use sandbox::{Node, Sandbox, TIMEOUT, forward, listening_ports};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const KEYS: usize = 40;
 
@@ -26,26 +28,35 @@ fn assert_all_present(client: &Client, prefix: &str) {
     }
 }
 
-/// Returns the address of each node in the client's map.
-fn addresses(client: &Client) -> Vec<String> {
-    client.map().unwrap().nodes.iter().map(|node| node.address.to_string()).collect()
+/// Waits until the map that a new client gets from `seed` has exactly the `expected` addresses.
+fn wait_for_addresses(seed: &str, expected: &[&str]) {
+    let start = Instant::now();
+    loop {
+        let map = connect(seed).map().unwrap();
+        if map.nodes.iter().map(|node| node.address.to_string()).eq(expected.iter().copied()) {
+            return;
+        }
+        assert!(start.elapsed() < TIMEOUT, "{:?}", map.nodes);
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
-/// Starts node `id` on `listen`. `cluster` has the member list or the seeds.
-fn start_node(sandbox: &Sandbox, id: usize, listen: &str, cluster: &str) -> Node {
-    let args =
-        format!("--node-id {id} --data-dir data --listen {listen} --cores 1 --pin none --shard-bits 3 {cluster}");
-    sandbox.start(&format!("n{id}"), &args)
+/// Starts the node `n{id}` with 2 stores on `listen`. It advertises `advertise`.
+fn start_node(sandbox: &Sandbox, id: usize, listen: &str, advertise: &str, seeds: &str) -> Node {
+    let place = format!("--listen {listen} --advertise {advertise} --seeds {seeds}");
+    sandbox.start(&format!("n{id}"), &format!("--name n{id} --stores 2 --cores 1 --pin none {place}"))
 }
 
-/// Returns the flags for a member list in which each node has 2 stores.
-fn member_flags(members: &[&str]) -> String {
-    let flags: Vec<String> = (1..).zip(members).map(|(id, address)| format!("--member {id}@{address}/2")).collect();
-    format!("--cluster 000102030405060708090a0b0c0d0e0f {}", flags.join(" "))
+fn start_nodes(sandbox: &Sandbox, listen: [&str; 3], advertise: [&str; 3], seeds: &str) -> Vec<Node> {
+    (0..3).map(|at| start_node(sandbox, at + 1, listen[at], advertise[at], seeds)).collect()
 }
 
-fn start_cluster(sandbox: &Sandbox, listen: [&str; 3], members: [&str; 3]) -> Vec<Node> {
-    (1..).zip(listen).map(|(id, listen)| start_node(sandbox, id, listen, &member_flags(&members))).collect()
+/// Founds a cluster of `nodes` nodes through `seed`.
+fn init(seed: &str, nodes: u32) {
+    let command = Command::Init(InitOptions { nodes: Some(nodes), shards: Some(8), ..InitOptions::default() });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (dialer, seeds) = (Dialer::new(TIMEOUT), [seed.parse().unwrap()]);
+    runtime.block_on(admin::call(&dialer, &seeds, 1, command, TIMEOUT)).unwrap();
 }
 
 #[test]
@@ -68,8 +79,8 @@ fn wildcard_listener_with_four_stores_serves_through_one_forwarded_port() {
                 forward(advertise, "127.0.0.1:7400");
             }
             let _node = sandbox.start("single", &format!("{args} --advertise {advertise}"));
+            wait_for_addresses(advertise, &[advertise]);
             let client = connect(advertise);
-            assert_eq!(addresses(&client), [advertise]);
             put_all(&client, advertise);
             assert_all_present(&client, "127.0.0.5:7400");
             assert_eq!(listening_ports(), 1 + usize::from(is_forwarded));
@@ -83,7 +94,9 @@ fn cluster_works_with_one_forwarded_port_per_node() {
         let inside = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
         (1..).zip(inside).for_each(|(id, inside)| forward(&format!("127.0.0.9:1740{id}"), inside));
         sandbox.set_hosts("127.0.0.9 gateway");
-        let _nodes = start_cluster(sandbox, inside, ["gateway:17401", "gateway:17402", "gateway:17403"]);
+        let outside = ["gateway:17401", "gateway:17402", "gateway:17403"];
+        let _nodes = start_nodes(sandbox, inside, outside, &outside.join(","));
+        init("gateway:17403", 3);
         let client = connect("gateway:17402");
         put_all(&client, "k");
         assert_all_present(&client, "k");
@@ -101,21 +114,42 @@ fn clients_use_the_client_address() {
 }
 
 #[test]
-fn running_client_finds_moved_nodes_when_the_seed_name_follows() {
+fn all_addresses_change_while_one_seed_name_follows() {
     sandbox::run(|sandbox| {
         let old = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
         let new = ["127.0.0.11:7400", "127.0.0.12:7400", "127.0.0.13:7400"];
         sandbox.set_hosts("127.0.0.1 seed");
-        let nodes = start_cluster(sandbox, old, old);
+        let nodes = start_nodes(sandbox, old, old, "seed:7400");
+        init("seed:7400", 3);
         let client = connect("seed:7400");
         put_all(&client, "before");
+        nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
         drop(nodes);
-        let _nodes = start_cluster(sandbox, new, new);
+        let _nodes = start_nodes(sandbox, new, new, "seed:7400");
         sandbox.set_hosts("127.0.0.12 seed");
         assert_all_present(&client, "before");
         put_all(&client, "after");
-        assert_eq!(addresses(&client), new);
-        assert_eq!(client.map().unwrap().epoch, 1);
+        wait_for_addresses("seed:7400", &new);
+    });
+}
+
+#[test]
+fn one_seed_name_may_stand_for_all_nodes() {
+    sandbox::run(|sandbox| {
+        let all = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
+        sandbox.set_hosts("127.0.0.3 all\n127.0.0.2 all\n127.0.0.1 all");
+        let _nodes = start_nodes(sandbox, all, all, "all:7400");
+        init("all:7400", 3);
+        put_all(&connect("all:7400"), "k");
+    });
+}
+
+#[test]
+fn loopback_node_with_a_remote_seed_is_told_its_mistake() {
+    sandbox::run(|sandbox| {
+        // The sandbox has no route to this address, so no packet is sent.
+        let node = sandbox.start("n1", "--seeds 192.0.2.1:7400");
+        node.wait_for_log("cannot join a cluster: this node advertises the loopback address 127.0.0.1:7400");
     });
 }
 
@@ -124,11 +158,13 @@ fn named_nodes_restart_with_swapped_ip_addresses() {
     sandbox::run(|sandbox| {
         let names = ["db1:7400", "db2:7400", "db3:7400"];
         sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2\n127.0.0.3 db3");
-        let nodes = start_cluster(sandbox, ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"], names);
+        let nodes = start_nodes(sandbox, ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"], names, "db1:7400");
+        init("db1:7400", 3);
         let client = connect("db1:7400");
         put_all(&client, "before");
+        nodes.iter().for_each(|node| node.wait_for_log("all stores are open"));
         drop(nodes);
-        let nodes = start_cluster(sandbox, ["127.0.0.2:7400", "127.0.0.3:7400", "127.0.0.1:7400"], names);
+        let nodes = start_nodes(sandbox, ["127.0.0.2:7400", "127.0.0.3:7400", "127.0.0.1:7400"], names, "db1:7400");
         // Until the records change, every name leads to another node.
         nodes.iter().for_each(|node| node.wait_for_log("WrongStore"));
         sandbox.set_hosts("127.0.0.2 db1\n127.0.0.3 db2\n127.0.0.1 db3");
@@ -140,15 +176,15 @@ fn named_nodes_restart_with_swapped_ip_addresses() {
 #[test]
 fn names_that_do_not_resolve_at_boot_are_retried() {
     sandbox::run(|sandbox| {
-        let listed = start_node(sandbox, 1, "127.0.0.1:7400", &member_flags(&["db1:7400", "db2:7400"]));
-        let seeded = start_node(sandbox, 2, "127.0.0.2:7400", "--seeds db1:7400");
+        let start = |id| start_node(sandbox, id, &format!("127.0.0.{id}:7400"), &format!("db{id}:7400"), "db1:7400");
+        let nodes = [1, 2].map(start);
         let patient = std::thread::spawn(|| connect("db2:7400"));
-        listed.wait_for_log("cannot connect to db2:7400: cannot resolve the name");
-        seeded.wait_for_log("cannot connect to db1:7400: cannot resolve the name");
+        nodes.iter().for_each(|node| node.wait_for_log("seed db1:7400 is unreachable (cannot resolve the name"));
         let hasty = ringkv::Client::builder().seeds(["db2:7400"]).connect_timeout(Duration::from_secs(2));
         let error = Client::connect(hasty).unwrap_err().to_string();
         assert!(error.contains("db2:7400: cannot resolve the name"), "{error}");
         sandbox.set_hosts("127.0.0.1 db1\n127.0.0.2 db2");
+        init("db2:7400", 2);
         put_all(&patient.join().unwrap(), "k");
     });
 }

@@ -2,7 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
-use crate::nodes::{Cluster, ClusterSpec, RawClient, RawConn, decode_read};
+use crate::nodes::{Cluster, ClusterSpec};
+use crate::raw::{RawClient, RawConn, decode_read};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::HELLO_BYTES;
 use ringkv_wire::ids::StoreId;
@@ -26,7 +27,7 @@ fn pause() -> Duration {
 
 fn check_no_stale_read_after_pause(io_backend: &'static str) {
     let cluster = Cluster::start(ClusterSpec { io_backend, ..ClusterSpec::default() });
-    let mut raw_client = RawClient::new(&cluster, 1);
+    let mut raw_client = RawClient::new(&cluster);
     for round in 0..rounds() {
         let key = format!("key-{round}");
         let key = key.as_bytes();
@@ -64,7 +65,7 @@ fn paused_leader_serves_no_stale_read_on_auto_backend() {
 #[test]
 fn acknowledged_writes_survive_rolling_and_full_sigkill() {
     let mut cluster = Cluster::start(ClusterSpec::default());
-    let mut raw_client = RawClient::new(&cluster, 2);
+    let mut raw_client = RawClient::new(&cluster);
     let put = |raw_client: &mut RawClient, from: u32, without| {
         for n in from..from + 50 {
             raw_client.put(format!("k{n}").as_bytes(), format!("v{n}").as_bytes(), without);
@@ -74,11 +75,11 @@ fn acknowledged_writes_survive_rolling_and_full_sigkill() {
     for node in 1..=3 {
         cluster.kill(node);
         put(&mut raw_client, node * 50, Some(node));
-        cluster.boot(node, None);
+        cluster.boot(node);
     }
     (1..=3).for_each(|node| cluster.kill(node));
-    (1..=3).for_each(|node| cluster.boot(node, None));
-    let mut raw_client = RawClient::new(&cluster, 3);
+    (1..=3).for_each(|node| cluster.boot(node));
+    let mut raw_client = RawClient::new(&cluster);
     for n in 0..200 {
         let value = raw_client.get(format!("k{n}").as_bytes(), None);
         assert_eq!(value.as_deref(), Some(format!("v{n}").as_bytes()), "k{n}");
@@ -87,19 +88,16 @@ fn acknowledged_writes_survive_rolling_and_full_sigkill() {
 
 #[test]
 fn data_survives_sigterm_and_core_count_changes() {
-    let mut cluster = Cluster::start(ClusterSpec { stores: 2, shard_bits: 3, ..ClusterSpec::default() });
-    let mut raw_client = RawClient::new(&cluster, 4);
-    for (round, cores) in [2, 1, 4].into_iter().enumerate() {
+    let mut cluster = Cluster::start(ClusterSpec { stores: 2, shards: 8, ..ClusterSpec::default() });
+    let mut raw_client = RawClient::new(&cluster);
+    for (round, cores) in ["2", "1", "4"].into_iter().enumerate() {
         let key = |n: usize| format!("r{round}-{n}");
         for n in 0..20 {
             raw_client.put(key(n).as_bytes(), b"v", None);
         }
-        for node in 1..=3 {
-            let status = cluster.terminate(node);
-            assert!(status.success(), "{status}\n{}", cluster.log(node));
-        }
-        (1..=3).for_each(|node| cluster.boot(node, Some(cores)));
-        raw_client = RawClient::new(&cluster, 5 + round as u8);
+        (1..=3).for_each(|node| assert_eq!(cluster.terminate(node), Some(0)));
+        (1..=3).for_each(|node| cluster.boot_with(node, &["--cores", cores]));
+        raw_client = RawClient::new(&cluster);
         (0..20).for_each(|n| assert!(raw_client.get(key(n).as_bytes(), None).is_some(), "{}", key(n)));
     }
 }
@@ -107,7 +105,7 @@ fn data_survives_sigterm_and_core_count_changes() {
 #[test]
 fn garbage_input_closes_only_its_own_connection() {
     let mut cluster = Cluster::start(ClusterSpec { nodes: 1, replicas: 1, ..ClusterSpec::default() });
-    let mut raw_client = RawClient::new(&cluster, 9);
+    let mut raw_client = RawClient::new(&cluster);
     raw_client.put(b"key", b"value", None);
     let store = StoreId::new(1, 0);
     let address = cluster.address(1);

@@ -1,35 +1,22 @@
 //! Tests of gossip between real processes. They read each node's view from its status reply.
 
-use crate::nodes::{Cluster, ClusterSpec, RawClient, RawConn, TEST_TIMEOUT};
-use ringkv_wire::frame::Kind;
+use crate::nodes::{Cluster, ClusterSpec, eventually};
+use crate::raw::RawClient;
 use ringkv_wire::gossip::{self, Datagram, Details, Record};
-use ringkv_wire::ids::{ClientId, ClusterId, NodeId, StoreId};
-use ringkv_wire::msg::node::decode_status_reply;
+use ringkv_wire::ids::{ClusterId, NodeId};
 use serde_json::{Value, json};
-use std::net::UdpSocket;
-use std::time::{Duration, Instant};
+use std::net::{TcpListener, UdpSocket};
 
 fn spec(nodes: u32) -> ClusterSpec {
-    let extra_config = "[gossip]\ninterval_ms = 100\nfanout = 2\n".into();
-    ClusterSpec { nodes, extra_config, io_backend: "epoll", ..ClusterSpec::default() }
-}
-
-fn view(cluster: &Cluster, node: u32) -> Option<Value> {
-    let mut conn = RawConn::connect(cluster.address(node), StoreId::new(node, 0), ClientId([9; 16])).ok()?;
-    let (_, text) = decode_status_reply(conn.request(Kind::Status, &[]).ok()?.body).ok()?;
-    Some(serde_json::from_str::<Value>(&text).ok()?["gossip"].take())
+    ClusterSpec { nodes, io_backend: "epoll", ..ClusterSpec::default() }
 }
 
 /// Polls the view of `node` until `done` accepts it, and returns it.
 fn wait_for(cluster: &Cluster, node: u32, done: impl Fn(&Value) -> bool) -> Value {
-    let start = Instant::now();
-    loop {
-        match view(cluster, node) {
-            Some(view) if done(&view) => return view,
-            view => assert!(start.elapsed() < TEST_TIMEOUT, "node {node} still has the view {view:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually(|| {
+        let view = cluster.status(node).map(|mut status| status["gossip"].take()).unwrap_or_default();
+        if done(&view) { Ok(view) } else { Err(format!("node {node} has the view {view}")) }
+    })
 }
 
 /// Waits until each of `observers` sees the members with these states and boot counts.
@@ -51,7 +38,7 @@ fn record(cluster: &Cluster, node: u32, boot: u32) -> Record {
 /// Returns the first heartbeat of node 2 to node 1.
 fn heartbeat(cluster: &Cluster, boot: u32) -> Datagram {
     let (kind, sender) = (gossip::Kind::Heartbeat, record(cluster, 2, boot));
-    Datagram { kind, cluster: cluster.id, to: NodeId(1), sequence: 1, epoch: 1, sender, records: Vec::new() }
+    Datagram { kind, cluster: cluster.map().cluster, to: NodeId(1), sequence: 1, epoch: 1, sender, records: Vec::new() }
 }
 
 fn send_to_node_1(cluster: &Cluster, bytes: &[u8]) {
@@ -59,7 +46,7 @@ fn send_to_node_1(cluster: &Cluster, bytes: &[u8]) {
 }
 
 fn assert_serves(cluster: &Cluster) {
-    let mut client = RawClient::new(cluster, 1);
+    let mut client = RawClient::new(cluster);
     client.put(b"key", b"value", None);
     assert_eq!(client.get(b"key", None).as_deref(), Some(&b"value"[..]));
 }
@@ -70,33 +57,36 @@ fn killed_node_is_down_and_returns_with_a_higher_boot_count() {
     wait_for_states(&cluster, &[1, 2, 3], &[("alive", 1); 3]);
     cluster.kill(3);
     wait_for_states(&cluster, &[1, 2], &[("alive", 1), ("alive", 1), ("down", 1)]);
-    cluster.boot(3, None);
+    cluster.boot(3);
     wait_for_states(&cluster, &[1, 2, 3], &[("alive", 1), ("alive", 1), ("alive", 2)]);
     assert!(cluster.log(1).contains(&format!("node 3 at {} is down", cluster.address(3))));
 }
 
 #[test]
 fn members_with_names_find_each_other() {
-    let mut cluster = Cluster::plan(ClusterSpec { settings_as_flags: false, ..spec(2) });
-    for id in 1..=2 {
-        let port = cluster.address(id).port();
-        cluster.spec.extra_config += &format!("[[member]]\nid = {id}\naddress = \"localhost:{port}\"\n");
+    let mut cluster = Cluster::plan(spec(2));
+    let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()).map(|port| port.local_addr().unwrap());
+    (1..).zip(free).for_each(|(node, address)| cluster.set_address(node, address));
+    cluster.seeds = vec![format!("localhost:{}", free[0].port())];
+    for (node, address) in (1..).zip(free) {
+        cluster.boot_with(node, &["--advertise", &format!("localhost:{}", address.port())]);
     }
-    (1..=2).for_each(|node| cluster.boot(node, None));
+    cluster.init();
     wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
 }
 
 #[test]
 fn bad_datagrams_are_counted_and_change_nothing() {
     // The test takes the place of node 2.
-    let mut cluster = Cluster::plan(spec(2));
+    let mut cluster = Cluster::start(spec(2));
+    (1..=2).for_each(|node| cluster.kill(node));
     let _port_of_node_2 = UdpSocket::bind(cluster.address(2)).unwrap();
-    cluster.boot(1, None);
-    wait_for(&cluster, 1, |view| view["nodes"][0]["boot"] == 1);
+    cluster.boot(1);
+    wait_for(&cluster, 1, |view| view["nodes"][0]["boot"] == 2);
     send_to_node_1(&cluster, &heartbeat(&cluster, 5).encode());
     wait_for(&cluster, 1, |view| view["nodes"][1]["boot"] == 5);
     // Without further heartbeats, node 2 goes down. A replay must not revive it.
-    wait_for_states(&cluster, &[1], &[("alive", 1), ("down", 5)]);
+    wait_for_states(&cluster, &[1], &[("alive", 2), ("down", 5)]);
 
     // This datagram would raise the boot count if it were accepted.
     let newer = heartbeat(&cluster, 9).encode();
@@ -112,8 +102,7 @@ fn bad_datagrams_are_counted_and_change_nothing() {
     ];
     bad.iter().for_each(|(_, bytes)| send_to_node_1(&cluster, bytes));
     let view = wait_for(&cluster, 1, |view| bad.iter().all(|(counter, _)| view["counters"][counter] != 0));
-    // Another test's cluster may still send to this port, so the last counter can be higher.
-    for (counter, _) in &bad[..5] {
+    for (counter, _) in &bad {
         assert_eq!(view["counters"][counter], 1, "{counter}");
     }
     assert_eq!((&view["nodes"][1]["state"], &view["nodes"][1]["boot"]), (&json!("down"), &json!(5)));
@@ -123,7 +112,8 @@ fn bad_datagrams_are_counted_and_change_nothing() {
 fn taken_udp_port_delays_only_gossip() {
     let mut cluster = Cluster::plan(spec(2));
     let taken = UdpSocket::bind(cluster.address(1)).unwrap();
-    (1..=2).for_each(|node| cluster.boot(node, None));
+    (1..=2).for_each(|node| cluster.boot(node));
+    cluster.init();
     wait_for(&cluster, 1, |view| view["stopped"].as_str().is_some_and(|reason| reason.contains("cannot bind UDP")));
     wait_for_states(&cluster, &[2], &[("down", 0), ("alive", 1)]);
     // Every write needs both nodes.
@@ -145,16 +135,19 @@ fn forged_evidence_of_a_clone_does_not_stop_the_node() {
 #[test]
 fn store_that_cannot_open_is_announced() {
     let mut cluster = Cluster::start(ClusterSpec { stores: 2, ..spec(2) });
-    wait_for(&cluster, 2, |_| cluster.log(2).contains("all stores are open"));
     cluster.kill(2);
-    std::fs::remove_dir_all(cluster.data_dir(2).join("store-0001")).unwrap();
-    cluster.boot(2, None);
+    // An I/O error, unlike corruption, does not lead to a reset.
+    let wal = cluster.data_dir(2).join("store-0001/log");
+    std::fs::remove_dir_all(&wal).unwrap();
+    std::fs::write(&wal, "not a directory").unwrap();
+    cluster.boot(2);
     wait_for(&cluster, 1, |view| view["nodes"][1]["failed_stores"] == json!([1]));
 }
 
 #[test]
-fn single_node_opens_no_udp_port() {
-    let cluster = Cluster::start(spec(1));
-    wait_for(&cluster, 1, |view| view["stopped"].is_string());
-    UdpSocket::bind(cluster.address(1)).unwrap();
+fn members_follow_the_map_from_a_single_node_on() {
+    let mut cluster = Cluster::start(spec(1));
+    wait_for_states(&cluster, &[1], &[("alive", 1)]);
+    cluster.boot(2);
+    wait_for_states(&cluster, &[1, 2], &[("alive", 1); 2]);
 }

@@ -1,6 +1,7 @@
 //! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption at run time.
 
-use crate::nodes::{Cluster, ClusterSpec, RawClient, TEST_TIMEOUT, decode_read};
+use crate::nodes::{Cluster, ClusterSpec, TEST_TIMEOUT};
+use crate::raw::{RawClient, decode_read};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
@@ -14,20 +15,14 @@ use std::time::{Duration, Instant};
 
 const STORE: StoreId = StoreId::new(1, 0);
 
-fn one_node(extra: &str) -> Cluster {
-    Cluster::start(ClusterSpec {
-        nodes: 1,
-        replicas: 1,
-        shard_bits: 0,
-        extra_config: extra.to_owned(),
-        ..ClusterSpec::default()
-    })
+fn one_node(memory: &'static str) -> Cluster {
+    Cluster::start(ClusterSpec { nodes: 1, replicas: 1, shards: 1, memory, ..ClusterSpec::default() })
 }
 
 #[test]
 fn key_and_value_size_limits_are_enforced() {
-    let cluster = Cluster::start(ClusterSpec::default());
-    let mut raw_client = RawClient::new(&cluster, 1);
+    let cluster = Cluster::start(ClusterSpec { memory: "", ..ClusterSpec::default() });
+    let mut raw_client = RawClient::new(&cluster);
     let long: Vec<u8> = (0..KEY_BYTES_MAX).map(|n| n as u8).collect();
     let large: Vec<u8> = (0..VALUE_BYTES_MAX).map(|n| (n * 7) as u8).collect();
     let pairs: [(&[u8], &[u8]); 4] = [(&[0], &[]), (&[0xff; 300], &[0; 1]), (&long, b"v"), (b"large", &large)];
@@ -60,7 +55,7 @@ fn rejection_status(raw_client: &mut RawClient, store: StoreId, kind: Kind, body
 #[test]
 fn invalid_frames_close_the_connection() {
     let mut cluster = one_node("");
-    let mut raw_client = RawClient::new(&cluster, 2);
+    let mut raw_client = RawClient::new(&cluster);
     raw_client.put(b"key", b"value", None);
     let address = cluster.address(1);
     let mut newer = Hello::client(Default::default(), STORE);
@@ -113,8 +108,8 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn corrupt_table_returns_errors_never_wrong_data() {
-    let mut cluster = one_node("[memory]\nmemtable_mib = 1\ncache_mib = 1\n");
-    let mut raw_client = RawClient::new(&cluster, 3);
+    let mut cluster = one_node("memtable_mib = 1\ncache_mib = 1\n");
+    let mut raw_client = RawClient::new(&cluster);
     let value = |n: usize| format!("{n}-").repeat(2_000 / (n.to_string().len() + 1)).into_bytes();
     let (start, mut count) = (Instant::now(), 0);
     while tables(&cluster.data_dir(1)).is_empty() || count < 2_000 {

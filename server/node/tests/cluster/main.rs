@@ -2,8 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
 
+mod bootstrap;
 mod faults;
 mod gossip;
+mod healing;
 mod limits;
+mod membership;
 mod nodes;
+mod raw;
 mod settings;

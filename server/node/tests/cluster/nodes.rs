@@ -1,426 +1,298 @@
-//! Test harness: a cluster of `kvnode` processes on loopback, and a minimal client that exposes raw frames.
+//! Test harness: a cluster of `kvnode` processes on loopback.
+//!
+//! The process with the number `n` has the name `n{n}`. For the founding nodes, the number is also the node ID.
 
-#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
-
-use bytes::Bytes;
-use ringkv_wire::entry::{OpKind, Operation, Operations};
-use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, HELLO_BYTES, HandshakeStatus, Hello};
-use ringkv_wire::ids::{ClientId, ClusterId, KeyspaceId, ShardId, StoreId};
-use ringkv_wire::msg::client::{
-    self, ReadKeys, ReadLevel, ReadRequest, ReadResult, RequestHeader, StatusHeader, WriteRequest, WriteResult,
-};
-use ringkv_wire::ring::topology::ClusterMap;
-use ringkv_wire::status::Status;
+use crate::raw::RawConn;
+use ringkv::blocking::Client;
+use ringkv_net::Dialer;
+use ringkv_net::admin::{self, AdminError};
+use ringkv_wire::address::Address;
+use ringkv_wire::frame::Kind;
+use ringkv_wire::hello::ANY_STORE;
+use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, PlanReport, SettingsChange};
+use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply};
+use ringkv_wire::ring::topology::{ClusterMap, ShardState};
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
 
-pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// Upper bound for any wait in these tests, long enough for a slow machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of keys that [`put_keys`] writes.
+const KEYS: usize = 200;
 
 /// The settings of a test cluster.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub struct ClusterSpec {
+    /// The number of founding nodes. They are the seeds of every node.
     pub nodes: u32,
     pub replicas: u8,
     pub stores: u16,
-    pub shard_bits: u8,
+    pub shards: u32,
+    pub replace_after_ms: Option<u64>,
     pub io_backend: &'static str,
-    /// The content of every node's configuration file.
-    pub extra_config: String,
-    /// Whether flags set the members and the pool. Otherwise `extra_config` must.
-    pub settings_as_flags: bool,
+    /// The keys of the `[memory]` table.
+    pub memory: &'static str,
 }
 
 impl Default for ClusterSpec {
     fn default() -> ClusterSpec {
-        ClusterSpec {
-            nodes: 3,
-            replicas: 3,
-            stores: 1,
-            shard_bits: 1,
-            io_backend: "auto",
-            extra_config: String::new(),
-            settings_as_flags: true,
-        }
+        let (io_backend, memory) = ("auto", "segment_mib = 4");
+        ClusterSpec { nodes: 3, replicas: 3, stores: 1, shards: 2, replace_after_ms: None, io_backend, memory }
     }
 }
 
 /// The node processes of one test. Dropping the cluster kills them.
 pub struct Cluster {
     pub spec: ClusterSpec,
-    /// Random, so that a node drops the gossip of another test's cluster that used its port before.
-    pub id: ClusterId,
+    /// The seeds of the nodes that boot from now on.
+    pub seeds: Vec<String>,
     dir: tempfile::TempDir,
-    addresses: Vec<SocketAddr>,
-    children: Vec<Option<Child>>,
+    /// The middle bytes of this cluster's loopback addresses. They are random, so tests do not compete for ports.
+    subnet: [u8; 2],
+    moved: BTreeMap<u32, SocketAddr>,
+    children: BTreeMap<u32, Child>,
 }
 
 impl Cluster {
     /// Chooses the directories and addresses, but starts no node.
     pub fn plan(spec: ClusterSpec) -> Cluster {
-        let dir = tempfile::tempdir().unwrap();
-        let addresses = free_addresses(spec.nodes);
-        let children = (0..spec.nodes).map(|_| None).collect();
-        Cluster { spec, id: ClusterId(rand::random()), dir, addresses, children }
-    }
-
-    /// Gives every node a new address, which takes effect at its next boot.
-    pub fn change_addresses(&mut self) {
-        self.addresses = Cluster::plan(self.spec.clone()).addresses.clone();
-    }
-
-    pub fn start(spec: ClusterSpec) -> Cluster {
-        let mut cluster = Cluster::plan(spec);
-        for node in 1..=cluster.spec.nodes {
-            cluster.boot(node, None);
-        }
+        let (dir, subnet) = (tempfile::tempdir().unwrap(), [rand::random_range(64..255), rand::random()]);
+        let config = format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[memory]\n{}", spec.memory);
+        std::fs::write(dir.path().join("node.toml"), config).unwrap();
+        let (moved, children) = Default::default();
+        let mut cluster = Cluster { spec, seeds: Vec::new(), dir, subnet, moved, children };
+        cluster.seeds = (1..=spec.nodes).map(|node| cluster.address(node).to_string()).collect();
         cluster
     }
 
-    pub fn seeds(&self) -> &[SocketAddr] {
-        &self.addresses
+    /// Starts the founding nodes and founds the cluster.
+    pub fn start(spec: ClusterSpec) -> Cluster {
+        let mut cluster = Cluster::plan(spec);
+        (1..=spec.nodes).for_each(|node| cluster.boot(node));
+        cluster.init();
+        cluster
+    }
+
+    pub fn init_command(&self) -> Command {
+        let ClusterSpec { nodes, replicas, shards, replace_after_ms, .. } = self.spec;
+        let settings = SettingsChange { replace_after_ms, ..SettingsChange::default() };
+        Command::Init(InitOptions { nodes: Some(nodes), replicas: Some(replicas), shards: Some(shards), settings })
+    }
+
+    /// Founds the cluster, and waits until every running node has opened its stores.
+    pub fn init(&self) {
+        self.admin(self.init_command()).unwrap();
+        self.children.keys().for_each(|&node| self.wait_for_log(node, "all stores are open"));
     }
 
     pub fn address(&self, node: u32) -> SocketAddr {
-        self.addresses[node as usize - 1]
+        let usual = ([127, self.subnet[0], self.subnet[1], node as u8], 21_400).into();
+        self.moved.get(&node).copied().unwrap_or(usual)
+    }
+
+    /// Gives the node a new address, which takes effect at its next boot.
+    pub fn set_address(&mut self, node: u32, address: SocketAddr) {
+        self.moved.insert(node, address);
     }
 
     pub fn data_dir(&self, node: u32) -> PathBuf {
         self.dir.path().join(format!("n{node}"))
     }
 
-    /// Writes the node's configuration file and returns the command that starts the node.
-    pub fn command(&self, node: u32, cores: Option<u32>) -> Command {
-        let file = self.dir.path().join(format!("n{node}.toml"));
-        std::fs::write(&file, &self.spec.extra_config).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
-        command
-            .args(["--pin", "none", "--spin-us", "0", "--exit-on-stdin-close", "--cluster", &self.id.to_string()])
-            .args(["--io-backend", self.spec.io_backend])
-            .arg("--config")
-            .arg(file)
-            .arg("--data-dir")
-            .arg(self.data_dir(node))
-            .args(["--node-id", &node.to_string(), "--listen", &self.address(node).to_string()])
-            .args(["--cores", &cores.unwrap_or(1).to_string()]);
-        if !self.spec.settings_as_flags {
-            return command;
-        }
-        command
-            .args(["--replicas", &self.spec.replicas.to_string()])
-            .args(["--shard-bits", &self.spec.shard_bits.to_string()])
-            .args(["--stores", &self.spec.stores.to_string()]);
-        for (at, address) in self.addresses.iter().enumerate() {
-            command.arg("--member").arg(format!("{}@{address}/{}", at + 1, self.spec.stores));
-        }
-        command
+    pub fn boot(&mut self, node: u32) {
+        self.boot_with(node, &[]);
     }
 
-    pub fn boot(&mut self, node: u32, cores: Option<u32>) {
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join(format!("n{node}.log")))
-            .unwrap();
-        let child = self.command(node, cores).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        self.children[node as usize - 1] = Some(child);
+    /// Starts a node. The `flags` replace the usual ones.
+    pub fn boot_with(&mut self, node: u32, flags: &[&str]) {
+        let path = |name: &str| self.dir.path().join(name).display().to_string();
+        let usual = [
+            ["--config", &path("node.toml")],
+            ["--data-dir", &path(&format!("n{node}"))],
+            ["--listen", &self.address(node).to_string()],
+            ["--seeds", &self.seeds.join(",")],
+            ["--name", &format!("n{node}")],
+            ["--stores", &self.spec.stores.to_string()],
+            ["--io-backend", self.spec.io_backend],
+            ["--cores", "1"],
+            ["--pin", "none"],
+        ]
+        .map(|pair| pair.map(str::to_owned));
+        let usual = usual.iter().filter(|[flag, value]| !value.is_empty() && !flags.contains(&flag.as_str()));
+        let log = std::fs::File::options().create(true).append(true).open(path(&format!("n{node}.log"))).unwrap();
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_kvnode"));
+        command.arg("--exit-on-stdin-close").args(usual.flatten()).args(flags);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        assert!(self.children.insert(node, child).is_none(), "node {node} is already running");
     }
 
-    fn signal(&self, node: u32, signal: rustix::process::Signal) {
-        let child = self.children[node as usize - 1].as_ref().expect("node is not running");
-        let pid = rustix::process::Pid::from_raw(child.id() as i32).unwrap();
-        rustix::process::kill_process(pid, signal).unwrap();
+    fn signal(&self, node: u32, signal: Signal) {
+        kill_process(Pid::from_child(&self.children[&node]), signal).unwrap();
     }
 
     pub fn pause(&self, node: u32) {
-        self.signal(node, rustix::process::Signal::STOP);
+        self.signal(node, Signal::STOP);
     }
 
     pub fn resume(&self, node: u32) {
-        self.signal(node, rustix::process::Signal::CONT);
+        self.signal(node, Signal::CONT);
     }
 
     pub fn kill(&mut self, node: u32) {
-        let mut child = self.children[node as usize - 1].take().expect("node is not running");
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.signal(node, Signal::KILL);
+        self.wait_for_exit(node);
     }
 
-    /// Sends SIGTERM and waits for the node to exit.
-    pub fn terminate(&mut self, node: u32) -> ExitStatus {
-        self.signal(node, rustix::process::Signal::TERM);
-        let mut child = self.children[node as usize - 1].take().expect("node is not running");
-        let start = Instant::now();
-        loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                return status;
-            }
-            assert!(start.elapsed() < TEST_TIMEOUT, "node {node} did not exit\n{}", self.log(node));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+    /// Sends SIGTERM, and returns the node's exit code.
+    pub fn terminate(&mut self, node: u32) -> Option<i32> {
+        self.signal(node, Signal::TERM);
+        self.wait_for_exit(node)
     }
 
+    /// Returns the exit code, or `None` if a signal ended the node.
+    pub fn wait_for_exit(&mut self, node: u32) -> Option<i32> {
+        let child = self.children.get_mut(&node).unwrap();
+        let status = eventually(|| child.try_wait().unwrap().ok_or(format!("node {node} is running")));
+        self.children.remove(&node);
+        status.code()
+    }
+
+    pub fn alive(&mut self, node: u32) -> bool {
+        self.children.get_mut(&node).is_some_and(|child| child.try_wait().unwrap().is_none())
+    }
+
+    /// Returns the log of all boots of the node.
     pub fn log(&self, node: u32) -> String {
         std::fs::read_to_string(self.dir.path().join(format!("n{node}.log"))).unwrap_or_default()
     }
 
-    pub fn alive(&mut self, node: u32) -> bool {
-        self.children[node as usize - 1].as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
+    pub fn wait_for_log(&self, node: u32, text: &str) {
+        eventually(|| self.log(node).contains(text).then_some(()).ok_or(format!("node {node} has not logged {text}")));
+    }
+
+    fn running(&self) -> Vec<Address> {
+        self.children.keys().map(|&node| self.address(node).into()).collect()
+    }
+
+    /// Sends a command through any running node.
+    pub fn admin(&self, command: Command) -> Result<AdminReply, AdminError> {
+        call(&self.running(), rand::random(), command)
+    }
+
+    pub fn moves(&self) -> PlanReport {
+        match self.admin(Command::Plan(Vec::new())) {
+            Ok(AdminReply::Plan(report)) => report,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn request(&self, node: u32, kind: Kind, body: &[u8]) -> Option<bytes::Bytes> {
+        let mut conn = RawConn::connect(self.address(node), StoreId::new(0, ANY_STORE), ClientId([9; 16])).ok()?;
+        Some(conn.request(kind, body).ok()?.body)
+    }
+
+    /// Returns the status report of a store of the node, if it answers.
+    pub fn status(&self, node: u32) -> Option<serde_json::Value> {
+        serde_json::from_str(&decode_status_reply(self.request(node, Kind::Status, &[])?).ok()?.1).ok()
+    }
+
+    /// Returns the newest map of the running nodes. Waits until one of them answers.
+    pub fn map(&self) -> ClusterMap {
+        let map_of = |&node: &u32| decode_map_reply(self.request(node, Kind::Map, &[0; 8])?).ok()?.1;
+        eventually(|| self.children.keys().filter_map(map_of).max_by_key(|map| map.epoch).ok_or("no node has a map"))
+    }
+
+    /// Waits for a map that `done` accepts.
+    pub fn wait_for_map(&self, done: impl Fn(&ClusterMap) -> bool) -> ClusterMap {
+        eventually(|| {
+            let map = self.map();
+            if done(&map) { Ok(map) } else { Err(format!("the map is {map:?}")) }
+        })
+    }
+
+    /// Waits for a map that `done` accepts and that leaves nothing to move.
+    pub fn settle(&self, done: impl Fn(&ClusterMap) -> bool) -> ClusterMap {
+        eventually(|| {
+            let map = self.wait_for_map(|map| done(map) && map.shards.iter().all(|s| s.state == ShardState::Settled));
+            let moves = self.moves();
+            if moves.epoch == map.epoch && moves.pending.is_empty() { Ok(map) } else { Err(format!("{moves:?}")) }
+        })
+    }
+
+    /// Connects the real client through the running nodes.
+    pub fn client(&self) -> Client {
+        let builder = ringkv::Client::builder().seeds(self.running().iter().map(Address::to_string));
+        Client::connect(builder.connect_timeout(TEST_TIMEOUT).call_timeout(TEST_TIMEOUT)).unwrap()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for child in self.children.iter_mut().flatten() {
+        for child in self.children.values_mut() {
             let _ = child.kill();
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            for node in 1..=self.spec.nodes {
-                eprintln!("--- log of node {node}:\n{}", self.log(node));
-            }
+            let logs = (1..10).map(|node| (node, self.log(node))).filter(|(_, log)| !log.is_empty());
+            logs.for_each(|(node, log)| eprintln!("--- log of node {node}:\n{log}"));
         }
     }
 }
 
-/// The offset at which this process continues its search for free ports.
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
-
-/// Returns one address with a free port per node.
-///
-/// The ports are below the ephemeral range, and this process does not return the same port twice.
-fn free_addresses(nodes: u32) -> Vec<SocketAddr> {
-    const FIRST: u16 = 12_000;
-    const SPAN: u16 = 19_000;
-    let start = (std::process::id() as u16 % 1_000) * 19;
-    let mut addresses = Vec::new();
-    while addresses.len() < nodes as usize {
-        let offset = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
-        let at = FIRST + (start + offset) % SPAN;
-        if TcpListener::bind(("127.0.0.1", at)).is_ok() && UdpSocket::bind(("127.0.0.1", at)).is_ok() {
-            addresses.push(SocketAddr::from(([127, 0, 0, 1], at)));
-        }
-    }
-    addresses
+/// Sends a command with the request ID `id` through `seeds`, and retries until it has a definite reply.
+pub fn call(seeds: &[Address], id: u64, command: Command) -> Result<AdminReply, AdminError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(admin::call(&Dialer::new(Duration::from_secs(2)), seeds, id, command, TEST_TIMEOUT))
 }
 
-/// A connection that sends and receives raw frames.
-pub struct RawConn {
-    pub stream: TcpStream,
-    decoder: Decoder,
-    next_id: u64,
-}
-
-impl RawConn {
-    /// Connects to `address` and performs a handshake with the store `wanted`.
-    pub fn connect(address: SocketAddr, wanted: StoreId, client: ClientId) -> std::io::Result<RawConn> {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        stream.write_all(&Hello::client(client, wanted).encode())?;
-        let mut reply = [0; HELLO_BYTES];
-        stream.read_exact(&mut reply)?;
-        let reply = Hello::decode(&reply).map_err(std::io::Error::other)?;
-        if reply.status != HandshakeStatus::Accepted {
-            return Err(std::io::Error::other(format!("{:?}", reply.status)));
-        }
-        Ok(RawConn { stream, decoder: Decoder::new(64 << 20), next_id: 1 })
-    }
-
-    pub fn send(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<u64> {
-        let id = self.next_id;
-        self.next_id += 1;
-        let mut bytes = Vec::new();
-        frame::encode(kind, id, body, &mut bytes);
-        self.stream.write_all(&bytes)?;
-        Ok(id)
-    }
-
-    pub fn receive(&mut self) -> std::io::Result<Message> {
-        let mut buf = vec![0; 64 << 10];
-        loop {
-            if let Some(message) = self.decoder.next().map_err(std::io::Error::other)? {
-                return Ok(message);
-            }
-            match self.stream.read(&mut buf)? {
-                0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
-                n => self.decoder.feed(&buf[..n]),
-            }
-        }
-    }
-
-    pub fn request(&mut self, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
-        let id = self.send(kind, body)?;
-        loop {
-            let message = self.receive()?;
-            if message.id == id {
-                return Ok(message);
-            }
-        }
+/// Returns the reason for which a command was refused.
+pub fn refusal(result: Result<AdminReply, AdminError>) -> String {
+    match result {
+        Err(AdminError::Refused(reason)) => reason,
+        other => panic!("expected a refusal, got {other:?}"),
     }
 }
 
-/// A minimal client. It finds a leader by trying each replica, and retries a write with the same sequence number.
-pub struct RawClient {
-    pub map: ClusterMap,
-    client: ClientId,
-    conns: BTreeMap<StoreId, RawConn>,
-    seqs: BTreeMap<ShardId, u64>,
-}
-
-pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64
-}
-
-impl RawClient {
-    /// Creates a client with a unique ID. Waits until a node returns the cluster map.
-    pub fn new(cluster: &Cluster, number: u8) -> RawClient {
-        let mut client = [number; 16];
-        client[..8].copy_from_slice(&(std::process::id() as u64 ^ wall_ms()).to_le_bytes());
-        let client = ClientId(client);
-        let any = StoreId { store: ANY_STORE, ..StoreId::default() };
-        let start = Instant::now();
-        loop {
-            for &seed in cluster.seeds() {
-                let Ok(mut raw) = RawConn::connect(seed, any, client) else { continue };
-                let Ok(reply) = raw.request(Kind::Map, &0u64.to_le_bytes()) else { continue };
-                assert_eq!(reply.kind, Kind::MapReply);
-                let map = ClusterMap::decode(reply.body.slice(client::STATUS_HEADER_BYTES..)).unwrap();
-                return RawClient { map, client, conns: BTreeMap::new(), seqs: BTreeMap::new() };
-            }
-            assert!(start.elapsed() < TEST_TIMEOUT, "no node returned the cluster map");
-            std::thread::sleep(Duration::from_millis(20));
+/// Repeats `attempt` until it succeeds. Panics with its last error after [`TEST_TIMEOUT`].
+#[track_caller]
+pub fn eventually<T, E: std::fmt::Display>(mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let (start, mut pause) = (Instant::now(), Duration::from_millis(5));
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(state) => assert!(start.elapsed() < TEST_TIMEOUT, "timed out: {state}"),
         }
-    }
-
-    pub fn header(&self, key: &[u8]) -> RequestHeader {
-        let shard = self.map.shard_of(KEYSPACE, key).unwrap();
-        let (generation, epoch) = (shard.generation, self.map.epoch);
-        RequestHeader { shard: shard.id, generation, epoch, deadline_ms: 5_000, attempt: 0 }
-    }
-
-    pub fn connect(&self, store: StoreId) -> std::io::Result<RawConn> {
-        RawConn::connect(self.map.address(store).unwrap().socket_addr().unwrap(), store, self.client)
-    }
-
-    fn conn(&mut self, store: StoreId) -> std::io::Result<&mut RawConn> {
-        if !self.conns.contains_key(&store) {
-            let raw = self.connect(store)?;
-            raw.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
-            self.conns.insert(store, raw);
-        }
-        Ok(self.conns.get_mut(&store).unwrap())
-    }
-
-    /// Sends one request to `store`. An I/O error discards the cached connection.
-    pub fn request_to(&mut self, store: StoreId, kind: Kind, body: &[u8]) -> std::io::Result<Message> {
-        let result = self.conn(store).and_then(|raw| raw.request(kind, body));
-        if result.is_err() {
-            self.conns.remove(&store);
-        }
-        result
-    }
-
-    /// Calls `attempt` on each replica of `key`, except those on `skip_node`, until it returns `Some`.
-    fn retry_replicas<T>(
-        &mut self,
-        key: &[u8],
-        skip_node: Option<u32>,
-        mut attempt: impl FnMut(&mut RawClient, StoreId) -> Option<T>,
-    ) -> (T, StoreId) {
-        let replicas = self.map.shard_of(KEYSPACE, key).unwrap().replicas.clone();
-        let start = Instant::now();
-        loop {
-            for &store in replicas.iter().filter(|store| Some(store.node.0) != skip_node) {
-                if let Some(reply) = attempt(self, store) {
-                    return (reply, store);
-                }
-            }
-            assert!(start.elapsed() < TEST_TIMEOUT, "no replica served {key:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-
-    /// Retries a write until it is acknowledged, and returns the store that acknowledged it.
-    pub fn put(&mut self, key: &[u8], value: &[u8], skip_node: Option<u32>) -> StoreId {
-        let body = self.write_body(key, value);
-        self.retry_replicas(key, skip_node, |raw_client, store| {
-            let (header, results) = decode_write(raw_client.request_to(store, Kind::Write, &body).ok()?)?;
-            let applied = header.status == Status::Ok && results.first()?.status == Status::Ok;
-            applied.then_some(())
-        })
-        .1
-    }
-
-    pub fn write_body(&mut self, key: &[u8], value: &[u8]) -> Vec<u8> {
-        let header = self.header(key);
-        let seq = self.seqs.entry(header.shard).or_insert(0);
-        *seq += 1;
-        let op = Operation {
-            seq: *seq,
-            expiry_ms: wall_ms() + 60_000,
-            keyspace: KEYSPACE,
-            kind: OpKind::Put,
-            key: Bytes::copy_from_slice(key),
-            value: Bytes::copy_from_slice(value),
-        };
-        let ops = Operations { client: self.client, first_open_seq: *seq, ops: vec![op] };
-        let mut body = Vec::new();
-        WriteRequest::encode(&header, &ops, &mut body);
-        body
-    }
-
-    pub fn read_body(&self, key: &[u8]) -> Vec<u8> {
-        let keys = ReadKeys::new(std::iter::once((KEYSPACE, key)));
-        let request = ReadRequest { header: self.header(key), level: ReadLevel::Linearizable, keys };
-        let mut body = Vec::new();
-        request.encode(&mut body);
-        body
-    }
-
-    /// Retries a read until a replica serves it.
-    pub fn get(&mut self, key: &[u8], skip_node: Option<u32>) -> Option<Bytes> {
-        let body = self.read_body(key);
-        let reply = self.retry_replicas(key, skip_node, |raw_client, store| {
-            let (_, results) = decode_read(raw_client.request_to(store, Kind::Read, &body).ok()?)?;
-            results.into_iter().next().filter(|r| *r != ReadResult::Unreadable)
-        });
-        match reply.0 {
-            ReadResult::Found { value, .. } => Some(value),
-            _ => None,
-        }
-    }
-
-    /// Returns the leader of the key's shard: the first replica that serves a linearizable read.
-    pub fn leader(&mut self, key: &[u8], skip_node: Option<u32>) -> StoreId {
-        let body = self.read_body(key);
-        self.retry_replicas(key, skip_node, |raw_client, store| {
-            decode_read(raw_client.request_to(store, Kind::Read, &body).ok()?).map(|_| ())
-        })
-        .1
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(Duration::from_millis(100));
     }
 }
 
-/// Decodes the reply to a write. Returns `None` if the write was rejected.
-pub fn decode_write(message: Message) -> Option<(StatusHeader, Vec<WriteResult>)> {
-    if message.kind != Kind::WriteReply {
-        return None;
+/// Writes keys that start with `prefix`, enough of them to reach every shard.
+pub fn put_keys(client: &Client, prefix: &str) {
+    for result in client.put_many((0..KEYS).map(|n| (format!("{prefix}{n}"), n.to_string()))) {
+        result.unwrap();
     }
-    Some(client::decode_write_reply(message.body).unwrap())
 }
 
-/// Decodes the reply to a single-shard read. Returns `None` if the read was rejected.
-pub fn decode_read(message: Message) -> Option<(StatusHeader, Vec<ReadResult>)> {
-    if message.kind != Kind::ReadReply {
-        return None;
+/// Checks that every key of [`put_keys`] has its value.
+pub fn assert_keys(client: &Client, prefix: &str) {
+    for n in 0..KEYS {
+        assert_eq!(client.get(format!("{prefix}{n}")).unwrap().as_deref(), Some(n.to_string().as_bytes()), "{n}");
     }
-    let (header, results) = client::decode_read_reply(message.body).unwrap().swap_remove(0);
-    (header.status == Status::Ok).then(|| (header, results.iter().collect()))
+}
+
+/// Returns the number of replicas of data shards on the node with the ID `node`.
+pub fn replicas_on(map: &ClusterMap, node: u32) -> usize {
+    let data_shards = map.shards.iter().filter(|shard| shard.id != ringkv_wire::ids::ShardId::META);
+    data_shards.flat_map(|shard| shard.stores()).filter(|store| store.node.0 == node).count()
+}
+
+/// Returns the ID and the name of each node.
+pub fn names(map: &ClusterMap) -> Vec<(u32, &str)> {
+    map.nodes.iter().map(|node| (node.id.0, node.name.as_str())).collect()
 }

@@ -14,8 +14,6 @@ use std::time::Duration;
 /// The `--io-backend` values to test. `auto` selects glommio if io_uring is available, and otherwise epoll again.
 pub const IO_BACKENDS: [&str; 2] = ["epoll", "auto"];
 
-pub const CLUSTER: &str = "000102030405060708090a0b0c0d0e0f";
-
 /// A data directory and a free port.
 pub struct NodeEnv {
     dir: Rc<tempfile::TempDir>,
@@ -58,47 +56,29 @@ impl Node {
     }
 
     pub fn spawn(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
-        let member = format!("1@{}/{}", node_env.address(), node_env.stores);
-        let mut args = vec!["--cluster", CLUSTER, "--member", &member];
-        args.extend(extra_args);
-        Node::spawn_standalone(node_env, &args)
-    }
-
-    /// Starts node 1 without adding a member list.
-    pub fn spawn_standalone(node_env: &NodeEnv, extra_args: &[&str]) -> Node {
         Node::run(Command::new(env!("CARGO_BIN_EXE_kvnode")), node_env, extra_args)
-    }
-
-    /// Starts a node whose ID and cluster settings come from `args`.
-    pub fn spawn_as(node_env: &NodeEnv, args: &[&str]) -> Node {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
-        command.args(["--listen", &node_env.address().to_string()]).arg("--data-dir").arg(node_env.data_dir());
-        command.args(args).args(["--io-backend", "epoll", "--pin", "none", "--spin-us", "0"]);
-        Node::start_process(command, node_env)
     }
 
     /// Like [`Node::start`], but with a limit of `files` open files.
     pub fn start_with_fd_limit(node_env: &NodeEnv, files: u32) -> Node {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_kvnode")]);
-        let member = format!("1@{}/{}", node_env.address(), node_env.stores);
-        Node::run(shell, node_env, &["--cluster", CLUSTER, "--member", &member]).wait_ready(node_env)
+        Node::run(shell, node_env, &[]).wait_ready(node_env)
     }
 
     fn run(mut command: Command, node_env: &NodeEnv, extra_args: &[&str]) -> Node {
         command.arg("--data-dir").arg(node_env.data_dir());
-        command.args(["--node-id", "1", "--pin", "none", "--spin-us", "0"]);
+        command.args(["--pin", "none", "--spin-us", "0"]);
         if !extra_args.contains(&"--io-backend") {
             command.args(["--io-backend", "epoll"]);
         }
         if !extra_args.contains(&"--listen") {
             command.arg("--listen").arg(node_env.address().to_string());
         }
+        if !extra_args.contains(&"--stores") {
+            command.args(["--stores", &node_env.stores.to_string()]);
+        }
         command.args(extra_args);
-        Node::start_process(command, node_env)
-    }
-
-    fn start_process(mut command: Command, node_env: &NodeEnv) -> Node {
         command.env_remove("RUST_LOG").env("NO_COLOR", "1");
         let log = node_env.dir.path().join(format!("log-{}", node_env.port));
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap());
@@ -123,7 +103,17 @@ impl Node {
     }
 
     fn is_initialized(&self, node_env: &NodeEnv) -> bool {
-        std::fs::read_to_string(node_env.data_dir().join("identity")).unwrap().contains("made = true")
+        std::fs::read_to_string(node_env.data_dir().join("identity")).unwrap().contains("initialized = true")
+    }
+
+    pub fn wait_for_log(&self, text: &str) {
+        for _ in 0..3000 {
+            if self.log().contains(text) {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        panic!("the log does not contain {text:?}: {}", self.log());
     }
 
     pub fn close_stdin(&mut self) {
