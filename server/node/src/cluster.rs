@@ -92,13 +92,18 @@ async fn wait_for_cluster(
     Ok((membership, map))
 }
 
-/// Fetches a map from the seeds, for a member that has lost all its copies.
+/// Takes a map from the stores' files, or else from the seeds, for a member whose own copy is unusable.
 async fn recover_map(config: &Config, dir: &DataDir, membership: Membership) -> Result<ClusterMap, NodeError> {
-    if config.seeds.is_empty() {
-        let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
-        return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+    let map = match saved_map::load_from_stores(dir.path(), dir.identity(), membership.node).await {
+        Some(map) => map,
+        None if config.seeds.is_empty() => {
+            let what = "no copy of the cluster map is readable; pass --seeds with the address of another member".into();
+            return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+        }
+        None => join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await,
+    };
+    if let Err(e) = saved_map::write(dir.path(), &map) {
+        tracing::warn!("{e}; the next start looks for a copy again");
     }
-    let map = join::fetch_as_member(&Seeds::new(config.seeds.clone()), membership).await;
-    saved_map::write(dir.path(), &map)?;
     Ok(map)
 }

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two log lines that say what the node waits for.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The same, if the cause has changed.
+const LOG_CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Repeats `Join` to the seeds until one of them has a cluster that admits the node. Returns a map that lists the node.
 ///
@@ -44,7 +46,7 @@ pub(super) async fn join(seeds: &Seeds, profile: &NodeProfile) -> Result<Cluster
                 )
             }
         };
-        pacer.pause(&status).await;
+        pacer.pause(status).await;
     }
 }
 
@@ -91,21 +93,23 @@ pub(super) async fn fetch_as_member(seeds: &Seeds, Membership { cluster, node }:
              running member",
             describe(&probes)
         );
-        pacer.pause(&status).await;
+        pacer.pause(status).await;
     }
 }
 
 /// Spaces out the rounds of a loop, and its log lines.
 #[derive(Default)]
 struct Pacer {
-    logged_at: Option<Instant>,
+    /// The last status that was logged, and when.
+    logged: Option<(String, Instant)>,
 }
 
 impl Pacer {
-    async fn pause(&mut self, status: &str) {
-        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+    async fn pause(&mut self, status: String) {
+        let interval = |last: &String| if *last == status { LOG_INTERVAL } else { LOG_CHANGE_INTERVAL };
+        if self.logged.as_ref().is_none_or(|(last, at)| at.elapsed() >= interval(last)) {
             tracing::info!("{status}");
-            self.logged_at = Some(Instant::now());
+            self.logged = Some((status, Instant::now()));
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -90,10 +90,9 @@ fn foreign_seeds_change_nothing() {
 }
 
 #[test]
-fn node_with_the_name_of_a_running_member_is_refused() {
+fn node_with_the_name_of_a_running_member_is_not_admitted() {
     let mut cluster = Cluster::start(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.boot_with(2, &["--name", "n1"]);
-    assert_eq!(cluster.wait_for_exit(2), Some(1));
-    assert!(cluster.log(2).contains("cannot join a cluster"));
+    cluster.wait_for_log(2, "has the same name or address");
     assert_eq!(names(&cluster.map()), [(1, "n1")]);
 }

@@ -96,7 +96,7 @@ fn wiped_nodes_rejoin_under_new_ids_even_the_founder() {
 
 #[test]
 fn dead_node_is_replaced_and_becomes_active_when_it_returns() {
-    let spec = ClusterSpec { nodes: 4, shards: 4, replace_after_ms: Some(5_000), ..ClusterSpec::default() };
+    let spec = ClusterSpec { nodes: 4, shards: 4, replace_after_ms: Some(2_000), ..ClusterSpec::default() };
     let mut cluster = filled(spec);
     cluster.kill(1);
     let map = cluster.settle(|map| is_empty(map, 1));
