@@ -1,4 +1,4 @@
-//! The two files in which a store keeps its cluster map (FORMAT.md §5).
+//! The two files in which a store keeps its cluster map (FORMAT.md §4.3).
 //!
 //! A store must never go back to a map older than one that it has acted on. It therefore writes both copies before it
 //! acts, one after the other, and loads the newer valid one. The files are preallocated and overwritten in place, so a

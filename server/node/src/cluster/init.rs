@@ -196,9 +196,12 @@ mod tests {
     #[test]
     fn founder_waits_briefly_for_the_replicas_and_seeds_by_default() {
         let default = InitOptions::default();
-        for (count, seeds, waited, expected) in
-            [(3, 1, Duration::ZERO, true), (2, 1, Duration::ZERO, false), (3, 4, Duration::ZERO, false), (1, 4, GRACE_PERIOD, true)]
-        {
+        for (count, seeds, waited, expected) in [
+            (3, 1, Duration::ZERO, true),
+            (2, 1, Duration::ZERO, false),
+            (3, 4, Duration::ZERO, false),
+            (1, 4, GRACE_PERIOD, true),
+        ] {
             assert_eq!(is_complete(&nodes(count), &default, seeds, waited), Ok(expected), "{count} of {seeds}");
         }
     }

@@ -159,7 +159,8 @@ pub(super) fn describe(probes: &[Probe]) -> String {
 
 /// Describes the mistake if a node advertises a loopback address although one of its seeds is on another machine.
 pub(super) fn loopback_mistake(probes: &[Probe], advertised: &Address) -> Option<String> {
-    let has_loopback_ip = |seed| probes.iter().any(|probe| probe.seed == *seed && probe.address().is_loopback());
+    let has_loopback_ip =
+        |seed: &Address| probes.iter().any(|probe| probe.seed == *seed && probe.address().is_loopback());
     let remote = probes.iter().find(|probe| probe.ip.is_some() && !has_loopback_ip(&probe.seed))?;
     advertised.is_loopback().then(|| {
         format!(

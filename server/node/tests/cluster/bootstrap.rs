@@ -15,7 +15,10 @@ fn waiting(spec: ClusterSpec) -> Cluster {
 fn init_founds_a_cluster_of_all_waiting_nodes_and_only_once() {
     let cluster = waiting(ClusterSpec { stores: 3, ..ClusterSpec::default() });
     assert!(matches!(cluster.admin(Command::Plan(Vec::new())), Err(AdminError::NoCluster(_))));
-    for invalid in [InitOptions { shards: Some(4096), ..Default::default() }, InitOptions { replicas: Some(0), ..Default::default() }] {
+    for invalid in [
+        InitOptions { shards: Some(4096), ..Default::default() },
+        InitOptions { replicas: Some(0), ..Default::default() },
+    ] {
         refusal(cluster.admin(Command::Init(InitOptions { nodes: Some(3), ..invalid })));
     }
     let init = |node, id| call(&[cluster.address(node).into()], id, Command::Init(InitOptions::default()));

@@ -128,7 +128,8 @@ fn data_is_served_and_nodes_restart_without_a_meta_quorum() {
     let down = &voters[..2];
     (1..=4).filter(|node| !down.contains(node)).for_each(|node| cluster.boot(node));
     let (client, keyspace) = (cluster.client(), map.keyspaces[0].id);
-    let is_up = |key: &String| map.shard_of(keyspace, key.as_bytes()).unwrap().stores().all(|s| !down.contains(&s.node.0));
+    let is_up =
+        |key: &String| map.shard_of(keyspace, key.as_bytes()).unwrap().stores().all(|s| !down.contains(&s.node.0));
     let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).filter(is_up).collect();
     assert!(keys.len() > 20, "{keys:?}");
     for key in keys {
