@@ -10,12 +10,14 @@ use super::segment::batch::{self, Batch, Decoded, FLAG_FIRST, FLAG_HEADER};
 use super::segment::parse_sequence;
 use super::segment::sector::Seed;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{ReplicaId, ShardId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The durable Raft state of one shard: its hard state and the term of each log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableLog {
+    /// The replica that owns the log.
+    pub replica: ReplicaId,
     /// The term and vote.
     pub hard: HardState,
     /// `(index, term)` of the last compacted entry. The log starts at the next index.
@@ -24,9 +26,9 @@ pub struct DurableLog {
 }
 
 impl DurableLog {
-    /// Creates a log whose entries after `compacted` have the given `terms`.
+    /// Creates a log of an initial replica whose entries after `compacted` have the given `terms`.
     pub fn new(hard: HardState, compacted: (u64, u64), terms: impl IntoIterator<Item = u64>) -> DurableLog {
-        DurableLog { hard, compacted, terms: terms.into_iter().collect() }
+        DurableLog { replica: ReplicaId::INITIAL, hard, compacted, terms: terms.into_iter().collect() }
     }
 
     /// Returns the index of the last entry, or the compacted index if the log is empty.
@@ -153,6 +155,9 @@ impl DurableModel {
             }
             DiskRecord::Shard { state, kept_index } => {
                 let durable = self.shards.entry(state.shard).or_default();
+                if durable.replica != state.replica {
+                    *durable = DurableLog { replica: state.replica, ..DurableLog::default() };
+                }
                 durable.hard = state.hard;
                 durable.truncate_after(kept_index);
                 durable.compact_to((state.compacted_index, state.compacted_term));

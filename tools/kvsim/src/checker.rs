@@ -1,20 +1,24 @@
 //! Invariant checkers that observe the simulated cluster from outside the stores.
 //!
-//! The checkers have three inputs: each replica's state after every Raft step, the WAL writes that each disk has made
-//! durable, and the messages that each store sends to its peers. Property names such as Election Safety come from
-//! figure 3 of the Raft paper.
+//! The checkers have four inputs: each replica's state after every Raft step, the WAL writes that each disk has made
+//! durable, the messages that each store sends to its peers, and the maps that each store uses. Property names such as
+//! Election Safety come from figure 3 of the Raft paper.
 //!
 //! The checks are incremental. Their cost is proportional to the change, so a step that changes nothing costs one
 //! comparison.
 
 mod applied;
 mod bounds;
+mod configs;
 mod digests;
 mod durability;
 mod group;
+mod lifecycle;
 pub mod lost_writes;
+mod maps;
 mod persist_before_send;
 mod replica_view;
+pub mod settled;
 mod step;
 mod store_status;
 
@@ -26,25 +30,30 @@ use crate::world::executor::Executor;
 use applied::AppliedLog;
 use bytes::Bytes;
 use digests::Digests;
-use durability::{DiskState, DiskStates};
+use durability::DiskStates;
 use group::RaftGroup;
-use replica_view::ReplicaView;
+use maps::MapHistory;
 use ringkv_core::raft::{Raft, Role};
 use ringkv_session::QueueDepths;
 use ringkv_shard::config::{StoreConfig, StoreLimits};
 use ringkv_shard::digest::Digest;
 use ringkv_shard::handle::StoreView;
 use ringkv_shard::observer::StoreObserver;
-use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::entry::{Entry, EntryKind};
+use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// One process lifetime of a store: the store's ID and the number of earlier starts.
 pub type StoreRun = (StoreId, u32);
+/// One process lifetime of a replica.
+type ReplicaRun = (MemberId, u32);
 
 #[derive(Default)]
 struct State {
@@ -52,7 +61,12 @@ struct State {
     applied: BTreeMap<ShardId, AppliedLog>,
     /// The last index that each replica has applied in its current process lifetime.
     applied_index: BTreeMap<(StoreId, ShardId), u64>,
+    /// The replica of each shard that each store has opened last.
+    hosted: BTreeMap<(StoreId, ShardId), ReplicaId>,
+    deleted: BTreeSet<(ShardId, MemberId)>,
+    maps: MapHistory,
     disk_states: DiskStates,
+    counters: BTreeMap<&'static str, u64>,
     digests: Digests,
     violations: Vec<String>,
 }
@@ -63,15 +77,75 @@ pub struct Checker {
     events: Rc<Events>,
     state: RefCell<State>,
     on_elected: RefCell<Option<ElectionCallback>>,
+    config_watchers: RefCell<Vec<ConfigWatcher>>,
+    /// Substrings of the violations that are discarded.
+    ignored: &'static [&'static str],
 }
+
+/// Callback that receives a leader and each configuration that it proposes, until the callback returns true. It runs
+/// inside the leader's event loop.
+pub type ConfigWatcher = Box<dyn Fn(StoreId, &Configuration) -> bool>;
 
 /// Callback that receives the new leader and its shard after each election.
 pub type ElectionCallback = Rc<dyn Fn(StoreId, ShardId)>;
 
 impl Checker {
-    /// Creates a checker that records every change of role or term in `events`.
-    pub fn new(exec: Executor, events: Rc<Events>) -> Checker {
-        Checker { exec, events, state: RefCell::default(), on_elected: RefCell::default() }
+    /// Creates a checker that records every change of role or term in `events`. `map` is the first map of the
+    /// cluster. Violations that contain one of the `ignored` strings are discarded.
+    pub fn new(exec: Executor, events: Rc<Events>, map: &ClusterMap, ignored: &'static [&'static str]) -> Checker {
+        let (on_elected, config_watchers) = Default::default();
+        let checker = Checker { exec, events, state: RefCell::default(), on_elected, config_watchers, ignored };
+        checker.state.borrow_mut().maps.record(StoreId::default(), map);
+        checker
+    }
+
+    /// Adds a watcher of the proposed configurations.
+    pub fn watch_configs(&self, watcher: ConfigWatcher) {
+        self.config_watchers.borrow_mut().push(watcher);
+    }
+
+    /// Returns the newest committed map.
+    pub fn newest_map(&self) -> Arc<ClusterMap> {
+        self.state.borrow().maps.all().next_back().cloned().expect("the history starts with the first map")
+    }
+
+    /// Returns all committed maps, oldest first.
+    pub fn maps(&self) -> Vec<Arc<ClusterMap>> {
+        self.state.borrow().maps.all().cloned().collect()
+    }
+
+    /// Returns the store that won the latest election of `shard`.
+    pub fn last_leader(&self, shard: ShardId) -> Option<StoreId> {
+        self.state.borrow().groups.get(&shard)?.leaders.values().next_back().map(|run| run.0.store)
+    }
+
+    /// Returns the last committed configuration of `shard`.
+    pub fn committed_config(&self, shard: ShardId) -> Option<Configuration> {
+        self.state.borrow().groups.get(&shard)?.configs.committed().cloned()
+    }
+
+    /// Returns the replicas in the WAL of one directory of `store`, or `None` if that WAL was corrupted.
+    pub fn durable_replicas(&self, store: StoreId, reset_epoch: u64) -> Option<Vec<(ShardId, ReplicaId)>> {
+        let mut state = self.state.borrow_mut();
+        let dir = state.disk_states.dir(store, reset_epoch);
+        (!dir.corrupt).then(|| dir.replicas().collect())
+    }
+
+    /// Records that the process of `store` was killed, for the coverage probes.
+    pub fn on_crash(&self, store: StoreId) {
+        let mut state = self.state.borrow_mut();
+        let replicas = state.groups.values().flat_map(|group| group.replicas.values());
+        if replicas.filter(|replica| replica.run.0.store == store).any(|replica| replica.state.is_joint) {
+            state.count("crashes_in_joint_config");
+        }
+    }
+
+    /// Returns the counts of the membership events that the checker has seen.
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        let state = self.state.borrow();
+        let mut counters = state.counters.clone();
+        state.maps.count_changes(&mut counters);
+        counters
     }
 
     /// Sets the callback that is invoked for every newly elected leader, replacing any previous one.
@@ -81,6 +155,9 @@ impl Checker {
 
     /// Records a violation, prefixed with the current virtual time.
     pub fn report_violation(&self, message: String) {
+        if self.ignored.iter().any(|ignored| message.contains(ignored)) {
+            return;
+        }
         let ms = self.exec.now_ns() / 1_000_000;
         self.state.borrow_mut().violations.push(format!("at {ms} ms: {message}"));
     }
@@ -113,24 +190,29 @@ impl Checker {
     /// for this process lifetime.
     pub fn on_store_start(self: &Rc<Checker>, run: StoreRun, config: &StoreConfig) -> Rc<dyn StoreObserver> {
         let mut state = self.state.borrow_mut();
-        state.disk_states.entry(run.0).or_insert_with(|| DiskState::new(config.wal_identity())).on_store_start();
+        state.disk_states.on_store_start(run.0, config.wal_identity());
         state.applied_index.retain(|(store, _), _| *store != run.0);
         Rc::new(CheckerHook { checker: self.clone(), run })
     }
 
-    /// Records that the disk has made a write to one of the store's WAL files durable.
-    pub fn on_wal_synced(&self, store: StoreId, file: &str, offset: u64, bytes: &[u8]) {
-        if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
-            disk_state.on_synced(file, offset, bytes);
+    /// Records that the disk has made a write to a WAL file durable. `reset_epoch` identifies the store's directory.
+    pub fn on_wal_synced(&self, (store, reset_epoch): (StoreId, u64), file: &str, offset: u64, bytes: &[u8]) {
+        self.state.borrow_mut().disk_states.dir(store, reset_epoch).on_synced(file, offset, bytes);
+    }
+
+    /// Exempts one directory of a store from the durability checks, because its WAL or manifest was silently corrupted.
+    /// `None` exempts all present and future directories. The checks for incorrect data still apply.
+    pub fn mark_wal_corrupt(&self, store: StoreId, reset_epoch: Option<u64>) {
+        let disk_states = &mut self.state.borrow_mut().disk_states;
+        match reset_epoch {
+            Some(reset_epoch) => disk_states.dir(store, reset_epoch).corrupt = true,
+            None => disk_states.mark_unreliable(store),
         }
     }
 
-    /// Exempts a store from the durability checks because its WAL or manifest was silently corrupted or wiped. The
-    /// checks for incorrect data still apply.
-    pub fn mark_wal_corrupt(&self, store: StoreId) {
-        if let Some(disk_state) = self.state.borrow_mut().disk_states.get_mut(&store) {
-            disk_state.corrupt = true;
-        }
+    /// Allows a store whose map files were damaged to use an older map, as long as it opens no replica.
+    pub fn mark_map_corrupt(&self, store: StoreId) {
+        self.state.borrow_mut().maps.damaged.insert(store);
     }
 
     /// Checks that the votes and acknowledgements in `frames` are durable on the sender's disk. `frames` must consist
@@ -142,7 +224,8 @@ impl Checker {
         }
         let state = self.state.borrow();
         let check = |message: &PeerMessage| {
-            let (disk_state, group) = (state.disk_states.get(&from)?, state.groups.get(&message.shard)?);
+            let sender = MemberId { store: from, replica: message.from };
+            let (disk_state, group) = (state.disk_states.of(sender)?, state.groups.get(&message.shard)?);
             persist_before_send::check_persisted(from, to, message, disk_state, group)
         };
         let violations: Vec<String> = promises.iter().filter_map(check).collect();
@@ -150,15 +233,19 @@ impl Checker {
         self.report_violations(violations);
     }
 
-    /// Compares a replica's state digest with the first digest seen for the same shard and index.
-    pub fn on_digest(&self, store: StoreId, shard: ShardId, digest: Digest) {
-        let found = self.state.borrow_mut().digests.check(store, shard, digest);
+    /// Compares a replica's state digest with the first digest seen for the same shard and index. `map` is the store's
+    /// map at the start of the digest.
+    pub fn on_digest(&self, store: StoreId, shard: ShardId, map: &ClusterMap, digest: Digest) {
+        let dropped = map.next_keyspace.0 as usize - 1 - map.keyspaces.len();
+        let found = self.state.borrow_mut().digests.check(store, shard, dropped, digest);
         found.into_iter().for_each(|message| self.report_violation(message));
     }
 
     /// Checks the queue bounds of a client session between two polls. `pending` is the number of calls that callers are
-    /// waiting for, and `stores` is the number of stores in the cluster.
-    pub fn check_session(&self, depths: &QueueDepths, pending: usize, stores: usize) {
+    /// waiting for.
+    pub fn check_session(&self, depths: &QueueDepths, pending: usize) {
+        let stores = |map: &Arc<ClusterMap>| map.nodes.iter().map(|node| usize::from(node.stores)).sum();
+        let stores = self.state.borrow().maps.all().map(stores).max().unwrap_or(0);
         self.report_violations(bounds::check_session_bounds(depths, pending, stores));
     }
 
@@ -180,19 +267,8 @@ impl State {
         (self.groups.entry(shard).or_insert_with(|| RaftGroup::new(shard)), &mut self.disk_states)
     }
 
-    fn on_open(&mut self, run: StoreRun, shard: ShardId, view: &dyn ReplicaView) -> Vec<String> {
-        let (group, disk_states) = self.group(shard);
-        let mut violations = Vec::new();
-        if let Some(disk_state) = disk_states.get_mut(&run.0) {
-            let found = disk_state.on_open(shard, view, |index| group.committed_term(index));
-            violations.extend(
-                found.into_iter().map(|message| format!("Durability after restart: {} {shard}: {message}", run.0)),
-            );
-        }
-        violations.extend(group.on_open(run, view, disk_states));
-        let applied = view.summary().commit;
-        self.applied_index.insert((run.0, shard), applied);
-        violations
+    fn count(&mut self, name: &'static str) {
+        *self.counters.entry(name).or_default() += 1;
     }
 
     fn on_apply(&mut self, store: StoreId, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
@@ -203,6 +279,12 @@ impl State {
         *reached = index;
         let mut violations = self.applied.entry(shard).or_default().on_apply(entry, results);
         violations.extend(duplicate);
+        if entry.kind == EntryKind::Map {
+            match ClusterMap::decode(entry.body.clone()) {
+                Ok(map) => violations.extend(self.maps.record(store, &map)),
+                Err(error) => violations.push(format!("{store} applied an invalid map at index {index}: {error}")),
+            }
+        }
         violations
     }
 }
@@ -213,23 +295,34 @@ struct CheckerHook {
     run: StoreRun,
 }
 
+impl CheckerHook {
+    fn member(&self, replica: ReplicaId) -> MemberId {
+        MemberId { store: self.run.0, replica }
+    }
+}
+
 impl StoreObserver for CheckerHook {
     fn on_open(&self, raft: &Raft) {
-        let found = self.checker.state.borrow_mut().on_open(self.run, raft.shard(), raft);
+        let found = self.checker.state.borrow_mut().on_open((raft.id(), self.run.1), raft.shard(), raft);
         self.checker.report_violations(found);
     }
 
     fn on_step(&self, raft: &Raft) {
-        let (violations, role_change) = {
+        let (violations, role_change, proposed) = {
             let mut state = self.checker.state.borrow_mut();
-            let (group, disk_states) = state.group(raft.shard());
-            (group.on_step(self.run, raft, disk_states), group.role_change.take())
+            let violations = state.on_step((raft.id(), self.run.1), raft.shard(), raft);
+            let (group, _) = state.group(raft.shard());
+            (violations, group.role_change.take(), group.configs.proposed.take())
         };
         if let Some((role, term)) = role_change {
             self.checker.events.role_changed(self.run.0, raft.shard(), role, term);
             if let (Role::Leader, Some(elected)) = (role, &*self.checker.on_elected.borrow()) {
                 elected(self.run.0, raft.shard());
             }
+        }
+        if let Some(config) = proposed {
+            tracing::info!(target: "kvsim", "{} {} proposes {config:?}", raft.id(), raft.shard());
+            self.checker.config_watchers.borrow_mut().retain(|watcher| !watcher(self.run.0, &config));
         }
         self.checker.report_violations(violations);
     }
@@ -241,8 +334,21 @@ impl StoreObserver for CheckerHook {
     }
 
     fn on_flush(&self, shard: ShardId, index: u64) {
-        if let Some(disk_state) = self.checker.state.borrow_mut().disk_states.get_mut(&self.run.0) {
-            disk_state.on_flush(shard, index);
+        let mut state = self.checker.state.borrow_mut();
+        let Some(&replica) = state.hosted.get(&(self.run.0, shard)) else { return };
+        if let Some(disk_state) = state.disk_states.of_mut(self.member(replica)) {
+            disk_state.on_flush(shard, replica, index);
         }
+    }
+
+    fn on_map(&self, map: &ClusterMap) {
+        let found = self.checker.state.borrow_mut().maps.on_map(self.run.0, map);
+        self.checker.report_violations(found);
+    }
+
+    fn on_delete(&self, shard: ShardId, replica: ReplicaId) {
+        self.checker.events.replica_deleted(self.run.0, shard);
+        let found = self.checker.state.borrow_mut().on_delete(shard, self.member(replica));
+        self.checker.report_violations(found.into_iter().collect());
     }
 }

@@ -37,6 +37,9 @@ pub struct SimArgs {
     /// not.
     #[arg(long)]
     beyond_fault_model: bool,
+    /// Never change the set of nodes, the replica counts or the keyspaces.
+    #[arg(long)]
+    fixed_membership: bool,
     /// Use very small memtables and WAL segments, to cause thousands of flushes, compactions and (with many shards)
     /// snapshot transfers.
     #[arg(long)]
@@ -62,6 +65,7 @@ impl SimArgs {
             ops_per_s: self.ops,
             no_faults: self.no_faults,
             beyond_fault_model: self.beyond_fault_model,
+            fixed_membership: self.fixed_membership,
             tiny_limits: self.tiny_limits,
             faults: self.faults.clone(),
             skip_faults: self.skip_faults.clone(),

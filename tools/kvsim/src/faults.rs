@@ -3,14 +3,20 @@
 //! Each fault runs as its own task, which applies the fault, waits, and undoes it if it is temporary. Faults may
 //! overlap. Each has a sequential ID and its own RNG stream, so skipping one leaves the kinds and times of the others
 //! unchanged.
+//!
+//! Some membership faults are procedures of a simulated operator, who sends real admin requests. The end of the workload
+//! does not cancel them: they must complete while the cluster recovers.
 
 mod address;
 mod clock;
 mod disk;
 pub mod id_set;
 pub mod kind;
+mod membership;
 mod net;
 mod node;
+mod operator;
+mod schema;
 mod silent;
 
 use crate::plan::FaultKind;
@@ -18,18 +24,21 @@ use crate::report::events::Event;
 use crate::workload::processes::Clients;
 use crate::world::cluster::{Cluster, Node};
 use crate::world::executor::TaskGroup;
-use crate::world::net::Machine;
+use crate::world::net::{Machine, Transport};
 use crate::world::rng::{SimRng, Stream};
+use operator::Operator;
 use std::cell::RefCell;
 use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
+/// The average interval between two membership faults.
+const MEMBERSHIP_GAP_NS: u64 = 5_000 * MS;
 
 /// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InjectedFault {
-    /// The fault's position in the seed's sequence of faults, counting skipped ones. An address fault that
-    /// accompanies another fault has the same ID.
+    /// The fault's position in the seed's sequence of faults, counting skipped ones. An address or membership
+    /// fault that accompanies another fault has the same ID.
     pub id: u32,
     /// The kind of fault.
     pub kind: FaultKind,
@@ -43,6 +52,7 @@ pub struct FaultInjector {
     clients: Rc<Clients>,
     /// The tasks of the active faults.
     group: TaskGroup,
+    operator: Operator,
     injected: RefCell<Vec<InjectedFault>>,
 }
 
@@ -58,7 +68,7 @@ impl FaultInjector {
     /// Creates an injector that targets `cluster` and `clients`.
     pub fn new(cluster: Rc<Cluster>, clients: Rc<Clients>) -> Rc<FaultInjector> {
         let group = cluster.exec.new_group();
-        Rc::new(FaultInjector { cluster, clients, group, injected: RefCell::default() })
+        Rc::new(FaultInjector { operator: Operator::new(&cluster), cluster, clients, group, injected: RefCell::default() })
     }
 
     /// Injects faults, which may overlap, until the virtual time `until_ns`.
@@ -82,6 +92,10 @@ impl FaultInjector {
             let rng = SimRng::new(plan.seed, Stream::AddressFault, u64::from(id));
             if plan.address_faults && rng.ratio(1, 6) {
                 self.start(id, *rng.pick(&FaultKind::ADDRESS), rng, until_ns);
+            }
+            let rng = SimRng::new(plan.seed, Stream::MembershipFault, u64::from(id));
+            if !plan.membership_faults.is_empty() && rng.ratio(plan.fault_gap_ns.1 / 2, MEMBERSHIP_GAP_NS) {
+                self.start(id, *rng.pick(&plan.membership_faults), rng, until_ns);
             }
         }
     }
@@ -115,6 +129,8 @@ impl FaultInjector {
         }
         for (n, node) in cluster.nodes.iter().enumerate() {
             cluster.update_record(n);
+            cluster.set_blocked(n, Transport::Tcp, false);
+            cluster.set_blocked(n, Transport::Udp, false);
             cluster.set_lookup_failure(n, None);
             node.disk().heal();
             node.latency.set_slow((0, 0));
@@ -130,20 +146,20 @@ impl FaultInjector {
 }
 
 impl Fault {
-    async fn inject(&self) {
+    async fn inject(self) {
         use FaultKind::*;
         match self.kind {
             KillProcess | PowerLoss | Blackout | KillAll | KillAtStep | CrashInRecovery | Shutdown | Pause
-            | ClientKill | Wipe => self.inject_node_fault().await,
+            | ClientKill | CrashInMove => self.inject_node_fault().await,
             ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault(),
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
-            | OldMessages | BadLink | CorruptLink => self.inject_net_fault().await,
+            | OldMessages | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,
             SwapAddresses => self.swap_addresses().await,
+            ChangeAddress => self.change_addresses().await,
             FailedLookup => self.fail_lookups().await,
             SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.inject_disk_fault().await,
-            CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead => {
-                self.inject_silent_fault()
-            }
+            CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
+            Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => self.start_procedure(),
         }
     }
 
@@ -155,9 +171,14 @@ impl Fault {
         &self.injector.cluster.nodes
     }
 
-    /// Returns the index of a random node.
+    /// Returns the indexes of the nodes that are neither spare nor destroyed.
+    fn enabled_nodes(&self) -> Vec<usize> {
+        (0..self.nodes().len()).filter(|&n| self.nodes()[n].enabled.get()).collect()
+    }
+
+    /// Returns the index of a random enabled node.
     fn random_node(&self) -> usize {
-        self.rng.below(self.nodes().len() as u64) as usize
+        *self.rng.pick(&self.enabled_nodes())
     }
 
     /// Sleeps for a random time in the given range, or until the fault phase ends if that is sooner.

@@ -32,6 +32,12 @@ pub struct Options {
     pub clients: Option<usize>,
     /// Disables all faults.
     pub no_faults: bool,
+    /// Disables the membership faults that most seeds add to the others.
+    pub fixed_membership: bool,
+    /// Omits the meta group, so that the first map never changes. This suits tests of a single shard's mechanisms.
+    pub static_map: bool,
+    /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
+    pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
     /// not.
     pub beyond_fault_model: bool,
@@ -53,8 +59,10 @@ pub struct Options {
 pub struct Plan {
     /// The seed from which all RNG streams are derived.
     pub seed: u64,
-    /// Number of nodes.
+    /// Number of founding nodes.
     pub nodes: usize,
+    /// Number of further machines, which can join the cluster.
+    pub spares: usize,
     /// Number of stores per node.
     pub stores: usize,
     /// Base-2 logarithm of the number of shards.
@@ -70,6 +78,17 @@ pub struct Plan {
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
     /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
     pub address_faults: bool,
+    /// The kinds of membership faults, one of which accompanies another fault about every 5 s. Every fourth seed has
+    /// none, nor has a run whose options list the kinds. Like address faults, they have their own RNG streams.
+    pub membership_faults: Vec<FaultKind>,
+    /// The time after which the cluster replaces a node that is down, in milliseconds.
+    pub replace_after_ms: u64,
+    /// The rate limit of replica moves. `None` means the default.
+    pub move_bytes_per_s: Option<u64>,
+    /// Whether the cluster has no meta group.
+    pub static_map: bool,
+    /// Substrings of violations to discard.
+    pub ignored_violations: &'static [&'static str],
     /// IDs of faults to skip.
     pub skip_faults: IdSet,
     /// Whether faults outside the fault model are enabled. If so, lease reads and the recovery checks are disabled.
@@ -96,9 +115,10 @@ impl Plan {
             options.beyond_fault_model || options.faults.iter().flatten().any(|kind| kind.is_beyond_fault_model());
         let workload =
             Workload { no_lease: beyond_fault_model, ..Workload::new(&SimRng::new(seed, Stream::Plan, 2), options) };
-        Plan {
+        let mut plan = Plan {
             seed,
             nodes,
+            spares: 0,
             stores: *rng.pick(&[1, 1, 2]),
             shard_bits,
             replicas,
@@ -106,6 +126,11 @@ impl Plan {
             workload,
             faults: choose_faults(options, &rng),
             address_faults: seed % 4 == 3 && options.faults.is_none(),
+            membership_faults: Vec::new(),
+            replace_after_ms: 60_000,
+            move_bytes_per_s: None,
+            static_map: options.static_map,
+            ignored_violations: options.ignored_violations,
             skip_faults: options.skip_faults.clone(),
             beyond_fault_model,
             fault_gap_ns: (200 * MS, 1_000 * MS * *rng.pick(&[2, 4, 8])),
@@ -115,7 +140,30 @@ impl Plan {
                 options.tiny_limits,
             ),
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
+        };
+        plan.choose_membership(options);
+        plan
+    }
+
+    fn choose_membership(&mut self, options: &Options) {
+        let rng = SimRng::new(self.seed, Stream::Plan, 4);
+        let is_fixed = options.fixed_membership || options.static_map || options.no_faults || options.faults.is_some();
+        let share = *rng.pick(&[4, 7, 10]);
+        let kinds = FaultKind::value_variants().iter().filter(|kind| kind.is_membership() && rng.ratio(share, 10));
+        let kinds = kinds.copied().collect();
+        if !is_fixed && !self.seed.is_multiple_of(4) && self.nodes >= 3 {
+            self.membership_faults = kinds;
         }
+        if self.is_elastic() {
+            self.spares = if self.nodes < 5 { 2 } else { 1 };
+            self.replace_after_ms = *rng.pick(&[1_000, 3_000, 10_000]);
+            self.move_bytes_per_s = *rng.pick(&[None, None, Some(1 << 20)]);
+        }
+    }
+
+    /// Returns whether the run has membership faults.
+    pub fn is_elastic(&self) -> bool {
+        !self.membership_faults.is_empty() || self.faults.iter().any(|kind| kind.is_membership())
     }
 }
 
@@ -126,7 +174,7 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
     let allowed = FaultKind::value_variants()
         .iter()
         .copied()
-        .filter(|kind| !FaultKind::ADDRESS.contains(kind))
+        .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership())
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let selected = allowed.filter(|_| rng.ratio(share, 10)).collect();
     if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
@@ -179,7 +227,8 @@ mod tests {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
         for kind in FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model()) {
             let is_address = FaultKind::ADDRESS.contains(kind);
-            let n = plans.iter().filter(|p| p.faults.contains(kind) || (is_address && p.address_faults)).count();
+            let is_listed = |p: &Plan| p.faults.contains(kind) || p.membership_faults.contains(kind);
+            let n = plans.iter().filter(|p| is_listed(p) || (is_address && p.address_faults)).count();
             assert!((20..180).contains(&n), "{kind:?}: {n} of 200");
         }
         assert!(plans.iter().any(|p| p.workload.hot_key) && plans.iter().any(|p| p.workload.keys >= 1_000));

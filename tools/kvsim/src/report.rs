@@ -36,6 +36,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.beyond_fault_model {
         line.push_str(" --beyond-fault-model");
     }
+    if options.fixed_membership {
+        line.push_str(" --fixed-membership");
+    }
     if options.tiny_limits {
         line.push_str(" --tiny-limits");
     }
@@ -129,15 +132,15 @@ fn involved_nodes_and_keys<'h>(
     let keys: BTreeSet<&str> = history.iter().map(|op| op.key.as_str()).filter(|key| words.contains(key)).collect();
     let mut nodes: BTreeSet<usize> = first.iter().flat_map(|message| mentioned_nodes(message)).collect();
     if nodes.is_empty() {
-        let map = &cluster.map;
+        let map = cluster.map();
         let of_key = |key: &&str| map.shard_of(KEYSPACE, key.as_bytes()).map(|shard| shard.id);
         let named = map.shards.iter().map(|shard| shard.id).filter(|id| words.contains(id.to_string().as_str()));
         let shards: BTreeSet<ShardId> = keys.iter().filter_map(of_key).chain(named).collect();
-        let replicas = shards.iter().filter_map(|id| map.shard(*id)).flat_map(|shard| &shard.replicas);
+        let replicas = shards.iter().filter_map(|id| map.shard(*id)).flat_map(|shard| shard.stores());
         nodes = replicas.map(|store| store.node.0 as usize - 1).collect();
     }
     if nodes.is_empty() {
-        nodes = (0..cluster.plan.nodes).collect();
+        nodes = (0..cluster.map().next_node.0 as usize).collect();
     }
     (nodes, keys)
 }

@@ -2,6 +2,7 @@
 //!
 //! These modules replace every source of nondeterminism that a store or client would see in production.
 
+pub mod admin;
 pub mod clock;
 pub mod cluster;
 pub mod executor;

@@ -66,7 +66,8 @@ pub fn check_store_bounds(view: &StoreView, limits: &StoreLimits) -> Vec<String>
         ("requests in flight on one connection", in_flight_requests, limits.in_flight_requests + 1),
         ("bytes of unsent replies on one connection", unsent_bytes, UNREAD_BYTES_MAX),
         ("pending disk reads", disk_reads, DISK_READS_MAX),
-        ("WAL appends in flight", wal_batches, replicas * WAL_APPENDS_MAX),
+        // A store that has just deleted its last replica still has appends in flight.
+        ("WAL appends in flight", wal_batches, replicas.max(1) * WAL_APPENDS_MAX),
         // Per shard: one incoming transfer, and one outgoing transfer to each of up to four other replicas.
         ("snapshots in flight", snapshots, replicas * 5),
     ];
@@ -83,12 +84,14 @@ mod tests {
     use super::*;
     use ringkv_core::raft::Role;
     use ringkv_shard::handle::ShardView;
-    use ringkv_wire::ids::{Generation, ShardId, StoreId};
+    use ringkv_wire::ids::{ClusterId, Generation, ReplicaId, ShardId, StoreId};
+    use ringkv_wire::ring::topology::ClusterMap;
 
     fn view() -> StoreView {
         let shard = ShardView {
             shard: ShardId(1),
             generation: Generation(1),
+            replica: ReplicaId::INITIAL,
             role: Role::Follower,
             term: 1,
             leader: None,
@@ -100,7 +103,8 @@ mod tests {
             raft_bytes: 0,
         };
         let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());
-        StoreView { id, admitted: true, failed: false, memtable_bytes: 0, queues, shards: vec![shard] }
+        let map = ClusterMap::from_members(ClusterId::default(), &[], &[], &[]).into();
+        StoreView { id, map, awaiting_reset: false, failed: false, memtable_bytes: 0, queues, shards: vec![shard] }
     }
 
     #[test]

@@ -6,24 +6,71 @@
 use super::replica_view::ReplicaView;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::{DurableLog, DurableModel};
-use ringkv_wire::ids::{ShardId, StoreId};
-use std::collections::BTreeMap;
+use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The durable state of one store's disk, tracked across restarts.
+/// The durable state of one directory of a store, tracked across restarts.
 pub struct DiskState {
     model: DurableModel,
     /// The durable state at the end of the last process lifetime in which the store opened.
     before_restart: BTreeMap<ShardId, DurableLog>,
-    /// For each shard, the highest log index that the store has reported as flushed to tables.
-    flushed: BTreeMap<ShardId, u64>,
+    /// For each replica, the highest log index that the store has reported as flushed to tables.
+    flushed: BTreeMap<(ShardId, ReplicaId), u64>,
+    /// The last durable state of each deleted replica. Its votes and acknowledgements may still be in flight.
+    deleted: BTreeMap<(ShardId, ReplicaId), DurableLog>,
     /// Whether the store has opened in the current process lifetime.
     opened: bool,
-    /// Whether the WAL or manifest was silently corrupted or wiped. If so, the store may have lost durable state.
+    /// Whether the WAL or manifest was silently corrupted. If so, the store may have lost durable state.
     pub corrupt: bool,
 }
 
-/// The durable state of every store.
-pub type DiskStates = BTreeMap<StoreId, DiskState>;
+/// The durable state of every directory that any store has used. A wipe or a reset leaves the old state in place.
+#[derive(Default)]
+pub struct DiskStates {
+    /// Keyed by the store and the epoch of the reset that created the directory, or 0.
+    dirs: BTreeMap<(StoreId, u64), DiskState>,
+    wal_identities: BTreeMap<StoreId, [u8; 16]>,
+    /// The stores whose future directories may be corrupt too.
+    unreliable: BTreeSet<StoreId>,
+}
+
+impl DiskStates {
+    /// Registers the start of a store whose WAL has the identity `wal_identity`.
+    pub fn on_store_start(&mut self, store: StoreId, wal_identity: [u8; 16]) {
+        self.wal_identities.insert(store, wal_identity);
+        self.dir(store, 0);
+        self.dirs.range_mut((store, 0)..=(store, u64::MAX)).for_each(|(_, dir)| dir.on_store_start());
+    }
+
+    /// Returns the directory that `store` uses after the reset in `reset_epoch`.
+    pub fn dir(&mut self, store: StoreId, reset_epoch: u64) -> &mut DiskState {
+        self.dirs.entry((store, reset_epoch)).or_insert_with(|| DiskState {
+            corrupt: self.unreliable.contains(&store),
+            ..DiskState::new(self.wal_identities.get(&store).copied().unwrap_or_default())
+        })
+    }
+
+    /// Exempts all present and future directories of `store` from the durability checks.
+    pub fn mark_unreliable(&mut self, store: StoreId) {
+        self.unreliable.insert(store);
+        self.dirs.range_mut((store, 0)..=(store, u64::MAX)).for_each(|(_, dir)| dir.corrupt = true);
+    }
+
+    /// Returns the directory that holds `member`: the newest one that is not newer than the replica.
+    pub fn of(&self, member: MemberId) -> Option<&DiskState> {
+        self.dirs.range((member.store, 0)..=(member.store, member.replica.0)).next_back().map(|(_, dir)| dir)
+    }
+
+    /// Like [`DiskStates::of`], for changing the state.
+    pub fn of_mut(&mut self, member: MemberId) -> Option<&mut DiskState> {
+        self.dirs.range_mut((member.store, 0)..=(member.store, member.replica.0)).next_back().map(|(_, dir)| dir)
+    }
+
+    /// Returns whether `predicate` holds for the durable log of `member`. A corrupt disk satisfies every predicate.
+    pub fn has(&self, shard: ShardId, member: MemberId, predicate: impl Fn(&DurableLog) -> bool) -> bool {
+        self.of(member).is_some_and(|dir| dir.corrupt || dir.durable_state(shard, member.replica).is_some_and(predicate))
+    }
+}
 
 /// Copies a replica's term, vote, compacted index and entry terms.
 pub fn log_state(view: &dyn ReplicaView) -> DurableLog {
@@ -35,8 +82,8 @@ pub fn log_state(view: &dyn ReplicaView) -> DurableLog {
 impl DiskState {
     /// Creates the state of an empty disk for a store whose WAL has the identity `log_identity`.
     pub fn new(log_identity: [u8; 16]) -> DiskState {
-        let (model, before_restart, flushed) = (DurableModel::new(log_identity), BTreeMap::new(), BTreeMap::new());
-        DiskState { model, before_restart, flushed, opened: false, corrupt: false }
+        let (before_restart, flushed, deleted) = Default::default();
+        DiskState { model: DurableModel::new(log_identity), before_restart, flushed, deleted, opened: false, corrupt: false }
     }
 
     /// Records that a write to the WAL file `name` has become durable.
@@ -59,14 +106,27 @@ impl DiskState {
     }
 
     /// Records that the shard's tables durably hold all entries up to `index`.
-    pub fn on_flush(&mut self, shard: ShardId, index: u64) {
-        let flushed = self.flushed.entry(shard).or_default();
+    pub fn on_flush(&mut self, shard: ShardId, replica: ReplicaId, index: u64) {
+        let flushed = self.flushed.entry((shard, replica)).or_default();
         *flushed = index.max(*flushed);
     }
 
-    /// Returns the shard's current durable term, vote and log, or `None` if nothing is recorded for it.
-    pub fn durable_state(&self, shard: ShardId) -> Option<&DurableLog> {
-        self.model.shard(shard)
+    /// Saves the durable state of a replica that the store is about to delete.
+    pub fn on_delete(&mut self, shard: ShardId, replica: ReplicaId) {
+        if let Some(durable_log) = self.durable_state(shard, replica).cloned() {
+            self.deleted.insert((shard, replica), durable_log);
+        }
+    }
+
+    /// Returns the replicas that the WAL holds.
+    pub fn replicas(&self) -> impl Iterator<Item = (ShardId, ReplicaId)> {
+        self.model.shards().iter().map(|(shard, durable_log)| (*shard, durable_log.replica))
+    }
+
+    /// Returns a replica's durable term, vote and log, or `None` if nothing is recorded for it.
+    pub fn durable_state(&self, shard: ShardId, replica: ReplicaId) -> Option<&DurableLog> {
+        let current = self.model.shard(shard).filter(|durable_log| durable_log.replica == replica);
+        current.or_else(|| self.deleted.get(&(shard, replica)))
     }
 
     /// Checks a newly opened replica against the state that was durable before the restart.
@@ -76,16 +136,18 @@ impl DiskState {
     pub fn on_open(
         &mut self,
         shard: ShardId,
+        replica: ReplicaId,
         view: &dyn ReplicaView,
         committed: impl Fn(u64) -> Option<u64>,
     ) -> Vec<String> {
         self.opened = true;
-        let recovered = log_state(view);
+        let mut recovered = log_state(view);
+        recovered.replica = replica;
         let mut violations = Vec::new();
-        if let Some(before) = self.before_restart.get(&shard).filter(|_| !self.corrupt) {
+        if let Some(before) = self.before_restart.get(&shard).filter(|before| before.replica == replica && !self.corrupt) {
             violations.extend(find_lost_state(before, &recovered, committed));
         }
-        let (flushed, commit) = (self.flushed.get(&shard).copied().unwrap_or(0), view.summary().commit);
+        let (flushed, commit) = (self.flushed.get(&(shard, replica)).copied().unwrap_or(0), view.summary().commit);
         if commit < flushed && !self.corrupt {
             violations.push(format!("tables were flushed up to index {flushed}, but the commit index is {commit}"));
         }
@@ -157,7 +219,7 @@ mod tests {
         let before = state_with(3, (2, 1), &[1, 1, 3]);
         let by = |n| {
             let mut durable_log = before.clone();
-            durable_log.hard.vote = Some(ringkv_wire::ids::MemberId::initial(StoreId::new(n, 0)));
+            durable_log.hard.vote = Some(MemberId::initial(StoreId::new(n, 0)));
             durable_log
         };
         let (voted, other) = (by(2), by(1));

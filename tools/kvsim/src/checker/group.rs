@@ -3,12 +3,14 @@
 //! [`RaftGroup`] remembers the leader of each term, every entry that has appeared in any log, and the committed
 //! entries. Each replica's steps are checked against this global history.
 
-use super::StoreRun;
+use super::ReplicaRun;
+use super::configs::ConfigHistory;
 use super::durability::{DiskStates, log_state};
 use super::replica_view::{ReplicaSummary, ReplicaView, is_majority};
 use ringkv_core::raft::Role;
+use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, ShardId};
 use std::collections::BTreeMap;
 
 /// The properties of an entry that must be equal in every log that has the same index and term.
@@ -22,8 +24,8 @@ pub struct EntryFingerprint {
 
 /// A replica's state after its latest step.
 pub struct TrackedReplica {
-    /// The store lifetime that the state belongs to.
-    pub run: StoreRun,
+    /// The replica and the process lifetime that the state belongs to.
+    pub run: ReplicaRun,
     /// Role, term, vote and indexes.
     pub state: ReplicaSummary,
     /// The terms of the replica's log entries.
@@ -35,13 +37,15 @@ pub struct RaftGroup {
     /// The shard that the group replicates.
     pub shard: ShardId,
     /// The leader of each term.
-    pub leaders: BTreeMap<u64, StoreRun>,
+    pub leaders: BTreeMap<u64, ReplicaRun>,
     /// Every entry that has appeared in any log, keyed by index and term.
     pub entries: BTreeMap<(u64, u64), EntryFingerprint>,
     /// Element `i` describes committed index `i + 1`: the entry's term, and the term of the leader that committed it.
     pub committed: Vec<(u64, u64)>,
-    /// The replicas that have opened so far.
-    pub replicas: BTreeMap<StoreId, TrackedReplica>,
+    /// Every configuration that has appeared in any log.
+    pub configs: ConfigHistory,
+    /// The replicas that have opened and have not been deleted.
+    pub replicas: BTreeMap<MemberId, TrackedReplica>,
     /// The new role and term, if the latest step changed either. The caller takes the value after each step.
     pub role_change: Option<(Role, u64)>,
 }
@@ -49,8 +53,8 @@ pub struct RaftGroup {
 impl RaftGroup {
     /// Creates a group with an empty history.
     pub fn new(shard: ShardId) -> RaftGroup {
-        let (leaders, entries, committed, replicas) = Default::default();
-        RaftGroup { shard, leaders, entries, committed, replicas, role_change: None }
+        let (leaders, entries, committed, configs, replicas) = Default::default();
+        RaftGroup { shard, leaders, entries, committed, configs, replicas, role_change: None }
     }
 
     /// Returns the term of the entry at `index`, or `None` if that index is not committed.
@@ -59,7 +63,7 @@ impl RaftGroup {
     }
 
     /// Records `run` as the leader of `term` and checks Election Safety (Raft §5.2).
-    pub fn check_single_leader(&mut self, run: StoreRun, term: u64) -> Option<String> {
+    pub fn check_single_leader(&mut self, run: ReplicaRun, term: u64) -> Option<String> {
         let first = *self.leaders.entry(term).or_insert(run);
         let (a, b) = (first.0, run.0);
         (first != run).then(|| format!("Election Safety: {}: two leaders of term {term}: {a} and {b}", self.shard))
@@ -67,14 +71,18 @@ impl RaftGroup {
 
     /// Starts tracking a newly opened replica, and checks its whole log as if one step had appended it. The durability
     /// checker separately verifies that the log lacks nothing.
-    pub fn on_open(&mut self, run: StoreRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
+    pub fn on_open(&mut self, run: ReplicaRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
         let log = log_state(view);
         let compacted = log.compacted;
         let empty = DurableLog::new(log.hard, compacted, []);
         let state = ReplicaSummary { role: Role::Follower, commit: compacted.0, last: compacted, ..view.summary() };
         self.replicas.insert(run.0, TrackedReplica { run, state, log: empty });
         let mut violations: Vec<String> = self.check_compacted(compacted).into_iter().collect();
+        let has_entries = view.summary().last != compacted;
         violations.extend(self.on_step(run, view, disk_states));
+        // The step has checked the configuration of a log with entries.
+        let wrong_config = if has_entries { None } else { self.check_config(view) };
+        violations.extend(wrong_config.map(|message| format!("{} {}: {message}", run.0, self.shard)));
         violations
     }
 
@@ -89,17 +97,14 @@ impl RaftGroup {
     /// whose disk is corrupt, counts as having voted.
     pub fn check_votes_durable(
         &self,
-        leader: StoreId,
+        leader: MemberId,
         term: u64,
         view: &dyn ReplicaView,
         disk_states: &DiskStates,
     ) -> Option<String> {
-        let voted = |store: StoreId| {
-            let Some(disk_state) = disk_states.get(&store) else { return true };
-            let hard = disk_state.durable_state(self.shard).map(|durable_log| durable_log.hard).unwrap_or_default();
-            disk_state.corrupt
-                || hard.term > term
-                || (hard.term == term && hard.vote.is_some_and(|vote| vote.store == leader))
+        let won = HardState { term, vote: Some(leader) };
+        let voted = |voter: MemberId| {
+            disk_states.has(self.shard, voter, |log| log.hard.term > term || log.hard == won)
         };
         (!is_majority(view.config(), voted))
             .then(|| format!("Election Safety: {leader} leads term {term} without a majority's durable votes"))
@@ -137,19 +142,17 @@ impl RaftGroup {
                 "leader of term {term} committed entry {index} of term {entry:?} by counting replicas (Raft §5.4.2)"
             ));
         }
-        let has = |store: StoreId| {
-            let Some(disk_state) = disk_states.get(&store) else { return true };
-            let stored = disk_state.durable_state(self.shard);
-            disk_state.corrupt
-                || stored
-                    .is_some_and(|durable_log| durable_log.compacted.0 >= index || durable_log.term_at(index) == entry)
+        let has = |voter: MemberId| {
+            disk_states.has(self.shard, voter, |log| log.compacted.0 >= index || log.term_at(index) == entry)
         };
         if !is_majority(view.config(), has) {
             violations
                 .push(format!("entry {index} of term {entry:?} is committed but durable on less than a majority"));
         }
         for at in self.committed.len() as u64 + 1..=index {
-            self.committed.push((view.term_at(at).unwrap_or_default(), term));
+            let entry_term = view.term_at(at).unwrap_or_default();
+            self.committed.push((entry_term, term));
+            violations.extend(self.configs.on_commit((at, entry_term)));
         }
         // Leaders already elected in later terms must also have the newly committed entries.
         let later = self.replicas.values().filter(|r| r.state.role == Role::Leader && r.state.hard_state.0 > term);

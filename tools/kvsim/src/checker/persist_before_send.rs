@@ -67,7 +67,7 @@ pub fn check_persisted(
         return None;
     }
     let empty = DurableLog::default();
-    let durable_log = disk_state.durable_state(message.shard).unwrap_or(&empty);
+    let durable_log = disk_state.durable_state(message.shard, message.from).unwrap_or(&empty);
     let term = message.term;
     let HardState { term: durable, vote } = durable_log.hard;
     let (sender, receiver) =
@@ -83,7 +83,7 @@ pub fn check_persisted(
         PeerBody::Vote { last_index, last_term, .. }
             if durable == term
                 && !has_entry(durable_log, *last_index, Some(*last_term))
-                && !lost_election(me, term, durable_log, group) =>
+                && !lost_election(sender, term, durable_log, group) =>
         {
             format!("sent a vote request with last entry {last_index} of term {last_term}")
         }
@@ -113,8 +113,8 @@ fn has_entry(durable_log: &DurableLog, index: u64, term: Option<u64>) -> bool {
         || durable_log.term_at(index).is_some_and(|found| term.is_none_or(|term| term == found))
 }
 
-/// Returns whether another store won `term` and has already replicated entries of that term to `me`.
-fn lost_election(me: StoreId, term: u64, durable_log: &DurableLog, group: &RaftGroup) -> bool {
+/// Returns whether another replica won `term` and has already replicated entries of that term to `me`.
+fn lost_election(me: MemberId, term: u64, durable_log: &DurableLog, group: &RaftGroup) -> bool {
     durable_log.last_term() == term && group.leaders.get(&term).is_some_and(|leader| leader.0 != me)
 }
 

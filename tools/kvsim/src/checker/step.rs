@@ -3,7 +3,7 @@
 //! The replica's new state is compared with the checker's copy of its previous state, so the cost is proportional to
 //! the change.
 
-use super::StoreRun;
+use super::ReplicaRun;
 use super::durability::DiskStates;
 use super::group::{EntryFingerprint, RaftGroup};
 use super::replica_view::{ReplicaSummary, ReplicaView};
@@ -13,7 +13,7 @@ use ringkv_storage::wal::durable_model::DurableLog;
 
 impl RaftGroup {
     /// Checks the changes that a replica has made since its previous step, and returns any violations.
-    pub fn on_step(&mut self, run: StoreRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
+    pub fn on_step(&mut self, run: ReplicaRun, view: &dyn ReplicaView, disk_states: &DiskStates) -> Vec<String> {
         let Some(replica) = self.replicas.get_mut(&run.0).filter(|replica| replica.run == run) else {
             return vec![format!("{} took a step before it was opened", run.0)];
         };
@@ -29,6 +29,7 @@ impl RaftGroup {
         let mut violations: Vec<String> = check_monotonic(&old, &new).into_iter().collect();
         if new.last != old.last || new.compacted != old.compacted {
             violations.extend(self.check_log_change(&old, &new, &mut log, view));
+            violations.extend(self.check_config(view));
         }
         log.hard = HardState { term: new.hard_state.0, vote: new.hard_state.1 };
         if new.role == Role::Leader && (old.role != Role::Leader || old.hard_state.0 != new.hard_state.0) {
@@ -90,6 +91,9 @@ impl RaftGroup {
             }
             // After recovery of a long log, the oldest entries are no longer in memory.
             let Some(crc) = view.crc_at(index) else { continue };
+            if let Some(config) = view.config_at(index) {
+                self.configs.on_append((index, term), config);
+            }
             let is_author = new.role == Role::Leader && term == new.hard_state.0;
             violations.extend(self.check_log_matching((index, term), EntryFingerprint { prev_term, crc }, is_author));
         }

@@ -4,14 +4,16 @@ use super::group::RaftGroup;
 use super::{State, StoreRun};
 use ringkv_core::raft::Role;
 use ringkv_shard::handle::StoreView;
+use ringkv_wire::ids::MemberId;
 
 impl State {
     pub(super) fn check_store(&mut self, run: StoreRun, view: &StoreView) -> Vec<String> {
         let mut violations = Vec::new();
         for shard in &view.shards {
             if shard.role == Role::Leader {
+                let member = MemberId { store: run.0, replica: shard.replica };
                 let group = self.groups.entry(shard.shard).or_insert_with(|| RaftGroup::new(shard.shard));
-                violations.extend(group.check_single_leader(run, shard.term));
+                violations.extend(group.check_single_leader((member, run.1), shard.term));
             }
             let (applied, commit, last) = (shard.applied, shard.commit, shard.last_index);
             if applied > commit || commit > last {

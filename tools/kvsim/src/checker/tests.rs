@@ -1,8 +1,7 @@
 //! Unit tests of the checkers: valid histories pass, and each kind of invalid step is reported.
 
-use super::durability::DiskState;
 use super::replica_view::{ReplicaSummary, ReplicaView};
-use super::{RaftGroup, State, StoreRun, persist_before_send};
+use super::{RaftGroup, ReplicaRun, State, persist_before_send};
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
 use ringkv_storage::wal::durable_model::DurableLog;
@@ -29,13 +28,15 @@ struct FakeReplica {
     /// Term and checksum of each entry after the compacted index.
     log: Vec<(u64, u32)>,
     config: Configuration,
+    /// The index of the entry that holds `config`, or 0.
+    config_index: u64,
 }
 
 impl FakeReplica {
     fn new(role: Role, term: u64, vote: u32, commit: u64, log: &[(u64, u32)]) -> FakeReplica {
         let config = Configuration::from_voters(&[1, 2, 3].map(store).map(MemberId::initial));
         let vote = (vote != 0).then(|| MemberId::initial(store(vote)));
-        FakeReplica { role, hard_state: (term, vote), commit, compacted: (0, 0), log: log.to_vec(), config }
+        FakeReplica { role, hard_state: (term, vote), commit, compacted: (0, 0), log: log.to_vec(), config, config_index: 0 }
     }
 }
 
@@ -49,6 +50,7 @@ impl ReplicaView for FakeReplica {
             commit: self.commit,
             compacted: self.compacted,
             last,
+            is_joint: !self.config.outgoing.is_empty(),
         }
     }
     fn term_at(&self, index: u64) -> Option<u64> {
@@ -59,6 +61,9 @@ impl ReplicaView for FakeReplica {
     }
     fn crc_at(&self, index: u64) -> Option<u32> {
         self.log.get((index - self.compacted.0) as usize - 1).map(|entry| entry.1)
+    }
+    fn config_at(&self, index: u64) -> Option<Configuration> {
+        (index == self.config_index).then(|| self.config.clone())
     }
     fn config(&self) -> &Configuration {
         &self.config
@@ -73,7 +78,7 @@ impl Harness {
     fn new() -> Harness {
         let mut harness = Harness(State::default());
         for n in 1..=3 {
-            harness.0.disk_states.insert(store(n), DiskState::new([0; 16]));
+            harness.0.disk_states.on_store_start(store(n), [0; 16]);
             assert_eq!(harness.open(n, &FakeReplica::new(Role::Follower, 0, 0, 0, &[])), Vec::<String>::new());
         }
         let log = [(1, 11), (1, 12), (1, 13)];
@@ -95,23 +100,22 @@ impl Harness {
         harness
     }
 
-    fn store_run(n: u32) -> StoreRun {
-        (store(n), 0)
+    fn run(n: u32) -> ReplicaRun {
+        (MemberId::initial(store(n)), 0)
     }
 
     fn open(&mut self, n: u32, fake: &FakeReplica) -> Vec<String> {
-        self.0.on_open(Harness::store_run(n), SHARD, fake)
+        self.0.on_open(Harness::run(n), SHARD, fake)
     }
 
     fn step(&mut self, n: u32, fake: &FakeReplica) -> Vec<String> {
-        let (group, disk_states) = self.0.group(SHARD);
-        group.on_step(Harness::store_run(n), fake, disk_states)
+        self.0.on_step(Harness::run(n), SHARD, fake)
     }
 
     fn set_durable(&mut self, n: u32, (term, vote): (u64, u32), terms: &[u64]) {
         let hard = HardState { term, vote: (vote != 0).then(|| MemberId::initial(store(vote))) };
         let durable_log = DurableLog::new(hard, (0, 0), terms.iter().copied());
-        self.0.disk_states.get_mut(&store(n)).unwrap().set_recovered(SHARD, durable_log);
+        self.0.disk_states.dir(store(n), 0).set_recovered(SHARD, durable_log);
     }
 
     fn check_send(&self, n: u32, to: u32, term: u64, body: PeerBody) -> Option<String> {
@@ -123,7 +127,7 @@ impl Harness {
             term,
             body,
         };
-        let (disk_state, group) = (&self.0.disk_states[&store(n)], &self.0.groups[&SHARD]);
+        let (disk_state, group) = (self.0.disk_states.of(Harness::run(n).0).unwrap(), &self.0.groups[&SHARD]);
         persist_before_send::check_persisted(store(n), store(to), &message, disk_state, group)
     }
 }
@@ -199,8 +203,8 @@ fn durable_state_must_survive_a_restart() {
     ];
     let reopened = |fake: &FakeReplica, corrupt: bool| {
         let mut harness = Harness::new();
-        let disk_state = harness.0.disk_states.get_mut(&store(2)).unwrap();
-        disk_state.on_flush(SHARD, 2);
+        let disk_state = harness.0.disk_states.dir(store(2), 0);
+        disk_state.on_flush(SHARD, ReplicaId::INITIAL, 2);
         disk_state.corrupt = corrupt;
         disk_state.on_store_start();
         harness.open(2, fake)
@@ -340,4 +344,52 @@ fn committed_terms_are_indexed_from_one() {
     let mut group = RaftGroup::new(SHARD);
     group.committed = vec![(1, 1), (3, 3)];
     assert_eq!([0, 1, 2, 3].map(|index| group.committed_term(index)), [None, Some(1), Some(3), None]);
+}
+
+/// The log of [`Harness::new`], and a fourth entry.
+const FOUR_ENTRIES: [(u64, u32); 4] = [(1, 11), (1, 12), (1, 13), (1, 14)];
+
+/// Makes store 1 append and commit a configuration with `voters` and `outgoing` as entry 4.
+fn commit_config(harness: &mut Harness, voters: &[u32], outgoing: &[u32]) -> Vec<String> {
+    let members = |nodes: &[u32]| nodes.iter().map(|n| MemberId::initial(store(*n))).collect();
+    let config = Configuration { voters: members(voters), outgoing: members(outgoing), ..Configuration::default() };
+    (1..=2).for_each(|n| harness.set_durable(n, (1, 1), &[1; 4]));
+    harness.step(1, &FakeReplica { config, config_index: 4, ..FakeReplica::new(Role::Leader, 1, 1, 4, &FOUR_ENTRIES) })
+}
+
+#[test]
+fn voters_must_change_through_a_joint_configuration() {
+    assert_eq!(commit_config(&mut Harness::new(), &[1, 2], &[1, 2, 3]), Vec::<String>::new());
+    for (voters, outgoing) in [(&[1, 2][..], &[][..]), (&[1, 2, 3], &[1, 2])] {
+        let violations = commit_config(&mut Harness::new(), voters, outgoing);
+        assert!(violations.len() == 1 && violations[0].contains("Joint consensus"), "{violations:?}");
+    }
+}
+
+#[test]
+fn restarted_replica_must_use_the_last_configuration() {
+    let in_log = FakeReplica::new(Role::Follower, 1, 1, 2, &FOUR_ENTRIES);
+    let compacted = FakeReplica { compacted: (4, 1), ..FakeReplica::new(Role::Follower, 1, 1, 4, &[]) };
+    for fake in [in_log, compacted] {
+        let mut harness = Harness::new();
+        commit_config(&mut harness, &[1, 2], &[1, 2, 3]);
+        let violations = harness.open(2, &fake);
+        assert!(violations.len() == 1 && violations[0].contains("Stale configuration"), "{violations:?}");
+    }
+}
+
+#[test]
+fn quorum_of_a_joint_configuration_needs_both_voter_sets() {
+    let violations = commit_config(&mut Harness::new(), &[1, 3], &[1, 2, 3]);
+    assert!(violations.iter().any(|w| w.contains("durable on less than a majority")), "{violations:?}");
+}
+
+#[test]
+fn voter_must_not_be_deleted_and_deleted_replica_must_not_act() {
+    let (mut harness, fake) = (Harness::new(), FakeReplica::new(Role::Follower, 1, 0, 0, &[(1, 11)]));
+    assert!(harness.0.on_delete(SHARD, Harness::run(3).0).is_some_and(|w| w.contains("Premature deletion")));
+    assert_eq!(harness.0.on_delete(SHARD, Harness::run(4).0), None);
+    for violations in [harness.step(3, &fake), harness.open(3, &fake)] {
+        assert!(violations.len() == 1 && violations[0].contains("Deleted replica"), "{violations:?}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Address faults: nodes that restart with each other's IP addresses, and names that do not resolve.
+//! Address faults: nodes that restart with swapped or new addresses, and names that do not resolve.
 
 use super::{Fault, MS};
 
@@ -19,6 +19,20 @@ impl Fault {
                 (n, true) => cluster.start(n),
                 (n, false) => cluster.update_record(n),
             }
+        }
+    }
+
+    /// Restarts one node, or all of them, with a new advertised address.
+    pub(super) async fn change_addresses(&self) {
+        let cluster = self.cluster();
+        let moving = if self.rng.ratio(1, 3) { self.enabled_nodes() } else { vec![self.random_node()] };
+        for &n in &moving {
+            cluster.kill(n, true);
+            cluster.change_address(n);
+        }
+        for n in moving {
+            self.sleep_between_ms(0, 400).await;
+            cluster.start(n);
         }
     }
 

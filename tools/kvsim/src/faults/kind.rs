@@ -83,14 +83,42 @@ pub enum FaultKind {
     SwapAddresses,
     /// The lookups of one node's name, or of all names, fail at once or after a delay.
     FailedLookup,
+    /// A spare machine joins the cluster. This kind and the following ones are membership faults.
+    Join,
+    /// A node is drained. The operator cancels the drain or removes the node, which may be down at that time.
+    Drain,
+    /// A node loses its disk and never returns. The operator adds a node if necessary, and removes the lost one.
+    Destroy,
+    /// A node restarts with an empty disk, and joins under its old name.
+    Wipe,
+    /// A node is down for so long that it is declared dead. The operator may remove it before it returns.
+    LongOutage,
+    /// A node restarts with a corrupt WAL or manifest.
+    CorruptStore,
+    /// Bits flip in one or both of a store's map files.
+    CorruptMap,
+    /// A node restarts without the directory of one store.
+    DeleteStore,
+    /// The operator changes the replica count of the default pool.
+    AlterReplicas,
+    /// The operator pauses replica moves and later resumes them.
+    PauseMoves,
+    /// The operator creates a keyspace, possibly in a new pool, writes to it, and drops it.
+    Keyspace,
+    /// One node or all nodes restart with new advertised addresses.
+    ChangeAddress,
+    /// A shard's leader, its new replica or the meta leader crashes at the next step of a move.
+    CrashInMove,
+    /// A firewall drops a node's UDP traffic with the other nodes.
+    BlockUdp,
+    /// A firewall drops a node's TCP traffic with the other nodes.
+    BlockTcp,
     /// Outside the fault model: a boot-time clock runs at half or double speed.
     ClockRate,
     /// Outside the fault model: a boot-time clock jumps forward.
     MonotonicJump,
     /// Outside the fault model: all wall clocks jump.
     WallClocks,
-    /// Outside the fault model: a node restarts with an empty disk.
-    Wipe,
 }
 
 impl FaultKind {
@@ -100,6 +128,12 @@ impl FaultKind {
     /// Returns the name used on the command line, such as `kill-process`.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
+    }
+
+    /// Returns whether the fault changes the cluster map or tests the mechanisms that do. A seed does not select these
+    /// kinds together with the others; see [`crate::plan::Plan`].
+    pub fn is_membership(self) -> bool {
+        (FaultKind::Join..=FaultKind::BlockTcp).contains(&self)
     }
 
     /// Returns whether the fault is outside the fault model. Such a fault may cause errors and unavailability, but must

@@ -2,7 +2,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
-use crate::world::net::{LinkQuality, Machine, Net};
+use crate::world::net::{LinkQuality, Machine, Net, Transport};
 
 impl Fault {
     pub(super) async fn inject_net_fault(&self) {
@@ -23,6 +23,8 @@ impl Fault {
                 self.net().half_open(a, b, self.rng.between(1, 10_000) * MS);
             }
             FaultKind::OldMessages => self.old_messages().await,
+            FaultKind::BlockUdp => self.block(Transport::Udp).await,
+            FaultKind::BlockTcp => self.block(Transport::Tcp).await,
             _ => self.bad_link().await,
         }
     }
@@ -32,7 +34,7 @@ impl Fault {
     }
 
     fn machines(&self) -> Vec<Machine> {
-        self.nodes().iter().map(|node| node.machine).collect()
+        self.enabled_nodes().into_iter().map(|n| self.nodes()[n].machine).collect()
     }
 
     /// Returns two different random machines, at least one of which is a node.
@@ -55,6 +57,14 @@ impl Fault {
         }
     }
 
+    /// Blocks one transport between a node and all others, possibly for longer than gossip needs to declare it down.
+    async fn block(&self, transport: Transport) {
+        let n = self.random_node();
+        self.cluster().set_blocked(n, transport, true);
+        self.sleep_between_ms(500, 15_000).await;
+        self.cluster().set_blocked(n, transport, false);
+    }
+
     async fn isolate(&self) {
         let isolated = self.nodes()[self.random_node()].machine;
         let mut others = self.machines();
@@ -69,20 +79,22 @@ impl Fault {
 
     async fn partition_client(&self) {
         let client = *self.rng.pick(&self.injector.clients.machines());
-        self.set_partition(&[client], &self.machines(), true);
+        let machines = self.machines();
+        self.set_partition(&[client], &machines, true);
         self.sleep_between_ms(50, 4_000).await;
-        self.set_partition(&[client], &self.machines(), false);
+        self.set_partition(&[client], &machines, false);
     }
 
     /// Splits the nodes into two groups. Each client joins one group or stays connected to both.
     async fn partition(&self) {
         let mut sides = [Vec::new(), Vec::new()];
-        let first = self.random_node();
-        for (n, machine) in self.machines().into_iter().enumerate() {
+        let machines = self.machines();
+        let (count, first) = (machines.len(), self.rng.below(machines.len() as u64) as usize);
+        for (n, machine) in machines.into_iter().enumerate() {
             // Fix one node on each side so that neither group is empty.
             let side = if n == first {
                 0
-            } else if n == (first + 1) % self.nodes().len() {
+            } else if n == (first + 1) % count {
                 1
             } else {
                 self.rng.below(2)

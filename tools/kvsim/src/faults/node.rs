@@ -1,9 +1,11 @@
-//! Process and machine faults: crashes, power loss, shutdowns, pauses and wiped disks.
+//! Process and machine faults: crashes, power loss, shutdowns and pauses.
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
+use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
 use std::rc::Rc;
+use std::task::Poll;
 
 impl Fault {
     pub(super) async fn inject_node_fault(&self) {
@@ -27,12 +29,7 @@ impl Fault {
                 self.sleep_between_ms(20, *self.rng.pick(&[200, 1_000, 5_000])).await;
                 cluster.pause(n, false);
             }
-            FaultKind::Wipe => {
-                cluster.kill(n, true);
-                cluster.wipe(n);
-                self.sleep_between_ms(20, 2_000).await;
-                cluster.start(n);
-            }
+            FaultKind::CrashInMove => self.crash_in_move().await,
             _ => self.client_kill().await,
         }
     }
@@ -46,7 +43,7 @@ impl Fault {
     }
 
     async fn kill_all(&self, power_loss: bool) {
-        let mut order: Vec<usize> = (0..self.nodes().len()).collect();
+        let mut order: Vec<usize> = self.enabled_nodes();
         order.iter().for_each(|&n| self.cluster().kill(n, power_loss));
         while !order.is_empty() {
             self.sleep_between_ms(0, 800).await;
@@ -72,6 +69,28 @@ impl Fault {
         }
         self.sleep_between_ms(20, 2_000).await;
         self.cluster().start(n);
+    }
+
+    /// Waits until a leader proposes a configuration, and kills one of the nodes involved shortly afterward.
+    async fn crash_in_move(&self) {
+        let (cluster, proposal) = (self.cluster(), Rc::new(Cell::new(None)));
+        let waker = std::future::poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let (seen, wants_joint) = (proposal.clone(), self.rng.ratio(1, 2));
+        cluster.checker.watch_configs(Box::new(move |leader, config| {
+            let is_wanted = !wants_joint || !config.outgoing.is_empty();
+            let added = config.voters.iter().find(|voter| !config.outgoing.contains(voter));
+            let new_replica = config.learners.first().or(added).map_or(leader, |member| member.store);
+            seen.set(is_wanted.then_some((leader, new_replica)));
+            waker.wake_by_ref();
+            is_wanted
+        }));
+        let (leader, new_replica) = std::future::poll_fn(|_| proposal.get().map_or(Poll::Pending, Poll::Ready)).await;
+        let meta_leader = cluster.checker.last_leader(ShardId::META).unwrap_or(leader);
+        let Some(n) = cluster.index_of(self.rng.pick(&[leader, new_replica, meta_leader]).node) else { return };
+        self.sleep_between_ms(0, *self.rng.pick(&[0, 3, 100])).await;
+        cluster.kill(n, self.rng.ratio(1, 2));
+        self.sleep_between_ms(20, *self.rng.pick(&[500, 3_000, 15_000])).await;
+        cluster.start(n);
     }
 
     /// Kills node `n`, then kills it up to three more times while it is replaying, rewriting or has just opened its

@@ -1,8 +1,8 @@
 //! Silent disk faults: bit flips, lost writes, and misdirected reads and writes.
 //!
-//! In one run these faults affect only a minority of each shard's replicas. An affected store may stop with a
-//! corruption error or fail reads; on any other store that is a violation. WAL writes are never lost or misdirected,
-//! because a single replica cannot detect the loss of its last batch (see [`ringkv_storage::disk::fault`]).
+//! These faults affect only a minority of each shard's replicas. An affected store may stop, ask for a reset or fail
+//! reads; on any other store that is a violation. WAL writes are never lost or misdirected, because a single replica
+//! cannot detect the loss of its last batch (see [`ringkv_storage::disk::fault`]).
 
 use super::Fault;
 use crate::plan::FaultKind;
@@ -14,19 +14,37 @@ const MANIFEST: [&str; 2] = ["MANIFEST", "CURRENT"];
 impl Fault {
     pub(super) fn inject_silent_fault(&self) {
         let n = self.random_node();
-        // Skip the fault until the cluster has formed, because the first boot needs every member.
-        let admitted = self.cluster().views().iter().filter(|view| view.admitted).count();
-        if !self.cluster().may_corrupt(n) || admitted < self.cluster().plan.stores * self.nodes().len() {
+        if !self.cluster().may_damage(n) {
             return;
         }
         match self.kind {
             FaultKind::CorruptWal => self.flip_bits(n, "/log/"),
             FaultKind::CorruptTable => self.flip_bits(n, "/tables/"),
             FaultKind::CorruptManifest => self.flip_bits(n, MANIFEST[self.rng.below(2) as usize]),
+            FaultKind::CorruptStore => {
+                let (path_part, flips) = *self.rng.pick(&[("/log/", 8), (MANIFEST[0], 2), (MANIFEST[1], 2)]);
+                (0..flips).for_each(|_| self.flip_bits(n, path_part));
+                self.restart(n);
+            }
+            FaultKind::CorruptMap => {
+                let copies: [&[&str]; 3] = [&[".map.0"], &[".map.1"], &[".map.0", ".map.1"]];
+                self.rng.pick(&copies).iter().for_each(|copy| self.flip_bits(n, copy));
+                self.restart(n);
+            }
+            FaultKind::DeleteStore => {
+                let store = self.rng.below(self.cluster().plan.stores as u64) as u16;
+                self.cluster().delete_store(n, store, self.rng.ratio(1, 2));
+                self.cluster().start(n);
+            }
             FaultKind::LostWrite => self.inject_silent_io(n, DiskFault::LostWrite),
             FaultKind::MisdirectedWrite => self.inject_silent_io(n, DiskFault::MisdirectedWrite),
             _ => self.inject_silent_io(n, DiskFault::MisdirectedRead),
         }
+    }
+
+    fn restart(&self, n: usize) {
+        self.cluster().kill(n, self.rng.ratio(1, 2));
+        self.cluster().start(n);
     }
 
     /// Flips one bit in each of 1, 8 or 600 consecutive bytes of a random file whose path contains `path_part`. The
@@ -42,8 +60,7 @@ impl Fault {
         let from = self.rng.below(bytes.len() as u64) as usize;
         let written = |at: &usize| bytes[*at] != 0;
         let Some(at) = (from..bytes.len()).find(written).or_else(|| (0..from).find(written)) else { return };
-        let tables = self.kind == FaultKind::CorruptTable;
-        self.cluster().mark_corrupt(n, tables, !tables);
+        self.cluster().mark_corrupt(n, path);
         for byte in 0..*self.rng.pick(&[1, 1, 8, 600]) {
             disk.flip_bit(path, at as u64 + byte, self.rng.below(8) as u8);
         }
@@ -51,7 +68,7 @@ impl Fault {
 
     fn inject_silent_io(&self, n: usize, fault: DiskFault) {
         let path = (*self.rng.pick(&["/tables/", "/tables/", "MANIFEST"])).to_owned();
-        self.cluster().mark_corrupt(n, true, path == "MANIFEST");
+        self.cluster().mark_unreliable(n, path == "MANIFEST");
         self.nodes()[n].disk().inject(Injection { path, skip: self.rng.below(5), fault });
     }
 }

@@ -1,7 +1,7 @@
 //! Coverage probes: named events that a minimum share of the seeds must reach.
 //!
-//! A simulation that never reaches a rare path passes without testing it. Each probe is either a production counter or
-//! a fault kind. Only seeds with enough successful operations count toward coverage (see [`is_eligible`]).
+//! A simulation that never reaches a rare path passes without testing it. Each probe is either a counter or a
+//! fault kind. Only seeds with enough successful operations count toward coverage (see [`is_eligible`]).
 
 use crate::plan::FaultKind;
 use crate::sim::Outcome;
@@ -15,9 +15,9 @@ const MIN_OPERATIONS_PER_S: u64 = 50;
 /// Minimum percentage of acknowledged operations for a seed to be eligible.
 const MIN_ACKNOWLEDGED_PERCENT: u64 = 30;
 
-/// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients and disks, and
-/// are matched by name; an unknown name counts as 0.
-const PROBES: [(&str, &[&str]); 37] = [
+/// Each probe's name and the counters that add up to its hits. Counters come from stores, WALs, clients, disks and
+/// the checker, and are matched by name; an unknown name counts as 0.
+const PROBES: [(&str, &[&str]); 54] = [
     ("election won", &["elections_won"]),
     ("election timed out (split vote)", &["elections_timed_out"]),
     ("pre-vote rejected", &["pre_votes_rejected"]),
@@ -38,10 +38,8 @@ const PROBES: [(&str, &[&str]); 37] = [
     ("client opened an extra connection", &["client_extra_connects"]),
     ("request rejected as busy", &["busy"]),
     ("client input deferred", &["ingress_deferred"]),
-    ("store admitted at first boot", &["admitted"]),
     ("WAL entry replayed", &["entries_replayed"]),
     ("torn WAL tail truncated", &["wal_tails_truncated"]),
-    ("corrupt store refused to open", &["corrupt_opens_rejected"]),
     ("table corruption found", &["corruptions_found"]),
     ("table corruption repaired", &["corruptions_repaired"]),
     ("WAL poisoned", &["wal_poisoned"]),
@@ -55,6 +53,25 @@ const PROBES: [(&str, &[&str]); 37] = [
     ("snapshot installed", &["snapshots_installed"]),
     ("snapshot interrupted", &["snapshots_interrupted"]),
     ("client ignored a late reply", &["client_late_replies"]),
+    ("node joined", &["map_nodes_joined"]),
+    ("node removed", &["map_nodes_removed"]),
+    ("node declared dead", &["map_nodes_dead"]),
+    ("dead node returned", &["map_nodes_returned"]),
+    ("wiped node replaced", &["map_nodes_replaced"]),
+    ("removed node exited", &["removed_stores_exited"]),
+    ("drain cancelled", &["map_drains_cancelled"]),
+    ("advertised address changed", &["map_addresses_changed"]),
+    ("corrupt store reset", &["map_stores_reset"]),
+    ("replica lost", &["map_replicas_lost"]),
+    ("move settled", &["map_moves_settled"]),
+    ("meta replica moved", &["map_meta_moves_settled"]),
+    ("move cancelled", &["map_moves_cancelled"]),
+    ("crash in a joint configuration", &["crashes_in_joint_config"]),
+    ("replica deleted", &["replicas_deleted"]),
+    ("replica recreated on the same store", &["replicas_recreated"]),
+    ("replica count changed", &["map_pools_resized"]),
+    ("keyspace dropped", &["map_keyspaces_dropped"]),
+    ("pool deleted", &["map_pools_deleted"]),
 ];
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.

@@ -32,6 +32,12 @@ pub enum Event {
     Exited(StoreId, bool),
     /// A replica changed to this role and term.
     RoleChanged(StoreId, ShardId, Role, u64),
+    /// A store deleted its replica of this shard.
+    Deleted(StoreId, ShardId),
+    /// The node lost its whole disk.
+    Wiped,
+    /// The machine with this index joined the cluster as the node.
+    Joined(usize),
 }
 
 impl fmt::Display for Event {
@@ -49,6 +55,9 @@ impl fmt::Display for Event {
                 write!(f, "{store} exited {}", if *ok { "cleanly" } else { "with an error" })
             }
             Event::RoleChanged(store, shard, role, term) => write!(f, "{store} {shard} is {role:?} in term {term}"),
+            Event::Deleted(store, shard) => write!(f, "{store} deletes {shard}"),
+            Event::Wiped => write!(f, "wiped"),
+            Event::Joined(machine) => write!(f, "joined on machine {}", machine + 1),
         }
     }
 }
@@ -59,7 +68,7 @@ type EventBuffer = VecDeque<(u64, Event)>;
 /// The recent events of each node and of the cluster as a whole.
 pub struct Events {
     exec: Executor,
-    /// Keyed by node index; `None` holds the cluster-wide events.
+    /// Keyed by node ID minus 1; `None` holds the cluster-wide events.
     buffers: RefCell<BTreeMap<Option<usize>, EventBuffer>>,
     /// Stores whose WAL failure has already been recorded since they last opened.
     failed: RefCell<BTreeSet<StoreId>>,
@@ -78,7 +87,7 @@ impl Events {
         self.tracing_enabled.set(enabled);
     }
 
-    /// Records an event for a node (by zero-based index), or for the whole cluster if `node` is `None`.
+    /// Records an event for a node (by its ID minus 1), or for the whole cluster if `node` is `None`.
     pub fn record(&self, node: Option<usize>, event: Event) {
         let mut buffers = self.buffers.borrow_mut();
         let buffer = buffers.entry(node).or_default();
@@ -105,6 +114,11 @@ impl Events {
     /// Records a replica's new role and term.
     pub fn role_changed(&self, store: StoreId, shard: ShardId, role: Role, term: u64) {
         self.record(Some(node_of(store)), Event::RoleChanged(store, shard, role, term));
+    }
+
+    /// Records that a store deletes a replica.
+    pub fn replica_deleted(&self, store: StoreId, shard: ShardId) {
+        self.record(Some(node_of(store)), Event::Deleted(store, shard));
     }
 
     /// Records a WAL failure the first time that a store's status shows it.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 /// The operations of all clients in a run, in order of invocation.
 pub struct History {
     exec: Executor,
+    /// Any map of the cluster. All maps assign a key to the same shard.
     map: Arc<ClusterMap>,
     checker: Rc<Checker>,
     ops: RefCell<Vec<Op>>,
@@ -25,9 +26,9 @@ pub struct History {
 
 impl History {
     /// Creates an empty history. Corrupt values and exceeded session bounds are reported to `checker`.
-    pub fn new(exec: Executor, map: Arc<ClusterMap>, checker: Rc<Checker>) -> History {
+    pub fn new(exec: Executor, checker: Rc<Checker>) -> History {
         let (ops, last_timestamp, name_count, clients) = Default::default();
-        History { exec, map, checker, ops, last_timestamp, name_count, clients }
+        History { exec, map: checker.newest_map(), checker, ops, last_timestamp, name_count, clients }
     }
 
     /// Returns the virtual time in nanoseconds, adjusted to increase strictly, so that events at one instant keep their
@@ -102,11 +103,7 @@ impl History {
     pub fn check_sessions(&self) {
         for client in self.clients.borrow().iter() {
             let (depths, pending) = client.queue_depths();
-            self.checker.check_session(
-                &depths,
-                pending,
-                self.map.nodes.iter().map(|node| usize::from(node.stores)).sum(),
-            );
+            self.checker.check_session(&depths, pending);
         }
     }
 

@@ -8,19 +8,17 @@
 
 mod connections;
 
+use crate::checker::Checker;
 use crate::workload::client::value;
 use crate::workload::history::History;
 use crate::workload::processes::Clients;
-use crate::world::clock::MachineClock;
 use crate::world::cluster::{Cluster, KEYSPACE};
-use crate::world::host::{HostParts, VirtualHost};
-use crate::world::rng::{SimRng, Stream};
+use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use connections::Connections;
 use lincheck::{Kind, Outcome};
 use ringkv_session::Value;
 use ringkv_shard::host::Host;
-use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Message};
 use ringkv_wire::ids::{ClientId, ShardId, StoreId};
@@ -28,15 +26,19 @@ use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
 use ringkv_wire::msg::client::{
     ReadLevel, ReadRequest, ReadResult, RequestHeader, WriteRequest, decode_read_reply, decode_write_reply,
 };
-use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardInfo};
 use ringkv_wire::status::{self, Status};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
 /// The deadline sent with each request.
 const DEADLINE_MS: u32 = 2_000;
+/// The probe reads from every store that has had a replica in this many of the newest maps.
+const RECENT_MAPS: usize = 4;
+/// The longest time before the probe connects to the stores of a new node.
+const MAP_POLL_NS: u64 = 200_000_000;
 
 /// A request in flight, with its index in the history.
 enum PendingRequest {
@@ -48,7 +50,9 @@ enum PendingRequest {
 /// The probe client. It speaks the wire protocol directly, so that it can choose the store for each request.
 pub struct StaleReadProbe {
     host: VirtualHost,
+    /// The first map. The probe sends its epoch, so that a store with an old map does not turn the request away.
     map: Arc<ClusterMap>,
+    checker: Rc<Checker>,
     /// The key that the probe uses in each shard.
     keys: BTreeMap<ShardId, Bytes>,
     history: Rc<History>,
@@ -65,14 +69,15 @@ pub struct StaleReadProbe {
 impl StaleReadProbe {
     /// Starts the probe on a new machine and subscribes it to the checker's election callback.
     pub fn start(cluster: &Cluster, clients: &Clients, history: Rc<History>) {
-        let (map, number) = (cluster.map.clone(), clients.allocate_number());
+        let (map, number) = (cluster.map(), clients.allocate_number());
         let id = ClientId([number as u8 + 1; 16]);
-        let host = host(cluster, number);
+        let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
         let probe = Rc::new(StaleReadProbe {
-            conns: RefCell::new(Connections::new(host.clone(), &map, id)),
+            conns: RefCell::new(Connections::new(host.clone(), id)),
             host: host.clone(),
             keys: key_per_shard(&map, "rover").into_iter().map(|(shard, key)| (shard, key.into())).collect(),
             map,
+            checker: cluster.checker.clone(),
             history,
             number,
             id,
@@ -82,7 +87,7 @@ impl StaleReadProbe {
         });
         let weak = Rc::downgrade(&probe);
         cluster.checker.set_election_callback(Rc::new(move |store, shard| {
-            if let Some(probe) = weak.upgrade() {
+            if let Some(probe) = weak.upgrade().filter(|probe| probe.keys.contains_key(&shard)) {
                 probe.new_leaders.borrow_mut().push((store, shard));
                 probe.host.wake();
             }
@@ -93,8 +98,8 @@ impl StaleReadProbe {
     async fn drive(&self) {
         let mut events = Vec::new();
         loop {
-            let until_ns = self.conns.borrow_mut().connect();
-            self.host.wait(until_ns).await;
+            let until_ns = self.conns.borrow_mut().connect(&self.checker.newest_map());
+            self.host.wait(until_ns.min(self.host.now().boot_ns + MAP_POLL_NS)).await;
             self.host.take_events(&mut events);
             for event in events.drain(..) {
                 let messages = self.conns.borrow_mut().on_event(event);
@@ -107,7 +112,7 @@ impl StaleReadProbe {
     }
 
     fn shard(&self, id: ShardId) -> &ShardInfo {
-        self.map.shards.iter().find(|shard| shard.id == id).expect("the cluster map must not change")
+        self.map.shard(id).expect("the default pool keeps its shards")
     }
 
     fn header(&self, shard: &ShardInfo) -> RequestHeader {
@@ -168,9 +173,12 @@ impl StaleReadProbe {
             status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
             status::Outcome::Unknown => {}
         }
-        let shard = self.shard(shard);
-        for &store in shard.replicas.iter().filter(|&&store| store != leader && status == Status::Ok) {
-            self.get(store, shard);
+        // A deposed leader may already be missing from the newest map.
+        let maps = self.checker.maps();
+        let recent = maps.iter().rev().take(RECENT_MAPS).filter_map(|map| map.shard(shard));
+        let stores: BTreeSet<StoreId> = recent.flat_map(ShardInfo::stores).collect();
+        for store in stores.into_iter().filter(|&store| store != leader && status == Status::Ok) {
+            self.get(store, self.shard(shard));
         }
     }
 
@@ -192,27 +200,15 @@ fn key_string(key: &Bytes) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// Creates the probe's host. Its clocks are accurate, so that stores do not reject its expiry times.
-fn host(cluster: &Cluster, number: u64) -> VirtualHost {
-    VirtualHost::new(HostParts {
-        exec: cluster.exec.clone(),
-        net: cluster.net.clone(),
-        machine: cluster.net.add_machine(),
-        group: cluster.exec.new_group(),
-        clock: Rc::new(MachineClock::new(0, 0, 0)),
-        disk: FaultDisk::new(0),
-        rng: SimRng::new(cluster.plan.seed, Stream::Client, number << 8),
-    })
-}
-
-/// Returns one key for each shard, made of the prefix `name` and a number.
+/// Returns one key for each shard of the default pool, made of the prefix `name` and a number.
 pub fn key_per_shard(map: &ClusterMap, name: &str) -> BTreeMap<ShardId, String> {
     let mut keys = BTreeMap::new();
+    let shards = map.shards.iter().filter(|shard| shard.id.pool() == DEFAULT_POOL).count();
     for key in (0..).map(|n| format!("{name}{n}")) {
         if let Some(shard) = map.shard_of(KEYSPACE, key.as_bytes()) {
             keys.entry(shard.id).or_insert(key);
         }
-        if keys.len() == map.shards.len() {
+        if keys.len() == shards {
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! The virtual network: machines, the links between them, and TCP-like connections.
+//! The virtual network: machines, the links between them, TCP-like connections and datagrams.
 //!
 //! Connections model TCP as an application sees it. Bytes arrive in order or the connection closes, so packet loss
 //! appears as a stall or a disconnect.
@@ -12,12 +12,22 @@
 
 mod conn;
 mod connect;
+mod datagram;
 mod delivery;
 mod dns;
 mod inject;
 mod retransmit;
 
 pub use conn::{EventSink, Net};
+
+/// A transport protocol, for faults that block only one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    /// Connections.
+    Tcp,
+    /// Datagrams.
+    Udp,
+}
 
 /// Identifies a machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

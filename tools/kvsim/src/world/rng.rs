@@ -27,6 +27,12 @@ pub enum Stream {
     Fault = 1 << 40,
     /// The address fault that may accompany a fault, with one stream per fault ID.
     AddressFault = 1 << 41,
+    /// The membership fault that may accompany a fault, with one stream per fault ID.
+    MembershipFault = 1 << 42,
+    /// The randomness of a host without a store: gossip, a joining node, the operator or the stale-read probe.
+    Tool = 1 << 43,
+    /// The incarnations of the data directories.
+    Incarnation = 1 << 44,
 }
 
 /// One deterministic random number stream.

@@ -52,7 +52,7 @@ struct ToyStore {
 
 impl ToyStore {
     fn led_shard(&self, shard: ShardId) -> Option<&ShardInfo> {
-        self.config.map.shard(shard).filter(|info| info.replicas[0] == self.config.id)
+        self.config.map.shard(shard).filter(|info| info.replicas[0].store == self.config.id)
     }
 
     fn header(&self, shard: ShardId, status: Status) -> StatusHeader {
@@ -62,7 +62,7 @@ impl ToyStore {
             generation: info.map(|i| i.generation).unwrap_or_default(),
             status,
             level: u8::from(status == Status::Ok),
-            leader: info.map(|i| i.replicas[0]),
+            leader: info.map(|i| i.replicas[0].store),
             epoch: self.config.map.epoch,
             log_time_ms: self.host.now().wall_ms,
             index: self.index,
@@ -165,13 +165,14 @@ impl ToyStore {
 }
 
 fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
-    let here = config.map.shards.iter().filter(|s| s.replicas.contains(&config.id));
+    let here = config.map.shards.iter().filter(|s| s.stores().any(|store| store == config.id));
     let shards = here.map(|s| ShardView {
         shard: s.id,
         generation: s.generation,
-        role: if s.replicas[0] == config.id || flaw == Flaw::TwoLeaders { Role::Leader } else { Role::Follower },
+        replica: s.replicas[0].id,
+        role: if s.replicas[0].store == config.id || flaw == Flaw::TwoLeaders { Role::Leader } else { Role::Follower },
         term,
-        leader: Some(s.replicas[0]),
+        leader: Some(s.replicas[0].store),
         commit: 0,
         applied: 0,
         last_index: 0,
@@ -181,7 +182,8 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
     });
     StoreView {
         id: config.id,
-        admitted: true,
+        map: config.map.clone(),
+        awaiting_reset: false,
         failed: false,
         memtable_bytes: 0,
         queues: Default::default(),
@@ -212,8 +214,12 @@ fn toy_runner(flaw: Flaw) -> StoreRunner {
     })
 }
 
+fn toy_options() -> Options {
+    Options { nodes: Some(3), seconds: Some(10), static_map: true, ..Options::default() }
+}
+
 fn run_toy(seed: u64, flaw: Flaw, no_faults: bool) -> Outcome {
-    run_with(seed, &Options { nodes: Some(3), seconds: Some(10), no_faults, ..Options::default() }, toy_runner(flaw))
+    run_with(seed, &Options { no_faults, ..toy_options() }, toy_runner(flaw))
 }
 
 #[test]
@@ -236,7 +242,7 @@ fn count_detections(flaw: Flaw, no_faults: bool, expected: &str) -> usize {
 #[test]
 fn data_loss_on_restart_is_caught() {
     let options =
-        Options { nodes: Some(3), seconds: Some(10), faults: Some(vec![FaultKind::KillProcess]), ..Options::default() };
+        Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options() };
     let loses_data = |&seed: &u64| {
         run_with(seed, &options, toy_runner(Flaw::None)).violations.iter().any(|w| w.contains("not linearizable"))
     };

@@ -90,7 +90,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 fn crc_seed(ctx: &StoreContext) -> u32 {
-    let (id, incarnation) = (ctx.config.id, ctx.config.incarnation);
+    let (id, incarnation) = (ctx.config.id, ctx.config.profile.incarnation);
     let seed = crc32c::crc32c(&incarnation.0.to_le_bytes());
     let seed = crc32c::crc32c_append(seed, &id.node.0.to_le_bytes());
     let seed = crc32c::crc32c_append(seed, &id.store.to_le_bytes());

@@ -23,7 +23,8 @@ pub const TIMEOUT_MS: u64 = 20_000;
 /// Number of keys that the tests use.
 pub const KEYS: u64 = 60;
 
-/// A cluster without random faults, with one store per node, up to three replicas per shard, and one client.
+/// A cluster without random faults or a meta group, with one store per node, up to three replicas per shard, and one
+/// client.
 pub struct Harness {
     pub cluster: Rc<Cluster>,
     pub history: Rc<History>,
@@ -62,14 +63,14 @@ impl Harness {
 
     /// Starts a cluster with the given store limits, and waits for its first write.
     pub fn with_limits((seed, nodes, shards): (u64, usize, usize), limits: StoreLimits) -> Harness {
-        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, ..Options::default() };
+        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, static_map: true, ..Options::default() };
         let mut plan = Plan::new(seed, &options);
         (plan.stores, plan.replicas) = (1, 3.min(nodes as u8));
         (plan.lan, plan.limits) = (LinkQuality::LAN, limits);
         let exec = Executor::new(seed);
         let group = exec.new_group();
-        let cluster = Rc::new(Cluster::new(exec.clone(), plan, production_runner()));
-        let history = Rc::new(History::new(exec, cluster.map.clone(), cluster.checker.clone()));
+        let cluster = Cluster::new(exec.clone(), plan, production_runner());
+        let history = Rc::new(History::new(exec, cluster.checker.clone()));
         (0..nodes).for_each(|n| cluster.start(n));
         let caller = Clients::new(cluster.clone(), history.clone()).new_caller(cluster.net.add_machine(), None);
         let harness = Harness { cluster, history, caller, group };

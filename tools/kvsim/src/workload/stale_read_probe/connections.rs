@@ -27,26 +27,38 @@ struct Connection {
 pub struct Connections {
     host: VirtualHost,
     client_id: ClientId,
+    /// The epoch of the map that `conns` reflects.
+    epoch: u64,
     conns: BTreeMap<StoreId, Connection>,
 }
 
 impl Connections {
     /// Creates the set without opening any connection.
-    pub fn new(host: VirtualHost, map: &ClusterMap, client_id: ClientId) -> Connections {
-        let mut conns = BTreeMap::new();
+    pub fn new(host: VirtualHost, client_id: ClientId) -> Connections {
+        Connections { host, client_id, epoch: 0, conns: BTreeMap::new() }
+    }
+
+    /// Adds the new stores of `map`, forgets the removed ones, and updates the addresses.
+    fn follow(&mut self, map: &ClusterMap) {
+        self.epoch = map.epoch;
+        for (_, link) in self.conns.extract_if(.., |store, _| map.address(*store).is_none()) {
+            link.conn.into_iter().for_each(|conn| self.host.close(conn));
+        }
         for node in &map.nodes {
             for store in node.store_ids() {
                 let (address, decoder) = (node.address.clone(), Decoder::new(MESSAGE_BYTES_MAX));
                 let link = Connection { address, conn: None, open: false, reconnect_at_ns: 0, decoder };
-                conns.insert(store, link);
+                self.conns.entry(store).or_insert(link).address = node.address.clone();
             }
         }
-        Connections { host, client_id, conns }
     }
 
-    /// Opens the connections that are due. Returns the boot time in nanoseconds at which the next one is due, or
-    /// `u64::MAX` if none is waiting.
-    pub fn connect(&mut self) -> u64 {
+    /// Opens the connections to the stores of `map` that are due. Returns the boot time in nanoseconds at which the
+    /// next one is due, or `u64::MAX` if none is waiting.
+    pub fn connect(&mut self, map: &ClusterMap) -> u64 {
+        if map.epoch != self.epoch {
+            self.follow(map);
+        }
         let (now_ns, mut next_ns) = (self.host.now().boot_ns, u64::MAX);
         for (&store, link) in self.conns.iter_mut().filter(|(_, link)| link.conn.is_none()) {
             if link.reconnect_at_ns <= now_ns {

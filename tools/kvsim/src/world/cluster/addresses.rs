@@ -1,6 +1,9 @@
-//! The nodes' IP addresses and name records. The cluster map holds only the names, which never change.
+//! The nodes' IP addresses and name records. A node has an advertised name, which the cluster map holds, and a seed
+//! name, which never changes.
 
 use super::Cluster;
+use super::node::{PORT, address};
+use crate::world::net::Transport;
 use std::net::SocketAddr;
 
 impl Cluster {
@@ -17,13 +20,46 @@ impl Cluster {
         }
     }
 
-    /// Makes node `n`'s name resolve to its current IP address.
-    pub fn update_record(&self, n: usize) {
-        self.net.set_record(&self.map.nodes[n].address, self.nodes[n].listen.get());
+    /// Gives the stopped node `n` an advertised name and an IP address that were never used. The old ones stop working.
+    pub fn change_address(&self, n: usize) {
+        let (node, number) = (&self.nodes[n], self.address_changes.get() + 1);
+        assert!(!node.is_up(), "a running node cannot change its address");
+        self.address_changes.set(number);
+        let [high, low] = number.to_be_bytes();
+        // No machine has this address, so connections to the old name time out.
+        self.net.set_record(&node.profile.borrow().address, SocketAddr::from(([10, 2, 0, 0], PORT)));
+        node.profile.borrow_mut().address = address(&format!("node{}-{number}", n + 1));
+        node.listen.set(SocketAddr::from(([10, 1, high, low], PORT)));
+        self.net.assign(node.listen.get(), node.machine);
+        self.update_record(n);
     }
 
-    /// Makes each lookup of node `n`'s name fail after `after_ns`. `None` ends the failures.
+    /// Gives the stopped node `n` a new name and address, so that the cluster does not relate it to its predecessor.
+    pub fn rename(&self, n: usize) {
+        self.change_address(n);
+        self.nodes[n].profile.borrow_mut().name = format!("node{}-{}", n + 1, self.address_changes.get());
+    }
+
+    /// Makes node `n`'s names resolve to its current IP address.
+    pub fn update_record(&self, n: usize) {
+        let node = &self.nodes[n];
+        self.net.set_record(&node.profile.borrow().address, node.listen.get());
+        self.net.set_record(&node.seed, node.listen.get());
+    }
+
+    /// Blocks or unblocks one transport between node `n` and all other nodes.
+    pub fn set_blocked(&self, n: usize, transport: Transport, blocked: bool) {
+        let own = self.nodes[n].machine;
+        for other in self.nodes.iter().map(|node| node.machine).filter(|other| *other != own) {
+            self.net.set_blocked(transport, own, other, blocked);
+            self.net.set_blocked(transport, other, own, blocked);
+        }
+    }
+
+    /// Makes each lookup of node `n`'s names fail after `after_ns`. `None` ends the failures.
     pub fn set_lookup_failure(&self, n: usize, after_ns: Option<u64>) {
-        self.net.set_lookup_failure(&self.map.nodes[n].address, after_ns);
+        let node = &self.nodes[n];
+        self.net.set_lookup_failure(&node.profile.borrow().address, after_ns);
+        self.net.set_lookup_failure(&node.seed, after_ns);
     }
 }

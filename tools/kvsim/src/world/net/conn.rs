@@ -2,9 +2,10 @@
 //!
 //! A connection has two sides: side 0 connected, and side 1 accepted.
 
+use super::datagram::Socket;
 use super::dns::Dns;
 use super::retransmit::Unacked;
-use super::{LinkQuality, Machine};
+use super::{LinkQuality, Machine, Transport};
 use crate::world::executor::{Executor, TaskGroup};
 use crate::world::rng::{SimRng, Stream};
 use bytes::{Bytes, BytesMut};
@@ -113,9 +114,12 @@ pub struct State {
     pub up: Vec<bool>,
     pub machine_by_addr: BTreeMap<SocketAddr, Machine>,
     pub listeners: BTreeMap<SocketAddr, Listener>,
+    pub sockets: BTreeMap<SocketAddr, Socket>,
     pub dns: Dns,
     pub wrong_node_handshakes: u64,
     pub cut: BTreeSet<(Machine, Machine)>,
+    /// The links on which a firewall drops one transport.
+    pub blocked: BTreeSet<(Transport, Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
     pub default_quality: LinkQuality,
 }
@@ -146,9 +150,11 @@ impl Net {
             up: Vec::new(),
             machine_by_addr: BTreeMap::new(),
             listeners: BTreeMap::new(),
+            sockets: BTreeMap::new(),
             dns: Dns::default(),
             wrong_node_handshakes: 0,
             cut: BTreeSet::new(),
+            blocked: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,
         };
@@ -160,6 +166,11 @@ impl Net {
         let up = &mut self.0.state.borrow_mut().up;
         up.push(true);
         Machine(up.len() - 1)
+    }
+
+    /// Gives `machine` an IP address. It refuses connections until a process listens.
+    pub fn assign(&self, at: SocketAddr, machine: Machine) {
+        self.0.state.borrow_mut().machine_by_addr.insert(at, machine);
     }
 
     /// Makes the process `group` listen at an address, on behalf of `stores` (store number and event sink).
@@ -264,7 +275,8 @@ impl Net {
     pub fn clear(&self) {
         let mut state = self.0.state.borrow_mut();
         let (conns, listeners) = (std::mem::take(&mut state.conns), std::mem::take(&mut state.listeners));
+        let sockets = std::mem::take(&mut state.sockets);
         drop(state);
-        drop((conns, listeners));
+        drop((conns, listeners, sockets));
     }
 }

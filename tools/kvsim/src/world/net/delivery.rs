@@ -1,12 +1,18 @@
 //! Data transfer: transmits queued bytes over a link and delivers them to the other end of the connection.
 
 use super::conn::{EventSink, Net, State, conn_id};
-use super::{LinkQuality, Machine};
+use super::{LinkQuality, Machine, Transport};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 
 impl State {
+    /// Returns whether packets of `transport` get from `from` to `to`.
+    pub fn carries(&self, transport: Transport, from: Machine, to: Machine) -> bool {
+        let is_open = !self.cut.contains(&(from, to)) && !self.blocked.contains(&(transport, from, to));
+        self.up[from.0] && self.up[to.0] && is_open
+    }
+
     /// Returns the quality of the link from `from` to `to`.
     pub fn quality(&self, from: Machine, to: Machine) -> LinkQuality {
         *self.qualities.get(&(from, to)).unwrap_or(&self.default_quality)
@@ -75,7 +81,7 @@ impl Net {
     }
 
     /// Returns a copy of `bytes` with one random byte changed.
-    fn corrupt_one_byte(&self, bytes: &[u8]) -> Bytes {
+    pub(super) fn corrupt_one_byte(&self, bytes: &[u8]) -> Bytes {
         let mut corrupt = BytesMut::from(bytes);
         let at = self.0.rng.below(bytes.len() as u64) as usize;
         corrupt[at] ^= self.0.rng.between(1, 255) as u8;

@@ -21,12 +21,17 @@ pub struct Dns {
 impl Dns {
     /// Returns the socket address, or the time in nanoseconds after which the lookup fails.
     pub fn resolve(&mut self, address: &Address) -> Result<SocketAddr, u64> {
-        let result = match self.failing.get(address) {
-            Some(&after_ns) => Err(after_ns),
-            None => address.socket_addr().or_else(|| self.records.get(address).copied()).ok_or(UNKNOWN_NAME_NS),
-        };
+        let result = self.peek(address);
         self.failed_lookups += u64::from(result.is_err());
         result
+    }
+
+    /// Like [`Dns::resolve`], but does not count a failure.
+    pub fn peek(&self, address: &Address) -> Result<SocketAddr, u64> {
+        match self.failing.get(address) {
+            Some(&after_ns) => Err(after_ns),
+            None => address.socket_addr().or_else(|| self.records.get(address).copied()).ok_or(UNKNOWN_NAME_NS),
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The network's fault injection interface: process death, power loss, link cuts, resets and half-open connections.
 
 use super::conn::{Conn, EventSink, Net, State};
-use super::{LinkQuality, Machine};
+use super::{LinkQuality, Machine, Transport};
 use crate::world::executor::TaskGroup;
 use std::rc::Rc;
 
@@ -17,7 +17,8 @@ impl Net {
         let mut dropped: Vec<Rc<dyn EventSink>> = Vec::new();
         let mut state = self.0.state.borrow_mut();
         let mut orphaned = Vec::new();
-        let State { conns, listeners, dirty, .. } = &mut *state;
+        let State { conns, listeners, sockets, dirty, .. } = &mut *state;
+        sockets.retain(|_, socket| socket.group != group);
         listeners.retain(|_, listener| listener.group != group);
         for (&id, conn) in conns.iter_mut() {
             for (side, end) in conn.ends.iter_mut().enumerate() {
@@ -72,6 +73,17 @@ impl Net {
         if cut {
             state.cut.insert((from, to));
         } else if state.cut.remove(&(from, to)) {
+            drop(state);
+            self.schedule_retransmits(|_, conn| conn.involves(from) && conn.involves(to));
+        }
+    }
+
+    /// Blocks or unblocks one transport on the link from `from` to `to`.
+    pub fn set_blocked(&self, transport: Transport, from: Machine, to: Machine, blocked: bool) {
+        let mut state = self.0.state.borrow_mut();
+        if blocked {
+            state.blocked.insert((transport, from, to));
+        } else if state.blocked.remove(&(transport, from, to)) && transport == Transport::Tcp {
             drop(state);
             self.schedule_retransmits(|_, conn| conn.involves(from) && conn.involves(to));
         }

@@ -6,7 +6,7 @@
 //! Bytes are acknowledged on arrival unless the reverse link is slow or cut. If only the acknowledgements are lost, new
 //! bytes keep arriving. This is harsher than real TCP, which would retransmit only its oldest segment.
 
-use super::Machine;
+use super::{Machine, Transport};
 use super::conn::{Conn, Endpoint, Net, State};
 use ringkv_wire::hello::Role;
 use std::collections::VecDeque;
@@ -101,7 +101,7 @@ impl Endpoint {
 impl State {
     /// Returns whether both machines are up and the link from `from` to `to` is not cut.
     pub fn is_reachable(&self, from: Machine, to: Machine) -> bool {
-        self.up[from.0] && self.up[to.0] && !self.cut.contains(&(from, to))
+        self.carries(Transport::Tcp, from, to)
     }
 }
 

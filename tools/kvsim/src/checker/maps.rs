@@ -1,0 +1,90 @@
+//! Checks the history of the cluster map: a store's epoch never falls, and equal epochs are equal maps.
+//!
+//! The module also counts the changes between consecutive maps, for the coverage probes.
+
+use ringkv_wire::ids::StoreId;
+use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Every map that the meta group has applied or that a store has used.
+#[derive(Default)]
+pub struct MapHistory {
+    by_epoch: BTreeMap<u64, Arc<ClusterMap>>,
+    /// The current and the highest epoch of each store.
+    epochs: BTreeMap<StoreId, (u64, u64)>,
+    /// The stores whose map files were damaged. Such a store may use an older map while it hosts no replica.
+    pub damaged: BTreeSet<StoreId>,
+}
+
+impl MapHistory {
+    /// Returns all maps, oldest first.
+    pub fn all(&self) -> impl DoubleEndedIterator<Item = &Arc<ClusterMap>> + Clone {
+        self.by_epoch.values()
+    }
+
+    /// Records a committed map, and compares it with the first one seen in its epoch.
+    pub fn record(&mut self, seen_by: StoreId, map: &ClusterMap) -> Option<String> {
+        let first = self.by_epoch.entry(map.epoch).or_insert_with(|| Arc::new(map.clone()));
+        (**first != *map).then(|| format!("Map history: {seen_by} has a second map of epoch {}", map.epoch))
+    }
+
+    /// Records that `store` is about to act on `map`.
+    pub fn on_map(&mut self, store: StoreId, map: &ClusterMap) -> Vec<String> {
+        let (current, highest) = self.epochs.entry(store).or_default();
+        (*current, *highest) = (map.epoch, map.epoch.max(*highest));
+        let fell = self.check_epoch(store).filter(|_| !self.damaged.contains(&store));
+        fell.into_iter().chain(self.record(store, map)).collect()
+    }
+
+    /// Checks that `store` uses the newest map that it has ever used.
+    pub fn check_epoch(&self, store: StoreId) -> Option<String> {
+        let (current, highest) = *self.epochs.get(&store)?;
+        (current < highest).then(|| format!("Map history: the epoch of {store} fell from {highest} to {current}"))
+    }
+
+    /// Adds the number of changes of each kind to `counters`.
+    pub fn count_changes(&self, counters: &mut BTreeMap<&'static str, u64>) {
+        for (old, new) in self.all().zip(self.all().skip(1)) {
+            for (name, n) in node_changes(old, new).into_iter().chain(shard_changes(old, new)) {
+                *counters.entry(name).or_default() += n as u64;
+            }
+        }
+    }
+}
+
+fn node_changes(old: &ClusterMap, new: &ClusterMap) -> [(&'static str, usize); 8] {
+    let both = || old.nodes.iter().filter_map(|node| Some((node, new.node(node.id)?)));
+    let entered = |state| both().filter(|(old, new)| old.state != state && new.state == state).count();
+    let activated = |from| both().filter(|(old, new)| old.state == from && new.state == NodeState::Active).count();
+    [
+        ("map_nodes_joined", new.nodes.len() - both().count()),
+        ("map_nodes_removed", old.nodes.len() - both().count()),
+        ("map_nodes_dead", entered(NodeState::Dead)),
+        ("map_nodes_replaced", entered(NodeState::Replaced)),
+        ("map_nodes_returned", activated(NodeState::Dead)),
+        ("map_drains_cancelled", activated(NodeState::Draining)),
+        ("map_addresses_changed", both().filter(|(old, new)| old.address != new.address).count()),
+        ("map_stores_reset", both().filter(|(old, new)| old.resets != new.resets).count()),
+    ]
+}
+
+fn shard_changes(old: &ClusterMap, new: &ClusterMap) -> [(&'static str, usize); 7] {
+    let both = || old.shards.iter().filter_map(|shard| Some((shard, new.shard(shard.id)?)));
+    let settled = |(old, new): &(&ShardInfo, &ShardInfo)| old.state == ShardState::Moving && new.state != old.state;
+    let replicas = || both().flat_map(|(old, new)| old.replicas.iter().map(move |replica| (replica, new)));
+    let cancelled = replicas().filter(|(replica, shard)| {
+        let leaves = shard.replicas.iter().any(|r| r.member() == replica.member() && r.role == ReplicaRole::Leaving);
+        replica.role == ReplicaRole::Joining && leaves
+    });
+    let resized = old.pools.iter().filter(|pool| new.pool(pool.id).is_some_and(|new| new.replicas != pool.replicas));
+    [
+        ("map_moves_settled", both().filter(settled).count()),
+        ("map_meta_moves_settled", both().take(1).filter(settled).count()),
+        ("map_moves_cancelled", cancelled.count()),
+        ("map_replicas_lost", replicas().filter(|(replica, _)| new.is_lost(replica) && !old.is_lost(replica)).count()),
+        ("map_pools_resized", resized.count()),
+        ("map_pools_deleted", old.pools.iter().filter(|pool| new.pool(pool.id).is_none()).count()),
+        ("map_keyspaces_dropped", old.keyspaces.iter().filter(|keyspace| new.is_dropped(keyspace.id)).count()),
+    ]
+}

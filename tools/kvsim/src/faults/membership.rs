@@ -1,0 +1,128 @@
+//! The operator's procedures that add nodes and take them away.
+
+use super::Fault;
+use super::operator::{POLL_NS, Resource};
+use crate::plan::FaultKind;
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::msg::admin::Command;
+
+impl Fault {
+    /// Starts a spare machine, if there is one, and waits until it has joined.
+    pub(super) async fn join(&self) {
+        if let Some(n) = self.start_spare() {
+            let node = &self.nodes()[n];
+            self.wait_until(|| node.id().is_some() || !node.enabled.get()).await;
+        }
+    }
+
+    fn start_spare(&self) -> Option<usize> {
+        let spares = self.unclaimed(false);
+        let n = *(!spares.is_empty()).then(|| self.rng.pick(&spares))?;
+        self.nodes()[n].enabled.set(true);
+        self.cluster().start(n);
+        Some(n)
+    }
+
+    /// Claims a random member, and drains, destroys, wipes or stops it.
+    pub(super) async fn take_node_away(&self) {
+        if self.kind == FaultKind::Drain && self.unclaimed(true).len() <= self.operator().needed_nodes.get() {
+            self.join().await;
+        }
+        let (cluster, members) = (self.cluster(), self.unclaimed(true));
+        if members.len() < 2 || cluster.exec.now_ns() >= self.until_ns {
+            return;
+        }
+        let n = *self.rng.pick(&members);
+        let Some(id) = self.nodes()[n].id() else { return };
+        // Outside the fault model, a majority may be lost. The survivors must then not serve incorrect results.
+        let may_lose_disk = cluster.may_damage(n) || cluster.plan.beyond_fault_model;
+        self.operator().claim(Resource::Machine(n));
+        match self.kind {
+            FaultKind::Drain if self.has_capacity() => self.drain(n, id).await,
+            FaultKind::LongOutage => self.long_outage(n, id).await,
+            FaultKind::Wipe | FaultKind::Destroy if may_lose_disk => self.lose_disk(n).await,
+            _ => return self.operator().release(Resource::Machine(n)),
+        }
+        self.operator().release(Resource::Machine(n));
+        match self.kind {
+            FaultKind::Wipe => self.wait_until(|| cluster.map().is_removed(id)).await,
+            FaultKind::Destroy => self.remove_destroyed(id).await,
+            _ => {}
+        }
+    }
+
+    async fn drain(&self, n: usize, id: NodeId) {
+        if !self.admin(Command::Drain(id)).await {
+            return;
+        }
+        if self.rng.ratio(1, 3) {
+            self.sleep_between_ms(0, *self.rng.pick(&[0, 200, 2_000])).await;
+            return self.insist(Command::Activate(id)).await;
+        }
+        self.wait_until(|| !self.has_replicas(id)).await;
+        if self.rng.ratio(1, 4) {
+            return self.insist(Command::Activate(id)).await;
+        }
+        if self.rng.ratio(1, 3) {
+            self.disable(n);
+        }
+        self.insist(Command::Remove(id)).await;
+        self.retire(n).await;
+    }
+
+    async fn long_outage(&self, n: usize, id: NodeId) {
+        self.disable(n);
+        self.sleep_between_ms(8_000, 25_000).await;
+        let may_remove = !self.has_replicas(id) && self.has_capacity() && self.rng.ratio(1, 2);
+        if may_remove && self.admin(Command::Remove(id)).await {
+            return self.retire(n).await;
+        }
+        self.nodes()[n].enabled.set(true);
+        self.cluster().start(n);
+    }
+
+    async fn lose_disk(&self, n: usize) {
+        self.disable(n);
+        self.cluster().wipe(n);
+        if self.kind == FaultKind::Destroy {
+            self.cluster().rename(n);
+            return self.sleep_between_ms(0, 15_000).await;
+        }
+        self.sleep_between_ms(20, 2_000).await;
+        self.nodes()[n].enabled.set(true);
+        self.cluster().start(n);
+    }
+
+    /// Adds nodes until the replicas of the destroyed node `id` have somewhere to go, and then removes that node.
+    async fn remove_destroyed(&self, id: NodeId) {
+        let mut wants_drain = self.rng.ratio(1, 4);
+        while !self.cluster().map().is_removed(id) {
+            if !self.has_capacity() {
+                self.start_spare();
+            }
+            if std::mem::take(&mut wants_drain) {
+                self.admin(Command::Drain(id)).await;
+            }
+            // The cluster must refuse an early attempt.
+            if !self.has_replicas(id) || self.rng.ratio(1, 50) {
+                self.admin(Command::Remove(id)).await;
+            }
+            self.cluster().exec.sleep(POLL_NS).await;
+        }
+    }
+
+    fn disable(&self, n: usize) {
+        self.nodes()[n].enabled.set(false);
+        self.cluster().kill(n, true);
+    }
+
+    /// Runs the removed node `n` until it learns of its removal, and then makes its machine a spare.
+    async fn retire(&self, n: usize) {
+        let (cluster, node) = (self.cluster(), &self.nodes()[n]);
+        node.enabled.set(true);
+        cluster.start(n);
+        self.wait_until(|| cluster.knows_its_removal(n) || node.corruption().any).await;
+        self.disable(n);
+        cluster.wipe(n);
+    }
+}

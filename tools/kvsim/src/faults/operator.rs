@@ -1,0 +1,151 @@
+//! The simulated operator's state, and the steps that its procedures share.
+//!
+//! Procedures overlap, so each one claims the machine or the setting that it changes. The operator never leaves the
+//! cluster with fewer nodes than a pool has replicas.
+
+use super::{Fault, FaultInjector, MS};
+use crate::plan::FaultKind;
+use crate::world::admin::AdminClient;
+use crate::world::cluster::Cluster;
+use crate::world::executor::TaskGroup;
+use crate::world::net::Machine;
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::msg::admin::{Command, SettingsChange};
+use ringkv_wire::ring::topology::NodeState;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Interval at which a waiting procedure looks at the cluster.
+pub(super) const POLL_NS: u64 = 100 * MS;
+
+/// Something that only one procedure may change at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Resource {
+    /// The machine with this index. It may leave the cluster, so it does not count as capacity.
+    Machine(usize),
+    ReplicaCount,
+    Pause,
+    /// The name of a scratch keyspace.
+    Keyspace(u64),
+}
+
+pub(super) struct Operator {
+    pub machine: Machine,
+    group: TaskGroup,
+    claimed: RefCell<BTreeSet<Resource>>,
+    /// The number of nodes that the pools need, including a change of the replica count that is in flight.
+    pub needed_nodes: Cell<usize>,
+    /// The procedures that have not completed.
+    running: RefCell<Vec<FaultKind>>,
+}
+
+impl Operator {
+    pub fn new(cluster: &Cluster) -> Operator {
+        let (machine, group) = (cluster.net.add_machine(), cluster.exec.new_group());
+        let needed_nodes = Cell::new(cluster.plan.replicas.max(3).into());
+        Operator { machine, group, claimed: RefCell::default(), needed_nodes, running: RefCell::default() }
+    }
+
+    /// Returns false if another procedure has claimed `resource`.
+    pub fn claim(&self, resource: Resource) -> bool {
+        self.claimed.borrow_mut().insert(resource)
+    }
+
+    pub fn release(&self, resource: Resource) {
+        self.claimed.borrow_mut().remove(&resource);
+    }
+}
+
+impl FaultInjector {
+    /// Returns the operator's procedures that have not completed.
+    pub fn running_procedures(&self) -> Vec<FaultKind> {
+        self.operator.running.borrow().clone()
+    }
+
+    /// Sends an admin command until it is applied or refused. Returns whether it was applied.
+    pub(super) async fn admin(&self, command: Command) -> bool {
+        let host = self.cluster.tool_host(self.operator.machine, self.operator.group);
+        AdminClient::new(host, self.cluster.seeds()).call(command).await.is_ok()
+    }
+
+    /// Looks after the cluster once the faults have ended. The operator restarts corrupt nodes that have failed, and
+    /// undoes the commands that a delayed attempt has applied after a later attempt was answered.
+    pub async fn supervise(self: Rc<FaultInjector>) {
+        let cluster = &self.cluster;
+        loop {
+            cluster.exec.sleep(1_000 * MS).await;
+            for n in (0..cluster.nodes.len()).filter(|&n| cluster.nodes[n].corruption().any && cluster.needs_restart(n)) {
+                cluster.kill(n, false);
+                cluster.start(n);
+            }
+            let (map, is_idle) = (cluster.map(), self.operator.running.borrow().is_empty());
+            let draining = map.nodes.iter().filter(|node| node.state == NodeState::Draining);
+            let undo = draining.map(|node| Command::Activate(node.id)).chain(map.settings.paused.then(|| pause(false)));
+            for command in undo.filter(|_| is_idle) {
+                self.admin(command).await;
+            }
+        }
+    }
+}
+
+pub(super) fn pause(paused: bool) -> Command {
+    Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() })
+}
+
+impl Fault {
+    /// Runs the fault as a procedure of the operator, which outlives the fault phase.
+    pub(super) fn start_procedure(self) {
+        let injector = self.injector.clone();
+        injector.operator.running.borrow_mut().push(self.kind);
+        injector.cluster.exec.spawn(injector.operator.group, async move {
+            match self.kind {
+                FaultKind::Join => self.join().await,
+                FaultKind::AlterReplicas => self.alter_replicas().await,
+                FaultKind::PauseMoves => self.pause_moves().await,
+                FaultKind::Keyspace => self.scratch_keyspace().await,
+                _ => self.take_node_away().await,
+            }
+            let mut running = self.operator().running.borrow_mut();
+            let at = running.iter().position(|kind| *kind == self.kind).expect("the procedure is listed");
+            running.remove(at);
+        });
+    }
+
+    pub(super) fn operator(&self) -> &Operator {
+        &self.injector.operator
+    }
+
+    pub(super) async fn admin(&self, command: Command) -> bool {
+        self.injector.admin(command).await
+    }
+
+    /// Repeats `command` until it is not refused.
+    pub(super) async fn insist(&self, command: Command) {
+        while !self.admin(command.clone()).await {
+            self.cluster().exec.sleep(5 * POLL_NS).await;
+        }
+    }
+
+    pub(super) async fn wait_until(&self, done: impl Fn() -> bool) {
+        while !done() {
+            self.cluster().exec.sleep(POLL_NS).await;
+        }
+    }
+
+    /// Returns the unclaimed machines that are enabled, or else those that are spare.
+    pub(super) fn unclaimed(&self, enabled: bool) -> Vec<usize> {
+        let claimed = self.operator().claimed.borrow();
+        let is_wanted = |n: &usize| self.nodes()[*n].enabled.get() == enabled && !claimed.contains(&Resource::Machine(*n));
+        (0..self.nodes().len()).filter(is_wanted).collect()
+    }
+
+    /// Returns whether the machines that will stay in the cluster suffice for all pools.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.unclaimed(true).len() >= self.operator().needed_nodes.get()
+    }
+
+    pub(super) fn has_replicas(&self, id: NodeId) -> bool {
+        self.cluster().map().shards.iter().flat_map(|shard| shard.stores()).any(|store| store.node == id)
+    }
+}

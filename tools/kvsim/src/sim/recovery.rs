@@ -1,0 +1,190 @@
+//! The second phase of a run: after the last fault, the cluster must become available, settle and converge.
+
+use super::{MS, Simulation};
+use crate::checker::settled::find_unsettled;
+use crate::workload::Caller;
+use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
+use crate::workload::stale_read_probe::key_per_shard;
+use ringkv_core::raft::Role;
+use ringkv_session::ReadLevel;
+use ringkv_wire::ids::StoreId;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Time after the last fault within which every shard must accept writes again.
+const LIVENESS_TIMEOUT_MS: u64 = 10_000;
+/// Time after the last fault within which the operator must finish and the cluster must match its map.
+const SETTLE_TIMEOUT_NS: u64 = 120_000 * MS;
+/// Time for which the map of a settled cluster must not change. A shorter pause could be that between two moves.
+const QUIET_NS: u64 = 2_500 * MS;
+/// Interval between checks for a settled cluster.
+const SETTLE_POLL_NS: u64 = 500 * MS;
+/// Time that the replicas then have to converge to the same state.
+const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
+/// Interval between checks for convergence.
+const CONVERGE_POLL_NS: u64 = 10 * MS;
+/// Interval between digest attempts on a replica whose tree is being repaired.
+const REPAIR_POLL_NS: u64 = 500 * MS;
+/// Keys per request in the final read of all keys. Reading 1,000 keys one by one could time out on a store that is slow
+/// but correct.
+const AUDIT_BATCH_KEYS: usize = 50;
+
+impl Simulation {
+    /// Runs the checks of the second phase, until one of them fails.
+    pub(super) fn check_recovery(&self) {
+        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let (settle_by_ns, epoch) = (exec.now_ns() + SETTLE_TIMEOUT_NS, cluster.map().epoch);
+        exec.spawn(self.harness_group, self.faults.clone().supervise());
+        let _passed = self.check_availability()
+            && (cluster.plan.static_map || self.check_settling(settle_by_ns))
+            // The moves since the first reads must not have lost a write either.
+            && (cluster.map().epoch == epoch || self.check_availability())
+            && self.check_convergence();
+    }
+
+    /// Runs until `find_problem` returns `None`, calling it every `poll_ns`. Reports the problem that remains at
+    /// `deadline_ns`. Returns whether the run may go on.
+    fn expect_by(&self, deadline_ns: u64, poll_ns: u64, find_problem: impl Fn() -> Option<String>) -> bool {
+        let (exec, checker, next_ns) = (&self.cluster.exec, &self.cluster.checker, Cell::new(0));
+        let is_done = || {
+            let is_due = exec.now_ns() >= next_ns.get();
+            if is_due {
+                next_ns.set(exec.now_ns() + poll_ns);
+            }
+            is_due && find_problem().is_none()
+        };
+        if !self.run_until(deadline_ns, is_done) && !checker.has_violations() && !self.is_stopped() {
+            find_problem().into_iter().for_each(|problem| checker.report_violation(problem));
+        }
+        !checker.has_violations() && !self.is_stopped()
+    }
+
+    /// Checks that every shard accepts writes and every key is readable. The reads enter the history, where they expose
+    /// any lost write.
+    fn check_availability(&self) -> bool {
+        let (cluster, exec) = (self.cluster.clone(), &self.cluster.exec);
+        let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let finished = Rc::new(Cell::new(false));
+        let done = finished.clone();
+        exec.spawn(self.harness_group, async move {
+            let started_ns = cluster.exec.now_ns();
+            for (shard, key) in key_per_shard(&cluster.map(), "probe") {
+                let left_ms = LIVENESS_TIMEOUT_MS.saturating_sub((cluster.exec.now_ns() - started_ns) / MS);
+                if !caller.put(&key, 1, left_ms.max(1)).await {
+                    let message = format!("{shard} accepts no writes {LIVENESS_TIMEOUT_MS} ms after the last fault");
+                    return cluster.checker.report_violation(message);
+                }
+            }
+            // Reads that need a corrupt table are allowed to fail.
+            let is_corrupt = cluster.nodes.iter().any(|node| node.corruption().tables);
+            if let Some(key) = read_all(&caller, cluster.plan.workload.keys, is_corrupt).await {
+                cluster.checker.report_violation(format!("{key} is unreadable after all faults ended"));
+            }
+            done.set(true);
+        });
+        let deadline_ns = exec.now_ns() + 3 * LIVENESS_TIMEOUT_MS * MS;
+        self.expect_by(deadline_ns, 0, || (!finished.get()).then(|| "the final writes and reads timed out".to_owned()))
+    }
+
+    /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.
+    fn check_settling(&self, deadline_ns: u64) -> bool {
+        let (cluster, last_change) = (&self.cluster, Cell::new((0, 0)));
+        self.expect_by(deadline_ns, SETTLE_POLL_NS, || {
+            let (epoch, now_ns, procedures) = (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
+            if last_change.get().0 != epoch {
+                last_change.set((epoch, now_ns));
+            }
+            let problem = if now_ns < last_change.get().1 + QUIET_NS {
+                format!("the map keeps changing at epoch {epoch}")
+            } else {
+                find_unsettled(cluster).or_else(|| procedures.first().map(|_| "the operator is waiting".to_owned()))?
+            };
+            Some(format!("the cluster did not settle: {problem}; running procedures: {procedures:?}"))
+        })
+    }
+
+    /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the
+    /// replicas' digests are equal.
+    fn check_convergence(&self) -> bool {
+        let deadline_ns = self.cluster.exec.now_ns() + CONVERGE_TIMEOUT_NS;
+        let diverged = || self.divergence().map(|message| format!("replicas did not converge: {message}"));
+        if !self.expect_by(deadline_ns, CONVERGE_POLL_NS, diverged)
+            || !self.expect_by(deadline_ns, CONVERGE_POLL_NS, || self.cluster.oversized_wal())
+        {
+            return false;
+        }
+        let remaining = self.start_digests(Some(deadline_ns - REPAIR_POLL_NS));
+        self.expect_by(deadline_ns, 0, || (remaining.get() > 0).then(|| "the final digests timed out".to_owned()))
+    }
+
+    /// Starts a digest of every replica, and returns a counter of the digests still running.
+    ///
+    /// During the fault phase `repair_deadline_ns` is `None`, and errors are ignored. Otherwise a failed digest is
+    /// retried until the deadline, because its tree may be under repair. An error after the deadline is a violation
+    /// unless the node's disk was corrupted.
+    pub(super) fn start_digests(&self, repair_deadline_ns: Option<u64>) -> Rc<Cell<usize>> {
+        let (views, remaining) = (self.cluster.views(), Rc::new(Cell::new(0)));
+        for (store, shard) in views.iter().flat_map(|view| view.shards.iter().map(|shard| (view.id, shard.shard))) {
+            let Some((mut map, digesting)) = self.cluster.digest(store, shard) else { continue };
+            let (cluster, remaining) = (self.cluster.clone(), remaining.clone());
+            remaining.set(remaining.get() + 1);
+            self.cluster.exec.spawn(self.harness_group, async move {
+                let (exec, checker) = (&cluster.exec, &cluster.checker);
+                let mut digest = digesting.await;
+                while digest.is_err() && repair_deadline_ns.is_some_and(|deadline_ns| exec.now_ns() < deadline_ns) {
+                    exec.sleep(REPAIR_POLL_NS).await;
+                    let Some((newer_map, digesting)) = cluster.digest(store, shard) else { continue };
+                    (map, digest) = (newer_map, digesting.await);
+                }
+                match digest {
+                    Ok(digest) => checker.on_digest(store, shard, &map, digest),
+                    Err(error) if repair_deadline_ns.is_some() && !cluster.corruption_of(store).any => {
+                        checker.report_violation(format!("{store} {shard}: digest failed: {error}"));
+                    }
+                    Err(_) => {}
+                }
+                remaining.set(remaining.get() - 1);
+            });
+        }
+        remaining
+    }
+
+    /// Describes the first shard whose intact replicas are not all open and at the same applied index.
+    fn divergence(&self) -> Option<String> {
+        let views = self.cluster.views();
+        for shard in &self.cluster.map().shards {
+            let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
+            let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();
+            // A corrupt replica may be down, and a corrupt leader may be unable to bring its followers up to date.
+            let is_corrupt = |store: StoreId| self.cluster.corruption_of(store).any;
+            if replicas.iter().any(|(id, s)| is_corrupt(*id) && s.role == Role::Leader) {
+                continue;
+            }
+            let replicas: Vec<_> = replicas.into_iter().filter(|(id, _)| !is_corrupt(*id)).collect();
+            let expected = shard.stores().filter(|id| !is_corrupt(*id)).count();
+            let applied: BTreeSet<u64> = replicas.iter().map(|(_, s)| s.applied).collect();
+            if replicas.len() != expected || applied.len() > 1 {
+                let text: Vec<String> = replicas
+                    .iter()
+                    .map(|(id, s)| format!("{id} {:?} t{} applied {}/{}", s.role, s.term, s.applied, s.last_index))
+                    .collect();
+                return Some(format!("{}: {}", shard.id, text.join(", ")));
+            }
+        }
+        None
+    }
+}
+
+/// Reads all keys of the workload. Returns the first one that is unreadable, unless reads `may_fail`.
+async fn read_all(caller: &Caller, keys: u64, may_fail: bool) -> Option<String> {
+    let timeout_ms = if may_fail { 200 } else { LIVENESS_TIMEOUT_MS };
+    let keys: Vec<String> = (0..keys).map(|n| format!("k{n}")).collect();
+    for keys in keys.chunks(AUDIT_BATCH_KEYS) {
+        let got = caller.get_many(keys, timeout_ms, ReadLevel::Linearizable).await;
+        if let Some(at) = got.iter().position(|got| !got && !may_fail) {
+            return Some(keys[at].clone());
+        }
+    }
+    None
+}

@@ -1,0 +1,97 @@
+//! An admin client over the virtual network. Joining nodes and the simulated operator use it.
+
+use crate::world::host::VirtualHost;
+use bytes::Bytes;
+use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_wire::address::Address;
+use ringkv_wire::codec::Reader;
+use ringkv_wire::frame::{self, Decoder, Kind, Message};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
+use ringkv_wire::ids::{ClientId, StoreId};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::msg::node::encode_map_request;
+use ringkv_wire::ring::topology::ClusterMap;
+
+/// Time for a seed to complete the handshake.
+const CONNECT_TIMEOUT_NS: u64 = 500_000_000;
+/// Time for a seed to reply. The meta leader may wait 2 s for the stores.
+const REPLY_TIMEOUT_NS: u64 = 4_000_000_000;
+/// Pause between two attempts.
+const RETRY_DELAY_NS: u64 = 100_000_000;
+
+/// Sends one request at a time, each attempt on a new connection to a random seed.
+pub struct AdminClient {
+    host: VirtualHost,
+    seeds: Vec<Address>,
+}
+
+impl AdminClient {
+    /// Creates a client that is the only user of `host`.
+    pub fn new(host: VirtualHost, seeds: Vec<Address>) -> AdminClient {
+        AdminClient { host, seeds }
+    }
+
+    /// Repeats `command` under one request ID until it is applied. Returns the reason if it is refused.
+    pub async fn call(&self, command: Command) -> Result<(), String> {
+        let (request, mut body) = (AdminRequest { id: self.host.random(), command }, Vec::new());
+        request.encode(&mut body);
+        loop {
+            let reply = self.exchange(Kind::Admin, &body).await.filter(|reply| reply.kind == Kind::AdminReply);
+            let reply = reply.map(|reply| AdminReply::decode(&reply.body).expect("an admin reply must be valid"));
+            tracing::info!(target: "kvsim", "admin {:?}: {reply:?}", request.command);
+            match reply {
+                Some(AdminReply::Done { .. } | AdminReply::Plan(_)) => return Ok(()),
+                Some(AdminReply::Refused(reason)) => return Err(reason),
+                _ => self.host.exec().sleep(RETRY_DELAY_NS).await,
+            }
+        }
+    }
+
+    /// Makes one attempt to fetch the map of a seed.
+    pub async fn fetch_map(&self) -> Option<ClusterMap> {
+        let mut body = Vec::new();
+        encode_map_request(0, &mut body);
+        let reply = self.exchange(Kind::Map, &body).await.filter(|reply| reply.kind == Kind::MapReply)?;
+        let mut reader = Reader::new(reply.body);
+        StatusHeader::decode(&mut reader).ok()?;
+        ClusterMap::decode(reader.into_remaining()).ok()
+    }
+
+    async fn exchange(&self, kind: Kind, body: &[u8]) -> Option<Message> {
+        let seed = &self.seeds[(self.host.random() % self.seeds.len() as u64) as usize];
+        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId::default(), StoreId::new(0, ANY_STORE)) };
+        let (conn, mut request) = (self.host.connect(seed, hello), Vec::new());
+        frame::encode(kind, 1, body, &mut request);
+        let reply = self.await_reply(conn, request.into()).await;
+        self.host.close(conn);
+        reply
+    }
+
+    async fn await_reply(&self, own: ConnId, request: Bytes) -> Option<Message> {
+        let (mut decoder, mut events) = (Decoder::new(MESSAGE_BYTES_MAX), Vec::new());
+        let mut deadline_ns = self.host.now().boot_ns + CONNECT_TIMEOUT_NS;
+        while self.host.now().boot_ns < deadline_ns {
+            self.host.wait(deadline_ns).await;
+            self.host.take_events(&mut events);
+            for event in events.drain(..) {
+                match event {
+                    NetEvent::Opened { conn, hello, .. } if conn == own && hello.status == HandshakeStatus::Accepted => {
+                        self.host.send(conn, request.clone());
+                        deadline_ns = self.host.now().boot_ns + REPLY_TIMEOUT_NS;
+                    }
+                    NetEvent::Opened { conn, .. } | NetEvent::Closed { conn } if conn == own => return None,
+                    NetEvent::Received { conn, bytes } if conn == own => {
+                        decoder.feed(&bytes);
+                        if let Some(reply) = decoder.next().ok()? {
+                            return Some(reply);
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,148 @@
+//! Permanent damage to a node's disk, and the limit on it that the fault model sets.
+//!
+//! Damaged nodes must remain a minority of each shard's replicas. A node counts as damaged from the fault until the
+//! cluster has rebuilt the affected replicas, or for the rest of the run if the simulator cannot tell.
+
+use super::Cluster;
+use super::node::{DataDir, Node, parse_store_path, store_dir};
+use crate::report::events::Event;
+use ringkv_shard::handle::StoreView;
+use ringkv_storage::disk::fault::{FaultDisk, block_on};
+use ringkv_storage::disk::{Disk, remove_dir_all};
+use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The silent faults that a node's disk has suffered. Only a wipe or a reset of the affected stores clears the flags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Corruption {
+    /// Whether any silent fault was injected. If so, the node's stores may stop with an error.
+    pub any: bool,
+    /// Whether tables may be corrupt. If so, reads may fail.
+    pub tables: bool,
+}
+
+/// The unrepaired damage of one machine.
+#[derive(Default)]
+pub(super) struct Damage {
+    corruption: Corruption,
+    /// For each damaged store, the epoch after which a reset repairs it.
+    stores: BTreeMap<u16, u64>,
+    /// The machine's earlier node IDs that the map still lists.
+    wiped_ids: Vec<NodeId>,
+}
+
+impl Node {
+    /// Returns the silent faults that the node's disk has suffered.
+    pub fn corruption(&self) -> Corruption {
+        self.damage.borrow().corruption
+    }
+
+    /// Returns whether the machine has lost data that the cluster may not have rebuilt yet.
+    pub fn is_damaged(&self) -> bool {
+        self.corruption().any || !self.damage.borrow().wiped_ids.is_empty()
+    }
+
+    /// Forgets the damage that the newest map and the open stores show as repaired.
+    pub(super) fn clear_repaired_damage(&self, map: &ClusterMap, views: &[StoreView]) {
+        let mut damage = self.damage.borrow_mut();
+        let replicas = || map.shards.iter().flat_map(|shard| &shard.replicas);
+        damage.wiped_ids.retain(|id| !map.is_removed(*id));
+        let Some(node) = self.id() else { return };
+        damage.stores.retain(|&store, epoch| {
+            let store = StoreId { node, store };
+            let view = views.iter().find(|view| view.id == store && !view.awaiting_reset);
+            let is_reset = view.is_some_and(|view| view.map.reset_epoch(store) > *epoch);
+            !is_reset || replicas().any(|replica| replica.store == store && map.is_lost(replica))
+        });
+        if damage.stores.is_empty() {
+            damage.corruption = Corruption::default();
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns whether the fault model allows permanent damage to node `n` now.
+    pub fn may_damage(&self, n: usize) -> bool {
+        let node = &self.nodes[n];
+        let others = self.nodes.iter().filter(|other| other.is_damaged()).count() - usize::from(node.is_damaged());
+        // The operator may lower the replica count to 3 at any time.
+        let replicas = if self.plan.is_elastic() { self.plan.replicas.min(3) } else { self.plan.replicas };
+        let lost = others + node.damage.borrow().wiped_ids.len();
+        let is_fragile = |shard: &ShardInfo| shard.wanted().count().min(shard.previous().count()) < 3;
+        let has_fragile_shard = self.fragile_pools.get() > 0 || self.map().shards.iter().any(is_fragile);
+        node.is_initialized() && !has_fragile_shard && lost < (usize::from(replicas) - 1) / 2
+    }
+
+    /// Records silent damage to the file or directory `path` of node `n`.
+    pub fn mark_corrupt(&self, n: usize, path: &str) {
+        let node = &self.nodes[n];
+        let Some(id) = node.id() else { return };
+        let Some(store) = path.get(6..10).and_then(|number| number.parse().ok()) else { return };
+        let mut damage = node.damage.borrow_mut();
+        damage.corruption.any = true;
+        damage.stores.entry(store).and_modify(|epoch| *epoch = self.map().epoch.max(*epoch)).or_insert(self.map().epoch);
+        match parse_store_path(path) {
+            Some((_, _, rest)) if rest.starts_with("tables/") => damage.corruption.tables = true,
+            Some((_, epoch, _)) => self.checker.mark_wal_corrupt(StoreId { node: id, store }, Some(epoch)),
+            None => self.checker.mark_map_corrupt(StoreId { node: id, store }),
+        }
+    }
+
+    /// Records that a future operation on node `n`'s tables, or with `manifest` on a manifest, will silently fail.
+    pub fn mark_unreliable(&self, n: usize, manifest: bool) {
+        let node = &self.nodes[n];
+        let mut damage = node.damage.borrow_mut();
+        damage.corruption = Corruption { any: true, tables: true };
+        for store in 0..self.plan.stores as u16 {
+            damage.stores.insert(store, u64::MAX);
+            if let Some(node) = node.id().filter(|_| manifest) {
+                self.checker.mark_wal_corrupt(StoreId { node, store }, None);
+            }
+        }
+    }
+
+    /// Returns the silent faults that the disk of `store`'s node has suffered.
+    pub fn corruption_of(&self, store: StoreId) -> Corruption {
+        self.index_of(store.node).map_or_else(Corruption::default, |n| self.nodes[n].corruption())
+    }
+
+    /// Powers node `n` off and replaces its disk with an empty one. The node joins under a new ID at its next start.
+    pub fn wipe(&self, n: usize) {
+        let node = &self.nodes[n];
+        self.kill(n, true);
+        self.record(n, Event::Wiped);
+        let mut wiped_ids = node.damage.take().wiped_ids;
+        wiped_ids.extend(node.id());
+        node.damage.borrow_mut().wiped_ids = wiped_ids;
+        node.data_dir.replace(DataDir::default());
+        node.profile.borrow_mut().incarnation = Incarnation(self.incarnations.next_u64() | 1);
+        let disk = FaultDisk::new(self.incarnations.next_u64());
+        disk.set_latency_model(node.latency.latency_model());
+        node.disk.replace(disk);
+    }
+
+    /// Kills node `n` and deletes the directory of one store, and with `map_files` also its map files.
+    pub fn delete_store(&self, n: usize, store: u16, map_files: bool) {
+        let node = &self.nodes[n];
+        let Some(id) = node.id() else { return };
+        self.kill(n, false);
+        let (disk, dir) = (node.disk(), store_dir(store, self.map().reset_epoch(StoreId { node: id, store })));
+        let files = [0, 1].map(|copy| format!("{}.map.{copy}", store_dir(store, 0)));
+        let files = if map_files { &files[..] } else { &[] };
+        self.mark_corrupt(n, &format!("{dir}/"));
+        files.iter().for_each(|path| self.mark_corrupt(n, path));
+        disk.heal();
+        disk.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
+        // A file may already be missing.
+        block_on(async {
+            drop(remove_dir_all(&disk, &dir).await);
+            for path in files {
+                drop(disk.remove(path).await);
+            }
+            drop(disk.sync_dir("").await);
+        });
+        disk.set_latency_model(node.latency.latency_model());
+    }
+}

@@ -1,0 +1,129 @@
+//! A simulated machine that can run a node, with its disk and the identity in its data directory.
+
+use super::DiskLatency;
+use super::damage::Damage;
+use super::process::RunningStore;
+use crate::plan::Plan;
+use crate::world::clock::MachineClock;
+use crate::world::executor::{Executor, TaskGroup};
+use crate::world::net::{Machine, Net};
+use crate::world::rng::{SimRng, Stream};
+use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_wire::address::Address;
+use ringkv_wire::ids::{Incarnation, NodeId};
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// The port on which every node listens.
+pub(super) const PORT: u16 = 7000;
+
+/// The files that the node itself keeps in its data directory. The simulator models them as always durable.
+#[derive(Default)]
+pub(super) struct DataDir {
+    /// The node's ID, and the map in which the node found it.
+    pub membership: Option<(NodeId, Arc<ClusterMap>)>,
+    /// The stores that have opened before.
+    pub initialized: BTreeSet<u16>,
+}
+
+/// A machine, its disk, and a process that may be running. Its node ID changes when the disk is wiped.
+pub struct Node {
+    /// The node's machine on the network.
+    pub machine: Machine,
+    /// The machine's clocks.
+    pub clock: Rc<MachineClock>,
+    /// The latency model of the node's disk.
+    pub latency: Rc<DiskLatency>,
+    /// Whether the process may start. Spare and destroyed machines are disabled.
+    pub enabled: Cell<bool>,
+    /// The IP address and port on which the process listens.
+    pub(super) listen: Cell<SocketAddr>,
+    /// A name of the machine that never changes.
+    pub(super) seed: Address,
+    pub(super) profile: RefCell<NodeProfile>,
+    pub(super) data_dir: RefCell<DataDir>,
+    pub(super) disk: RefCell<FaultDisk>,
+    pub(super) damage: RefCell<Damage>,
+    pub(super) starts: Cell<u32>,
+    pub(super) process: Cell<Option<TaskGroup>>,
+    /// The stores of the running process. The list is empty while the node is joining.
+    pub(super) stores: RefCell<Vec<RunningStore>>,
+}
+
+impl Node {
+    pub(super) fn new(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
+        let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
+        let clock = MachineClock::new(rng.between(0, 1 << 50), drift, rng.between(0, 400) as i64 - 200);
+        let latency = Rc::new(DiskLatency::new(exec.clone(), SimRng::new(plan.seed, Stream::Disk, 2 * n as u64)));
+        let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
+        disk.set_latency_model(latency.latency_model());
+        let name = format!("node{}", n + 1);
+        let profile = NodeProfile {
+            incarnation: Incarnation(rng.next_u64() | 1),
+            address: address(&name),
+            name,
+            client_address: None,
+            weight: 100,
+            rack: String::new(),
+            stores: plan.stores as u16,
+        };
+        let (machine, listen) = (net.add_machine(), SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT)));
+        net.assign(listen, machine);
+        Node {
+            machine,
+            clock: Rc::new(clock),
+            latency,
+            enabled: Cell::new(n < plan.nodes),
+            listen: Cell::new(listen),
+            seed: address(&format!("seed{}", n + 1)),
+            profile: RefCell::new(profile),
+            data_dir: RefCell::default(),
+            disk: RefCell::new(disk),
+            damage: RefCell::default(),
+            starts: Cell::new(0),
+            process: Cell::new(None),
+            stores: RefCell::default(),
+        }
+    }
+
+    /// Returns the node's ID, or `None` if the node has not joined the cluster.
+    pub fn id(&self) -> Option<NodeId> {
+        self.data_dir.borrow().membership.as_ref().map(|(id, _)| *id)
+    }
+
+    /// Returns the current handle to the node's disk. A crash invalidates earlier handles.
+    pub fn disk(&self) -> FaultDisk {
+        self.disk.borrow().clone()
+    }
+
+    /// Returns whether the node's process is running or paused.
+    pub fn is_up(&self) -> bool {
+        self.process.get().is_some()
+    }
+
+    /// Returns whether all of the node's stores have opened at least once.
+    pub fn is_initialized(&self) -> bool {
+        self.data_dir.borrow().initialized.len() == usize::from(self.profile.borrow().stores)
+    }
+}
+
+/// Returns the address of the host `name`.
+pub(super) fn address(name: &str) -> Address {
+    format!("{name}:{PORT}").parse().expect("the name is valid")
+}
+
+/// Returns the directory that a store uses after its reset in `reset_epoch`, or before any reset if that is 0.
+pub fn store_dir(store: u16, reset_epoch: u64) -> String {
+    if reset_epoch == 0 { format!("store-{store:04}") } else { format!("store-{store:04}.{reset_epoch}") }
+}
+
+/// Splits a path into the arguments of [`store_dir`] and the rest. Returns `None` outside of such a directory.
+pub fn parse_store_path(path: &str) -> Option<(u16, u64, &str)> {
+    let (dir, rest) = path.strip_prefix("store-")?.split_once('/')?;
+    let (store, reset_epoch) = dir.split_once('.').unwrap_or((dir, "0"));
+    Some((store.parse().ok()?, reset_epoch.parse().ok()?, rest))
+}
