@@ -97,7 +97,8 @@ impl Disk for FlawedDisk {
     }
 
     async fn remove(&self, path: &str) -> Result<(), DiskError> {
-        self.inner.remove(path).await
+        let is_kept = self.sync_mode == SyncMode::KeepTables && path.ends_with(".sst");
+        if is_kept { Ok(()) } else { self.inner.remove(path).await }
     }
 
     async fn remove_dir(&self, path: &str) -> Result<(), DiskError> {

@@ -74,7 +74,8 @@ impl Flaw for ForgesAcks {
             let PeerBody::Append { round, entries, .. } = &message.body else { continue };
             let Some(last) = entries.last() else { continue };
             let body = PeerBody::AppendReply { round: *round, accepted: true, index: last.index, term: 0, wall_ms };
-            self.acknowledged.borrow_mut().push((to, PeerMessage { body, ..message.clone() }));
+            let reply = PeerMessage { body, from: message.to, to: message.from, ..message.clone() };
+            self.acknowledged.borrow_mut().push((to, reply));
             self.ctx.host.wake();
         }
     }

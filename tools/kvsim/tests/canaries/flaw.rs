@@ -4,6 +4,7 @@ use kvsim::world::host::VirtualHost;
 use ringkv_shard::config::StoreConfig;
 use ringkv_wire::frame::Message;
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use std::rc::Rc;
@@ -32,6 +33,8 @@ pub trait Flaw {
     fn on_send(&self, _to: StoreId, _messages: &mut Vec<PeerMessage>) {}
     /// Edits a snapshot message before it is sent.
     fn on_snapshot_send(&self, _message: &mut SnapshotMessage) {}
+    /// Edits a meta message before it is sent.
+    fn on_meta_send(&self, _to: StoreId, _message: &mut MetaMessage) {}
     /// Edits a client request before the store receives it.
     fn on_request(&self, _request: &mut Message) {}
     /// Returns whether to hold back peer input for one event-loop iteration, so that client input is handled first.
@@ -59,6 +62,8 @@ pub enum SyncMode {
     IgnoreErrors,
     /// Directory syncs do nothing.
     SkipDirSync,
+    /// The removal of a table does nothing.
+    KeepTables,
 }
 
 /// A flaw that changes nothing.

@@ -13,6 +13,7 @@ use ringkv_wire::address::Address;
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use std::cell::RefCell;
@@ -115,6 +116,13 @@ impl Inner {
                 self.flaw.on_snapshot_send(&mut snapshot);
                 let mut body = Vec::new();
                 snapshot.encode(&mut body);
+                message.body = Bytes::from(body);
+            }
+            (Kind::Meta, Some(to)) => {
+                let mut meta = MetaMessage::decode(message.body).expect("meta messages must be valid");
+                self.flaw.on_meta_send(to, &mut meta);
+                let mut body = Vec::new();
+                meta.encode(&mut body);
                 message.body = Bytes::from(body);
             }
             _ => {}

@@ -7,6 +7,7 @@ use crate::elections::{
     VotesForAnyLog, VotesTwice,
 };
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
+use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, ReusesReplicaIds, SettlesEarly};
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use std::rc::Rc;
 
@@ -72,8 +73,10 @@ const NOT_PERSISTED: &str = "Persist before send";
 const LOST_ON_RESTART: &str = "Durability after restart";
 /// The violation for a committed entry that lacks a durable majority.
 const NO_MAJORITY: &str = "durable on less than a majority";
-/// The violation for a store that exits with an error that no injected fault explains.
-const STORE_EXITED: &str = "store exited unexpectedly";
+/// The violation for a store that finds its files corrupt although no injected fault explains it.
+const NEEDLESS_RESET: &str = "asks for a reset without a silent fault";
+/// The violation for a deleted replica that acts again.
+pub const DELETED_REPLICA: &str = "Deleted replica";
 /// The violations for a read that misses a write acknowledged before the read began.
 const STALE_READ: &[&str] = &["acknowledged write lost", "not linearizable"];
 
@@ -108,7 +111,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    directory_never_synced, "directory never synced", (0, 20), &[LOST_ON_RESTART, STORE_EXITED],
+    directory_never_synced, "directory never synced", (0, 20), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
@@ -137,7 +140,7 @@ canaries! {
         || edit_on_restart(data_at_rest::truncate_tail);
     wal_gap_undetected, "WAL gap undetected", (0, 9), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::drop_middle_entry);
-    compacted_index_lost, "compacted index lost", (0, 26), &[STORE_EXITED],
+    compacted_index_lost, "compacted index lost", (0, 26), &[NEEDLESS_RESET],
         || edit_on_restart(data_at_rest::erase_compacted_index);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     snapshot_omits_a_table, "snapshot omits a table", (4, 120), &["replicas differ", "State Machine Safety"],
@@ -147,4 +150,20 @@ canaries! {
         || edit_on_restart(data_at_rest::corrupt_values);
     entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
         || on_node_1(SwapsAdjacentEntries);
+    map_not_persisted, "map not persisted", (1, 20), &["fell from"],
+        membership::restores_old_map_files;
+    two_maps_in_one_epoch, "two maps in one epoch", (1, 10), &["second map"],
+        || always(|| AltersMaps);
+    replica_id_reused, "replica ID reused", (1, 60), &[DELETED_REPLICA],
+        || always(ReusesReplicaIds::default);
+    move_settled_early, "move settled early", (1, 20), &["Premature deletion"],
+        || with_context(SettlesEarly);
+    old_configuration_recovered, "old configuration recovered", (1, 20), &["Stale configuration"],
+        || edit_on_restart(membership::prefer_first_config);
+    snapshot_with_an_old_configuration, "snapshot with an old configuration", (1, 60), &["Stale configuration"],
+        || always(|| OffersOldConfig);
+    move_never_settles, "move never settles", (1, 10), &["did not settle"],
+        || always(|| NeverSettles);
+    tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
+        || always(|| SyncFlaw(SyncMode::KeepTables));
 }

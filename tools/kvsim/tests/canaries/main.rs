@@ -23,6 +23,7 @@ mod elections;
 mod flaw;
 mod host;
 mod list;
+mod membership;
 mod scan;
 mod stress;
 mod table_editor;

@@ -108,7 +108,8 @@ impl Flaw for EndlessLease {
                 continue;
             };
             let body = PeerBody::HeartbeatReply { round: newest, follows: true, wall_ms };
-            self.due.borrow_mut().push((to, PeerMessage { body, ..message.clone() }));
+            let reply = PeerMessage { body, from: message.to, to: message.from, ..message.clone() };
+            self.due.borrow_mut().push((to, reply));
             self.ctx.host.wake();
         }
     }
