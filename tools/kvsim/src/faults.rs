@@ -68,7 +68,13 @@ impl FaultInjector {
     /// Creates an injector that targets `cluster` and `clients`.
     pub fn new(cluster: Rc<Cluster>, clients: Rc<Clients>) -> Rc<FaultInjector> {
         let group = cluster.exec.new_group();
-        Rc::new(FaultInjector { operator: Operator::new(&cluster), cluster, clients, group, injected: RefCell::default() })
+        Rc::new(FaultInjector {
+            operator: Operator::new(&cluster),
+            cluster,
+            clients,
+            group,
+            injected: RefCell::default(),
+        })
     }
 
     /// Injects faults, which may overlap, until the virtual time `until_ns`.
@@ -158,8 +164,11 @@ impl Fault {
             ChangeAddress => self.change_addresses().await,
             FailedLookup => self.fail_lookups().await,
             SlowDisk | HangDisk | FailedSync | TornWrite | Eio | BadRange | DiskFull => self.inject_disk_fault().await,
-            CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
-            Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => self.start_procedure(),
+            CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead
+            | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
+            Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {
+                self.start_procedure()
+            }
         }
     }
 

@@ -68,7 +68,8 @@ impl DiskStates {
 
     /// Returns whether `predicate` holds for the durable log of `member`. A corrupt disk satisfies every predicate.
     pub fn has(&self, shard: ShardId, member: MemberId, predicate: impl Fn(&DurableLog) -> bool) -> bool {
-        self.of(member).is_some_and(|dir| dir.corrupt || dir.durable_state(shard, member.replica).is_some_and(predicate))
+        self.of(member)
+            .is_some_and(|dir| dir.corrupt || dir.durable_state(shard, member.replica).is_some_and(predicate))
     }
 }
 
@@ -83,7 +84,14 @@ impl DiskState {
     /// Creates the state of an empty disk for a store whose WAL has the identity `log_identity`.
     pub fn new(log_identity: [u8; 16]) -> DiskState {
         let (before_restart, flushed, deleted) = Default::default();
-        DiskState { model: DurableModel::new(log_identity), before_restart, flushed, deleted, opened: false, corrupt: false }
+        DiskState {
+            model: DurableModel::new(log_identity),
+            before_restart,
+            flushed,
+            deleted,
+            opened: false,
+            corrupt: false,
+        }
     }
 
     /// Records that a write to the WAL file `name` has become durable.
@@ -144,7 +152,9 @@ impl DiskState {
         let mut recovered = log_state(view);
         recovered.replica = replica;
         let mut violations = Vec::new();
-        if let Some(before) = self.before_restart.get(&shard).filter(|before| before.replica == replica && !self.corrupt) {
+        if let Some(before) =
+            self.before_restart.get(&shard).filter(|before| before.replica == replica && !self.corrupt)
+        {
             violations.extend(find_lost_state(before, &recovered, committed));
         }
         let (flushed, commit) = (self.flushed.get(&(shard, replica)).copied().unwrap_or(0), view.summary().commit);

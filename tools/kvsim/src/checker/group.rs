@@ -103,9 +103,7 @@ impl RaftGroup {
         disk_states: &DiskStates,
     ) -> Option<String> {
         let won = HardState { term, vote: Some(leader) };
-        let voted = |voter: MemberId| {
-            disk_states.has(self.shard, voter, |log| log.hard.term > term || log.hard == won)
-        };
+        let voted = |voter: MemberId| disk_states.has(self.shard, voter, |log| log.hard.term > term || log.hard == won);
         (!is_majority(view.config(), voted))
             .then(|| format!("Election Safety: {leader} leads term {term} without a majority's durable votes"))
     }

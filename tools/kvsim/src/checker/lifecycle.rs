@@ -22,8 +22,9 @@ impl State {
         let (group, disk_states) = self.group(shard);
         if let Some(disk_state) = disk_states.of_mut(member) {
             let found = disk_state.on_open(shard, member.replica, view, |index| group.committed_term(index));
-            violations
-                .extend(found.into_iter().map(|message| format!("Durability after restart: {member} {shard}: {message}")));
+            violations.extend(
+                found.into_iter().map(|message| format!("Durability after restart: {member} {shard}: {message}")),
+            );
         }
         violations.extend(group.on_open(run, view, disk_states));
         self.applied_index.insert((member.store, shard), view.summary().commit);

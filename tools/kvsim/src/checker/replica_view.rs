@@ -70,7 +70,6 @@ impl ReplicaView for Raft {
 /// Returns whether `predicate` holds for a majority of the voters. A joint configuration needs a majority in both the
 /// old and the new set (Raft §6).
 pub fn is_majority(config: &Configuration, predicate: impl Fn(MemberId) -> bool) -> bool {
-    let has_quorum =
-        |half: &[MemberId]| half.iter().filter(|member| predicate(**member)).count() * 2 > half.len();
+    let has_quorum = |half: &[MemberId]| half.iter().filter(|member| predicate(**member)).count() * 2 > half.len();
     has_quorum(&config.voters) && (config.outgoing.is_empty() || has_quorum(&config.outgoing))
 }

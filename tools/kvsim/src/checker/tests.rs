@@ -36,7 +36,15 @@ impl FakeReplica {
     fn new(role: Role, term: u64, vote: u32, commit: u64, log: &[(u64, u32)]) -> FakeReplica {
         let config = Configuration::from_voters(&[1, 2, 3].map(store).map(MemberId::initial));
         let vote = (vote != 0).then(|| MemberId::initial(store(vote)));
-        FakeReplica { role, hard_state: (term, vote), commit, compacted: (0, 0), log: log.to_vec(), config, config_index: 0 }
+        FakeReplica {
+            role,
+            hard_state: (term, vote),
+            commit,
+            compacted: (0, 0),
+            log: log.to_vec(),
+            config,
+            config_index: 0,
+        }
     }
 }
 

@@ -75,7 +75,8 @@ impl FaultInjector {
         let cluster = &self.cluster;
         loop {
             cluster.exec.sleep(1_000 * MS).await;
-            for n in (0..cluster.nodes.len()).filter(|&n| cluster.nodes[n].corruption().any && cluster.needs_restart(n)) {
+            for n in (0..cluster.nodes.len()).filter(|&n| cluster.nodes[n].corruption().any && cluster.needs_restart(n))
+            {
                 cluster.kill(n, false);
                 cluster.start(n);
             }
@@ -136,7 +137,8 @@ impl Fault {
     /// Returns the unclaimed machines that are enabled, or else those that are spare.
     pub(super) fn unclaimed(&self, enabled: bool) -> Vec<usize> {
         let claimed = self.operator().claimed.borrow();
-        let is_wanted = |n: &usize| self.nodes()[*n].enabled.get() == enabled && !claimed.contains(&Resource::Machine(*n));
+        let is_wanted =
+            |n: &usize| self.nodes()[*n].enabled.get() == enabled && !claimed.contains(&Resource::Machine(*n));
         (0..self.nodes().len()).filter(is_wanted).collect()
     }
 

@@ -93,11 +93,13 @@ impl Fault {
         self.expect_values(&client, keyspace, &keys, None).await;
         let written = value(&format!("keyspace{}", keyspace.0), self.rng.between(0, 2_000) as usize);
         let pairs = keys.iter().map(|key| (key.clone(), written.clone())).collect();
-        let Completion::WriteMany(results) = client.call(Call::PutMany { keyspace, pairs }, CALL_TIMEOUT_MS, None).await
+        let Completion::WriteMany(results) =
+            client.call(Call::PutMany { keyspace, pairs }, CALL_TIMEOUT_MS, None).await
         else {
             unreachable!("a batch put must complete with write results")
         };
-        let acknowledged: Vec<Bytes> = keys.into_iter().zip(results).filter(|(_, r)| r.is_ok()).map(|(k, _)| k).collect();
+        let acknowledged: Vec<Bytes> =
+            keys.into_iter().zip(results).filter(|(_, r)| r.is_ok()).map(|(k, _)| k).collect();
         self.sleep_between_ms(0, *self.rng.pick(&[100, 15_000])).await;
         self.expect_values(&client, keyspace, &acknowledged, Some(written)).await;
         cluster.exec.kill(client.host().group());

@@ -91,7 +91,8 @@ impl Simulation {
     fn check_settling(&self, deadline_ns: u64) -> bool {
         let (cluster, last_change) = (&self.cluster, Cell::new((0, 0)));
         self.expect_by(deadline_ns, SETTLE_POLL_NS, || {
-            let (epoch, now_ns, procedures) = (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
+            let (epoch, now_ns, procedures) =
+                (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
             if last_change.get().0 != epoch {
                 last_change.set((epoch, now_ns));
             }

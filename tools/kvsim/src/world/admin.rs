@@ -77,7 +77,9 @@ impl AdminClient {
             self.host.take_events(&mut events);
             for event in events.drain(..) {
                 match event {
-                    NetEvent::Opened { conn, hello, .. } if conn == own && hello.status == HandshakeStatus::Accepted => {
+                    NetEvent::Opened { conn, hello, .. }
+                        if conn == own && hello.status == HandshakeStatus::Accepted =>
+                    {
                         self.host.send(conn, request.clone());
                         deadline_ns = self.host.now().boot_ns + REPLY_TIMEOUT_NS;
                     }

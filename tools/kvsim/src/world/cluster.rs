@@ -81,7 +81,8 @@ fn first_map(plan: &Plan, founders: &[Node]) -> ClusterMap {
         move_bytes_per_s: plan.move_bytes_per_s,
         paused: None,
     };
-    let options = InitOptions { nodes: None, replicas: Some(plan.replicas), shards: Some(1 << plan.shard_bits), settings };
+    let options =
+        InitOptions { nodes: None, replicas: Some(plan.replicas), shards: Some(1 << plan.shard_bits), settings };
     let mut map = ringkv_core::meta::found(ClusterId([7; 16]), &profiles, &options).expect("the plan is valid");
     if plan.static_map {
         map.pools.retain(|pool| pool.id != META_POOL);
@@ -182,7 +183,11 @@ impl Cluster {
         self.nodes.iter().filter(|node| !node.corruption().any).find_map(|node| {
             node.stores.borrow().iter().find_map(|RunningStore { run: (store, _), .. }| {
                 let dir = store_dir(store.store, self.map().reset_epoch(*store));
-                self.checker.check_idle_wal(*store, node.disk().used_by_prefix(&format!("{dir}/log/")), &self.plan.limits)
+                self.checker.check_idle_wal(
+                    *store,
+                    node.disk().used_by_prefix(&format!("{dir}/log/")),
+                    &self.plan.limits,
+                )
             })
         })
     }

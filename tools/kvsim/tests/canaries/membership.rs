@@ -86,7 +86,9 @@ const CONFIG_INDEX_OFFSET: usize = 72;
 pub fn prefer_first_config(ctx: &StoreContext) {
     wal_editor::edit(ctx, |batches| {
         let records = batches.iter_mut().flat_map(|batch| &mut batch.records);
-        records.filter(|record| record.kind == SHARD_STATE).for_each(|record| record.put_u64(CONFIG_INDEX_OFFSET, 1 << 40));
+        records
+            .filter(|record| record.kind == SHARD_STATE)
+            .for_each(|record| record.put_u64(CONFIG_INDEX_OFFSET, 1 << 40));
     });
 }
 

@@ -15,7 +15,11 @@ const SECONDS: u64 = 120;
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
     // Only a forged map can bring a deleted replica back, and the checker would notice the forgery first.
     let ignored_violations: &[&str] = if canary.expected == [DELETED_REPLICA] { &["second map"] } else { &[] };
-    run_with(seed, &Options { seconds: Some(seconds), ignored_violations, ..Options::default() }, flawed_runner((canary.factory)()))
+    run_with(
+        seed,
+        &Options { seconds: Some(seconds), ignored_violations, ..Options::default() },
+        flawed_runner((canary.factory)()),
+    )
 }
 
 /// Returns the first violation that the canary expects, together with the substring that matched.

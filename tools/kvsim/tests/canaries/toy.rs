@@ -241,8 +241,7 @@ fn count_detections(flaw: Flaw, no_faults: bool, expected: &str) -> usize {
 
 #[test]
 fn data_loss_on_restart_is_caught() {
-    let options =
-        Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options() };
+    let options = Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options() };
     let loses_data = |&seed: &u64| {
         run_with(seed, &options, toy_runner(Flaw::None)).violations.iter().any(|w| w.contains("not linearizable"))
     };

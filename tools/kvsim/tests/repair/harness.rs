@@ -63,7 +63,13 @@ impl Harness {
 
     /// Starts a cluster with the given store limits, and waits for its first write.
     pub fn with_limits((seed, nodes, shards): (u64, usize, usize), limits: StoreLimits) -> Harness {
-        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, static_map: true, ..Options::default() };
+        let options = Options {
+            nodes: Some(nodes),
+            shards: Some(shards),
+            no_faults: true,
+            static_map: true,
+            ..Options::default()
+        };
         let mut plan = Plan::new(seed, &options);
         (plan.stores, plan.replicas) = (1, 3.min(nodes as u8));
         (plan.lan, plan.limits) = (LinkQuality::LAN, limits);

@@ -16,8 +16,7 @@ fn shard_without_quorum_does_not_pin_the_wal() {
     let (leader, shard) = led.expect("some shard must have a leader");
     let map = harness.cluster.map();
     let info = map.shard(shard).expect("the shard must be in the map");
-    let killed: Vec<usize> =
-        info.stores().filter(|store| *store != leader).map(|s| s.node.0 as usize - 1).collect();
+    let killed: Vec<usize> = info.stores().filter(|store| *store != leader).map(|s| s.node.0 as usize - 1).collect();
     killed.iter().for_each(|n| harness.cluster.kill(*n, true));
     let key = |n: u64| format!("k{n}");
     let (available, stuck): (Vec<u64>, Vec<u64>) =

@@ -82,7 +82,11 @@ impl Cluster {
         let Some(store) = path.get(6..10).and_then(|number| number.parse().ok()) else { return };
         let mut damage = node.damage.borrow_mut();
         damage.corruption.any = true;
-        damage.stores.entry(store).and_modify(|epoch| *epoch = self.map().epoch.max(*epoch)).or_insert(self.map().epoch);
+        damage
+            .stores
+            .entry(store)
+            .and_modify(|epoch| *epoch = self.map().epoch.max(*epoch))
+            .or_insert(self.map().epoch);
         match parse_store_path(path) {
             Some((_, _, rest)) if rest.starts_with("tables/") => damage.corruption.tables = true,
             Some((_, epoch, _)) => self.checker.mark_wal_corrupt(StoreId { node: id, store }, Some(epoch)),

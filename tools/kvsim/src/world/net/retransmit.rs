@@ -6,8 +6,8 @@
 //! Bytes are acknowledged on arrival unless the reverse link is slow or cut. If only the acknowledgements are lost, new
 //! bytes keep arriving. This is harsher than real TCP, which would retransmit only its oldest segment.
 
-use super::{Machine, Transport};
 use super::conn::{Conn, Endpoint, Net, State};
+use super::{Machine, Transport};
 use ringkv_wire::hello::Role;
 use std::collections::VecDeque;
 
