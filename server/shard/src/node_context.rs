@@ -13,7 +13,7 @@ pub trait NodeContext {
     /// Returns the address that `node` has announced by gossip since this node started. It overrides the map's address.
     fn announced_address(&self, node: NodeId) -> Option<Address>;
 
-    /// Returns whether gossip has declared `node` down.
+    /// Returns whether gossip has declared `node` down, or `node` has announced that all its stores have failed.
     fn is_down(&self, node: NodeId) -> bool;
 
     /// Returns the newest committed map that the node has, from any of its stores or from a seed. The store polls it

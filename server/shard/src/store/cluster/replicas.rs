@@ -166,13 +166,14 @@ impl<H: Host> Store<H> {
     }
 
     /// Deletes the tables that a reader has kept after their tree was dropped. Also deletes the directories of earlier
-    /// resets, once all replicas that were lost with them have been replaced.
+    /// resets, once all replicas that were lost with them have been replaced, or if the replacements need the space.
     pub(super) fn delete_unused_files(&mut self) {
         let (me, changes) = (self.config.id, &self.cluster.changes);
         let replicas = || self.map.shards.iter().flat_map(|shard| &shard.replicas);
+        let is_rebuilt = || !replicas().any(|replica| replica.store == me && self.map.is_lost(replica));
         let old_dirs = !changes.old_dirs_deleted
             && !self.cluster.is_awaiting_reset()
-            && !replicas().any(|replica| replica.store == me && self.map.is_lost(replica));
+            && (self.cluster.lacks_space || self.wal.is_disk_full() || is_rebuilt());
         if changes.deleting_files || (!old_dirs && !self.engine.has_obsolete_files()) {
             return;
         }
