@@ -1,49 +1,71 @@
 # The `--canary` mode, which verifies that the checks detect violations. Sourced by `run`.
 
-# Runs two tests. The first records a valid history and lets `lincheck --canary` falsify results in it. The second rolls
-# all disks back to an older copy, which loses acknowledged writes. Returns 0 if lincheck rejects every bad history.
-run_canary() {
-    local i failed=0
-    round_seed=$seed selected_faults=none
-    generate_plan "${nodes:-3}" "$round_seed"
-    dir=$tmp/canary load_start_us=${EPOCHREALTIME//[!0-9]/}
-    mkdir -p "$dir"
-    : >"$dir/faults.txt"
-    say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
-    cluster_up || { say "canary: the cluster did not start"; return 1; }
-    # lincheck assumes that every key starts absent, so the two histories must use different keys.
-    key_prefix=valid load 2 mixed verify
-    "$bin/lincheck" "$dir/history.jsonl" >"$dir/verdict.txt" || {
-        say "$(cat "$dir/verdict.txt")"
-        say "canary: lincheck did not accept the fault-free history"
-        failed=1
-    }
-    "$bin/lincheck" --canary "$dir/history.jsonl" >"$dir/edited.txt" || failed=1
-    say "$(sed "s|^$dir/|    |" "$dir/edited.txt")"
-
-    roll_back_disks &
-    load 8 mixed verify
-    wait $! || { say "canary: cannot roll back the disks"; failed=1; }
-    cluster_down
-    local verdict=0
-    "$bin/lincheck" --show 1 "$dir/history.jsonl" >"$dir/verdict.txt" 2>&1 || verdict=$?
-    if [ "$verdict" = 1 ]; then
-        say "    all disks rolled back to an older copy: rejected"
-    else
-        say "    all disks rolled back to an older copy: ACCEPTED ($verdict); lincheck missed the lost writes"
-        failed=1
-    fi
-    [ "$failed" = 1 ] || say "canary: all bad histories were rejected; $SECONDS s"
-    return "$failed"
+# must_reject WHAT COMMAND..: COMMAND is a check of a planted violation, and must exit with 1.
+must_reject() {
+    local what=$1 code=0; shift
+    "$@" >"$dir/check.txt" 2>&1 || code=$?
+    [ "$code" = 1 ] || canary_failed=1
+    say "    $what: $([ "$code" = 1 ] && echo rejected || echo "ACCEPTED (exit code $code)")"
 }
 
-# Copies every node's data while the nodes are down, runs them for 3 s, and then restores the copies.
-roll_back_disks() {
-    local i
-    sleep_ms 1500
-    for i in $(seq 1 "$nodes"); do node_kill "$i"; done
-    for i in $(seq 1 "$nodes"); do cp -a --sparse=always "$dir/n$i/data" "$dir/n$i/copy"; node_start "$i"; done
-    sleep_ms 3000
-    for i in $(seq 1 "$nodes"); do node_kill "$i"; done
-    for i in $(seq 1 "$nodes"); do rm -rf "$dir/n$i/data"; mv "$dir/n$i/copy" "$dir/n$i/data"; node_start "$i"; done
+# Returns 0 if the checks accept a healthy cluster and reject every planted violation.
+run_canary() {
+    scenario=wipe round_seed=$seed selected_faults=none canary_failed=0
+    begin_round canary
+    replace_after=10m
+    say "canary: seed $round_seed: $nodes nodes, I/O backend $io_backend"
+    cluster_up || { say "$(cat "$dir/events.txt")"; return 1; }
+    canary_placement
+    canary_history
+    canary_lost_writes
+    cluster_down
+    ! grep 'finding:' "$dir/events.txt" >&3 || canary_failed=1
+    [ "$canary_failed" = 1 ] || say "canary: all violations were rejected; $SECONDS s"
+    return "$canary_failed"
+}
+
+# accepts_placement FILTER: edits the status of the settled cluster, and succeeds if the check finds no problem.
+accepts_placement() {
+    jq "$1" "$dir/status.json" >"$dir/edited.json" || return 2
+    [ -z "$(placement_problems "$dir/edited.json")" ]
+}
+
+canary_placement() {
+    must_reject "a shard with two voters" accepts_placement '.stores[].shards[].voters |= .[1:]'
+    must_reject "a learner that remains" accepts_placement '.stores[].shards[].learners = ["n9/0"]'
+    must_reject "a store without its replicas" accepts_placement '.stores[].shards |= .[1:]'
+    must_reject "a replaced node that remains" accepts_placement '.nodes += [{name: "h1", map_state: "replaced"}]'
+    must_reject "a kill after the move has ended" \
+        is_learner s1.0 "$(jq -r '.shards[0].replicas[0].store' "$dir/status.json")" <"$dir/status.json"
+}
+
+# Records a valid history, and lets `lincheck --canary` falsify results in it.
+canary_history() {
+    { sleep 2; : >"$dir/stop"; } &
+    hot_load valid
+    rm "$dir/stop"
+    check_history valid
+    "$bin/lincheck" --canary "$dir/valid.jsonl" >"$dir/edited.txt" || canary_failed=1
+    say "$(sed "s|^$dir/|    |" "$dir/edited.txt")"
+}
+
+# Copies all disks under load, writes more, and restores the copies. That loses acknowledged writes of every load.
+canary_lost_writes() {
+    local i hot cold
+    hot_load & hot=$!
+    cold_load & cold=$!
+    sleep 1.5
+    for i in $(members); do node_kill "$i"; done
+    for i in $(members); do cp -a --sparse=always "$dir/h$i/data" "$dir/h$i/copy"; node_start "$i"; done
+    await 30 "the restart" is_settled
+    base_load load && base_load verify || record "finding: cannot write and read the base keys"
+    sleep 1
+    for i in $(members); do node_kill "$i"; done
+    for i in $(members); do rm -rf "$dir/h$i/data"; mv "$dir/h$i/copy" "$dir/h$i/data"; node_start "$i"; done
+    await 30 "the second restart" is_settled
+    : >"$dir/stop"
+    wait "$hot" "$cold"
+    must_reject "all disks rolled back, hot keys" "$bin/lincheck" "$dir/hot.jsonl"
+    must_reject "all disks rolled back, cold keys" "$bin/lincheck" "$dir/cold.jsonl"
+    must_reject "all disks rolled back, base keys" base_load verify
 }

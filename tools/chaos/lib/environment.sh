@@ -49,26 +49,26 @@ disk_create() {
 in_net() { local host=$1; shift; nsenter --net="/run/netns/$host" "$@"; }
 
 # Mounts a private /run/netns, so that the namespace names are invisible to the rest of the machine, and a private
-# /etc/hosts, which names the nodes n1 to n5.
+# /etc/hosts, which names the hosts h1 to h6.
 net_init() {
     local i
     mkdir -p /run/netns
     mount -t tmpfs -o mode=755 chaos /run/netns
-    { echo "127.0.0.1 localhost"; for i in 1 2 3 4 5; do echo "$subnet.$i n$i"; done; } >"$tmp/hosts"
+    { echo "127.0.0.1 localhost"; for i in 1 2 3 4 5 6; do echo "$subnet.$i h$i"; done; } >"$tmp/hosts"
     mount --bind "$tmp/hosts" /etc/hosts
 }
 
-# Creates a bridge, and one network namespace attached to it for each node and for the client.
+# Creates a bridge, and one network namespace attached to it for each host and for the client.
 net_up() {
     local i
     ip netns add hub
     ip -n hub link add hub type bridge
     ip -n hub link set hub up
-    for i in $(seq 1 "$nodes"); do host_up "n$i" "$subnet.$i"; done
+    for i in $(all_hosts); do host_up "h$i" "$subnet.$i"; done
     host_up client "$client_ip"
 }
 
-# host_up HOST IP: creates a namespace with an input filter that drops packets from the addresses in set `blocked`.
+# host_up HOST IP: creates a namespace and attaches it to the bridge.
 host_up() {
     ip netns add "$1"
     ip -n hub link add "$1" type veth peer name eth0 netns "$1"
@@ -76,39 +76,45 @@ host_up() {
     ip -n "$1" addr add "$2/24" dev eth0
     ip -n "$1" link set eth0 up
     ip -n "$1" link set lo up
-    in_net "$1" nft -f - <<'NFT'
-table inet faults {
-    set blocked { type ipv4_addr; }
-    chain loss { }
-    chain in { type filter hook input priority 0; policy accept; ip saddr @blocked drop; jump loss; }
-}
-NFT
 }
 
 net_down() {
     local host
-    for host in hub client $(seq -f 'n%g' 1 "$nodes"); do ip netns del "$host" 2>/dev/null || true; done
+    for host in hub client $(seq -f 'h%g' 1 "$hosts"); do ip netns del "$host" 2>/dev/null || true; done
 }
 
-# block_from HOST IP..: makes HOST drop packets from these addresses. The other direction is not affected.
-block_from() {
-    local host=$1; shift
-    for ip in "$@"; do in_net "$host" nft add element inet faults blocked "{ $ip }"; done
-}
-unblock_from() {
-    local host=$1; shift
-    for ip in "$@"; do in_net "$host" nft delete element inet faults blocked "{ $ip }" 2>/dev/null || true; done
+# Each fault runs in its own subshell, and keeps its rules in its own nftables table. Healing one fault therefore
+# leaves the rules of an overlapping fault in place. This array holds the hosts on which the subshell has a table.
+declare -A filtered_hosts=()
+
+# drop_packets HOST MATCH: makes HOST drop the incoming packets that match an nftables expression, until `heal_network`.
+drop_packets() {
+    local table=fault$BASHPID
+    filtered_hosts[$1]=yes
+    in_net "$1" nft "table inet $table { chain in { type filter hook input priority 0; iifname eth0 $2 drop; }; }" ||
+        record "finding: cannot add a packet filter on $1"
 }
 
-# cut_link A B: blocks both directions between two nodes.
-cut_link() { block_from "n$1" "$subnet.$2"; block_from "n$2" "$subnet.$1"; }
-heal_link() { unblock_from "n$1" "$subnet.$2"; unblock_from "n$2" "$subnet.$1"; }
-
-# set_packet_loss PERCENT: makes every node drop this share of its incoming packets. 0 disables the loss.
-set_packet_loss() {
-    local i
-    for i in $(seq 1 "$nodes"); do
-        in_net "n$i" nft flush chain inet faults loss
-        [ "$1" = 0 ] || in_net "n$i" nft add rule inet faults loss iifname eth0 numgen random mod 100 '<' "$1" drop
+# Removes the rules that this subshell has added.
+heal_network() {
+    local host table=fault$BASHPID
+    for host in "${!filtered_hosts[@]}"; do
+        in_net "$host" nft delete table inet "$table" || record "finding: cannot remove a packet filter on $host"
     done
+    filtered_hosts=()
+}
+
+# block_from HOST SENDER..: makes HOST drop the packets of the senders. All arguments are host numbers.
+block_from() {
+    local host=$1 addresses; shift
+    printf -v addresses "$subnet.%s," "$@"
+    drop_packets "h$host" "ip saddr { ${addresses%,} }"
+}
+
+# cut_links "HOST.." "HOST..": blocks both directions between two sets of hosts.
+# shellcheck disable=SC2086
+cut_links() {
+    local i
+    for i in $1; do block_from "$i" $2; done
+    for i in $2; do block_from "$i" $1; done
 }

@@ -70,6 +70,9 @@ pub struct Args {
     /// Ends each phase except load and verify after this number of keys.
     #[arg(long, value_name = "KEYS", help_heading = "Load")]
     pub ops: Option<u64>,
+    /// Ends each phase except load and verify early, within 1 s after this file has been created.
+    #[arg(long, value_name = "FILE", help_heading = "Load")]
+    pub stop_file: Option<PathBuf>,
     /// Unmeasured warm-up before each phase except load and verify, in seconds [default: 1; 0 with --ops or --history].
     #[arg(long, value_name = "S", help_heading = "Load")]
     pub warmup: Option<f64>,
@@ -257,6 +260,7 @@ impl Args {
             seed: self.seed,
             deletes_percent: self.deletes_percent,
             think_time: Duration::from_millis(self.think_time_ms),
+            stop_file: self.stop_file.clone(),
             warmup: Duration::from_secs_f64(warmup),
             load_mode,
             phases: self.phases.iter().map(|name| self.phase(*name, seconds)).collect(),

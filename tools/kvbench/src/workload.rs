@@ -4,6 +4,7 @@ pub(crate) mod distribution;
 pub(crate) mod keys;
 pub(crate) mod values;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::workload::distribution::Distribution;
@@ -30,6 +31,8 @@ pub struct Workload {
     pub deletes_percent: u8,
     /// Pause of each caller between two calls.
     pub think_time: Duration,
+    /// Ends each phase except load and verify once this file exists. The workers look for it once per second.
+    pub stop_file: Option<PathBuf>,
     /// Unmeasured warm-up before each phase except load and verify.
     pub warmup: Duration,
     /// Closed or open loop. Load and verify phases always use a closed loop.
@@ -50,6 +53,7 @@ impl Default for Workload {
             seed: 1,
             deletes_percent: 0,
             think_time: Duration::ZERO,
+            stop_file: None,
             warmup: Duration::ZERO,
             load_mode: LoadMode::Closed,
             phases: Vec::new(),

@@ -144,6 +144,7 @@ impl<T: Target> Worker<T> {
                         counters: state.counters.take(),
                     }));
                     second = passed;
+                    state.stop_if_requested();
                 }
             }
         }

@@ -87,6 +87,13 @@ impl PhaseState {
         self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
     }
 
+    /// Ends the schedule if the workload's stop file exists.
+    pub fn stop_if_requested(&self) {
+        if !self.kind.is_sequential() && self.workload.stop_file.as_ref().is_some_and(|file| file.exists()) {
+            self.schedule.stop();
+        }
+    }
+
     /// Reads the clock and caches the result.
     pub fn refresh_now(&self) -> Instant {
         self.cached_now.set(Instant::now());

@@ -32,6 +32,14 @@ impl Schedule {
             Schedule::Open(schedule) => schedule.next().await,
         }
     }
+
+    /// Ends the schedule before its deadline.
+    pub fn stop(&self) {
+        match self {
+            Schedule::Closed(quota) => quota.next.set(quota.end),
+            Schedule::Open(schedule) => schedule.close(),
+        }
+    }
 }
 
 /// A worker's range of keys, handed out one batch at a time.
@@ -166,6 +174,16 @@ mod tests {
         let slots: Vec<_> = std::iter::from_fn(|| quota.take(now)).map(|slot| (slot.first, slot.count)).collect();
         assert_eq!(slots, [(10, 2), (12, 2), (14, 1)]);
         assert_eq!(Quota::new(0, 5, 1, Some(now + MS)).take(now + MS), None);
+    }
+
+    #[test]
+    fn stopped_schedule_hands_out_no_more_calls() {
+        let start = Instant::now();
+        let quota = || Quota::new(0, 100, 1, Some(start + 100 * MS));
+        for schedule in [Schedule::Closed(quota()), Schedule::Open(RateSchedule::new(quota(), start, 1e6))] {
+            schedule.stop();
+            assert_eq!(pin!(schedule.next(start)).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(None));
+        }
     }
 
     #[test]
