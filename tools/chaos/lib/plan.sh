@@ -42,13 +42,13 @@ generate_plan() {
 # Sets the number of founding `nodes` and of `hosts`, and the parameters of the scenarios.
 plan_membership() {
     local i roles=(source destination meta-leader sender) store_damages=(store wal manifest)
-    replicas=3 move_rate=4MiB
+    replicas=3 move_rate=16MiB
     case $scenario in
         replace)
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
+            move_rate=1MiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
-        # A shard of 1 MiB then takes long enough to copy for a report to show its progress.
-        resize) nodes=3 hosts=5 move_rate=1MiB ;;
+        resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;
     esac
     order=()

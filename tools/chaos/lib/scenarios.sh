@@ -34,13 +34,19 @@ scenario_replace() {
     sleep_until "$drain_ms"; drain "${order[0]}" && remove "${order[0]}" && await_settled "the removal"
 }
 
-# Three nodes grow to five and shrink to three. In both phases, a node is killed during a move.
+set_move_rate() { await "$(settle_seconds)" "a new move rate" try_command cluster settings --move-rate "$1"; }
+
+# Three nodes grow to five and shrink to three. In both phases, a node is killed during a move. Until that kill, a low
+# rate makes each move last several seconds.
 scenario_resize() {
+    local slow_rate=512KiB
+    set_move_rate "$slow_rate" || return 1
     sleep_until "$join_ms"; join 4; join 5
     kill_during_move "${kill_roles[0]}" "${down_ms[0]}"
-    await_settled "the joins" && drain "${order[0]}" && drain "${order[1]}" || return 1
+    set_move_rate "$move_rate" && await_settled "the joins" || return 1
+    set_move_rate "$slow_rate" && drain "${order[0]}" && drain "${order[1]}" || return 1
     kill_during_move "${kill_roles[1]}" "${down_ms[1]}"
-    remove "${order[0]}" && remove "${order[1]}" && await_settled "the removals"
+    set_move_rate "$move_rate" && remove "${order[0]}" && remove "${order[1]}" && await_settled "the removals"
 }
 
 # find_move ROLE: prints `VICTIM SHARD DESTINATION COPIED BYTES` for the move that is partly copied and has the most
@@ -52,8 +58,8 @@ find_move() {
         ([.meta, .shards[]] | INDEX(.shard)) as $shards
         | [$moves[0].running[] | select(.copied_bytes > 0 and .copied_bytes < .bytes)]
         | max_by(.bytes - .copied_bytes) // empty
-        | {source: .from, destination: .to, sender: $shards[.shard].leader, "meta-leader": $shards["s0.0"].leader}[$role]
-          as $victim
+        | {source: .from, destination: .to, sender: $shards[.shard].leader,
+           "meta-leader": $shards["s0.0"].leader}[$role] as $victim
         | "\(host($victim)) \(.shard) \(.to) \(.copied_bytes) \(.bytes)"' "$dir/move-status.json" 2>/dev/null
 }
 
@@ -85,7 +91,7 @@ kill_during_move() {
         node_kill "$victim"
         kills=$((kills + 1))
         record "kill: h$victim ($1) killed while $shard moves to $to, at $((copied >> 10)) of $((bytes >> 10)) KiB"
-        if { cluster_status 300 || true; } | is_learner "$shard" "$to"; then
+        if { cluster_status 500 || true; } | is_learner "$shard" "$to"; then
             record "  hit: $to is still a learner of $shard"
             sleep_ms "$2"; node_start "$victim"; unlock "$victim"
             return 0
