@@ -83,6 +83,7 @@ fn check_files(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> 
         return Some(format!("{store} has a stray tree of {shard}"));
     }
     let kept = copy.paths();
-    let orphan = paths.iter().find(|path| path.ends_with(".sst") && !kept.contains(path))?;
+    let mut tables = paths.iter().filter(|path| path.starts_with(&format!("{dir}/tables/")));
+    let orphan = tables.find(|path| !path.ends_with(".sst") || !kept.contains(path))?;
     Some(format!("{store} has the stray file {orphan}"))
 }

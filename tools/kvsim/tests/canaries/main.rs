@@ -25,6 +25,7 @@ mod host;
 mod list;
 mod membership;
 mod scan;
+mod scripted;
 mod stress;
 mod table_editor;
 mod time;

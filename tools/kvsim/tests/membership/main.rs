@@ -1,16 +1,9 @@
 //! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces.
+//!
+//! The tests that edit messages are in `tests/canaries/scripted.rs`, where the store is compiled for a wrapped host.
 
 mod crashes;
 mod harness;
 mod keyspaces;
 mod moves;
 mod repair;
-
-// Some tests edit the stores' messages with the host wrapper of the canaries.
-#[path = "../canaries/disk.rs"]
-mod disk;
-#[expect(dead_code, reason = "only the canaries use the other hooks")]
-#[path = "../canaries/flaw.rs"]
-mod flaw;
-#[path = "../canaries/host.rs"]
-mod host;

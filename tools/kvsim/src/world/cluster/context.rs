@@ -10,10 +10,11 @@ use ringkv_core::gossip::{Event, Gossip, Identity, Output, Settings, State};
 use ringkv_shard::host::Host;
 use ringkv_shard::node_context::NodeContext;
 use ringkv_wire::address::Address;
-use ringkv_wire::gossip::Details;
+use ringkv_wire::gossip::{Details, StoreSet};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -26,6 +27,8 @@ const SEED_INTERVAL_NS: u64 = 2_000_000_000;
 pub(super) struct SimContext {
     host: VirtualHost,
     gossip: RefCell<Gossip>,
+    address: Address,
+    failed_stores: RefCell<BTreeSet<u16>>,
     socket: RefCell<Vec<Bytes>>,
     newest_map: RefCell<Arc<ClusterMap>>,
     /// The highest epoch that another node has announced.
@@ -44,6 +47,8 @@ impl SimContext {
         let context = Rc::new(SimContext {
             host: cluster.node_host(n, group, cluster.tool_rng()),
             gossip: RefCell::new(gossip),
+            address: node.profile.borrow().address.clone(),
+            failed_stores: RefCell::default(),
             socket: RefCell::default(),
             newest_map: RefCell::new(map.clone()),
             heard_epoch: Cell::new(0),
@@ -56,6 +61,13 @@ impl SimContext {
             cluster.exec.spawn(group, context.clone().poll_seeds(admin));
         }
         context
+    }
+
+    /// Announces that `store` has failed.
+    pub fn report_failed_store(&self, store: u16) {
+        self.failed_stores.borrow_mut().insert(store);
+        let failed_stores = StoreSet::new(self.failed_stores.borrow().iter().copied()).unwrap_or_default();
+        self.gossip.borrow_mut().set_details(Details { failed_stores, ..Details::new(self.address.clone()) });
     }
 
     fn on_datagram(&self, bytes: Bytes) {
@@ -116,7 +128,11 @@ impl NodeContext for SimContext {
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.gossip.borrow().node(self.host.now(), node).is_some_and(|status| status.state == State::Down)
+        let stores = self.newest_map.borrow().node(node).map_or(usize::MAX, |node| node.stores.into());
+        let gossip = self.gossip.borrow();
+        let status = gossip.node(self.host.now(), node);
+        status
+            .is_some_and(|status| status.state == State::Down || status.details.failed_stores.iter().count() >= stores)
     }
 
     fn newest_map(&self) -> Option<Arc<ClusterMap>> {

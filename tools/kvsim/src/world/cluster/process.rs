@@ -110,6 +110,8 @@ impl Cluster {
             };
             let handle = StoreHandle::new();
             handle.set_context(context.clone());
+            let context = context.clone();
+            handle.on_failure(move || context.report_failed_store(store));
             let running = self.run_store(n, host, config, handle);
             node.stores.borrow_mut().push(running);
         }

@@ -1,0 +1,101 @@
+//! Scripted membership tests that delay or drop messages. The store must tolerate both.
+
+#[expect(dead_code, reason = "the membership tests use the other methods")]
+#[path = "../membership/harness.rs"]
+mod harness;
+
+use crate::flaw::{Flaw, always};
+use crate::host::flawed_runner;
+use harness::Harness;
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::peer::PeerMessage;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+/// Withholds the replies of node 4 while `is_holding` is set. Afterward, it delivers them and repeats the messages that
+/// node 4 has received, as soon as the same stores exchange messages about the same shard again.
+struct DelaysMessages {
+    is_holding: Rc<Cell<bool>>,
+    released: Rc<Cell<usize>>,
+    is_node_4: bool,
+    held: RefCell<Vec<(StoreId, PeerMessage)>>,
+}
+
+impl Flaw for DelaysMessages {
+    fn on_receive(&self, from: StoreId, messages: &mut Vec<PeerMessage>) {
+        let mut held = self.held.borrow_mut();
+        if !self.is_holding.get() {
+            let is_due = |(sender, old): &mut (StoreId, PeerMessage)| {
+                *sender == from && messages.iter().any(|new| new.shard == old.shard)
+            };
+            let due: Vec<PeerMessage> = held.extract_if(.., is_due).map(|(_, message)| message).collect();
+            self.released.update(|released| released + due.len());
+            messages.extend(due);
+        } else if from.node == NodeId(4) {
+            held.extend(messages.drain(..).map(|message| (from, message)));
+        } else if self.is_node_4 {
+            held.extend(messages.iter().map(|message| (from, message.clone())));
+        }
+    }
+}
+
+#[test]
+fn store_of_a_cancelled_move_is_added_again_despite_delayed_messages() {
+    let (is_holding, released) = (Rc::new(Cell::new(true)), Rc::new(Cell::new(0)));
+    let shared = (is_holding.clone(), released.clone());
+    let runner = flawed_runner(Box::new(move |ctx| {
+        let (is_holding, released) = shared.clone();
+        let is_node_4 = ctx.config.id.node == NodeId(4);
+        Rc::new(DelaysMessages { is_holding, released, is_node_4, held: RefCell::default() })
+    }));
+    let harness = Harness::with_runner(3, 4, 60_000, runner);
+    let node = harness.join();
+    harness.write_all();
+    harness.sleep(5_000);
+    assert!(!harness.shards_on(node).is_empty() && harness.counter("map_moves_settled") == 0);
+    harness.admin(Command::Drain(node));
+    harness.settle();
+    assert!(harness.shards_on(node).is_empty() && harness.counter("map_moves_cancelled") > 0);
+    is_holding.set(false);
+    harness.admin(Command::Activate(node));
+    harness.write_all();
+    harness.settle();
+    assert!(released.get() > 0 && harness.counter("replicas_recreated") > 0);
+    assert_eq!(harness.shards_on(node).len(), 3);
+    harness.verify();
+}
+
+/// Drops the Raft messages of the meta group while the flag is set.
+struct DropsMetaTraffic(Rc<Cell<bool>>);
+
+impl Flaw for DropsMetaTraffic {
+    fn on_send(&self, _: StoreId, messages: &mut Vec<PeerMessage>) {
+        messages.retain(|message| !self.0.get() || message.shard != ShardId::META);
+    }
+}
+
+#[test]
+fn data_is_served_without_the_meta_group() {
+    let is_dropping = Rc::new(Cell::new(false));
+    let flag = is_dropping.clone();
+    let harness = Harness::with_runner(4, 8, 1_000, flawed_runner(always(move || DropsMetaTraffic(flag.clone()))));
+    is_dropping.set(true);
+    harness.sleep(2_000);
+    let epoch = harness.cluster.map().epoch;
+    for n in 0..4 {
+        harness.cluster.kill(n, n % 2 == 0);
+        harness.write_all();
+        harness.cluster.start(n);
+        harness.read_all();
+        harness.sleep(2_000);
+    }
+    // With a meta leader, the long absence of this node would change the map.
+    harness.cluster.kill(0, true);
+    harness.sleep(20_000);
+    harness.write_all();
+    assert_eq!(harness.cluster.map().epoch, epoch);
+    harness.cluster.start(0);
+    is_dropping.set(false);
+    harness.verify();
+}
