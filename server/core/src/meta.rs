@@ -172,8 +172,10 @@ impl Controller {
         repair::reset_stores(&mut next, &mut self.reports, now, &mut out.events);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         let differs = |next: &ClusterMap| *next != ClusterMap { epoch: next.epoch, ..ClusterMap::clone(&self.map) };
-        // A command may have added a node, whose health is not known yet.
-        if !has_command && health.is_complete && (self.planned.as_ref() != Some(&health) || differs(&next)) {
+        // The health of a node that has just joined, or of a store that was just reset, is not known yet.
+        let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);
+        let is_known = health.is_complete && !has_command && !has_reset;
+        if is_known && (self.planned.as_ref() != Some(&health) || differs(&next)) {
             moves::start(&mut next, &health, self.reports.sizes(), &mut out.events);
         }
         let stores: u64 = next.nodes.iter().map(|node| u64::from(node.stores)).sum();
@@ -219,7 +221,7 @@ impl Controller {
 
     fn plan(&self, health: &Health, assumed: &[Command]) -> AdminReply {
         if !health.is_complete {
-            return AdminReply::Unavailable("the meta leader is waiting for the first report of a node".into());
+            return AdminReply::Unavailable("the meta leader is waiting for the first report of a store".into());
         }
         let mut map = ClusterMap::clone(&self.map);
         match assumed.iter().try_for_each(|command| commands::apply(&mut map, command, health).map(drop)) {

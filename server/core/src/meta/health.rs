@@ -17,7 +17,7 @@ pub fn report_interval_ns(map: &ClusterMap) -> u64 {
 /// The health of the nodes at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
-    /// Whether every store has either reported to this leader or had the time to do so.
+    /// Whether every store has either reported to this leader or had the time to do so, also after a reset.
     pub is_complete: bool,
     /// The nodes with a store that does not serve now and has not failed yet.
     pub down: BTreeSet<NodeId>,
@@ -153,6 +153,10 @@ impl Reports {
                 let record = self.stores.get(&store);
                 let since_ns = record.and_then(|record| record.served_ns).unwrap_or(0).max(node.up_since_ns);
                 health.is_complete &= record.is_some() || elapsed(since_ns) > self.timeout_ns;
+                // A store that was just reset is about to serve. Its replicas would otherwise be rebuilt elsewhere,
+                // and then move back for balance.
+                let reset_ns = record.and_then(|record| record.last_reset).map(|(at_ns, _)| at_ns);
+                health.is_complete &= reset_ns.is_none_or(|at_ns| elapsed(at_ns) > self.timeout_ns);
                 // The stores of a node that has just stopped fall silent at slightly different times.
                 if node.heard_ns.saturating_sub(since_ns) > replace_after_ns {
                     health.failed.insert(store);

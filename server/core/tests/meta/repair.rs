@@ -105,3 +105,12 @@ fn drain_waits_instead_of_lowering_the_replica_count_when_its_spare_node_is_remo
     model.assert_at_rest();
     assert_eq!(model.replicas_on(1), 17);
 }
+
+#[test]
+fn lost_replicas_are_rebuilt_in_place_even_with_a_spare_node() {
+    let mut model = Model::new(4, 1, 16);
+    model.corrupt.insert(StoreId::new(2, 0), 11);
+    model.run(20);
+    model.assert_at_rest();
+    assert_eq!(model.copied, 12);
+}
