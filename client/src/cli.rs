@@ -55,13 +55,7 @@ impl Seeds {
     /// Turns an error of [`Builder::connect`](crate::Builder::connect) into a message that names the seeds, their
     /// source and a remedy.
     pub fn explain(&self, error: &Error) -> String {
-        let (source, remedy) = match self.source {
-            Source::Flag => ("from --seeds".to_owned(), "correct --seeds".to_owned()),
-            Source::Variable => (format!("from {SEEDS_VARIABLE}"), format!("correct {SEEDS_VARIABLE} or pass --seeds")),
-            Source::Default => {
-                ("the default seed".to_owned(), format!("name a node with --seeds HOST:PORT or {SEEDS_VARIABLE}"))
-            }
-        };
+        let (source, remedy) = self.source_and_remedy();
         let reason = match error {
             Error::Deadline(_) => format!("no node answered in time; is kvnode running? Start it, or {remedy}"),
             Error::NoKeyspace(_) => format!("{error}; choose another with --keyspace, or {remedy}"),
@@ -69,6 +63,22 @@ impl Seeds {
             _ => format!("{error}; {remedy}"),
         };
         format!("cannot connect to {} ({source}): {reason}", self.addresses.join(", "))
+    }
+
+    /// Like [`Seeds::explain`], for a tool that connects without the client and has the `cause` as text.
+    pub fn explain_cause(&self, cause: &str) -> String {
+        let (source, remedy) = self.source_and_remedy();
+        format!("cannot connect to {} ({source}): {cause} (or {remedy})", self.addresses.join(", "))
+    }
+
+    fn source_and_remedy(&self) -> (String, String) {
+        match self.source {
+            Source::Flag => ("from --seeds".to_owned(), "correct --seeds".to_owned()),
+            Source::Variable => (format!("from {SEEDS_VARIABLE}"), format!("correct {SEEDS_VARIABLE} or pass --seeds")),
+            Source::Default => {
+                ("the default seed".to_owned(), format!("name a node with --seeds HOST:PORT or {SEEDS_VARIABLE}"))
+            }
+        }
     }
 }
 

@@ -56,7 +56,7 @@ pub fn seed_addresses(args: &ClusterArgs) -> anyhow::Result<Vec<Address>> {
 
 /// Returns an error that names the seeds and their source.
 fn unreachable(args: &ClusterArgs, cause: &str) -> anyhow::Error {
-    anyhow!(Seeds::from_flag_or_env(&args.seeds).explain(&ringkv::Error::Seed(cause.to_owned())))
+    anyhow!(Seeds::from_flag_or_env(&args.seeds).explain_cause(cause))
 }
 
 /// Fetches the map of `seed`. A seed that cannot be reached may be starting, so it is tried until `deadline`.

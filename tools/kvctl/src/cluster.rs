@@ -118,7 +118,7 @@ pub async fn found(args: &ClusterArgs, options: InitOptions) -> anyhow::Result<C
         match result {
             Err(AdminError::NoCluster(_)) => {}
             // The silent seed may belong to a cluster that the others are about to join.
-            Err(error) => bail!("{error} Every seed must answer; start the node, or leave it out of the seeds"),
+            Err(error) => bail!("every seed must answer, so start each one or leave it out: {error}"),
             Ok(map) => {
                 let (id, nodes) = (map.cluster, count(map.nodes.len(), "node"));
                 return Err(refused(format!(

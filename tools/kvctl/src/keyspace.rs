@@ -46,7 +46,7 @@ pub enum KeyspaceCommand {
     Alter {
         /// The keyspace.
         name: String,
-        /// Replicas per shard, from 1 to 9 and at most the number of active nodes.
+        /// Replicas per shard, from 1 to 9. A higher count needs that many active nodes.
         #[arg(long, value_name = "N", value_parser = parse_replicas)]
         replicas: u8,
         /// Also change the other keyspaces of the pool.

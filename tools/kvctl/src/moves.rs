@@ -37,7 +37,7 @@ pub struct MovesArgs {
 
 #[derive(Debug, PartialEq, Eq, clap::Subcommand)]
 enum MovesCommand {
-    /// Start no more moves until `kvctl moves resume`. Moves that are running finish.
+    /// Start no more moves, and suspend the copying for those that are running, until `kvctl moves resume`.
     ///
     /// The pause also holds back drains, and the rebuilding of lost replicas.
     Pause,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::prober::Probers;
+use super::prober::{PROBE_INTERVAL, Probers};
 use super::progress::Progress;
 use super::steps::{Demo, connect_cluster};
 use super::summary::millis;
@@ -120,7 +120,7 @@ async fn measure(
     progress: &Progress,
 ) -> anyhow::Result<FailoverReport> {
     let mut demo = connect_cluster(cluster, args, progress).await?;
-    let probers = Probers::start(&demo.client, &demo.probe_keys);
+    let probers = Probers::start(&demo.client, &demo.probe_keys, PROBE_INTERVAL);
     let mut outages = Vec::new();
     for number in 1..=kills {
         progress.set_status(&format!("kill {number} of {kills}"));

@@ -21,8 +21,9 @@ use crate::status::health::Verdict;
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
 /// Maximum time for the moves after one change.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two calls of a writer. It bounds the number of keys that the demo must verify.
-const WRITER_PAUSE: Duration = Duration::from_millis(5);
+/// The pause between two calls of a writer or prober. It leaves CPU time for the moves on a small machine, and bounds
+/// the number of keys that the demo must verify.
+const LOAD_PAUSE: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the number of replicas of data shards on `node`.
@@ -34,8 +35,8 @@ fn data_replicas(map: &ClusterMap, node: NodeId) -> usize {
 impl Demo<'_> {
     /// Adds a node, destroys another, and waits for the repair. Returns the outcomes of the writes made meanwhile.
     pub(super) async fn change_membership(&mut self) -> anyhow::Result<WriteOutcomes> {
-        let probers = Probers::start(&self.client, &self.probe_keys);
-        let writers = Writers::start(&self.client, "move", WRITER_PAUSE);
+        let probers = Probers::start(&self.client, &self.probe_keys, LOAD_PAUSE);
+        let writers = Writers::start(&self.client, "move", LOAD_PAUSE);
         let added = self.grow(&writers).await?;
         let (victim, destroyed) = self.destroy(added).await?;
         self.heal(victim, destroyed).await?;

@@ -16,8 +16,8 @@ use ringkv_wire::ring::topology::ClusterMap;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Delay between two probes of a shard.
-const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay between two probes of a shard while failover is measured.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of candidate keys to try in [`key_of_each_shard`].
 const KEY_ATTEMPTS_MAX: usize = 1_000_000;
 
@@ -64,14 +64,14 @@ impl ProbeResult {
 }
 
 impl Probers {
-    /// Starts one probe task per shard in `keys`.
-    pub fn start(client: &Client, keys: &BTreeMap<ShardId, Bytes>) -> Probers {
+    /// Starts one probe task per shard in `keys`. Each task waits for `pause` between its probes.
+    pub fn start(client: &Client, keys: &BTreeMap<ShardId, Bytes>, pause: Duration) -> Probers {
         let stop = Arc::new(AtomicBool::new(false));
         let (mut latest, mut tasks) = (BTreeMap::new(), BTreeMap::new());
         for (shard, key) in keys {
             let (latest_tx, latest_rx) = watch::channel(None);
             latest.insert(*shard, latest_rx);
-            tasks.insert(*shard, tokio::spawn(probe(client.clone(), key.clone(), stop.clone(), latest_tx)));
+            tasks.insert(*shard, tokio::spawn(probe(client.clone(), key.clone(), pause, stop.clone(), latest_tx)));
         }
         Probers { stop, latest, tasks }
     }
@@ -98,6 +98,7 @@ impl Probers {
 async fn probe(
     client: Client,
     key: Bytes,
+    pause: Duration,
     stop: Arc<AtomicBool>,
     latest_tx: watch::Sender<Option<Instant>>,
 ) -> ProbeResult {
@@ -115,7 +116,7 @@ async fn probe(
                 result.stale_reads += u64::from(found.is_none_or(|found| found.value != value));
             }
         }
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
     result
 }

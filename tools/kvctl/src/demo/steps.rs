@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::DemoArgs;
 use super::cluster::Cluster;
 use super::input::Input;
-use super::prober::{Probers, key_of_each_shard};
+use super::prober::{PROBE_INTERVAL, Probers, key_of_each_shard};
 use super::progress::Progress;
 use super::summary::{FailoverTimes, Summary, millis};
 use super::writers::{CALLERS, WriteOutcomes, Writers, check};
@@ -197,7 +197,7 @@ impl Demo<'_> {
     /// writes.
     async fn kill(&mut self, kill_key_leader: bool) -> anyhow::Result<WriteOutcomes> {
         self.progress.set_status("writing");
-        let probers = Probers::start(&self.client, &self.probe_keys);
+        let probers = Probers::start(&self.client, &self.probe_keys, PROBE_INTERVAL);
         let writers = Writers::start(&self.client, "write", Duration::ZERO);
         let started = Instant::now();
         sleep(WRITE_DURATION).await;

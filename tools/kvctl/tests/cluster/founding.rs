@@ -18,7 +18,7 @@ fn init_waits_for_starting_nodes_and_works_only_once() {
     let mut cluster = Cluster::new(3, 1);
     (1..=2).for_each(|node| cluster.start(node));
     cluster.fails(&format!("status --seeds {}", cluster.address(1)), 2, &["kvctl cluster init"]);
-    cluster.fails("cluster init --timeout-ms 500", 2, &[&cluster.address(3), "Every seed must answer"]);
+    cluster.fails("cluster init --timeout-ms 500", 2, &[&cluster.address(3), "every seed must answer"]);
 
     let init = cluster.command("cluster init --nodes 3 --json").stdout(Stdio::piped()).spawn().unwrap();
     cluster.start(3);

@@ -27,7 +27,7 @@ fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
         ("create odd --shards 3", 2, "power of two"),
         ("create many --replicas 10", 2, "1 to 9"),
         ("alter nothing --replicas 1", 1, "nothing"),
-        ("alter users --replicas 2 --whole-pool", 1, "node"),
+        ("alter users --replicas 5 --whole-pool", 1, "node"),
         ("drop nothing --yes", 1, "nothing"),
         ("drop users", 2, "--yes"),
     ] {

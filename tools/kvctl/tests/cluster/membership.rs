@@ -12,8 +12,8 @@ use crate::harness::{Cluster, column};
 fn a_node_joins_as_planned_and_is_drained_and_removed() {
     let mut cluster = Cluster::founded(3, "");
     cluster.put_keys();
-    cluster.fails("node drain db3", 1, &["3 replicas"]);
-    cluster.fails("plan --drain db3", 1, &["3 replicas"]);
+    cluster.fails("node drain db3", 1, &["needs 3 nodes"]);
+    cluster.fails("plan --drain db3", 1, &["needs 3 nodes"]);
     cluster.fails("node remove 3", 1, &["still has", "drain"]);
     for line in ["node drain db9", "node remove 9", "node drain --cancel n0", "plan --drain 127.0.0.1:1"] {
         cluster.fails(line, 1, &["db1", "db2", &cluster.address(3)]);
@@ -53,7 +53,7 @@ fn a_stuck_drain_says_why_and_survives_ctrl_c_until_it_is_cancelled() {
     assert_eq!(drain.wait().unwrap().code(), Some(130));
     assert_eq!(cluster.wait("status", 0, |_| true)["nodes"][3]["map_state"], "draining");
 
-    cluster.fails("node drain db3 --no-wait", 1, &["3 replicas"]);
+    cluster.fails("node drain db3 --no-wait", 1, &["needs 3 nodes"]);
     cluster.ok("node drain --cancel db4");
     assert_eq!(cluster.json("moves")["at_rest"], true);
 }
