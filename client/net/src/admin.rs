@@ -1,4 +1,5 @@
-//! Sends admin commands, map requests and status requests to nodes, each on a connection of its own (`wire/PROTOCOL.md` §6.7).
+//! Sends admin commands, map requests and status requests to nodes, each on a connection of its own
+//! (`wire/PROTOCOL.md` §6.7).
 //!
 //! All functions are cancel-safe, and need a tokio runtime with I/O and timers.
 

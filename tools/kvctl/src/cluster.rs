@@ -55,8 +55,8 @@ pub enum ClusterCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct SettingsArgs {
-    /// Time for which a node must be down before its replicas are rebuilt elsewhere, from 1s to 1year, e.g. 90s. A new cluster
-    /// has 10m.
+    /// Time for which a node must be down before its replicas are rebuilt elsewhere, from 1s to 1year, e.g. 90s. A
+    /// new cluster has 10m.
     #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
     replace_after: Option<u64>,
     /// Bytes per second that one node receives for new replicas: at least 64KiB, e.g. 200MB, or `unlimited`. A new

@@ -92,7 +92,7 @@ impl StoreDir {
         let identity = read_identity(data)?;
         let missing = |field: &str| {
             format!(
-                "cannot determine {field}: {} has no identity file that states it; pass --node, --store and --incarnation",
+                "cannot determine {field}: no identity file in {} states it; pass --node, --store and --incarnation",
                 data.display()
             )
         };
