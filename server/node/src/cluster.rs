@@ -15,7 +15,7 @@ pub use upkeep::start_upkeep;
 
 use crate::config::{Config, ConfigError};
 use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
-use crate::error::NodeError;
+use crate::error::{Exclusion, NodeError};
 use crate::host::listener::accept_loop;
 use lobby::Lobby;
 use ringkv_wire::ids::ClusterId;
@@ -47,7 +47,7 @@ pub async fn enter(
         (None, None) => wait_for_cluster(config, dir, listener, handshakes_max).await?,
     };
     if map.is_removed(membership.node) {
-        return Err(NodeError::Removed(membership.node));
+        return Err(Exclusion::Removed(membership.node).into());
     }
     Ok(SharedMap::new(membership, map))
 }

@@ -34,20 +34,39 @@ pub enum NodeError {
     /// The node cannot join the cluster of its seeds. Holds the cause and a remedy.
     #[error("cannot join a cluster: {0}")]
     Join(String),
-    /// The node was removed from its cluster.
-    #[error("node {} was removed from the cluster; delete its data directory to join again as a new node", .0.0)]
-    Removed(NodeId),
+    /// The node may no longer take part in its cluster.
+    #[error(transparent)]
+    Excluded(#[from] Exclusion),
     /// All stores exited without a shutdown request. Holds the last store's error.
     #[error("all stores have exited: {0}")]
     NoStores(String),
 }
 
+/// The reason why a node may no longer take part in its cluster.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum Exclusion {
+    /// The cluster has removed the node.
+    #[error("node {0} was removed from the cluster; delete its data directory to join again as a new node")]
+    Removed(NodeId),
+    /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
+    #[error(
+        "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \
+         other process is a copy or was restored from a backup; delete the copy, and let it join as a new node"
+    )]
+    Cloned {
+        /// The node's ID.
+        node: NodeId,
+        /// The boot count of the other process.
+        boot: u32,
+    },
+}
+
 impl NodeError {
-    /// Returns the process exit code: 2 for the configuration, 3 for the data directory or a removal, and 1 otherwise.
+    /// Returns the process exit code: 2 for the configuration, 3 for the data directory or an exclusion, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
             NodeError::Config(_) => 2,
-            NodeError::Dir(_) | NodeError::Removed(_) => 3,
+            NodeError::Dir(_) | NodeError::Excluded(_) => 3,
             NodeError::Listen { .. } | NodeError::Start { .. } | NodeError::Join(_) | NodeError::NoStores(_) => 1,
         }
     }

@@ -1,7 +1,8 @@
 //! The node's gossip task, which drives [`ringkv_core::gossip`] over UDP on the main thread's runtime.
 //!
 //! The task follows the members of the node's newest map. The stores add to its set of failed stores, and read its
-//! [`View`]. Serving does not depend on the task, so a failure of gossip is logged and never stops the node.
+//! [`View`]. Serving does not depend on the task, so a failure of gossip is only logged. The node stops only if
+//! gossip shows that another process has its ID.
 //! `docs/design/gossip.md` explains the design.
 
 mod names;
@@ -12,6 +13,7 @@ pub use view::View;
 use crate::cluster::SharedMap;
 use crate::config::Config;
 use crate::data_dir::{DirError, Membership};
+use crate::error::Exclusion;
 use crate::sys::clock;
 use names::Names;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, State};
@@ -159,7 +161,9 @@ impl Task {
                     Event::StateChanged(node, state) => self.log_state(node, state),
                     Event::DetailsChanged(node) => self.log_details(node),
                     Event::NewerEpoch(epoch) => self.map.report_epoch(epoch),
-                    Event::CloneDetected { boot } => return self.stop_as_clone(boot),
+                    Event::CloneDetected { boot } => {
+                        return self.map.exclude(Exclusion::Cloned { node: self.map.membership().node, boot });
+                    }
                 }
             }
         }
@@ -215,15 +219,5 @@ impl Task {
         } else {
             tracing::warn!("node {id} at {address} has the failed stores {failed:?}; see its log and check its disk");
         }
-    }
-
-    /// Stops gossip, but not the node: one forged datagram would otherwise suffice to stop any node.
-    fn stop_as_clone(&self, boot: u32) {
-        let reason = format!(
-            "another process has run with this node's ID and boot count {boot}; this data directory was copied, \
-             restored or recreated, or a datagram was forged; see \"Gossip\" in docs/operations.md"
-        );
-        tracing::error!("gossip has stopped: {reason}");
-        self.handle.publish(View::stopped(reason));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The supervisor reads the hello of each connection to the node's port and hands the socket to a store's core. Its
 //! runtime also runs the stores' dials. SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of
-//! 10 s, ends the wait for the stores. A node that is removed from its cluster shuts down in the same way.
+//! 10 s, ends the wait for the stores. A node that is excluded from its cluster also shuts down.
 
 use crate::boot::plan::CorePlan;
 use crate::cluster::SharedMap;
@@ -44,7 +44,7 @@ pub struct Supervisor {
     pub limits: ConnLimits,
     /// The requests to shut down.
     pub signals: ShutdownSignals,
-    /// The node's newest map, which tells when the node has been removed.
+    /// The node's newest map, which tells when the node has been excluded.
     pub map: SharedMap,
 }
 
@@ -101,8 +101,8 @@ impl Supervisor {
     /// `opened` and `ended` receive one message per store when it opens and when it exits.
     ///
     /// # Errors
-    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Removed`] if the cluster has
-    /// removed the node. [`NodeError::Start`] if the listener cannot be set up.
+    /// [`NodeError::NoStores`] if all stores exit without a shutdown request. [`NodeError::Excluded`] if the node was
+    /// removed or is a clone. [`NodeError::Start`] if the listener cannot be set up.
     pub fn run(
         self,
         runtime: &Runtime,
@@ -140,7 +140,7 @@ impl Supervisor {
             let request = async {
                 tokio::select! {
                     reason = self.signals.next() => reason,
-                    () = self.map.removed(), if !stopping => "the node was removed from the cluster",
+                    () = self.map.excluded(), if !stopping => "the node is excluded from its cluster",
                 }
             };
             tokio::select! {
@@ -176,8 +176,8 @@ impl Supervisor {
                 }
             }
         }
-        if self.map.is_removed() {
-            return Err(NodeError::Removed(self.map.membership().node));
+        if let Some(exclusion) = self.map.exclusion() {
+            return Err(exclusion.into());
         }
         if stopping {
             tracing::info!("shutdown complete");

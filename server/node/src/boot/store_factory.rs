@@ -2,6 +2,7 @@
 
 use crate::cluster::SharedMap;
 use crate::data_dir::store_dir;
+use crate::error::Exclusion;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{RunningStore, StoreFactory};
 use ringkv_shard::config::{StoreConfig, StoreError, StoreLimits};
@@ -49,7 +50,7 @@ impl NodeContext for StoreContext {
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.gossip.view().is_down(node)
+        self.gossip.view().is_down(node, self.map.get().node(node).map_or(0, |info| info.stores))
     }
 
     fn newest_map(&self) -> Option<Arc<ClusterMap>> {
@@ -89,7 +90,7 @@ impl StoreFactory for NodeStoreFactory {
             match task.await {
                 Ok(()) => {}
                 // The supervisor reports the removal once, for all stores.
-                Err(StoreError::Removed { .. }) => context.map.report_removal(),
+                Err(StoreError::Removed { store }) => context.map.exclude(Exclusion::Removed(store.node)),
                 Err(error) => {
                     context.gossip.report_failed_store(store);
                     return Err(error.to_string());

@@ -29,7 +29,9 @@ const LISTED_NODES_MAX: usize = 20;
 pub(super) async fn run(lobby: &Lobby, id: u64, options: InitOptions) -> AdminReply {
     let since = lobby.last_init.get().filter(|&(last, _)| last == id).map_or_else(Instant::now, |(_, since)| since);
     lobby.last_init.set(Some((id, since)));
+    let mut was_complete = false;
     loop {
+        let is_confirmation = std::mem::take(&mut was_complete);
         // The survey is repeated, because a seed may start or get a cluster while this node waits.
         let probes = lobby.seeds.survey().await;
         let nodes = lobby.waiting_nodes();
@@ -61,6 +63,8 @@ pub(super) async fn run(lobby: &Lobby, id: u64, options: InitOptions) -> AdminRe
                 let seeds = lobby.seeds.addresses.len().max(waiting_seeds(&probes).len());
                 match is_complete(&nodes, &options, seeds, since.elapsed()) {
                     Ok(false) => {}
+                    // A seed that has just founded a cluster may drop one handshake, so two surveys must agree.
+                    Ok(true) if !is_confirmation => was_complete = true,
                     Ok(true) => return found(lobby, id, &nodes, &options).await,
                     Err(reason) => return AdminReply::Refused(reason),
                 }

@@ -1,6 +1,7 @@
 //! The newest cluster map of a running node, which its stores, its gossip task and its supervisor share.
 
 use crate::data_dir::Membership;
+use crate::error::Exclusion;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -12,13 +13,13 @@ pub struct SharedMap {
     map: watch::Sender<Arc<ClusterMap>>,
     /// The last epoch of which gossip has heard.
     heard_epoch: watch::Sender<u64>,
-    removed: watch::Sender<bool>,
+    exclusion: watch::Sender<Option<Exclusion>>,
 }
 
 impl SharedMap {
     pub(super) fn new(membership: Membership, map: ClusterMap) -> SharedMap {
         let map = watch::Sender::new(Arc::new(map));
-        SharedMap { membership, map, heard_epoch: watch::Sender::new(0), removed: watch::Sender::new(false) }
+        SharedMap { membership, map, heard_epoch: watch::Sender::new(0), exclusion: watch::Sender::new(None) }
     }
 
     /// Returns the node's cluster and ID.
@@ -41,7 +42,7 @@ impl SharedMap {
             is_newer
         });
         if adopted && map.is_removed(self.membership.node) {
-            self.report_removal();
+            self.exclude(Exclusion::Removed(self.membership.node));
         }
     }
 
@@ -59,19 +60,19 @@ impl SharedMap {
         self.heard_epoch.subscribe()
     }
 
-    /// Records that the cluster has removed this node.
-    pub fn report_removal(&self) {
-        self.removed.send_replace(true);
+    /// Records that the node may no longer take part in its cluster. The supervisor then ends the process.
+    pub fn exclude(&self, reason: Exclusion) {
+        self.exclusion.send_replace(Some(reason));
     }
 
-    /// Returns whether the cluster has removed this node.
-    pub fn is_removed(&self) -> bool {
-        *self.removed.borrow()
+    /// Returns the reason that was passed to [`SharedMap::exclude`], if any.
+    pub fn exclusion(&self) -> Option<Exclusion> {
+        *self.exclusion.borrow()
     }
 
-    /// Waits until the cluster has removed this node. Cancel-safe.
-    pub async fn removed(&self) {
+    /// Waits until [`SharedMap::exclude`] has been called. Cancel-safe.
+    pub async fn excluded(&self) {
         // The channel cannot close, because `self` holds its sender.
-        let _ = self.removed.subscribe().wait_for(|&removed| removed).await;
+        let _ = self.exclusion.subscribe().wait_for(Option::is_some).await;
     }
 }

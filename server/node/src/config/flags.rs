@@ -10,7 +10,7 @@ use std::path::PathBuf;
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
 /// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
-/// inaccessible, locked, corrupt, of another version or made for another number of stores.
+/// inaccessible, locked, corrupt, a copy, of another version or made for another number of stores.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {

@@ -47,9 +47,10 @@ impl View {
         self.node(node).filter(|view| view.boot != 0 && view.state != State::Down).map(|view| &view.address)
     }
 
-    /// Returns whether gossip has declared `node` down.
-    pub fn is_down(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|view| view.state == State::Down)
+    /// Returns whether gossip has declared `node` down, or the node has announced that all its `stores` have failed.
+    pub fn is_down(&self, node: NodeId, stores: u16) -> bool {
+        let all_failed = |view: &NodeView| stores > 0 && view.failed_stores.len() >= stores.into();
+        self.node(node).is_some_and(|view| view.state == State::Down || all_failed(view))
     }
 
     fn node(&self, node: NodeId) -> Option<&NodeView> {
@@ -71,5 +72,27 @@ impl View {
 
     pub(super) fn stopped(reason: String) -> View {
         View { stopped: Some(reason), ..View::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_see_only_announced_addresses_and_count_failed_nodes_as_down() {
+        let node = |node, state, boot, failed_stores: &[u16]| {
+            let (address, failed_stores) = ("db:1".parse().unwrap(), failed_stores.to_vec());
+            NodeView { node, state, boot, address, failed_stores, phi: None }
+        };
+        let nodes = vec![
+            node(1, State::Unknown, 0, &[]),
+            node(2, State::Alive, 1, &[0]),
+            node(3, State::Alive, 1, &[0, 1]),
+            node(4, State::Down, 1, &[]),
+        ];
+        let (view, ids) = (View { nodes, ..View::default() }, [1, 2, 3, 4, 5].map(NodeId));
+        assert_eq!(ids.map(|id| view.announced_address(id).is_some()), [false, true, true, false, false]);
+        assert_eq!(ids.map(|id| view.is_down(id, 2)), [false, false, true, true, false]);
     }
 }

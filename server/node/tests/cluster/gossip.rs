@@ -123,13 +123,12 @@ fn taken_udp_port_delays_only_gossip() {
 }
 
 #[test]
-fn forged_evidence_of_a_clone_does_not_stop_the_node() {
-    let cluster = Cluster::start(spec(2));
+fn node_exits_on_evidence_of_a_clone() {
+    let mut cluster = Cluster::start(spec(2));
     wait_for_states(&cluster, &[1], &[("alive", 1); 2]);
     send_to_node_1(&cluster, &Datagram { sender: record(&cluster, 1, 77), ..heartbeat(&cluster, 1) }.encode());
-    wait_for(&cluster, 1, |view| view["stopped"].as_str().is_some_and(|reason| reason.contains("boot count 77")));
-    assert!(cluster.log(1).contains("gossip has stopped"));
-    assert_serves(&cluster);
+    assert_eq!(cluster.wait_for_exit(1), Some(3));
+    assert!(cluster.log(1).contains("with the boot count 77, so this data directory"));
 }
 
 #[test]

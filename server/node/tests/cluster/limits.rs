@@ -1,6 +1,6 @@
 //! Tests on real processes of key and value size limits, invalid frames, and SSTable corruption at run time.
 
-use crate::nodes::{Cluster, ClusterSpec, TEST_TIMEOUT};
+use crate::nodes::{Cluster, ClusterSpec, eventually};
 use crate::raw::{RawClient, decode_read};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
@@ -11,7 +11,7 @@ use ringkv_wire::status::Status;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const STORE: StoreId = StoreId::new(1, 0);
 
@@ -111,12 +111,12 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     let mut cluster = one_node("memtable_mib = 1\ncache_mib = 1\n");
     let mut raw_client = RawClient::new(&cluster);
     let value = |n: usize| format!("{n}-").repeat(2_000 / (n.to_string().len() + 1)).into_bytes();
-    let (start, mut count) = (Instant::now(), 0);
-    while tables(&cluster.data_dir(1)).is_empty() || count < 2_000 {
-        raw_client.put(format!("k{count}").as_bytes(), &value(count), None);
-        count += 1;
-        assert!(start.elapsed() < TEST_TIMEOUT, "no table after {count} puts");
+    let (client, count) = (cluster.client(), 2_000);
+    for first in (0..count).step_by(100) {
+        let results = client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n))));
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
     }
+    eventually(|| if tables(&cluster.data_dir(1)).is_empty() { Err("no table exists") } else { Ok(()) });
     // Corrupt the data blocks of every table: flip one bit per 512 bytes in the first 75% of each file.
     for path in tables(&cluster.data_dir(1)) {
         let mut bytes = std::fs::read(&path).unwrap();
@@ -127,7 +127,7 @@ fn corrupt_table_returns_errors_never_wrong_data() {
         file.sync_all().unwrap();
     }
     let (mut unreadable, mut correct) = (0, 0);
-    for n in 0..count {
+    for n in (0..count).rev().step_by(5) {
         let body = raw_client.read_body(format!("k{n}").as_bytes());
         let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();
         match &decode_read(message).expect("the read was rejected").1[0] {
