@@ -1,4 +1,4 @@
-//! The data directory: its exclusive lock, its identity and the node's copy of the cluster map (`storage/FORMAT.md` §4).
+//! The data directory: its exclusive lock, its identity and its copy of the cluster map (`storage/FORMAT.md` §4).
 //!
 //! An `flock` on the `LOCK` file keeps a second process out. The `identity` file records the incarnation and the store
 //! count, and later the cluster and the node ID.

@@ -62,7 +62,7 @@ pub enum Exclusion {
 }
 
 impl NodeError {
-    /// Returns the process exit code: 2 for the configuration, 3 for the data directory or an exclusion, and 1 otherwise.
+    /// Returns the process exit code: 2 for the configuration, 3 for the directory or an exclusion, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
             NodeError::Config(_) => 2,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 /// Runs one node of a ringkv cluster. Without arguments, runs a single node on 127.0.0.1:7400.
 ///
-/// To form a cluster, start every node with the same --seeds, and run `kvctl cluster init` once. A node that starts later with
-/// these seeds joins by itself.
+/// To form a cluster, start every node with the same --seeds, and run `kvctl cluster init` once. A node that starts
+/// later with these seeds joins by itself.
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
 /// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster, or if the data directory is
