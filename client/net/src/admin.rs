@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The time limit of one attempt, including the lookup. A store answers within about 5 s.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit of one attempt of [`Command::Init`]. The founder may wait 60 s for the other nodes.
+/// The time limit of one attempt of [`Command::Init`]. The founder may wait 30 s for the other nodes.
 const INIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(75);
 /// The pause between two passes over the seeds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -19,7 +19,7 @@ use crate::keyspace::{parse_replicas, parse_shards, shard_count};
 use crate::output::{count, or_dash, print_result, table};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
-/// The time limit of the founding command. The founder may wait 60 s for the other nodes.
+/// The time limit of the founding command. The founder may wait 30 s for the other nodes.
 const INIT_TIMEOUT: Duration = Duration::from_secs(80);
 /// The time that the shards of a new cluster have to elect their leaders.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,13 +30,13 @@ pub enum ClusterCommand {
     /// Found a cluster from the nodes that were started with `kvnode --seeds`. Run this once.
     ///
     /// Every seed must answer, and none may belong to a cluster. The command waits up to 15 s (--timeout-ms) for seeds
-    /// that are still starting. The first seed founds the cluster with all nodes that have contacted it, and nodes that
+    /// that are still starting. The lowest seed founds the cluster with all nodes that have contacted it, and nodes that
     /// start later join by themselves. The command returns when every shard has a leader, and prints the nodes.
     ///
     /// Exit code: 0 if the cluster is ready, 1 if the command is refused, 2 if a seed cannot be reached, 3 if the
     /// cluster was founded but is not ready after 60 s, 5 if it may or may not have been founded.
     Init {
-        /// Wait up to 60 s until this many nodes have contacted the first seed [default: wait briefly].
+        /// Wait up to 30 s until this many nodes have contacted the founding seed [default: wait briefly].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         nodes: Option<u32>,
         /// Replicas per shard of the keyspace `default`, from 1 to 9 [default: 3].
