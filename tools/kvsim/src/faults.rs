@@ -190,6 +190,12 @@ impl Fault {
         *self.rng.pick(&self.enabled_nodes())
     }
 
+    /// Returns a random one of `nodes`, if there is one.
+    fn pick_node(&self, nodes: impl IntoIterator<Item = usize>) -> Option<usize> {
+        let nodes: Vec<usize> = nodes.into_iter().collect();
+        (!nodes.is_empty()).then(|| *self.rng.pick(&nodes))
+    }
+
     /// Sleeps for a random time in the given range, or until the fault phase ends if that is sooner.
     async fn sleep_between_ms(&self, low_ms: u64, high_ms: u64) {
         let exec = &self.cluster().exec;

@@ -22,7 +22,7 @@ pub fn find_unsettled(cluster: &Cluster) -> Option<String> {
     };
     let found = map.shards.iter().find_map(|shard| check_shard(cluster, &map, shard));
     let found = found.or_else(|| stores().find_map(|(_, store)| check_replicas(cluster, &map, store, &views)));
-    found.or_else(|| stores().find_map(|(node, store)| check_files(node, &map, store)))
+    found.or_else(|| stores().find_map(|(node, store)| check_node(node, &map, store)))
 }
 
 fn check_shard(cluster: &Cluster, map: &ClusterMap, shard: &ShardInfo) -> Option<String> {
@@ -59,7 +59,10 @@ fn check_replicas(cluster: &Cluster, map: &ClusterMap, store: StoreId, views: &[
         .then(|| format!("{store} hosts {hosted:?} and its WAL holds {durable:?}, but the map lists {listed:?}"))
 }
 
-fn check_files(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
+fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
+    if map.address(store) != Some(&node.address()) {
+        return Some(format!("the map lacks the address {} of {store}", node.address()));
+    }
     let (prefix, dir) = (store_dir(store.store, 0), store_dir(store.store, map.reset_epoch(store)));
     let paths = node.disk().paths();
     let is_expected = |path: &str| path.starts_with(&format!("{dir}/")) || path.starts_with(&format!("{prefix}.map."));
@@ -71,6 +74,7 @@ fn check_files(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> 
     }
     // An engine on a copy of the disk reads the manifest, and deletes the tables that the manifest does not list.
     let copy = node.disk().fork(1);
+    copy.heal();
     copy.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
     let trees = block_on(async {
         let engine = Engine::open(copy.clone(), &dir, EngineOptions::default()).await.ok()?;

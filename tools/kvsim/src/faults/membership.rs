@@ -16,8 +16,7 @@ impl Fault {
     }
 
     fn start_spare(&self) -> Option<usize> {
-        let spares = self.unclaimed(false);
-        let n = *(!spares.is_empty()).then(|| self.rng.pick(&spares))?;
+        let n = self.pick_node(self.unclaimed(false))?;
         self.nodes()[n].enabled.set(true);
         self.cluster().start(n);
         Some(n)
@@ -32,16 +31,17 @@ impl Fault {
         if members.len() < 2 || cluster.exec.now_ns() >= self.until_ns {
             return;
         }
-        let n = *self.rng.pick(&members);
-        let Some(id) = self.nodes()[n].id() else { return };
+        let loses_disk = matches!(self.kind, FaultKind::Wipe | FaultKind::Destroy);
         // Outside the fault model, a majority may be lost. The survivors must then not serve incorrect results.
-        let may_lose_disk = cluster.may_damage(n) || cluster.plan.beyond_fault_model;
+        let is_allowed = |n: &usize| !loses_disk || cluster.may_damage(*n) || cluster.plan.beyond_fault_model;
+        let Some(n) = self.pick_node(members.into_iter().filter(is_allowed)) else { return };
+        let Some(id) = self.nodes()[n].id() else { return };
         self.operator().claim(Resource::Machine(n));
         match self.kind {
             FaultKind::Drain if self.has_capacity() => self.drain(n, id).await,
             FaultKind::LongOutage => self.long_outage(n, id).await,
-            FaultKind::Wipe | FaultKind::Destroy if may_lose_disk => self.lose_disk(n).await,
-            _ => return self.operator().release(Resource::Machine(n)),
+            _ if loses_disk => self.lose_disk(n).await,
+            _ => {}
         }
         self.operator().release(Resource::Machine(n));
         match self.kind {

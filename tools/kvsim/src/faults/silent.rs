@@ -13,10 +13,9 @@ const MANIFEST: [&str; 2] = ["MANIFEST", "CURRENT"];
 
 impl Fault {
     pub(super) fn inject_silent_fault(&self) {
-        let n = self.random_node();
-        if !self.cluster().may_damage(n) {
-            return;
-        }
+        // The frequent kinds often miss a node that is already damaged, and so leave it time to be repaired.
+        let nodes = if self.kind.is_membership() { self.enabled_nodes() } else { vec![self.random_node()] };
+        let Some(n) = self.pick_node(nodes.into_iter().filter(|&n| self.cluster().may_damage(n))) else { return };
         match self.kind {
             FaultKind::CorruptWal => self.flip_bits(n, "/log/"),
             FaultKind::CorruptTable => self.flip_bits(n, "/tables/"),

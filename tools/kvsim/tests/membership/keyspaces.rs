@@ -31,8 +31,9 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
         };
         assert!(found.iter().all(|found| matches!(found, Ok(None))), "cycle {cycle}: {found:?}");
         // The values must not compress.
-        let value: Vec<u8> =
-            (0..500u32).flat_map(|n| crc32c::crc32c(&(n ^ cycle).to_le_bytes()).to_le_bytes()).collect();
+        let value: Vec<u8> = (0..if cycle % 20 == 0 { 5_000 } else { 300u32 })
+            .flat_map(|n| crc32c::crc32c(&(n ^ cycle).to_le_bytes()).to_le_bytes())
+            .collect();
         let pairs = keys.iter().map(|key| (key.clone(), Bytes::from(value.clone()))).collect();
         let written = call(Call::PutMany { keyspace, pairs });
         assert!(matches!(&written, Completion::WriteMany(results) if results.iter().all(Result::is_ok)), "{written:?}");

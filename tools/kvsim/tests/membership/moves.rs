@@ -37,10 +37,15 @@ fn leader_with_a_full_disk_can_be_drained() {
         let n = harness.leader(shard);
         let (disk, node) = (harness.cluster.nodes[n].disk(), NodeId(n as u32 + 1));
         disk.set_capacity(Some(0));
-        (0..10).for_each(|_| harness.write_all());
+        let is_written = |key: &u64| {
+            let (caller, key) = (harness.caller.clone(), format!("k{key}"));
+            harness.run(async move { caller.put(&key, 700, 2_000).await })
+        };
+        assert!((0..2_000).take_while(is_written).count() < 2_000, "the leader must run out of space");
         harness.admin(Command::Drain(node));
         harness.settle();
         assert_eq!(harness.shards_on(node), []);
+        harness.write_all();
         assert!(!disk.paths().iter().any(|path| path.ends_with(".sst")));
         harness.verify();
         assert!(harness.counter("disk_full") > 0);

@@ -40,14 +40,14 @@ impl SimContext {
     pub fn start(cluster: &Cluster, n: usize, group: TaskGroup, id: NodeId, map: &Arc<ClusterMap>) -> Rc<SimContext> {
         let node = &cluster.nodes[n];
         let identity = Identity { cluster: map.cluster, node: id, boot: node.starts.get() };
-        let details = Details::new(node.profile.borrow().address.clone());
+        let details = Details::new(node.address());
         let mut gossip = Gossip::new(identity, details, Settings::default()).expect("the settings are valid");
         gossip.set_seeds(cluster.seeds());
         gossip.set_members(map.epoch, members(map));
         let context = Rc::new(SimContext {
             host: cluster.node_host(n, group, cluster.tool_rng()),
             gossip: RefCell::new(gossip),
-            address: node.profile.borrow().address.clone(),
+            address: node.address(),
             failed_stores: RefCell::default(),
             socket: RefCell::default(),
             newest_map: RefCell::new(map.clone()),

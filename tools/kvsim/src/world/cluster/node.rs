@@ -95,6 +95,11 @@ impl Node {
         self.data_dir.borrow().membership.as_ref().map(|(id, _)| *id)
     }
 
+    /// Returns the node's advertised address.
+    pub fn address(&self) -> Address {
+        self.profile.borrow().address.clone()
+    }
+
     /// Returns the current handle to the node's disk. A crash invalidates earlier handles.
     pub fn disk(&self) -> FaultDisk {
         self.disk.borrow().clone()
