@@ -36,7 +36,7 @@ canary_placement() {
     must_reject "a store without its replicas" accepts_placement '.stores[].shards |= .[1:]'
     must_reject "a replaced node that remains" accepts_placement '.nodes += [{name: "h1", map_state: "replaced"}]'
     must_reject "a kill after the move has ended" \
-        is_learner s1.0 "$(jq -r '.shards[0].replicas[0].store' "$dir/status.json")" <"$dir/status.json"
+        is_filling s1.0 "$(jq -r '.shards[0].replicas[0].store' "$dir/status.json")" <"$dir/status.json"
 }
 
 # Records a valid history, and lets `lincheck --canary` falsify results in it.

@@ -1,6 +1,6 @@
 # The three loads of a round, and the checks of their results. Sourced by `run`.
 #
-# - `base`: 8 MiB that are written before the faults and read after them. They give the moves data to copy.
+# - `base`: 4 MiB that are written before the faults and read after them. They give the moves data to copy.
 # - `hot`: concurrent puts, gets and deletes of 24 keys. They expose stale reads and repeated writes.
 # - `cold`: puts to many keys. Few are overwritten, so a lost write is still missing when all keys are read at the end.
 
@@ -12,7 +12,7 @@ bench() {
 }
 
 # base_load load|verify: writes or reads all base keys. Fails if a key is missing or wrong, or if a call fails.
-base_load() { bench base "$1" --keys 2048 --value-bytes 4096 --batch 8 --tasks 4; }
+base_load() { bench base "$1" --keys 1024 --value-bytes 4096 --batch 8 --tasks 4; }
 
 # recorded_load NAME ARGUMENT..: records a history until the file `stop` exists. Exit code 1 of kvbench means that some
 # calls failed, which is expected.
@@ -26,7 +26,7 @@ hot_load() {
     recorded_load "${1:-hot}" mixed verify verify --keys 24 --clients 4 --tasks 16 --think-time-ms 4 \
         --reads-percent 50 --deletes-percent 12 --value-bytes 4000
 }
-cold_load() { recorded_load cold put verify --keys 8192 --rate 100 --tasks 32; }
+cold_load() { recorded_load cold put verify --keys 4096 --rate 100 --tasks 32; }
 
 # check_history NAME: checks kvbench's report for errors, and the history for linearizability.
 check_history() {

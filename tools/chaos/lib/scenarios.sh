@@ -39,7 +39,7 @@ set_move_rate() { await "$(settle_seconds)" "a new move rate" try_command cluste
 # Three nodes grow to five and shrink to three. In both phases, a node is killed during a move. Until that kill, a low
 # rate makes each move last several seconds.
 scenario_resize() {
-    local slow_rate=512KiB
+    local slow_rate=256KiB
     set_move_rate "$slow_rate" || return 1
     sleep_until "$join_ms"; join 4; join 5
     kill_during_move "${kill_roles[0]}" "${down_ms[0]}"
@@ -52,7 +52,7 @@ scenario_resize() {
 # find_move ROLE: prints `VICTIM SHARD DESTINATION COPIED BYTES` for the move that is partly copied and has the most
 # bytes left. VICTIM is the host that has ROLE in the move. Fails if there is no such move.
 find_move() {
-    cluster_status >"$dir/move-status.json" || true
+    cluster_status >"$dir/move-status.json" || [ -s "$dir/move-status.json" ] || return 1
     kvctl moves --json --timeout-ms 1000 >"$dir/moves.json" 2>/dev/null || return 1
     jq -e -r --arg role "$1" --slurpfile moves "$dir/moves.json" "$jq_host"'
         ([.meta, .shards[]] | INDEX(.shard)) as $shards
@@ -63,12 +63,12 @@ find_move() {
         | "\(host($victim)) \(.shard) \(.to) \(.copied_bytes) \(.bytes)"' "$dir/move-status.json" 2>/dev/null
 }
 
-# is_learner SHARD STORE: succeeds if the status on standard input shows STORE as a learner of SHARD, in the
-# configuration of the replica with the newest log.
-is_learner() {
-    jq -e --arg shard "$1" --arg store "$2" '
-        [.stores[].shards[] | select(.shard == $shard)] | max_by([.term, .last]) | any(.learners[]?; . == $store)' \
-        >/dev/null 2>&1
+# is_filling SHARD STORE: succeeds if the status on standard input shows that SHARD is moving, and that STORE is a
+# learner in the configuration of the replica with the newest log.
+is_filling() {
+    jq -e --arg shard "$1" --arg store "$2" 'any(.moving[]; . == $shard)
+        and ([.stores[].shards[] | select(.shard == $shard)] | max_by([.term, .last]) | any(.learners[]?; . == $store))
+        ' >/dev/null 2>&1
 }
 
 # kill_during_move ROLE MS: sends SIGKILL to the node that has ROLE in a running move, and restarts it after MS.
@@ -91,7 +91,9 @@ kill_during_move() {
         node_kill "$victim"
         kills=$((kills + 1))
         record "kill: h$victim ($1) killed while $shard moves to $to, at $((copied >> 10)) of $((bytes >> 10)) KiB"
-        if { cluster_status 500 || true; } | is_learner "$shard" "$to"; then
+        cluster_status >"$dir/move-status.json" || true
+        # jq 1.6 succeeds on empty input.
+        if [ -s "$dir/move-status.json" ] && is_filling "$shard" "$to" <"$dir/move-status.json"; then
             record "  hit: $to is still a learner of $shard"
             sleep_ms "$2"; node_start "$victim"; unlock "$victim"
             return 0
