@@ -13,7 +13,7 @@ is_running() { local pid; pid=$(node_pid "$1") && [ -n "$pid" ] && kill -0 "$pid
 is_member() { [ -e "$dir/h$1.member" ]; }
 members() { local i; for i in $(all_hosts); do ! is_member "$i" || echo "$i"; done; }
 
-# Whoever stops a host's process or touches its disk holds the host's lock.
+# A fault or a scenario holds a host's lock while it stops the host's process or changes its disk.
 try_lock() { mkdir "$dir/h$1.lock" 2>/dev/null; }
 lock() { until try_lock "$1"; do sleep 0.05; done; }
 unlock() { rmdir "$dir/h$1.lock"; }
