@@ -62,7 +62,7 @@ start_ringkv() {
     done
     for i in $(seq 1 "$1"); do wait_for_port $((port + i)); done
     target=(--seeds "${seeds[0]}")
-    "$bin/kvctl" "${target[@]}" cluster init --nodes "$1" --replicas "$1" >>"$dir/kvctl.log"
+    "$bin/kvctl" cluster init "${target[@]}" --nodes "$1" --replicas "$1" >>"$dir/kvctl.log"
 }
 
 start_redis() {

@@ -69,8 +69,8 @@ impl Builder {
 
     /// Sets the keyspace. The default is `"default"`.
     ///
-    /// If this method is not called, the client connects even if `"default"` was dropped. Its reads and writes then fail
-    /// with [`Error::KeyspaceDropped`], but it can look up and create other keyspaces.
+    /// If this method is not called, the client connects even if `"default"` was dropped. Its reads and writes then
+    /// fail with [`Error::KeyspaceDropped`], but it can look up and create other keyspaces.
     pub fn keyspace(self, name: impl Into<String>) -> Builder {
         Builder { keyspace: Some(name.into()), ..self }
     }

@@ -246,7 +246,8 @@ impl Client {
 
     /// Asks a store for its cluster map, and returns the newer of that map and the cached one.
     ///
-    /// The client refreshes its map by itself whenever its calls need that. Use this method to watch the cluster change.
+    /// The client refreshes its map by itself whenever its calls need that. Use this method to watch the cluster
+    /// change.
     ///
     /// # Errors
     /// [`Error::Deadline`] if no store replies before the call timeout, and the error of [`Client::map`].

@@ -17,8 +17,8 @@
 //! leads the key's shard. It follows the map when nodes join or leave and replicas move.
 //!
 //! By default, only the *hash tag* of a key is hashed if it has one: `{user:42}.name` and `{user:42}.mail` are in the
-//! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as JSON
-//! objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
+//! same shard. The tag is the text between the first `{` and the next `}`. Keys that all have the same tag, such as
+//! JSON objects that start alike, therefore load one shard. Give them a keyspace that hashes the whole key.
 //!
 //! # Throughput
 //! **For high throughput, make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`].** The client

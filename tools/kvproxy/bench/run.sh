@@ -48,7 +48,7 @@ case $mode in
             start target/dist/kvnode --data-dir "$dir/$n" --listen "127.0.0.1:$((27200 + n * 10))" --seeds "$seeds" \
                 --stores 1 --cores 1 --pin none --spin-us 0
         done
-        target/dist/kvctl --seeds 127.0.0.1:27210 cluster init --nodes 3 >>"$dir/log"
+        target/dist/kvctl cluster init --seeds 127.0.0.1:27210 --nodes 3 >>"$dir/log"
         start target/dist/kvproxy --seeds 127.0.0.1:27210 --listen 127.0.0.1:27200
         wait_ready 27200
         # Wait until every shard has a leader.

@@ -40,8 +40,8 @@ impl Routing {
 
 /// Returns whether `key` contains `{`.
 ///
-/// The compiler turns each fixed-size block into one vector comparison, and the last block overlaps the others. For keys
-/// of up to 64 bytes, this is faster than a call of `memchr`.
+/// The compiler turns each fixed-size block into one vector comparison, and the last block overlaps the others. For
+/// keys of up to 64 bytes, this is faster than a call of `memchr`.
 #[inline]
 fn has_brace(key: &[u8]) -> bool {
     #[inline]

@@ -31,8 +31,8 @@ impl Session {
         s
     }
 
-    /// Fails the queued keys whose keyspace the new map no longer lists. They would make stores reject the requests that
-    /// they share with other keys.
+    /// Fails the queued keys whose keyspace the new map no longer lists. They would make stores reject the requests
+    /// that they share with other keys.
     pub(super) fn fail_keys_of_dropped_keyspaces(&mut self) {
         for s in self.active_shards.clone() {
             for write in [true, false] {
