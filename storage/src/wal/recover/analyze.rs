@@ -62,6 +62,7 @@ pub(super) async fn analyze<D: Disk>(
     };
     let max_batch = check_tails(source, files, &scanner, scanned.last(), &mut report).await?;
     check_no_missing_segments(source.dir, &headers, &scanner, scanned.first())?;
+    check_oldest_exists(source.dir, &scanner, scanned.last())?;
     check_first_indexes(source.dir, &scanner)?;
     Ok(Analysis { scanner, scanned, max_batch, report })
 }
@@ -120,6 +121,15 @@ fn check_no_missing_segments<F>(
         expected: format!("all segments from {} onward", scanner.oldest),
         got: got.to_owned(),
     })
+}
+
+/// Checks that the oldest needed segment is not newer than the last one. Recovery would otherwise delete live segments.
+fn check_oldest_exists<F>(dir: &str, scanner: &Scanner, last: Option<&ScannedSegment<F>>) -> Result<(), StorageError> {
+    let Some(last) = last.map(|scanned| scanned.handle.sequence).filter(|last| scanner.oldest > *last) else {
+        return Ok(());
+    };
+    let (expected, got) = (format!("an oldest needed segment of at most {last}"), scanner.oldest.to_string());
+    Err(StorageError::Corruption { path: dir.to_owned(), offset: 0, expected, got })
 }
 
 /// Checks that each shard's first entry directly follows its compacted index.
