@@ -274,6 +274,11 @@ impl Cluster {
         all
     }
 
+    /// Returns the sum of the counter `name` over the stores that are running.
+    pub fn running_counter(&self, name: &str) -> u64 {
+        self.running_stores().iter().filter_map(|running| running.handle.counters().get(name).copied()).sum()
+    }
+
     /// Returns whether a store on node `n` has exited because the node was removed. A real node then exits.
     pub fn knows_its_removal(&self, n: usize) -> bool {
         self.nodes[n].stores.borrow().iter().any(has_exited_as_removed)

@@ -39,7 +39,6 @@ impl Harness {
     }
 
     pub fn with_runner(nodes: usize, shards: usize, replace_after_ms: u64, runner: StoreRunner) -> Harness {
-        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, ..Options::default() };
         let limits = StoreLimits {
             memtable_bytes: 16 << 10,
             table_bytes: 4 << 10,
@@ -47,6 +46,21 @@ impl Harness {
             wal_retention_bytes: 0,
             ..StoreLimits::default()
         };
+        Harness::build((nodes, shards), replace_after_ms, limits, runner)
+    }
+
+    /// Like [`Harness::new`], with other store limits. No node is replaced.
+    pub fn with_limits(nodes: usize, shards: usize, limits: StoreLimits) -> Harness {
+        Harness::build((nodes, shards), 3_600_000, limits, production_runner())
+    }
+
+    fn build(
+        (nodes, shards): (usize, usize),
+        replace_after_ms: u64,
+        limits: StoreLimits,
+        runner: StoreRunner,
+    ) -> Harness {
+        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, ..Options::default() };
         let lan = LinkQuality { stalls_per_10k: 0, ..LinkQuality::LAN };
         let plan = Plan { spares: 1, stores: 1, replicas: 3, replace_after_ms, lan, limits, ..Plan::new(1, &options) };
         let cluster = Cluster::new(Executor::new(1), plan, runner);

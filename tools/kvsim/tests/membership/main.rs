@@ -7,3 +7,4 @@ mod harness;
 mod keyspaces;
 mod moves;
 mod repair;
+mod transfer;
