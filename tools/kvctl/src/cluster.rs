@@ -30,7 +30,7 @@ pub enum ClusterCommand {
     /// Found a cluster from the nodes that were started with `kvnode --seeds`. Run this once.
     ///
     /// Every seed must answer, and none may belong to a cluster. The command waits up to 15 s (--timeout-ms) for seeds
-    /// that are still starting. The lowest seed founds the cluster with all nodes that have contacted it, and nodes that
+    /// that are still starting. The seed with the lowest address founds the cluster with all waiting nodes. Nodes that
     /// start later join by themselves. The command returns when every shard has a leader, and prints the nodes.
     ///
     /// Exit code: 0 if the cluster is ready, 1 if the command is refused, 2 if a seed cannot be reached, 3 if the
