@@ -7,7 +7,7 @@ use crate::elections::{
     VotesForAnyLog, VotesTwice,
 };
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
-use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, ReusesReplicaIds, SettlesEarly};
+use crate::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
 use crate::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
 use std::rc::Rc;
 
@@ -75,8 +75,6 @@ const LOST_ON_RESTART: &str = "Durability after restart";
 const NO_MAJORITY: &str = "durable on less than a majority";
 /// The violation for a store that finds its files corrupt although no injected fault explains it.
 const NEEDLESS_RESET: &str = "asks for a reset without a silent fault";
-/// The violation for a deleted replica that acts again.
-pub const DELETED_REPLICA: &str = "Deleted replica";
 /// The violations for a read that misses a write acknowledged before the read began.
 const STALE_READ: &[&str] = &["acknowledged write lost", "not linearizable"];
 
@@ -111,7 +109,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    directory_never_synced, "directory never synced", (0, 20), &[LOST_ON_RESTART, NEEDLESS_RESET],
+    directory_never_synced, "directory never synced", (1, 120), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
@@ -128,7 +126,7 @@ canaries! {
     stale_read_after_a_pause, "stale read after a pause", (10, 120), STALE_READ,
         || always(|| ClientsFirst::new(true));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    clock_drift_beyond_the_bound, "clock drift beyond the bound", (2, 120), STALE_READ,
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (0, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
@@ -143,7 +141,7 @@ canaries! {
     compacted_index_lost, "compacted index lost", (0, 26), &[NEEDLESS_RESET],
         || edit_on_restart(data_at_rest::erase_compacted_index);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    snapshot_omits_a_table, "snapshot omits a table", (4, 120), &["replicas differ", "State Machine Safety"],
+    snapshot_omits_a_table, "snapshot omits a table", (0, 120), &["replicas differ", "State Machine Safety"],
         || always(|| OmitsSnapshotTable);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
@@ -154,15 +152,13 @@ canaries! {
         membership::restores_old_map_files;
     two_maps_in_one_epoch, "two maps in one epoch", (1, 10), &["second map"],
         || always(|| AltersMaps);
-    replica_id_reused, "replica ID reused", (1, 60), &[DELETED_REPLICA],
-        || always(ReusesReplicaIds::default);
-    move_settled_early, "move settled early", (1, 20), &["Premature deletion"],
+    move_settled_early, "move settled early", (2, 25), &["Premature deletion"],
         || with_context(SettlesEarly);
     old_configuration_recovered, "old configuration recovered", (1, 20), &["Stale configuration"],
         || edit_on_restart(membership::prefer_first_config);
     snapshot_with_an_old_configuration, "snapshot with an old configuration", (1, 60), &["Stale configuration"],
         || always(|| OffersOldConfig);
-    move_never_settles, "move never settles", (1, 10), &["did not settle"],
+    move_never_settles, "move never settles", (1, 25), &["did not settle"],
         || always(|| NeverSettles);
     tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
         || always(|| SyncFlaw(SyncMode::KeepTables));

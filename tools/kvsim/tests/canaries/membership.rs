@@ -3,10 +3,9 @@
 use crate::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext};
 use crate::wal_editor::{self, SHARD_STATE};
 use ringkv_shard::host::Host;
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -56,25 +55,6 @@ impl Flaw for NeverSettles {
     fn on_meta_send(&self, _: StoreId, message: &mut MetaMessage) {
         if let MetaMessage::Report(report) = message {
             report.settled.clear();
-        }
-    }
-}
-
-/// Imitates a map that reuses a replica ID: it gives a joining replica the ID of the store's previous replica.
-#[derive(Default)]
-pub struct ReusesReplicaIds(RefCell<BTreeMap<(ShardId, StoreId), u64>>);
-
-impl Flaw for ReusesReplicaIds {
-    fn on_meta_send(&self, to: StoreId, message: &mut MetaMessage) {
-        let MetaMessage::Map(map) = message else { return };
-        let map: &mut ClusterMap = Arc::make_mut(map);
-        for shard in &mut map.shards {
-            for replica in shard.replicas.iter_mut().filter(|replica| replica.store == to) {
-                let first = *self.0.borrow_mut().entry((shard.id, to)).or_insert(replica.id.0);
-                if replica.role == ReplicaRole::Joining {
-                    replica.id.0 = first;
-                }
-            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
 
 use crate::host::flawed_runner;
-use crate::list::{BENIGN, CANARIES, Canary, DELETED_REPLICA};
+use crate::list::{BENIGN, CANARIES, Canary};
 use kvsim::plan::{Options, Plan};
 use kvsim::sim::{Outcome, run_with, silence_panics};
 use std::collections::BTreeMap;
@@ -13,13 +13,7 @@ const SECONDS: u64 = 120;
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
-    // Only a forged map can bring a deleted replica back, and the checker would notice the forgery first.
-    let ignored_violations: &[&str] = if canary.expected == [DELETED_REPLICA] { &["second map"] } else { &[] };
-    run_with(
-        seed,
-        &Options { seconds: Some(seconds), ignored_violations, ..Options::default() },
-        flawed_runner((canary.factory)()),
-    )
+    run_with(seed, &Options { seconds: Some(seconds), ..Options::default() }, flawed_runner((canary.factory)()))
 }
 
 /// Returns the first violation that the canary expects, together with the substring that matched.

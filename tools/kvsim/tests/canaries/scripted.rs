@@ -1,4 +1,5 @@
-//! Scripted membership tests that delay or drop messages. The store must tolerate both.
+//! Scripted membership tests that edit messages. The store must tolerate delayed and dropped ones, and the checker must
+//! catch a forged map.
 
 #[expect(dead_code, reason = "the membership tests use the other methods")]
 #[path = "../membership/harness.rs"]
@@ -7,11 +8,14 @@ mod harness;
 use crate::flaw::{Flaw, always};
 use crate::host::flawed_runner;
 use harness::Harness;
-use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Withholds the replies of node 4 while `is_holding` is set. Afterward, it delivers them and repeats the messages that
 /// node 4 has received, as soon as the same stores exchange messages about the same shard again.
@@ -49,7 +53,7 @@ fn store_of_a_cancelled_move_is_added_again_despite_delayed_messages() {
         let is_node_4 = ctx.config.id.node == NodeId(4);
         Rc::new(DelaysMessages { is_holding, released, is_node_4, held: RefCell::default() })
     }));
-    let harness = Harness::with_runner(3, 4, 60_000, runner);
+    let harness = Harness::with_runner((3, 4, 60_000), runner, &[]);
     let node = harness.join();
     harness.write_all();
     harness.sleep(5_000);
@@ -79,7 +83,8 @@ impl Flaw for DropsMetaTraffic {
 fn data_is_served_without_the_meta_group() {
     let is_dropping = Rc::new(Cell::new(false));
     let flag = is_dropping.clone();
-    let harness = Harness::with_runner(4, 8, 1_000, flawed_runner(always(move || DropsMetaTraffic(flag.clone()))));
+    let runner = flawed_runner(always(move || DropsMetaTraffic(flag.clone())));
+    let harness = Harness::with_runner((4, 8, 1_000), runner, &[]);
     is_dropping.set(true);
     harness.sleep(2_000);
     let epoch = harness.cluster.map().epoch;
@@ -98,4 +103,33 @@ fn data_is_served_without_the_meta_group() {
     harness.cluster.start(0);
     is_dropping.set(false);
     harness.verify();
+}
+
+/// Imitates a controller that reuses replica IDs: in the maps for node 4, its replica of a shard keeps its first ID.
+#[derive(Clone, Default)]
+struct ReusesReplicaIds(Rc<RefCell<BTreeMap<ShardId, ReplicaId>>>);
+
+impl Flaw for ReusesReplicaIds {
+    fn on_meta_send(&self, to: StoreId, message: &mut MetaMessage) {
+        let (MetaMessage::Map(map), NodeId(4)) = (message, to.node) else { return };
+        for shard in &mut Arc::make_mut(map).shards {
+            for replica in shard.replicas.iter_mut().filter(|replica| replica.store == to) {
+                replica.id = *self.0.borrow_mut().entry(shard.id).or_insert(replica.id);
+            }
+        }
+    }
+}
+
+#[test]
+#[should_panic(expected = "Deleted replica")]
+fn reused_replica_id_is_caught() {
+    let flaw = ReusesReplicaIds::default();
+    // The checker would notice the forged map first.
+    let harness = Harness::with_runner((3, 4, 60_000), flawed_runner(always(move || flaw.clone())), &["second map"]);
+    let node = harness.join();
+    harness.settle();
+    for command in [Command::Drain(node), Command::Activate(node)] {
+        harness.admin(command);
+        harness.settle();
+    }
 }

@@ -35,10 +35,11 @@ pub struct Harness {
 impl Harness {
     /// Starts a cluster, writes all keys and waits until it has settled.
     pub fn new(nodes: usize, shards: usize, replace_after_ms: u64) -> Harness {
-        Harness::with_runner(nodes, shards, replace_after_ms, production_runner())
+        Harness::with_runner((nodes, shards, replace_after_ms), production_runner(), &[])
     }
 
-    pub fn with_runner(nodes: usize, shards: usize, replace_after_ms: u64, runner: StoreRunner) -> Harness {
+    /// Like [`Harness::new`], but starts the stores with `runner`, and discards the `ignored` violations.
+    pub fn with_runner(shape: (usize, usize, u64), runner: StoreRunner, ignored: &'static [&'static str]) -> Harness {
         let limits = StoreLimits {
             memtable_bytes: 16 << 10,
             table_bytes: 4 << 10,
@@ -46,21 +47,27 @@ impl Harness {
             wal_retention_bytes: 0,
             ..StoreLimits::default()
         };
-        Harness::build((nodes, shards), replace_after_ms, limits, runner)
+        Harness::build(shape, limits, runner, ignored)
     }
 
     /// Like [`Harness::new`], with other store limits. No node is replaced.
     pub fn with_limits(nodes: usize, shards: usize, limits: StoreLimits) -> Harness {
-        Harness::build((nodes, shards), 3_600_000, limits, production_runner())
+        Harness::build((nodes, shards, 3_600_000), limits, production_runner(), &[])
     }
 
     fn build(
-        (nodes, shards): (usize, usize),
-        replace_after_ms: u64,
+        (nodes, shards, replace_after_ms): (usize, usize, u64),
         limits: StoreLimits,
         runner: StoreRunner,
+        ignored_violations: &'static [&'static str],
     ) -> Harness {
-        let options = Options { nodes: Some(nodes), shards: Some(shards), no_faults: true, ..Options::default() };
+        let options = Options {
+            nodes: Some(nodes),
+            shards: Some(shards),
+            no_faults: true,
+            ignored_violations,
+            ..Options::default()
+        };
         let lan = LinkQuality { stalls_per_10k: 0, ..LinkQuality::LAN };
         let plan = Plan { spares: 1, stores: 1, replicas: 3, replace_after_ms, lan, limits, ..Plan::new(1, &options) };
         let cluster = Cluster::new(Executor::new(1), plan, runner);
