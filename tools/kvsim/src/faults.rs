@@ -4,8 +4,8 @@
 //! overlap. Each has a sequential ID and its own RNG stream, so skipping one leaves the kinds and times of the others
 //! unchanged.
 //!
-//! Some membership faults are procedures of a simulated operator, who sends real admin requests. The end of the workload
-//! does not cancel them: they must complete while the cluster recovers.
+//! Some membership faults are procedures of a simulated operator, who sends real admin requests. The end of the
+//! workload does not cancel them: they must complete while the cluster recovers.
 
 mod address;
 mod clock;

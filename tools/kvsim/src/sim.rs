@@ -247,7 +247,8 @@ fn log_status(cluster: &Cluster) {
         let (epoch, failed, corrupt) = (view.map.epoch, view.failed, view.awaiting_reset);
         tracing::info!(
             target: "kvsim",
-            "{}: epoch {epoch} failed {failed} awaiting reset {corrupt} memtables {}: {}", view.id, view.memtable_bytes, shards.join("; ")
+            "{}: epoch {epoch} failed {failed} awaiting reset {corrupt} memtables {}: {}",
+            view.id, view.memtable_bytes, shards.join("; ")
         );
     }
 }

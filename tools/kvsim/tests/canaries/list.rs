@@ -117,7 +117,7 @@ canaries! {
     commit_beyond_match_index, "commit beyond match index", (2, 46), &["commits conflicting entry"],
         || always(CommitsUnmatched::default);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
+    lease_measured_from_the_reply, "lease measured from the reply", (0, 120), STALE_READ,
         || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtReply));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
