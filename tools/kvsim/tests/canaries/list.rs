@@ -101,7 +101,7 @@ macro_rules! canaries {
 canaries! {
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
-    two_votes_in_one_term, "two votes in one term", (1, 105), &[NOT_PERSISTED],
+    two_votes_in_one_term, "two votes in one term", (5, 40), &[NOT_PERSISTED],
         || always(VotesTwice::default);
     vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
@@ -109,7 +109,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    directory_never_synced, "directory never synced", (1, 120), &[LOST_ON_RESTART, NEEDLESS_RESET],
+    directory_never_synced, "directory never synced", (5, 10), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
@@ -123,7 +123,7 @@ canaries! {
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
         || with_context(EndlessLease::new);
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
-    stale_read_after_a_pause, "stale read after a pause", (10, 120), STALE_READ,
+    stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
         || always(|| ClientsFirst::new(true));
     #[cfg_attr(debug_assertions, ignore = "long simulation: release builds only")]
     clock_drift_beyond_the_bound, "clock drift beyond the bound", (0, 120), STALE_READ,
