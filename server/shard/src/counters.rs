@@ -83,6 +83,8 @@ counters! {
     failed,
     /// Newer cluster maps that the store has made durable.
     maps_installed,
+    /// 1 if a leader has shown that the store has lost entries that it had acknowledged. Otherwise 0.
+    rollbacks_detected,
     /// Replicas created.
     replicas_created,
     /// Replicas deleted while the store was running.

@@ -25,7 +25,8 @@ pub enum DirectoryState {
     Unused,
     /// The directory holds the store's WAL. If the WAL is missing, the store has lost state.
     InUse,
-    /// Both map files were lost, so the store cannot trust any directory until the reset with this token is granted.
+    /// Both map files were lost, or the directory was rolled back. The store trusts no directory until the reset with
+    /// this token is granted.
     Unknown(u64),
 }
 

@@ -175,6 +175,12 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         let reason = reason_name(reason);
         MoveReport { shard, from, to, reason, bytes, copied_bytes: 0 }
     };
+    let corrupt = reports.stores.iter().filter(|(_, record)| record.report.reset_token.is_some()).map(|(store, _)| {
+        format!(
+            "store {store} is corrupt; it is reset once each of its shards has a live majority elsewhere, and at most \
+             once per replacement delay; restart the nodes that are down, or drop keyspaces with fewer than 3 replicas"
+        )
+    });
     let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving);
     PlanReport {
         epoch: map.epoch,
@@ -183,7 +189,7 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         running: moving.map(|shard| running_move(map, health, reports, shard)).collect(),
         pending: plan.moves.iter().map(pending).collect(),
         down: health.down.iter().copied().collect(),
-        obstacles: plan.obstacles.iter().map(ToString::to_string).collect(),
+        obstacles: corrupt.chain(plan.obstacles.iter().map(ToString::to_string)).collect(),
     }
 }
 

@@ -60,6 +60,7 @@ fn corrupt_store_is_reset_only_while_its_shards_have_a_majority_elsewhere() {
     let epoch = model.map.epoch;
     model.run(3 * REPLACE_AFTER_S);
     assert_eq!(model.map.epoch, epoch);
+    assert!(model.plan(Vec::new()).obstacles[0].contains("store n1/0 is corrupt"));
     model.corrupt.remove(&second);
     model.run(15);
     model.assert_at_rest();

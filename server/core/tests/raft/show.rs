@@ -21,6 +21,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Operations => String::from_utf8_lossy(&entry.body).into_owned(),
         EntryKind::Configuration => "config".into(),
         EntryKind::AdvanceTime => "advance-time".into(),
+        EntryKind::Map => "map".into(),
     };
     format!("{}@{} {payload}", entry.index, entry.term)
 }

@@ -44,7 +44,7 @@ pub(super) struct Cluster {
     changes: ReplicaChanges,
     pub(super) reporter: Reporter,
     forwards: Forwards,
-    /// The token of the store's request for a reset, if its files are corrupt. The store then hosts no replica.
+    /// The token of the store's request for a reset, if its files are corrupt. The store then runs no replica.
     reset_token: Option<u64>,
     /// The meta messages that this store has sent to itself since the last tick.
     loopback: Vec<MetaMessage>,

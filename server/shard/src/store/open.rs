@@ -186,7 +186,7 @@ async fn check_nothing_is_lost<D: Disk>(
     let wal_dir = format!("{dir}/log");
     match state {
         DirectoryState::Unused => Ok(()),
-        DirectoryState::Unknown(_) => Err(lost(format!("{}.map.0", config.dir), "a valid copy of the cluster map")),
+        DirectoryState::Unknown(_) => Err(lost(format!("{}.map.0", config.dir), "a map file that vouches for the WAL")),
         DirectoryState::InUse => match disk.list(&wal_dir).await {
             Ok(names) if !names.is_empty() => Ok(()),
             Ok(_) | Err(DiskError::NotFound { .. }) => Err(lost(wal_dir, "the WAL of an initialized store")),

@@ -5,7 +5,7 @@ use crate::host::Host;
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::{Store, TaskResult};
 use ringkv_storage::error::StorageError;
-use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ShardInfo};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(super) struct Maps {
     files: Option<MapFiles>,
     /// The state of the directory under the store's current map.
     directory: DirectoryState,
-    /// The newest map received, if the store's current map is older.
+    /// The newest map received, if it has to be saved.
     pending: Option<Arc<ClusterMap>>,
     /// Earliest time of the next save, boot ns.
     save_from_ns: u64,
@@ -53,6 +53,24 @@ impl<H: Host> Store<H> {
         }
     }
 
+    /// Gives up all replicas and asks for a reset, because the store lacks the entry `index` of `shard` although it has
+    /// acknowledged that entry. Its votes may be lost too.
+    pub(crate) fn on_rollback(&mut self, now: Now, shard: ShardId, index: u64) {
+        tracing::error!(
+            store = %self.config.id, %shard, index,
+            "the store has lost acknowledged entries: its directory is an older copy, or its disk has dropped writes; \
+             it is reset once its shards can do without it"
+        );
+        self.counters.rollbacks_detected += 1;
+        self.stop_replicas(now);
+        let token = self.host.random();
+        self.cluster.reset_token = Some(token);
+        // The map is saved again, so that a restart does not trust the directory either.
+        (self.cluster.maps.directory, self.cluster.maps.pending) =
+            (DirectoryState::Unknown(token), Some(self.newest_map()));
+        self.cluster.wake();
+    }
+
     pub(super) fn save_pending_map(&mut self, now: Now) {
         let maps = &mut self.cluster.maps;
         let Some(map) = maps.pending.clone().filter(|_| now.boot_ns >= maps.save_from_ns) else { return };
@@ -82,7 +100,8 @@ impl<H: Host> Store<H> {
                 return tracing::warn!(store = %self.config.id, %error, "cannot save the cluster map; retrying");
             }
         };
-        maps.pending.take_if(|pending| pending.epoch == map.epoch);
+        let is_current = directory == maps.directory;
+        maps.pending.take_if(|pending| pending.epoch == map.epoch && is_current);
         if map.reset_epoch(self.config.id) != self.map.reset_epoch(self.config.id)
             && directory == DirectoryState::Unused
         {

@@ -143,7 +143,7 @@ impl<H: Host> Store<H> {
 
     /// Starts a replica whose first record is durable, unless a newer map has unlisted it in the meantime.
     fn start_replica(&mut self, now: Now, record: ShardRecord) {
-        if self.failed.is_some() {
+        if self.failed.is_some() || self.cluster.is_awaiting_reset() {
             return;
         }
         let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.map.clone());

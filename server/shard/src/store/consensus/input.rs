@@ -56,6 +56,15 @@ impl<H: Host> Store<H> {
             if self.shards[slot].generation != message.generation || replica.installing {
                 continue;
             }
+            // A heartbeat's commit index never exceeds the index that this replica has acknowledged in the term.
+            if let PeerBody::Heartbeat { commit, .. } = message.body
+                && commit > replica.raft.last_index()
+                && message.term >= replica.raft.term()
+                && message.to == replica.id()
+                && !replica.is_stopped()
+            {
+                return self.on_rollback(now, message.shard, commit);
+            }
             if let PeerBody::Append { entries, .. } = &message.body {
                 self.wal.add_unsubmitted(entries.iter().map(|entry| entry.encoded_bytes()).sum());
             }

@@ -98,3 +98,21 @@ fn io_completions_of_another_replica_are_ignored() {
     assert!(!harness.shard().replica.repair.is_corrupt());
     assert_eq!(harness.shard().replica.raft.status().durable_index, 1);
 }
+
+#[test]
+fn heartbeat_beyond_the_log_makes_the_store_await_a_reset_even_after_a_restart() {
+    let mut harness = Harness::new();
+    let append = harness.next_append(EntryKind::Empty, Vec::new(), true);
+    harness.deliver(&append);
+    let heartbeat =
+        |term, commit| PeerMessage { term, body: PeerBody::Heartbeat { round: 2, commit }, ..append.clone() };
+    let for_earlier_replica = PeerMessage { to: ReplicaId(0), ..heartbeat(1, 2) };
+    for harmless in [heartbeat(1, 1), heartbeat(0, 2), for_earlier_replica] {
+        harness.deliver(&harmless);
+        assert!(!harness.store.view().awaiting_reset, "{harmless:?}");
+    }
+    harness.deliver(&heartbeat(1, 2));
+    assert!(harness.store.view().awaiting_reset && harness.shard().replica.is_stopped());
+    let view = harness.restart().store.view();
+    assert!(view.awaiting_reset && view.shards.is_empty());
+}
