@@ -137,8 +137,8 @@ struct Store<H: Host> {
 ///
 /// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. If the disk is full during
 /// recovery, the store retries until there is space. A fatal storage error after recovery does not end this function:
-/// the store keeps running and rejects reads and writes. A store with corrupt files runs without replicas until the meta
-/// leader resets it, unless the cluster has only one node.
+/// the store keeps running and rejects reads and writes. A store with corrupt files runs without replicas until the
+/// meta leader resets it, unless the cluster has only one node.
 ///
 /// # Errors
 /// [`StoreError::Removed`] if the node was removed from the cluster. Another [`StoreError`] if recovery fails.

@@ -31,7 +31,8 @@ pub fn default_shard_bits(nodes: &[NodeInfo], replicas: u8) -> u8 {
     candidates.find(|&bits| fits(nodes, &[pool(bits)])).unwrap_or(SHARD_BITS_DEFAULT_MIN)
 }
 
-/// Checks that the stores of `nodes` can carry `pools`. Only a new or growing pool needs the check: a map may exceed it.
+/// Checks that the stores of `nodes` can carry `pools`. Only a new or growing pool needs the check: a map may exceed
+/// it.
 ///
 /// # Errors
 /// Fails if a store would host more than [`STORE_REPLICAS_MAX`] replicas, or a pool exceeds [`SHARD_BITS_MAX`].

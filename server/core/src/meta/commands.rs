@@ -55,8 +55,8 @@ pub(super) fn refuse<T>(reason: impl ToString) -> Result<T, Refusal> {
 
 /// Returns the first map of a cluster: the meta group, the default pool, and the keyspace `default` with ID 1.
 ///
-/// The nodes get the IDs 1, 2, ... in the given order. `options.nodes` is not used. See [`Controller`](super::Controller)
-/// for an example.
+/// The nodes get the IDs 1, 2, ... in the given order. `options.nodes` is not used. See
+/// [`Controller`](super::Controller) for an example.
 ///
 /// # Errors
 /// [`Refusal`] if a profile or an option is invalid, two nodes share a name or an incarnation, no node has a weight, or

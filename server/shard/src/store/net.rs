@@ -44,8 +44,8 @@ impl Net {
         }
     }
 
-    /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes, whose
-    /// next handshake then tells them that they were removed.
+    /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes,
+    /// whose next handshake then tells them that they were removed.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.conns.close_peers(host, |peer| map.is_removed(peer.node));
         self.map_message.clear();

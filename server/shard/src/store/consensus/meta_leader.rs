@@ -1,7 +1,7 @@
 //! The meta group's state machine, and the [`Controller`] that runs while this store leads that group.
 //!
-//! Each entry holds a whole cluster map, and applying it writes one key. A new leader reads that key and then starts the
-//! controller, so the map needs no code of its own in recovery, snapshots or repair.
+//! Each entry holds a whole cluster map, and applying it writes one key. A new leader reads that key and then starts
+//! the controller, so the map needs no code of its own in recovery, snapshots or repair.
 
 use crate::host::Host;
 use crate::store::shard_state::INTERNAL_KEYSPACE;

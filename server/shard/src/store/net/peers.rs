@@ -228,8 +228,8 @@ impl PeerLinks {
         message.encode(&mut peer_link.out);
     }
 
-    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested. A link
-    /// that is connecting for the first time keeps its messages.
+    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested. A
+    /// link that is connecting for the first time keeps its messages.
     pub(crate) fn send_bulk(&mut self, to: StoreId, kind: Kind, body: &[u8]) -> bool {
         let Some(peer_link) = self.get_or_open(to, Link::Bulk) else { return false };
         if peer_link.failures > 0 || peer_link.congested || peer_link.out.len() > BULK_BACKLOG_BYTES {
