@@ -58,7 +58,7 @@ impl Seeds {
         let (source, remedy) = self.source_and_remedy();
         let reason = match error {
             Error::Deadline(_) => format!("no node answered in time; is kvnode running? Start it, or {remedy}"),
-            Error::NoKeyspace(_) => format!("{error}; choose another with --keyspace, or {remedy}"),
+            Error::NoKeyspace(_) => return format!("{error}; choose another with --keyspace, or {remedy}"),
             Error::NoCluster => format!("{error}, or {remedy}"),
             _ => format!("{error}; {remedy}"),
         };

@@ -74,7 +74,11 @@ pub enum Obstacle {
         shards: Vec<ShardId>,
     },
     /// Shards have no live majority, or would lose it in their next move.
-    #[error("{} shards of pool {pool} have too few live replicas to move one; restart their nodes", shards.len())]
+    #[error(
+        "{} shards of pool {pool} have too few live replicas to move one; restart their nodes, or drop the pool's \
+         keyspaces if those nodes are lost for good",
+        shards.len()
+    )]
     NoQuorum {
         /// The pool ID.
         pool: u8,

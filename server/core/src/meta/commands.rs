@@ -2,7 +2,7 @@
 
 use super::health::Health;
 use super::{keyspaces, moves};
-use crate::planner;
+use crate::planner::{self, DrainError};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{AdminReply, Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::hash::Routing;
@@ -164,7 +164,13 @@ fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Re
         for pool in &mut cluster.pools {
             pool.replicas = map.pool(pool.id).map_or(pool.replicas, |info| info.replicas);
         }
-        planner::check_drain(&cluster, id).or_else(refuse)?;
+        planner::check_drain(&cluster, id).or_else(|error| {
+            let DrainError::TooFewNodes { remaining, .. } = error else { return refuse(error) };
+            let is_too_large = |pool: &PoolInfo| usize::from(pool.replicas) > remaining;
+            let blocking = map.keyspaces.iter().filter(|keyspace| map.pool(keyspace.pool).is_some_and(is_too_large));
+            let names: Vec<&str> = blocking.map(|keyspace| keyspace.name.as_str()).collect();
+            if names.is_empty() { refuse(error) } else { refuse(format!("{error} of {}", names.join(", "))) }
+        })?;
         map.nodes[at].state = NodeState::Draining;
     }
     Ok(format!("node {id} is draining"))

@@ -88,14 +88,14 @@ struct Display {
 
 fn bar(area: &MultiProgress, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
-    area.add(ProgressBar::new(0).with_style(style).with_finish(indicatif::ProgressFinish::AndClear))
+    area.add(ProgressBar::no_length().with_style(style).with_finish(indicatif::ProgressFinish::AndClear))
 }
 
 impl Display {
     fn new() -> Display {
         let area = MultiProgress::new();
         Display {
-            total: bar(&area, "{bar:24} {wide_msg}"),
+            total: bar(&area, "{bar:16} {wide_msg}"),
             area,
             bars: Vec::new(),
             remarks: Vec::new(),
@@ -124,7 +124,7 @@ impl Display {
             (self.last_totals, self.last_line) = (totals, Some(Instant::now()));
         }
 
-        let template = "{bar:24} {msg:32} {binary_bytes} of {binary_total_bytes}";
+        let template = "{bar:16} {msg:30} {binary_bytes} of {binary_total_bytes}";
         self.bars.resize_with(report.running.len().min(BARS_MAX), || bar(&self.area, template));
         for (bar, step) in self.bars.iter().zip(&report.running) {
             bar.set_message(format!("{} {} -> {} ({})", step.shard, or_dash(step.from), or_dash(step.to), step.reason));

@@ -88,10 +88,11 @@ impl PeerLinks {
         PeerLinks { by_peer: BTreeMap::new(), next_connect_ns: 0, idle_check_ns: 0, peers: BTreeSet::new(), map }
     }
 
-    /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
+    /// Opens the links to `peers`, and closes those to the stores that have left or have a new address in `map`.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
-        self.close_where(host, |peer, _| map.address(peer).is_none());
-        self.map = map;
+        // A connection to a node's old address could let that node lead shards where no client can reach it.
+        let old = std::mem::replace(&mut self.map, map.clone());
+        self.close_where(host, |peer, _| map.address(peer) != old.address(peer));
         for (&peer, link) in peers.iter().flat_map(|peer| [(peer, Link::Control), (peer, Link::Bulk)]) {
             self.get_or_open(peer, link);
         }
