@@ -175,14 +175,13 @@ impl Controller {
         // The health of a node that has just joined, or of a store that was just reset, is not known yet.
         let has_reset = next.nodes.iter().flat_map(|node| &node.resets).any(|reset| reset.epoch == next.epoch);
         let is_known = health.is_complete && !has_command && !has_reset;
-        if is_known && (self.planned.as_ref() != Some(&health) || differs(&next)) {
-            moves::start(&mut next, &health, self.reports.sizes(), &mut out.events);
-        }
+        let should_plan = is_known && (self.planned.as_ref() != Some(&health) || differs(&next));
+        let is_waiting = should_plan && moves::start(&mut next, &health, &self.reports, &mut out.events);
         let stores: u64 = next.nodes.iter().map(|node| u64::from(node.stores)).sum();
         let interval_ns = EPOCH_INTERVAL_MIN_NS + stores * next.shards.len() as u64 * EPOCH_INTERVAL_PER_ENTRY_NS;
         self.next_epoch_ns = now.boot_ns + interval_ns;
         self.proposing = differs(&next);
-        self.planned = (!self.proposing).then_some(health);
+        self.planned = (!self.proposing && !is_waiting).then_some(health);
         out.propose = self.proposing.then_some(next);
     }
 

@@ -72,7 +72,8 @@ async fn wait_for_cluster(
     listener: &TcpListener,
     handshakes_max: usize,
 ) -> Result<(Membership, ClusterMap), NodeError> {
-    dir.mark_seeded()?;
+    let first = config.profile(dir.identity().incarnation, dir.identity().stores);
+    dir.mark_seeded(&format!("{} {}", first.name, first.address))?;
     let profile = config.profile(dir.identity().incarnation, dir.identity().stores);
     let seeds = Seeds::new(config.seeds.clone());
     let (lobby, mut founded) = Lobby::new(profile.clone(), seeds.clone());

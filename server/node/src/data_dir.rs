@@ -136,12 +136,20 @@ impl DataDir {
         &self.path
     }
 
-    /// Durably records that the node is about to contact seeds. It then never founds a cluster by itself.
+    /// Durably records that the node is about to contact seeds. It then never founds a cluster by itself. The
+    /// incarnation changes if the node last waited under another name or address.
     ///
     /// # Errors
     /// Fails if the identity file cannot be written.
-    pub fn mark_seeded(&mut self) -> Result<(), DirError> {
-        self.update(Identity { seeded: true, ..self.identity })
+    pub fn mark_seeded(&mut self, name_and_address: &str) -> Result<(), DirError> {
+        // Machines made from one image have copies of one directory, and the cluster would take them for one node. So
+        // the low half of the incarnation is a checksum of the node's name and address, and a mismatch draws a new one.
+        let tag = ringkv_wire::checksum(name_and_address.as_bytes());
+        let mut incarnation = self.identity.incarnation;
+        if incarnation.0 as u32 != tag {
+            incarnation = Incarnation(u64::from(rand::random_range(1..=u32::MAX)) << 32 | u64::from(tag));
+        }
+        self.update(Identity { seeded: true, incarnation, ..self.identity })
     }
 
     /// Durably records the node's first map, and then the cluster and the node ID that the map gives this incarnation.

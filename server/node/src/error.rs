@@ -51,7 +51,8 @@ pub enum Exclusion {
     /// Gossip has heard of another process with the node's ID. The two could vote twice in one term.
     #[error(
         "another process has run as node {node} with the boot count {boot}, so this data directory or that of the \
-         other process is a copy or was restored from a backup; delete the copy, and let it join as a new node"
+         other process is a copy or was restored from a backup; this may be the original, so stop the other \
+         process, find out which directory is the copy, and delete only that one"
     )]
     Cloned {
         /// The node's ID.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use ringkv::cli::Seeds;
 use ringkv::{ClusterMap, StoreId};
@@ -24,6 +25,8 @@ use crate::ClusterArgs;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a seed that did not answer is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for which a command waits for all seeds to name their cluster. A seed that is down delays it this long.
+const SEED_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The most nodes of the map that stand in for a seed which stops answering.
 const FALLBACKS_MAX: usize = 8;
 
@@ -52,6 +55,23 @@ pub fn seed_addresses(args: &ClusterArgs) -> anyhow::Result<Vec<Address>> {
     let seeds = Seeds::from_flag_or_env(&args.seeds);
     let parse = |seed: &String| seed.parse::<Address>().map_err(|error| unreachable(args, &error.to_string()));
     seeds.addresses().iter().map(parse).collect()
+}
+
+/// Fails if the seeds belong to different clusters. The command would otherwise go to whichever answers first.
+pub async fn check_one_cluster(args: &ClusterArgs) -> anyhow::Result<()> {
+    let (seeds, dialer) = (seed_addresses(args)?, dialer());
+    if seeds.len() < 2 {
+        return Ok(());
+    }
+    let cluster_of = async |seed| {
+        let map = timeout(SEED_CHECK_TIMEOUT, admin::fetch_map(&dialer, seed, ClusterId::default())).await;
+        Some((seed, map.ok()?.ok()?.cluster))
+    };
+    let found: Vec<_> = join_all(seeds.iter().map(cluster_of)).await.into_iter().flatten().collect();
+    if let Some([(first, ours), (second, theirs)]) = found.windows(2).find(|pair| pair[0].1 != pair[1].1) {
+        bail!("{first} belongs to cluster {ours}, but {second} to cluster {theirs}; give seeds of one cluster only");
+    }
+    Ok(())
 }
 
 /// Returns an error that names the seeds and their source.

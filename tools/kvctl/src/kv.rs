@@ -21,7 +21,7 @@ pub struct KeyArgs {
     #[arg(long, default_value = DEFAULT_KEYSPACE, value_name = "NAME")]
     keyspace: String,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    pub(crate) cluster: ClusterArgs,
 }
 
 async fn connect(args: &KeyArgs) -> anyhow::Result<Client> {

@@ -141,6 +141,23 @@ struct ClusterArgs {
     json: bool,
 }
 
+impl Command {
+    /// Returns the connection options, unless the command works without a running cluster.
+    fn cluster_args(&self) -> Option<&ClusterArgs> {
+        match self {
+            Command::Get(key) | Command::Put { key, .. } | Command::Del(key) => Some(&key.cluster),
+            Command::Status { cluster, .. }
+            | Command::Ring(cluster)
+            | Command::Cluster(Group { cluster, .. })
+            | Command::Keyspace(Group { cluster, .. })
+            | Command::Node(Group { cluster, .. }) => Some(cluster),
+            Command::Plan(args) => Some(&args.cluster),
+            Command::Moves(args) => Some(&args.cluster),
+            Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Repair(_) => None,
+        }
+    }
+}
+
 impl ClusterArgs {
     /// Returns the timeout for connecting, and for a call that one store answers.
     fn timeout(&self) -> Duration {
@@ -183,6 +200,9 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 }
 
 async fn run(command: Command) -> anyhow::Result<ExitCode> {
+    if let Some(args) = command.cluster_args() {
+        admin::check_one_cluster(args).await?;
+    }
     match command {
         // The demo has its own exit codes, so its error must not keep the type that `exit_code` looks for.
         Command::Demo(args) => demo::run(args).await.map_err(|error| anyhow::anyhow!("{error:#}")),

@@ -32,7 +32,7 @@ pub struct MovesArgs {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "wait")]
     timeout: Option<Duration>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    pub(crate) cluster: ClusterArgs,
 }
 
 #[derive(Debug, PartialEq, Eq, clap::Subcommand)]
@@ -89,6 +89,7 @@ fn bytes_left(report: &PlanReport) -> u64 {
 fn totals(report: &PlanReport) -> String {
     let (running, pending) = (report.running.len(), report.pending.len());
     match running + pending {
+        0 if is_at_rest(report) && !report.obstacles.is_empty() => "No move can start.".to_owned(),
         0 if is_at_rest(report) => "No moves: the cluster is at rest.".to_owned(),
         0 => format!("No moves, but the cluster is waiting for {} to settle.", count(report.unsettled, "shard")),
         moves => {

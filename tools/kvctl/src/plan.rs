@@ -35,7 +35,7 @@ pub struct PlanArgs {
     #[arg(long, value_name = "N", requires = "keyspace", value_parser = parse_replicas)]
     replicas: Option<u8>,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    pub(crate) cluster: ClusterArgs,
 }
 
 /// The effect of all moves on one node. The counts include the meta group.

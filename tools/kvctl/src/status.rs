@@ -42,7 +42,7 @@ pub struct StoreStatus {
     /// The error that stopped the store, if any.
     #[serde(default)]
     pub failed: Option<String>,
-    /// Whether the store rejects new entries because its disk is full.
+    /// Whether the store has run out of disk space, for its WAL or for a table.
     pub disk_full: bool,
     /// The store's replicas.
     pub shards: Vec<ShardStatus>,

@@ -3,7 +3,7 @@
 use super::health::{Health, Reports};
 use super::repair::has_majority;
 use crate::planner::{self, Move, Reason};
-use ringkv_wire::ids::{NodeId, ReplicaId, ShardId};
+use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::ring::placement::balance_leaders;
 use ringkv_wire::ring::topology::{
@@ -82,14 +82,25 @@ fn plan(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -
 }
 
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
-/// preferred leaders balanced.
-pub(super) fn start(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>, events: &mut Vec<String>) {
-    let plan = plan(map, health, sizes);
+/// preferred leaders balanced. Returns whether a move waits for a store's report.
+pub(super) fn start(map: &mut ClusterMap, health: &Health, reports: &Reports, events: &mut Vec<String>) -> bool {
+    let plan = plan(map, health, reports.sizes());
+    let mut is_waiting = false;
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
         let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
         let shard = &mut map.shards[at];
         // `reverse_failed` cancels moves.
         if shard.state != ShardState::Settled {
+            continue;
+        }
+        // A smaller group may depend on every replica that stays. A node that has just died still counts as up for a
+        // few seconds, so those replicas must first confirm the committed map.
+        let is_confirmed = |store: StoreId| {
+            let has_map = reports.stores.get(&store).is_some_and(|record| record.report.epoch >= map.epoch - 1);
+            has_map || Some(store) == step.from || health.down.contains(&store.node) || health.failed.contains(&store)
+        };
+        if step.to.is_none() && !shard.stores().all(is_confirmed) {
+            is_waiting = true;
             continue;
         }
         (shard.state, shard.revision) = (ShardState::Moving, map.epoch);
@@ -105,6 +116,7 @@ pub(super) fn start(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<Shar
             balance_preferred_leaders(shards);
         }
     }
+    is_waiting
 }
 
 fn describe(step: &Move) -> String {

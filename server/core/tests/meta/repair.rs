@@ -1,6 +1,6 @@
 //! Dead, wiped and corrupt nodes.
 
-use crate::commands::pause;
+use crate::commands::{alter, pause};
 use crate::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
@@ -114,4 +114,20 @@ fn lost_replicas_are_rebuilt_in_place_even_with_a_spare_node() {
     model.run(20);
     model.assert_at_rest();
     assert_eq!(model.copied, 12);
+}
+
+#[test]
+fn lowering_the_replica_count_drops_the_replicas_of_a_node_that_has_just_died() {
+    for replicas in [1, 2] {
+        let mut model = Model::new(3, 1, 16);
+        model.kill(3);
+        model.apply(alter("default", replicas, false));
+        model.run(REPLACE_AFTER_S / 2);
+        for shard in &model.map.shards[1..] {
+            assert!(
+                shard.replicas.len() == usize::from(replicas) && shard.stores().all(|store| store.node.0 != 3),
+                "{shard:?}"
+            );
+        }
+    }
 }

@@ -19,7 +19,7 @@ fn identity_survives_restart() {
     let path = dir.path().join("deep/data");
     let mut first = open(&path).unwrap();
     assert!(matches!(first.identity(), Identity { stores: 2, membership: None, initialized: false, .. }));
-    first.mark_seeded().unwrap();
+    first.mark_seeded("db1 db1:7400").unwrap();
     let membership = first.record_membership(&map_with(&first)).unwrap();
     assert_eq!(membership, Membership { cluster: ClusterId([3; 16]), node: NodeId(7) });
     assert_eq!([first.count_boot().unwrap(), first.count_boot().unwrap()], [1, 2]);

@@ -99,3 +99,17 @@ fn node_with_the_name_of_a_running_member_is_not_admitted() {
     cluster.wait_for_log(2, "has the same name or address");
     assert_eq!(names(&cluster.map()), [(1, "n1")]);
 }
+
+#[test]
+fn copies_of_a_directory_that_has_not_joined_become_different_nodes() {
+    let mut cluster = Cluster::plan(ClusterSpec::default());
+    cluster.boot(1);
+    cluster.wait_for_log(1, "waiting for a cluster");
+    for node in [2, 3] {
+        std::fs::create_dir_all(cluster.data_dir(node)).unwrap();
+        std::fs::copy(cluster.data_dir(1).join("identity"), cluster.data_dir(node).join("identity")).unwrap();
+        cluster.boot(node);
+    }
+    cluster.init();
+    assert_eq!(names(&cluster.map()), [(1, "n1"), (2, "n2"), (3, "n3")]);
+}

@@ -20,7 +20,13 @@ use self::cpu_throttle::CpuThrottle;
 use self::purge::DroppedKeyspaces;
 use self::scrub::Scrub;
 use self::write_throttle::WriteThrottle;
+use crate::host::Host;
+use crate::store::Store;
+use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::ids::Now;
+
+/// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
+const NO_SPACE_NS: u64 = 12_000_000_000;
 
 /// The store-wide state of background work and of the throttle.
 #[derive(Default)]
@@ -29,6 +35,8 @@ pub(super) struct Background {
     pub(super) dropped: DroppedKeyspaces,
     /// The end of the WAL when the last flush of any shard started, bytes.
     flush_position: u64,
+    /// The time until which the disk counts as full, because a table could not be written, boot ns.
+    no_space_until_ns: u64,
     write_throttle: WriteThrottle,
     cpu_throttle: CpuThrottle,
 }
@@ -43,9 +51,23 @@ impl Background {
         self.write_throttle.next_deadline_ns() != u64::MAX
     }
 
+    /// Records that a table could not be written.
+    pub(super) fn on_write_error(&mut self, now: Now, error: &StorageError) {
+        if matches!(error, StorageError::Disk(DiskError::NoSpace { .. })) {
+            self.no_space_until_ns = now.boot_ns + NO_SPACE_NS;
+        }
+    }
+
     /// Records that the store wrote to the WAL, so that the CPU throttle does not consider it idle.
     pub(super) fn on_wal_append(&mut self, now: Now) {
         self.cpu_throttle.mark_active(now);
+    }
+}
+
+impl<H: Host> Store<H> {
+    /// Returns whether the disk is full. The WAL is preallocated, so tables often run out of space first.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.wal.is_disk_full() || self.timing.iteration_start().boot_ns < self.background.no_space_until_ns
     }
 }
 

@@ -48,8 +48,6 @@ pub(super) struct Cluster {
     reset_token: Option<u64>,
     /// The meta messages that this store has sent to itself since the last tick.
     loopback: Vec<MetaMessage>,
-    /// Whether a snapshot transfer has run out of disk space since the store was opened.
-    pub(super) lacks_space: bool,
     pub(super) exit: Option<Exit>,
     /// Time of the next tick, boot ns. The periodic tick of the event loop also causes one.
     next_tick_ns: u64,
@@ -70,7 +68,6 @@ impl Cluster {
             forwards: Forwards::default(),
             reset_token,
             loopback: Vec::new(),
-            lacks_space: false,
             exit: None,
             next_tick_ns: 0,
         }

@@ -167,7 +167,7 @@ impl<H: Host> Store<H> {
             epoch: self.map.epoch,
             awaiting_reset: self.cluster.is_awaiting_reset(),
             failed: self.failed.as_ref().map(|e| e.to_string()),
-            disk_full: self.wal.is_disk_full(),
+            disk_full: self.lacks_space(),
             connections: self.net.conns.len(),
             memtable_bytes: engine.memtable_bytes,
             memory_budget_bytes: self.config.limits.memory_bytes(),

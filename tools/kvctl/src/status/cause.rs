@@ -60,19 +60,20 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::NoIntactReplica as usize 
         Cause::Replaced,
         "replaced",
         "A new node has taken the name or address of a node that still has replicas.",
-        "Wait for `kvctl moves`. The cluster rebuilds the replicas, and then removes the old node.",
+        "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority, and then removes the \
+         old node.",
     ),
     (Cause::Failed, "failed", "A store has stopped after a storage error.", "Check the disk, then restart the node."),
     (
         Cause::AwaitingReset,
         "awaiting reset",
-        "A store has a corrupt WAL or manifest, and has asked to start again in an empty directory.",
+        "A store's WAL or manifest is corrupt, missing or an older copy. It has asked to start again empty.",
         "Check the disk. The cluster resets the store once each of its shards has a live majority elsewhere.",
     ),
     (
         Cause::DiskFull,
         "disk full",
-        "A store accepts no writes, because its disk is full.",
+        "A store's disk is full. The store accepts no writes once its preallocated WAL is used up.",
         "Free some space. No restart is needed.",
     ),
     (

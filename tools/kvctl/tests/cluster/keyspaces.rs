@@ -77,3 +77,18 @@ fn a_pool_can_have_exactly_one_replica_per_store() {
     cluster.ok("keyspace drop lean --yes");
     cluster.wait("status", 0, |status| status["summary"]["available"] == 8);
 }
+
+#[test]
+fn seeds_of_two_clusters_are_refused() {
+    let clusters = [(); 2].map(|()| {
+        let mut cluster = Cluster::new(1, 1);
+        cluster.start_with(1, &[]);
+        cluster.wait("status", 0, |_| true);
+        cluster
+    });
+    let seeds = format!("--seeds {},{}", clusters[0].address(1), clusters[1].address(1));
+    for command in ["put key 1", "keyspace drop default --yes", "status"] {
+        clusters[0].fails(&format!("{command} {seeds}"), 2, &["one cluster only"]);
+    }
+    clusters.iter().for_each(|cluster| cluster.fails("get key", 1, &["not found"]));
+}

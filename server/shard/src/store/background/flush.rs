@@ -138,12 +138,14 @@ impl<H: Host> Store<H> {
         match result {
             Ok(()) => {
                 self.counters.flushes += 1;
+                self.background.no_space_until_ns = 0;
                 self.shards[slot].maintenance.last_flush_ns = now.boot_ns;
                 tracing::debug!(store = %self.config.id, shard = %key.shard, index, "flushed");
                 self.update_flushed_index(slot);
                 self.start_compaction(now);
             }
             Err(error) => {
+                self.background.on_write_error(now, &error);
                 self.shards[slot].maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 tracing::warn!(store = %self.config.id, shard = %key.shard, %error, "flush failed; retrying later");
             }

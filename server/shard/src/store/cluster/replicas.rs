@@ -171,9 +171,8 @@ impl<H: Host> Store<H> {
         let (me, changes) = (self.config.id, &self.cluster.changes);
         let replicas = || self.map.shards.iter().flat_map(|shard| &shard.replicas);
         let is_rebuilt = || !replicas().any(|replica| replica.store == me && self.map.is_lost(replica));
-        let old_dirs = !changes.old_dirs_deleted
-            && !self.cluster.is_awaiting_reset()
-            && (self.cluster.lacks_space || self.wal.is_disk_full() || is_rebuilt());
+        let old_dirs =
+            !changes.old_dirs_deleted && !self.cluster.is_awaiting_reset() && (self.lacks_space() || is_rebuilt());
         if changes.deleting_files || (!old_dirs && !self.engine.has_obsolete_files()) {
             return;
         }

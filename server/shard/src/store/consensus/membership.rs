@@ -31,12 +31,10 @@ impl<H: Host> Store<H> {
             let wanted: Vec<_> = info.wanted().map(ReplicaInfo::member).collect();
             let Ok(target) = Target::new(info.revision, &wanted) else { continue };
             match state.replica.raft.reconcile(&target, now) {
-                // A leader with a full disk can append no configuration, so another voter must move the shard.
-                ReconcileStep::Propose(_) | ReconcileStep::Wait if self.wal.is_disk_full() => {
-                    if !is_settled {
-                        self.transfer_to_healthy_peer(now, slot);
-                    }
-                }
+                // A leader with a full disk can neither append a configuration nor flush for a snapshot, so another
+                // voter must move the shard.
+                ReconcileStep::Propose(_) if self.wal.is_disk_full() => self.transfer_to_healthy_peer(now, slot),
+                ReconcileStep::Wait if !is_settled && self.lacks_space() => self.transfer_to_healthy_peer(now, slot),
                 ReconcileStep::Propose(config) => {
                     let mut body = Vec::new();
                     config.encode(&mut body);

@@ -23,7 +23,7 @@ use rate::TokenBucket;
 use receiver::Kept;
 use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
-use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
@@ -223,7 +223,7 @@ impl<H: Host> Store<H> {
                 if self.is_fetching(key, snapshot) =>
             {
                 tracing::warn!(shard = %key.shard, %error, "cannot store a received table; aborting the transfer");
-                self.cluster.lacks_space |= matches!(error, StorageError::Disk(DiskError::NoSpace { .. }));
+                self.background.on_write_error(now, &error);
                 self.abort_snapshot(now, key);
             }
             SnapshotTaskResult::ChunksWritten { key, .. } => self.advance_incoming(now, key),
