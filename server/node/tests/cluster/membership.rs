@@ -1,6 +1,6 @@
 //! Tests on real processes of adding, draining, removing and replacing nodes.
 
-use crate::nodes::{Cluster, ClusterSpec, assert_keys, names, put_keys, refusal, replicas_on};
+use crate::nodes::{Cluster, ClusterSpec, assert_keys, eventually, names, put_keys, refusal, replicas_on};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState};
@@ -137,4 +137,19 @@ fn data_is_served_and_nodes_restart_without_a_meta_quorum() {
         client.put(key, "new").unwrap();
     }
     assert_eq!(cluster.map().epoch, map.epoch);
+}
+
+#[test]
+fn node_whose_advertised_address_leads_nowhere_does_not_block_its_shards() {
+    let mut cluster = filled(ClusterSpec { shards: 8, ..ClusterSpec::default() });
+    cluster.kill(3);
+    // The node still listens at its old address, so its peers can reconnect before they learn the new one.
+    cluster.boot_with(3, &["--advertise", "127.0.0.1:1"]);
+    cluster.wait_for_map(|map| map.nodes[2].address.to_string() == "127.0.0.1:1");
+    eventually(|| {
+        let status = cluster.status(3).ok_or("no status")?;
+        let is_cut_off = status["shards"].as_array().unwrap().iter().all(|shard| shard["leader"].is_null());
+        if is_cut_off { Ok(()) } else { Err("the node still knows a leader") }
+    });
+    put_keys(&cluster.client(), "new");
 }

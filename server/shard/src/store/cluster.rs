@@ -117,6 +117,7 @@ impl<H: Host> Store<H> {
         }
         self.ping_random_peer(now);
         self.net.links.close_idle(now, &self.host);
+        self.close_outdated_links();
         self.delete_unused_files();
     }
 

@@ -69,6 +69,8 @@ struct PeerLink {
     is_used: bool,
     /// The epoch of the newest map that the current connection has carried.
     sent_epoch: u64,
+    /// The address of the last connection attempt.
+    address: Option<Address>,
 }
 
 /// The links to all peers.
@@ -88,11 +90,10 @@ impl PeerLinks {
         PeerLinks { by_peer: BTreeMap::new(), next_connect_ns: 0, idle_check_ns: 0, peers: BTreeSet::new(), map }
     }
 
-    /// Opens the links to `peers`, and closes those to the stores that have left or have a new address in `map`.
+    /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
-        // A connection to a node's old address could let that node lead shards where no client can reach it.
-        let old = std::mem::replace(&mut self.map, map.clone());
-        self.close_where(host, |peer, _| map.address(peer) != old.address(peer));
+        self.close_where(host, |peer, _| map.address(peer).is_none());
+        self.map = map;
         for (&peer, link) in peers.iter().flat_map(|peer| [(peer, Link::Control), (peer, Link::Bulk)]) {
             self.get_or_open(peer, link);
         }
@@ -176,6 +177,7 @@ impl PeerLinks {
             let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
             let hello = Hello { cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
             peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
+            peer_link.address = Some(address);
         }
     }
 
@@ -285,6 +287,19 @@ impl<H: Host> Store<H> {
             // Gossip is usually ahead of the map, but it falls behind if UDP is blocked. So the attempts alternate.
             context.as_ref().filter(|_| failures % 2 == 0)?.announced_address(peer.node)
         });
+    }
+
+    /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
+    /// lead shards although no client can reach it.
+    pub(crate) fn close_outdated_links(&self) {
+        for (&(peer, _), peer_link) in &self.net.links.by_peer {
+            let (LinkState::Up { conn }, address) = (&peer_link.state, peer_link.address.as_ref()) else { continue };
+            let announced = || self.context.as_ref()?.announced_address(peer.node);
+            if peer.node != self.config.id.node && address != self.map.address(peer) && address != announced().as_ref()
+            {
+                self.host.close(*conn);
+            }
+        }
     }
 
     /// Handles the peer's reply to this store's hello.
