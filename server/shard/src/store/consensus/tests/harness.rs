@@ -11,10 +11,10 @@ use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_wire::address::Address;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::{ClusterId, Generation, MemberId, Now, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{ClusterId, Generation, MemberId, Now, Position, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo, ShardInfo};
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -79,7 +79,8 @@ impl Harness {
         let address: Address = "127.0.0.1:7400".parse().expect("a valid address");
         let nodes = STORES.map(|store| NodeInfo::new(store.node, address.clone(), 1));
         let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0 };
-        let map = ClusterMap::from_members(ClusterId([7; 16]), &nodes, &[], &[pool]);
+        let shards = vec![ShardInfo::new(SHARD, Position(0), 1, STORES)];
+        let map = ClusterMap { shards, ..ClusterMap::from_members(ClusterId([7; 16]), &nodes, &[], &[pool]) };
         let config = StoreConfig {
             id: STORES[0],
             profile: nodes[0].profile(),
