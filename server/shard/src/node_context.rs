@@ -1,4 +1,4 @@
-//! The [`NodeContext`] trait: what a store learns from its node, and what it tells the node.
+//! The [`NodeContext`] trait: a store's access to its node's gossip view and shared cluster map.
 
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;

@@ -88,7 +88,7 @@ fn node_that_is_wiped_again_during_its_rebuild_is_replaced_again() {
         model.run(4);
         model.apply(Command::Join(NodeProfile { incarnation: Incarnation(incarnation), ..profile(3, 1) }));
         model.run(2);
-        assert!(model.replicas_on(3) > 0 && model.replicas_on(old + 1) > 0, "the rebuild must be under way");
+        assert!(model.replicas_on(3) > 0 && model.replicas_on(old + 1) > 0, "the rebuild must be in progress");
     }
     model.run(60);
     model.assert_at_rest();
