@@ -74,7 +74,7 @@ impl Leader {
         let mut messages = std::mem::take(&mut self.out.send);
         messages.append(&mut self.out.after_persist);
         self.step(Input::Persisted { persist_seq: self.out.persist_seq });
-        for (from, Outgoing { term, body }) in &messages {
+        for (from, Outgoing { term, body, .. }) in &messages {
             if let Some(body) = accepting_reply(body) {
                 self.step(Input::Message { from: *from, to: ReplicaId::INITIAL, term: *term, body });
             }

@@ -45,6 +45,8 @@ pub enum Kind {
     Admin = 10,
     /// The outcome of a command, as JSON.
     AdminReply = 11,
+    /// An empty message that tells a client or a peer that the store is busy with large values.
+    Progress = 12,
     /// Raft messages between stores.
     Peer = 16,
     /// Snapshot messages between stores.
@@ -67,6 +69,7 @@ impl Kind {
             9 => Kind::Refused,
             10 => Kind::Admin,
             11 => Kind::AdminReply,
+            12 => Kind::Progress,
             16 => Kind::Peer,
             17 => Kind::Snapshot,
             18 => Kind::Meta,

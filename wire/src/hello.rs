@@ -25,14 +25,16 @@ pub enum Role {
     Admin = 3,
 }
 
-/// The purpose of a connection between two stores. Separate links keep snapshot transfers from delaying Raft messages.
+/// The purpose of a connection between two stores. Separate links keep payload from delaying heartbeats and votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Link {
-    /// Raft messages: votes, heartbeats and appends.
+    /// Raft messages other than appends: heartbeats, votes and acknowledgments.
     Control = 0,
-    /// Snapshot and meta messages.
+    /// Snapshot messages, large appends, and the appends that catch a follower up from the WAL.
     Bulk = 1,
+    /// All other appends, and meta messages.
+    Append = 2,
 }
 
 /// The result of the handshake, reported by the accepting side.
@@ -188,6 +190,7 @@ impl Hello {
             link: match layout.link {
                 0 => Link::Control,
                 1 => Link::Bulk,
+                2 => Link::Append,
                 got => return Err(WireError::InvalidValue { what: "link", got: u64::from(got) }),
             },
             from: StoreId { node: NodeId(layout.from_node.get()), store: layout.from_store.get() },

@@ -30,6 +30,8 @@ pub(crate) struct Conn {
     pub bytes: usize,
     /// The time at which bytes last arrived.
     pub last_received_ns: u64,
+    /// The time at which the store last reported that it is receiving or replicating large requests.
+    pub progress_ns: Option<u64>,
     /// Frames encoded during the current poll.
     pub out: Vec<u8>,
     /// The read request being assembled. Empty between polls.
@@ -119,6 +121,7 @@ impl Conns {
             requests: 0,
             bytes: 0,
             last_received_ns: 0,
+            progress_ns: None,
             out: Vec::new(),
             read_batch: ReadBatch::default(),
             reads: Coalescer::READS,

@@ -4,6 +4,7 @@
 //! [`Effects::after_persist`], apart from the messages that may be sent immediately.
 
 use ringkv_wire::entry::Entry;
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::msg::peer::PeerBody;
 
@@ -110,4 +111,13 @@ pub struct Outgoing {
     pub term: u64,
     /// The message type and its fields.
     pub body: PeerBody,
+    /// The link that should carry the message. Any choice is safe, but a reordered append is sent again.
+    pub link: Link,
+}
+
+impl Outgoing {
+    /// Returns a message for the control link.
+    pub(crate) fn control(term: u64, body: PeerBody) -> Outgoing {
+        Outgoing { term, body, link: Link::Control }
+    }
 }

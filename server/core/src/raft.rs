@@ -49,6 +49,8 @@ const TERM_MAX: u64 = 1 << 60;
 const INDEX_MAX: u64 = 1 << 60;
 /// The disk counts as stalled when a WAL write has been pending for longer than this.
 const DISK_STALL_NS: u64 = 500 * MS;
+/// Additional time that a write may take per byte in the disk's backlog. It corresponds to 20 MB/s.
+const DISK_NS_PER_BYTE: u64 = 50;
 
 /// One replica of a Raft group. See the [module documentation](self) for how to drive it.
 #[derive(Debug)]
@@ -71,6 +73,8 @@ pub struct Raft {
     /// Encoded size of the entries after the commit index.
     uncommitted_bytes: usize,
     unstable: unstable::Unstable,
+    /// Bytes of all groups that are waiting for the disk.
+    disk_backlog_bytes: usize,
     timer: election::ElectionTimer,
     /// Votes in the current election or pre-vote; `true` means granted.
     votes: BTreeMap<MemberId, bool>,
@@ -122,6 +126,7 @@ impl Raft {
             stopped: !consistent,
             uncommitted_bytes: log.bytes_after(commit),
             unstable: unstable::Unstable::new(log.last_index(), (term, vote)),
+            disk_backlog_bytes: 0,
             log,
             configs,
             commit,
@@ -280,7 +285,8 @@ impl Raft {
 
     /// Returns whether a WAL write has been pending for longer than [`DISK_STALL_NS`].
     fn is_disk_stalled(&self) -> bool {
-        self.unstable.oldest_pending_ns().is_some_and(|since| self.now.boot_ns > since.saturating_add(DISK_STALL_NS))
+        let limit_ns = (self.disk_backlog_bytes as u64).saturating_mul(DISK_NS_PER_BYTE).saturating_add(DISK_STALL_NS);
+        self.unstable.oldest_pending_ns().is_some_and(|since| self.now.boot_ns > since.saturating_add(limit_ns))
     }
 
     fn active_config(&self) -> &(u64, Configuration) {
@@ -397,7 +403,19 @@ impl Raft {
     /// The base election timeout becomes at least 3 times this delay, up to 1 s, so that an overloaded core does not
     /// cause spurious elections.
     pub fn set_loop_lag(&mut self, lag_ns: u64) {
+        let before_ns = self.timer.base_timeout_ns();
         self.timer.loop_lag_ns = lag_ns;
+        // The running timeout grows too, because the delay may begin before the next heartbeat.
+        if self.leader.is_some() {
+            let growth_ns = self.timer.base_timeout_ns().saturating_sub(before_ns);
+            self.timer.deadline_ns = self.timer.deadline_ns.saturating_add(growth_ns);
+        }
+    }
+
+    /// Sets the number of bytes that are waiting to be written to the log that this replica shares with others. The
+    /// disk counts as stalled only after it has had time for them.
+    pub fn set_disk_backlog(&mut self, bytes: usize) {
+        self.disk_backlog_bytes = bytes;
     }
 
     /// Reports the applied index, for a state machine that may lag behind [`Effects::apply`].

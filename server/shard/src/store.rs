@@ -208,7 +208,7 @@ impl<H: Host> Store<H> {
 
         // Send the output, and update the delays that apply until the next iteration.
         self.send_due_replies(now);
-        self.net.send_buffered(&self.host);
+        self.net.send_buffered(now, &self.host);
         self.apply_batch_delay();
         self.update_cpu_share();
     }
@@ -277,6 +277,7 @@ impl<H: Host> Store<H> {
             self.flush_for_memory(now);
             if self.timing.take_periodic_tick(now) {
                 self.shards.set_loop_lag(self.timing.decay_lag());
+                self.report_progress(now);
                 self.scrub_tick(now);
                 self.repair_tick(now);
                 self.balance_leaders(now);

@@ -44,6 +44,10 @@ pub struct SimArgs {
     /// snapshot transfers.
     #[arg(long)]
     tiny_limits: bool,
+    /// Limit every machine to 100 Mbit/s, give half of the seeds 50 ms of round-trip time, and add values of up to 16
+    /// MiB.
+    #[arg(long)]
+    slow_links: bool,
     /// Comma-separated fault kinds to inject [default: chosen by the seed].
     #[arg(long, value_delimiter = ',', conflicts_with = "no_faults")]
     faults: Option<Vec<FaultKind>>,
@@ -67,6 +71,7 @@ impl SimArgs {
             beyond_fault_model: self.beyond_fault_model,
             fixed_membership: self.fixed_membership,
             tiny_limits: self.tiny_limits,
+            slow_links: self.slow_links,
             faults: self.faults.clone(),
             skip_faults: self.skip_faults.clone(),
             clients: self.clients,

@@ -12,6 +12,10 @@ use clap::ValueEnum;
 use ringkv_shard::config::StoreLimits;
 
 const MS: u64 = 1_000_000;
+/// The bandwidth of a slow network interface: 100 Mbit/s.
+pub const SLOW_BYTES_PER_S: u64 = 12_500_000;
+/// The range of one-way delays on a network with a round-trip time of 50 ms, in nanoseconds.
+pub const WAN_DELAY_NS: (u64, u64) = (24 * MS, 26 * MS);
 
 /// Overrides for a run's parameters. The seed determines every parameter that is not set here.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +47,9 @@ pub struct Options {
     pub beyond_fault_model: bool,
     /// Uses very small memtables, tables and WAL segments, so that a run flushes and compacts thousands of times.
     pub tiny_limits: bool,
+    /// Limits every machine to 100 Mbit/s, and adds values of up to 16 MiB to the workload. Half of the seeds also have
+    /// a round-trip time of 50 ms.
+    pub slow_links: bool,
     /// Logs the status of every store once per virtual second.
     pub verbose: bool,
     /// Logs each event through `tracing` as it happens.
@@ -97,6 +104,8 @@ pub struct Plan {
     pub fault_gap_ns: (u64, u64),
     /// Link quality in the absence of faults.
     pub lan: LinkQuality,
+    /// The bytes per second that each machine can send, and that it can receive. `None` means no limit.
+    pub bandwidth: Option<u64>,
     /// Store limits. They are small so that WAL segments roll over, memtables flush and followers need snapshots.
     pub limits: StoreLimits,
     /// Maximum initial drift of a node's boot-time clock in either direction, in parts per million.
@@ -135,6 +144,7 @@ impl Plan {
             beyond_fault_model,
             fault_gap_ns: (200 * MS, 1_000 * MS * *rng.pick(&[2, 4, 8])),
             lan: lan(&rng),
+            bandwidth: options.slow_links.then_some(SLOW_BYTES_PER_S),
             limits: apply_tiny_limits(
                 StoreLimits { ingress_bytes: random_ingress_bytes(seed), ..random_limits(&rng) },
                 options.tiny_limits,
@@ -142,6 +152,9 @@ impl Plan {
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
         };
         plan.choose_membership(options);
+        if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
+            plan.lan.delay_ns = WAN_DELAY_NS;
+        }
         plan
     }
 

@@ -39,6 +39,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.fixed_membership {
         line.push_str(" --fixed-membership");
     }
+    if options.slow_links {
+        line.push_str(" --slow-links");
+    }
     if options.tiny_limits {
         line.push_str(" --tiny-limits");
     }

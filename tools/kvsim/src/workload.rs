@@ -24,6 +24,8 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// Maximum calls in flight across all clients. Further calls are skipped, so that they do not pile up while the cluster
 /// is unavailable.
 const IN_FLIGHT_MAX: u64 = 256;
+/// The timeout of a call with a large value, in milliseconds.
+const LARGE_TIMEOUT_MS: u64 = 10_000;
 
 /// The workload parameters of a run.
 #[derive(Clone, Debug)]
@@ -38,6 +40,8 @@ pub struct Workload {
     pub hot_key: bool,
     /// Whether all reads use ReadIndex. Leases are unsafe when clocks may exceed their drift bound.
     pub no_lease: bool,
+    /// Whether a put of 0.25 to 16 MiB starts about every 5 s.
+    pub large_values: bool,
     /// Sets of call timeouts in milliseconds. Client `n` picks each call's timeout from set `n % len`.
     pub timeouts_ms: Vec<[u64; 4]>,
 }
@@ -54,6 +58,7 @@ impl Workload {
             keys: *rng.pick(&[2, 8, 8, 40, 40, 1_000]),
             hot_key: rng.ratio(1, 4),
             no_lease: false,
+            large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
         }
     }
@@ -177,6 +182,9 @@ impl Caller {
     async fn random_call(&self, rng: &SimRng, workload: &Workload, timeout_ms: u64) {
         let lease = if workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
         let key = format!("k{}", workload.random_key(rng));
+        if workload.large_values && rng.ratio(1, 4 * workload.ops_per_s.max(1)) {
+            return self.put_large(rng, &key, lease).await;
+        }
         match rng.below(20) {
             0..=7 => drop(self.put(&key, random_value_bytes(rng), timeout_ms).await),
             8..=9 => drop(self.delete(&key, timeout_ms).await),
@@ -185,6 +193,15 @@ impl Caller {
             18 => self.put_many(&workload.random_keys(rng), timeout_ms).await,
             _ => drop(self.get_many(&workload.random_keys(rng), timeout_ms, lease).await),
         }
+    }
+
+    /// Puts a large value and reads it back. Half of these values go to a key that no small value overwrites, so that
+    /// they also reach tables and snapshots.
+    async fn put_large(&self, rng: &SimRng, key: &str, level: ReadLevel) {
+        let key = if rng.ratio(1, 2) { key } else { "large" };
+        let kib = if rng.ratio(1, 16) { 16_383 } else { *rng.pick(&[256, 1_000, 1_100, 1_100, 2_000, 4_096]) };
+        self.put(key, kib << 10, LARGE_TIMEOUT_MS).await;
+        self.get(key, LARGE_TIMEOUT_MS, level).await;
     }
 }
 

@@ -32,6 +32,11 @@ fn three_nodes_survive_faults() {
 }
 
 #[test]
+fn slow_links_and_large_values_survive_faults() {
+    assert_seeds_pass(0..3, &Options { slow_links: true, seconds: Some(8), ..Options::default() });
+}
+
+#[test]
 fn random_cluster_shapes_survive_faults() {
     assert_seeds_pass(100..104, &Options { seconds: Some(4), ..Options::default() });
 }

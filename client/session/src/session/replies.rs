@@ -35,6 +35,10 @@ struct ReplyMeta {
 impl Session {
     /// Handles one message from a store. On an error, the caller closes the connection.
     pub(super) fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
+        if message.kind == Kind::Progress {
+            self.conns.table.entry(key).and_modify(|conn| conn.progress_ns = Some(now.boot_ns));
+            return Ok(());
+        }
         // A late reply to a request that already timed out is not an error.
         let Some(request) = self.requests.get(message.id) else {
             self.stats.late_replies += 1;

@@ -22,6 +22,11 @@ use std::collections::VecDeque;
 
 /// Maximum number of requests in flight per shard, counted separately for reads and writes.
 const SHARD_WINDOW: usize = 4;
+/// A shard sends no further write request while this many bytes are in flight. Its leader would answer `Busy`, and the
+/// request would have to be uploaded again.
+const SHARD_WINDOW_BYTES: usize = 4 << 20;
+/// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
+const PROGRESS_NS: u64 = 1_500_000_000;
 /// An empty queue keeps its buffer if it has at most this number of slots.
 const QUEUE_RETAINED_CAPACITY: usize = 256;
 /// Size limit for one shard's keys and values in a request. A single larger key or write is sent on its own.
@@ -32,6 +37,8 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct KeyQueue {
     pub queue: VecDeque<QueuedKey>,
     pub in_flight: usize,
+    /// Size of the write requests in flight. Always 0 for reads.
+    in_flight_bytes: usize,
     /// Backoff for this queue: nothing is sent before this time. 0 means no backoff.
     pub ready_ns: u64,
 }
@@ -221,7 +228,7 @@ impl Session {
     fn send_one(&mut self, now: Now, s: usize, write: bool) -> bool {
         let key_queue = self.shards[s].key_queue(write);
         let queued = key_queue.queue.len();
-        if queued == 0 || key_queue.in_flight >= SHARD_WINDOW {
+        if queued == 0 || key_queue.in_flight >= SHARD_WINDOW || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
             return false;
         }
         let Some(key) = self.pick_connection(now, s).and_then(|first| self.pick_from_pool(now, s, write, first)) else {
@@ -374,6 +381,9 @@ impl Session {
         request.bytes = body.len();
         conn.requests += 1;
         conn.bytes += body.len();
+        if let RequestKind::Write(part) = &request.kind {
+            self.shards[part.shard].writes.in_flight_bytes += body.len();
+        }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         request.deadline_ns = now.boot_ns + self.config.attempt_timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
@@ -399,7 +409,11 @@ impl Session {
             }
         }
         match &request.kind {
-            RequestKind::Write(part) => self.shards[part.shard].writes.in_flight -= 1,
+            RequestKind::Write(part) => {
+                let writes = &mut self.shards[part.shard].writes;
+                writes.in_flight -= 1;
+                writes.in_flight_bytes -= request.bytes;
+            }
             RequestKind::Read(parts) => parts.iter().for_each(|part| self.shards[part.shard].reads.in_flight -= 1),
             RequestKind::Map | RequestKind::Status(..) => {}
         }
@@ -408,9 +422,9 @@ impl Session {
 
     /// Fails the requests whose attempt timeout has passed.
     ///
-    /// A read gets more time while a reply is still arriving, because a retry would have to transfer it again. If the
-    /// store has sent nothing on any connection since the request was sent, its connections are closed. All of its
-    /// requests then fail over together.
+    /// A request gets more time while a large reply is arriving on its connection or the store reports progress,
+    /// because a retry would only add to the transfer. If the store has sent nothing on any connection since the
+    /// request was sent, its connections are closed. All of its requests then fail over together.
     pub(super) fn expire_attempts(&mut self, now: Now) {
         let attempt_ns = self.config.attempt_timeout_ms * 1_000_000;
         while let Some(&(due_ns, id)) = self.timeouts.first() {
@@ -423,9 +437,9 @@ impl Session {
             };
             let (key, sent_ns) = (request.conn, request.sent_ns);
             let conn = self.conns.table.get(&key);
-            let receiving =
-                conn.filter(|conn| matches!(request.kind, RequestKind::Read(..)) && conn.decoder.has_partial_message());
-            let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + attempt_ns);
+            let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
+            let reported_ns = conn.and_then(|conn| conn.progress_ns).map_or(0, |at_ns| at_ns + PROGRESS_NS);
+            let extended_ns = receiving.map_or(0, |conn| conn.last_received_ns + attempt_ns).max(reported_ns);
             if extended_ns > now.boot_ns {
                 request.deadline_ns = extended_ns;
                 self.timeouts.pop_first();

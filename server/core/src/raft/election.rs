@@ -142,7 +142,7 @@ impl Raft {
     /// Addresses a copy of `body` to every other voter.
     fn to_voters(&self, term: u64, body: &PeerBody) -> Vec<(MemberId, Outgoing)> {
         let others = quorum::voters(&self.active_config().1).into_iter().filter(|&to| to != self.me);
-        others.map(|to| (to, Outgoing { term, body: body.clone() })).collect()
+        others.map(|to| (to, Outgoing::control(term, body.clone()))).collect()
     }
 
     /// Counts the candidate's own vote if it has become durable.
@@ -230,7 +230,7 @@ impl Raft {
         // A grant echoes the proposed term and changes no state. A rejection carries the local term, so that a lagging
         // sender learns it.
         let term = if granted { term } else { self.term };
-        out.send.push((from, Outgoing { term, body: PeerBody::PreVoteReply { granted } }));
+        out.send.push((from, Outgoing::control(term, PeerBody::PreVoteReply { granted })));
     }
 
     pub(super) fn on_vote(&mut self, from: MemberId, term: u64, log: (u64, u64), transfer: bool, out: &mut Effects) {
@@ -253,7 +253,7 @@ impl Raft {
         self.vote = Some(from);
         self.reset_timer();
         let reply = PeerBody::VoteReply { granted: true };
-        out.after_persist.push((from, Outgoing { term: self.term, body: reply }));
+        out.after_persist.push((from, Outgoing::control(self.term, reply)));
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: MemberId, term: u64, granted: bool, out: &mut Effects) {
@@ -279,6 +279,6 @@ impl Raft {
     }
 
     pub(super) fn send(&self, to: MemberId, body: PeerBody, out: &mut Effects) {
-        out.send.push((to, Outgoing { term: self.term, body }));
+        out.send.push((to, Outgoing::control(self.term, body)));
     }
 }

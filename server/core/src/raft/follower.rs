@@ -71,7 +71,7 @@ impl Raft {
         // acknowledged up to the commit index.
         let index = last_new.max(self.commit);
         let body = PeerBody::AppendReply { round, accepted: true, index, term: 0, wall_ms: self.now.wall_ms };
-        out.after_persist.push((from, Outgoing { term: self.term, body }));
+        out.after_persist.push((from, Outgoing::control(self.term, body)));
     }
 
     fn reject(&self, round: u64, (index, term): (u64, u64)) -> PeerBody {

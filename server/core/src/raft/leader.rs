@@ -4,11 +4,12 @@
 //! and counts its own copy only once that write is durable (dissertation §10.2.1). A lagging follower is served from
 //! memory if possible, then from the WAL, and otherwise with a snapshot.
 
-use super::progress::{APPEND_BYTES_MAX, Progress};
+use super::progress::{APPEND_BYTES_MAX, LARGE_ENTRY_BYTES, Progress};
 use super::{MS, ProgressState, Raft, Role, quorum};
 use crate::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use bytes::Bytes;
 use ringkv_wire::entry::{ENTRY_HEADER_BYTES, Entry, EntryKind};
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::limits::ENTRY_BODY_BYTES_MAX;
 use ringkv_wire::msg::config::Configuration;
@@ -178,20 +179,35 @@ impl Raft {
         if peer.state == ProgressState::Probe {
             return self.send_probe(to, peer, send_if_empty, out);
         }
+        if peer.next >= self.log.first_in_memory() {
+            // This also ends the `Fetch` state if the last entry came from the WAL.
+            peer.state = ProgressState::Replicate;
+        }
         self.extend_open_append(to, peer, out);
         let last = self.log.last_index();
         while peer.next <= last && peer.has_capacity() && !peer.should_batch(last + 1 - peer.next) {
+            if !peer.select_link(self.link_for(peer.next)) {
+                return;
+            }
             if peer.next < self.log.first_in_memory() {
                 return self.request_fetch(to, peer, out);
             }
-            peer.state = ProgressState::Replicate;
             let entries = self.log.slice(peer.next, APPEND_BYTES_MAX);
             self.send_append(to, peer, entries, out);
         }
     }
 
+    /// Returns the link for an append that starts at `index`. An entry that must be read from the WAL counts as large.
+    fn link_for(&self, index: u64) -> Link {
+        let is_small = self.log.get(index).is_some_and(|entry| entry.encoded_bytes() <= LARGE_ENTRY_BYTES);
+        if is_small { Link::Append } else { Link::Bulk }
+    }
+
     fn send_probe(&self, to: MemberId, peer: &mut Progress, send_if_empty: bool, out: &mut Effects) {
-        let entries = self.log.slice(peer.next, APPEND_BYTES_MAX);
+        // A probe is repeated until it is answered. Only the first one carries entries, and only small ones, because
+        // the copies would pile up on a slow link.
+        let is_empty = peer.has_in_flight() || self.link_for(peer.next) == Link::Bulk;
+        let entries = if is_empty { Vec::new() } else { self.log.slice(peer.next, APPEND_BYTES_MAX) };
         if entries.is_empty() && !send_if_empty && peer.next > self.log.last_index() {
             return;
         }
@@ -209,7 +225,7 @@ impl Raft {
         // The caller may have drained `out` since then, so verify that the slot still holds that append.
         let (at, bytes) = peer.open_append;
         let capacity = APPEND_BYTES_MAX.saturating_sub(bytes);
-        let Some((receiver, Outgoing { term, body })) = out.send.get_mut(at) else { return };
+        let Some((receiver, Outgoing { term, body, .. })) = out.send.get_mut(at) else { return };
         let PeerBody::Append { prev_index, entries, .. } = body else { return };
         let contiguous = *prev_index + entries.len() as u64 + 1 == peer.next && !entries.is_empty();
         if *receiver != to || *term != self.term || !contiguous {
@@ -239,7 +255,8 @@ impl Raft {
             peer.on_sent(last.index, bytes);
         }
         let (round, commit) = (self.leader_state.round, self.commit);
-        self.send(to, PeerBody::Append { round, prev_index, prev_term, commit, entries }, out);
+        let body = PeerBody::Append { round, prev_index, prev_term, commit, entries };
+        out.send.push((to, Outgoing { term: self.term, body, link: peer.link }));
     }
 
     fn is_inactive(&self, peer: &Progress) -> bool {

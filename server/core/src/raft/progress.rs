@@ -1,10 +1,13 @@
 //! Per-follower replication progress and flow control (Raft §5.3), modeled on the `tracker` package of etcd-io/raft.
 
 use super::ProgressState;
+use ringkv_wire::hello::Link;
 use std::collections::VecDeque;
 
 /// Maximum encoded size of the entries in one append. A larger entry is sent alone.
 pub(super) const APPEND_BYTES_MAX: usize = 128 << 10;
+/// An entry above this encoded size travels on the bulk link, so that it does not delay the appends of other shards.
+pub(super) const LARGE_ENTRY_BYTES: usize = 1 << 20;
 /// Maximum number of appends in flight to one follower.
 const IN_FLIGHT_MESSAGES_MAX: usize = 64;
 /// No further append is sent to a follower while this many bytes are in flight.
@@ -27,6 +30,8 @@ pub(super) struct Progress {
     /// (last index, encoded bytes) of each append in flight.
     in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
+    /// The link of the appends in flight.
+    pub link: Link,
     /// The highest round that the follower has acknowledged.
     pub acked_round: u64,
     /// Boot time of the follower's last reply.
@@ -50,6 +55,7 @@ impl Progress {
             paused: false,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            link: Link::Append,
             acked_round: 0,
             last_contact_ns: now_ns,
             last_progress_ns: now_ns,
@@ -62,6 +68,20 @@ impl Progress {
     /// Returns whether the in-flight limits allow another append.
     pub fn has_capacity(&self) -> bool {
         self.in_flight.len() < IN_FLIGHT_MESSAGES_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+    }
+
+    /// Returns whether an append with entries awaits its acknowledgment.
+    pub fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Selects the link of the next appends. Returns `false` if they must wait for the appends on another link, which
+    /// they could otherwise overtake.
+    pub fn select_link(&mut self, link: Link) -> bool {
+        if !self.has_in_flight() {
+            self.link = link;
+        }
+        self.link == link
     }
 
     /// Returns whether the `unsent` entries should wait to form a larger batch.

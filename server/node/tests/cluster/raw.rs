@@ -53,8 +53,10 @@ impl RawConn {
     pub fn receive(&mut self) -> std::io::Result<Message> {
         let mut buf = vec![0; 64 << 10];
         loop {
-            if let Some(message) = self.decoder.next().map_err(std::io::Error::other)? {
-                return Ok(message);
+            while let Some(message) = self.decoder.next().map_err(std::io::Error::other)? {
+                if message.kind != Kind::Progress {
+                    return Ok(message);
+                }
             }
             match self.stream.read(&mut buf)? {
                 0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),

@@ -22,7 +22,6 @@ use crate::host::{ConnId, Host};
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::Store;
 use bytes::Bytes;
-use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use std::collections::BTreeSet;
@@ -129,7 +128,7 @@ impl<H: Host> Store<H> {
         }
         let mut body = Vec::new();
         message.encode(&mut body);
-        self.net.links.send_bulk(to, Kind::Meta, &body);
+        self.net.links.send_meta(to, &body);
     }
 
     pub(super) fn on_meta_frame(&mut self, now: Now, conn: ConnId, from: StoreId, body: Bytes) {

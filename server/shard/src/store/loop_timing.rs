@@ -45,8 +45,13 @@ impl LoopTiming {
     /// Starts an iteration. Returns the loop lag in ns if it has grown.
     pub(super) fn begin_iteration(&mut self, now: Now) -> Option<u64> {
         let due_ns = self.scheduled_wake_ns.max(self.iteration_start.boot_ns);
-        let lag_ns = now.boot_ns.saturating_sub(due_ns).min(LOOP_LAG_MAX_NS);
         self.iteration_start = now;
+        self.raise_lag(now.boot_ns.saturating_sub(due_ns))
+    }
+
+    /// Records a measured or expected lag. Returns the loop lag in ns if it has grown.
+    pub(super) fn raise_lag(&mut self, lag_ns: u64) -> Option<u64> {
+        let lag_ns = lag_ns.min(LOOP_LAG_MAX_NS);
         if lag_ns <= self.loop_lag_ns {
             return None;
         }

@@ -2,13 +2,16 @@
 //!
 //! - `ingress` limits the client input of each iteration.
 //! - `inbound` handles handshakes, decodes requests and encodes replies.
-//! - `peers` maintains the outbound links to other stores.
+//! - `peers` maintains the outbound links to other stores, and `link_output` buffers and queues their messages.
+//! - `progress` keeps the timeouts of clients and peers from firing during large transfers.
 //!
 //! Output is buffered during an iteration and passed to the host at its end, in one send per connection.
 
 mod inbound;
 mod ingress;
+mod link_output;
 mod peers;
+mod progress;
 
 use self::inbound::Conns;
 use self::ingress::Ingress;
@@ -29,6 +32,8 @@ pub(super) struct Net {
     /// Outbound links to peers.
     pub(super) links: PeerLinks,
     ingress: Ingress,
+    /// Earliest time of the next progress message to the peers, boot ns.
+    next_announcement_ns: u64,
     /// The cluster map as a meta message. It is encoded once for all peers and clients.
     map_message: Vec<u8>,
 }
@@ -40,6 +45,7 @@ impl Net {
             conns: Conns::default(),
             links: PeerLinks::new(map),
             ingress: Ingress::default(),
+            next_announcement_ns: 0,
             map_message: Vec::new(),
         }
     }
@@ -65,7 +71,7 @@ impl Net {
 
     /// Like [`Net::send_map`], but does not open a connection.
     pub(super) fn send_map_if_linked(&mut self, peer: StoreId) {
-        if self.links.is_link_up(peer, Link::Bulk) {
+        if self.links.is_link_up(peer, Link::Append) {
             self.send_map(peer);
         }
     }
@@ -77,8 +83,8 @@ impl Net {
     }
 
     /// Passes the output of this iteration to the host, peer messages first.
-    pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
-        self.links.send_buffered(host);
+    pub(super) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
+        self.links.send_buffered(now, host);
         self.conns.send_buffered(host);
     }
 }

@@ -19,12 +19,14 @@ pub use damage::Corruption;
 pub use disks::DiskLatency;
 pub use node::{Node, parse_store_path, store_dir};
 use process::RunningStore;
+use ringkv_shard::config::StoreLimits;
 use ringkv_shard::config::{StoreConfig, StoreError};
 use ringkv_shard::digest::DigestFuture;
 use ringkv_shard::handle::{StoreHandle, StoreView};
 use ringkv_storage::disk::fault::{Fault, FaultDisk};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::admin::{InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeProfile};
 use std::cell::{Cell, RefCell};
@@ -95,6 +97,7 @@ impl Cluster {
     /// Creates the machines and their empty disks, and gives the first map to the founders. No node is started.
     pub fn new(exec: Executor, plan: Plan, runner: StoreRunner) -> Rc<Cluster> {
         let net = Net::new(exec.clone(), plan.seed, plan.lan);
+        net.set_bandwidth(plan.bandwidth);
         let rng = SimRng::new(plan.seed, Stream::Plan, 1);
         let nodes: Vec<Node> = (0..plan.nodes + plan.spares).map(|n| Node::new(&exec, &net, &plan, &rng, n)).collect();
         let (map, events) = (Arc::new(first_map(&plan, &nodes[..plan.nodes])), Rc::new(Events::new(exec.clone())));
@@ -179,15 +182,14 @@ impl Cluster {
 
     /// Returns a violation for the first WAL that uses more disk space than an idle WAL may.
     pub fn oversized_wal(&self) -> Option<String> {
+        // A segment grows to hold a large entry.
+        let entry_bytes = if self.plan.workload.large_values { MESSAGE_BYTES_MAX as u64 } else { 0 };
+        let limits = StoreLimits { segment_bytes: self.plan.limits.segment_bytes + entry_bytes, ..self.plan.limits };
         // Skip corrupt nodes: a store that is waiting for a repair keeps the entries that the new tables will lack.
         self.nodes.iter().filter(|node| !node.corruption().any).find_map(|node| {
             node.stores.borrow().iter().find_map(|RunningStore { run: (store, _), .. }| {
                 let dir = store_dir(store.store, self.map().reset_epoch(*store));
-                self.checker.check_idle_wal(
-                    *store,
-                    node.disk().used_by_prefix(&format!("{dir}/log/")),
-                    &self.plan.limits,
-                )
+                self.checker.check_idle_wal(*store, node.disk().used_by_prefix(&format!("{dir}/log/")), &limits)
             })
         })
     }

@@ -4,6 +4,7 @@
 //! appears as a stall or a disconnect.
 //!
 //! - A link can be slow, stall at random, corrupt bytes, or be cut in one direction.
+//! - The machines' network interfaces can have a limited bandwidth, which all their connections share.
 //! - Bytes sent over a cut link arrive with the first retransmission after it heals. If they stay unacknowledged for 5
 //!   s, the connection closes.
 //! - When a process dies, its kernel closes its connections. Bytes that were already sent still arrive.
@@ -16,6 +17,7 @@ mod datagram;
 mod delivery;
 mod dns;
 mod inject;
+mod interface;
 mod retransmit;
 
 pub use conn::{EventSink, Net};

@@ -29,6 +29,7 @@ const KEYS: u64 = 60;
 /// A cluster without random faults, with one store per node, three replicas per shard, a spare machine and one client.
 pub struct Harness {
     pub cluster: Rc<Cluster>,
+    pub clients: Clients,
     pub caller: Caller,
 }
 
@@ -73,8 +74,9 @@ impl Harness {
         let cluster = Cluster::new(Executor::new(1), plan, runner);
         let history = Rc::new(History::new(cluster.exec.clone(), cluster.checker.clone()));
         (0..nodes).for_each(|n| cluster.start(n));
-        let caller = Clients::new(cluster.clone(), history).new_caller(cluster.net.add_machine(), Some(1_000));
-        let harness = Harness { cluster, caller };
+        let clients = Clients::new(cluster.clone(), history);
+        let caller = clients.new_caller(cluster.net.add_machine(), Some(1_000));
+        let harness = Harness { cluster, clients, caller };
         harness.write_all();
         harness.settle();
         harness

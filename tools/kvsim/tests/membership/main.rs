@@ -1,4 +1,4 @@
-//! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces.
+//! Scripted cluster tests for membership changes: moves, dead nodes, resets and keyspaces. Also for slow links.
 //!
 //! The tests that edit messages are in `tests/canaries/scripted.rs`, where the store is compiled for a wrapped host.
 
@@ -7,4 +7,5 @@ mod harness;
 mod keyspaces;
 mod moves;
 mod repair;
+mod slow_links;
 mod transfer;

@@ -37,11 +37,13 @@ impl<H: Host> Store<H> {
     fn drain_replica_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
         let (key, generation) = (self.shards[slot].key(), self.shards[slot].generation);
         let shard = key.shard;
-        let wrap = |(to, Outgoing { term, body }): (MemberId, Outgoing)| {
+        let wrap = |(to, Outgoing { term, body, .. }): (MemberId, Outgoing)| {
             (to.store, PeerMessage { shard, generation, from: key.id, to: to.replica, term, body })
         };
-        for (to, message) in effects.send.drain(..).map(wrap) {
-            self.net.links.send(to, &message);
+        for (to, outgoing) in effects.send.drain(..) {
+            let link = outgoing.link;
+            let (to, message) = wrap((to, outgoing));
+            self.net.links.send(to, link, message);
         }
         if !effects.persist.is_empty() {
             self.wal.notify_after_sync(key, effects.persist_seq);

@@ -19,6 +19,7 @@ impl<H: Host> Store<H> {
         let random = self.host.random();
         let replica = &mut self.shards[slot].replica;
         replica.raft.set_applied(replica.applied);
+        replica.raft.set_disk_backlog(self.wal.unsynced_bytes());
         replica.raft.step(now, random, input, &mut replica.effects);
         if let Some(observer) = &self.observer {
             observer.on_step(&replica.raft);

@@ -262,6 +262,11 @@ impl RaftReplica {
         self.repair.apply_paused.then(|| if self.has_peers() { Status::Starting } else { Status::Unreadable })
     }
 
+    /// Returns the encoded size of the entries that are not committed yet.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        self.raft.uncommitted_bytes()
+    }
+
     /// Removes a pending write and returns the destination of its reply.
     pub(super) fn take_write(&mut self, token: u64) -> Option<ReplyTo> {
         let (reply_to, ops) = self.pending_writes.remove(&token)?;

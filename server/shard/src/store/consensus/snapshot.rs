@@ -25,7 +25,6 @@ use ringkv_core::sessions::Sessions;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
-use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use ringkv_wire::ring::topology::ReplicaRole;
@@ -167,7 +166,7 @@ impl<H: Host> Store<H> {
     pub(super) fn send_snapshot_message(&mut self, key: ReplicaKey, to: MemberId, snapshot: u64, body: SnapshotBody) {
         if let Some(slot) = self.shards.slot_of(key) {
             let bytes = self.encode_snapshot_message(slot, to, snapshot, body);
-            self.net.links.send_bulk(to.store, Kind::Snapshot, &bytes);
+            self.net.links.send_snapshot(to.store, &bytes);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::store::net::ReplyTo;
 use crate::store::slot::Slot;
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
-use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
+use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
@@ -32,11 +32,17 @@ const OUT_RESERVE_BYTES_MAX: usize = 256 << 10;
 /// Size at which a read reply stops accepting further parts. This leaves room for a last part of the maximum size.
 const COALESCED_REPLY_BYTES: usize = 64 << 10;
 
+/// A transfer counts as running while its connection has received bytes within this time, ns.
+const RECEIVING_NS: u64 = 500_000_000;
+
 /// An inbound connection with a valid hello.
 struct Conn {
     role: Role,
     /// The remote store. Meaningful only if `role` is `Role::Store`.
     peer: StoreId,
+    link: Link,
+    /// Time at which bytes last arrived, boot ns.
+    received_ns: u64,
     decoder: Decoder,
     /// This connection's contribution to `Conns::total_partial_bytes`.
     partial_bytes: usize,
@@ -66,6 +72,10 @@ pub(crate) struct Conns {
 }
 
 impl Conn {
+    fn is_receiving(&self, now: Now) -> bool {
+        now.boot_ns < self.received_ns + RECEIVING_NS
+    }
+
     /// Returns the output buffer, ready for a new frame. The first use in an iteration adds the connection to `unsent`.
     fn out(&mut self, conn: ConnId, unsent: &mut Vec<ConnId>) -> &mut Vec<u8> {
         self.finish_open_reply();
@@ -170,6 +180,23 @@ impl Conns {
         self.open.len()
     }
 
+    /// Returns whether `peer` has recently sent data over its bulk link.
+    pub(crate) fn is_receiving_bulk(&self, now: Now, peer: StoreId) -> bool {
+        let is_bulk = |open: &&Conn| open.role == Role::Store && open.peer == peer && open.link == Link::Bulk;
+        self.open.values().filter(is_bulk).any(|open| open.is_receiving(now))
+    }
+
+    /// Sends a progress message to each client that is uploading a large request. With `to_waiting`, also sends one to
+    /// each client that awaits a reply.
+    pub(super) fn report_progress(&mut self, now: Now, to_waiting: bool) {
+        for (&conn, open) in self.open.iter_mut().filter(|(_, open)| open.role != Role::Store) {
+            let is_uploading = open.decoder.has_partial_message() && open.is_receiving(now);
+            if is_uploading || (to_waiting && open.in_flight > 0) {
+                frame::encode(Kind::Progress, 0, &[], open.out(conn, &mut self.unsent));
+            }
+        }
+    }
+
     /// Returns whether the remote side is a store.
     pub(super) fn is_peer(&self, conn: ConnId) -> bool {
         self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
@@ -239,6 +266,8 @@ impl<H: Host> Store<H> {
         let open = Conn {
             role: hello.role,
             peer,
+            link: hello.link,
+            received_ns: 0,
             decoder,
             partial_bytes: 0,
             out: Vec::new(),
@@ -280,7 +309,11 @@ impl<H: Host> Store<H> {
             self.counters.received_after_close += 1;
             return;
         };
+        open.received_ns = now.boot_ns;
         open.decoder.feed_shared(bytes);
+        if open.partial_bytes > 0 {
+            self.announce_large_input(now, self.net.conns.total_partial_bytes);
+        }
         loop {
             let Some(open) = self.net.conns.open.get_mut(&conn) else { return };
             match open.decoder.next() {
@@ -310,6 +343,7 @@ impl<H: Host> Store<H> {
         match (message.kind, role) {
             (Kind::Peer, Role::Store) => self.on_peer_messages(now, conn, peer, message.body),
             (Kind::Snapshot, Role::Store) => self.on_snapshot_message(now, conn, peer, message.body),
+            (Kind::Progress, Role::Store) => self.expect_large_input(message.id),
             (Kind::Meta, Role::Store) => self.on_meta_frame(now, conn, peer, message.body),
             (Kind::Write | Kind::Read | Kind::Map | Kind::Status | Kind::Admin, _) => {
                 open.in_flight += 1;

@@ -1,8 +1,8 @@
 //! Outbound links to other stores.
 //!
-//! A store has a control link for Raft messages and a bulk link for snapshots and meta messages to each peer, so that a
-//! snapshot never delays a heartbeat. After the handshake, a link carries data in one direction; the peer replies over
-//! its own links. A link that is down or congested drops messages, and the senders retry.
+//! A store has three links to each peer (see [`Link`]), so that payload never delays a heartbeat or a vote, and large
+//! transfers do not delay small appends. After the handshake, a link carries data in one direction; the peer replies
+//! over its own links. A link that is down drops messages, and the senders retry.
 //!
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
 //! message and closed when it has been idle.
@@ -10,13 +10,10 @@
 use crate::host::{ConnId, Host};
 use crate::store::Store;
 use crate::store::cluster::Exit;
-use crate::store::net::has_entries;
-use bytes::Bytes;
+use crate::store::net::link_output::LinkOutput;
 use ringkv_wire::address::Address;
-use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 use std::collections::btree_map::Entry;
@@ -29,11 +26,10 @@ const RETRY_MIN_NS: u64 = 20_000_000;
 const RETRY_MAX_NS: u64 = 500_000_000;
 /// A link that keeps failing logs one rejected handshake in this many attempts, which is about one in 6 s.
 const FAILURES_PER_WARNING: u32 = 16;
-/// Unsent bytes above which a control link drops messages with entries, which Raft resends. This bounds the delay of
-/// votes and heartbeats.
-const CONTROL_BACKLOG_BYTES: usize = 1 << 20;
-/// Unsent bytes above which a bulk link drops all messages.
-const BULK_BACKLOG_BYTES: usize = 16 << 20;
+/// Interval at which a link with queued messages checks whether the host's backlog has shrunk, ns.
+const QUEUE_POLL_NS: u64 = 2_000_000;
+/// The links to each peer.
+const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
 const IDLE_NS: u64 = 15_000_000_000;
 
@@ -57,14 +53,7 @@ enum LinkState {
 struct PeerLink {
     state: LinkState,
     failures: u32,
-    /// The host's backlog exceeded the link's limit at the last check.
-    congested: bool,
-    /// The frames of this iteration.
-    out: Vec<u8>,
-    /// Offset in `out` of the unfinished frame, which accepts further Raft messages.
-    open_frame: Option<usize>,
-    /// Size of the last output. The next buffer reserves twice as much.
-    last_out_bytes: usize,
+    output: LinkOutput,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
     /// The epoch of the newest map that the current connection has carried.
@@ -78,6 +67,8 @@ pub(crate) struct PeerLinks {
     by_peer: BTreeMap<(StoreId, Link), PeerLink>,
     /// Time of the next connection attempt, boot ns.
     next_connect_ns: u64,
+    /// Time of the next attempt to send queued messages, boot ns.
+    next_send_ns: u64,
     /// End of the current idle period, boot ns.
     idle_check_ns: u64,
     /// The stores that share a shard with this one.
@@ -87,14 +78,15 @@ pub(crate) struct PeerLinks {
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
-        PeerLinks { by_peer: BTreeMap::new(), next_connect_ns: 0, idle_check_ns: 0, peers: BTreeSet::new(), map }
+        let (by_peer, peers) = Default::default();
+        PeerLinks { by_peer, next_connect_ns: 0, next_send_ns: u64::MAX, idle_check_ns: 0, peers, map }
     }
 
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.close_where(host, |peer, _| map.address(peer).is_none());
         self.map = map;
-        for (&peer, link) in peers.iter().flat_map(|peer| [(peer, Link::Control), (peer, Link::Bulk)]) {
+        for (&peer, link) in peers.iter().flat_map(|peer| LINKS.map(|link| (peer, link))) {
             self.get_or_open(peer, link);
         }
         self.peers = peers;
@@ -149,9 +141,9 @@ impl PeerLinks {
         self.by_peer.get(&(peer, link)).is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
     }
 
-    /// Returns the time of the next connection attempt, boot ns.
+    /// Returns the time of the next attempt to connect or to send queued messages, boot ns.
     pub(crate) fn next_deadline_ns(&self) -> u64 {
-        self.next_connect_ns
+        self.next_connect_ns.min(self.next_send_ns)
     }
 
     /// Connects the links that are down and whose backoff has ended.
@@ -202,76 +194,72 @@ impl PeerLinks {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
-        (peer_link.congested, peer_link.sent_epoch) = (false, 0);
+        (peer_link.output, peer_link.sent_epoch) = (LinkOutput::default(), 0);
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
-        peer_link.open_frame = None;
-        peer_link.out.clear();
         self.next_connect_ns = self.next_connect_ns.min(retry_ns);
     }
 
-    /// Queues a Raft message. It is dropped if the link is down, or if it carries entries and the link is congested.
-    pub(crate) fn send(&mut self, to: StoreId, message: &PeerMessage) {
-        let Some(peer_link) = self.get_or_open(to, Link::Control) else { return };
-        // Also limit this iteration's output: when a peer returns, all of its shards need entries at once.
-        let full = peer_link.congested || peer_link.out.len() > CONTROL_BACKLOG_BYTES;
-        if !matches!(peer_link.state, LinkState::Up { .. }) || (full && has_entries(&message.body)) {
-            return;
+    /// Ends the backoff of the links to `peer`, which has turned out to be reachable.
+    fn retry_now(&mut self, peer: StoreId) {
+        for link in LINKS {
+            if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
+                (*retry_ns, self.next_connect_ns) = (0, 0);
+            }
         }
-        if peer_link
-            .open_frame
-            .is_some_and(|start| peer_link.out.len() - start + message.encoded_bytes() > limits::FRAME_BYTES_MAX)
-        {
-            peer_link.close_frame();
-        }
-        if peer_link.out.is_empty() {
-            peer_link.out.reserve((2 * peer_link.last_out_bytes).min(limits::FRAME_BYTES_MAX));
-        }
-        peer_link.open_frame.get_or_insert_with(|| frame::begin(&mut peer_link.out));
-        message.encode(&mut peer_link.out);
     }
 
-    /// Queues a message on the bulk link. Returns `false` and drops the message if the link is down or congested. A
-    /// link that is connecting for the first time keeps its messages.
-    pub(crate) fn send_bulk(&mut self, to: StoreId, kind: Kind, body: &[u8]) -> bool {
-        let Some(peer_link) = self.get_or_open(to, Link::Bulk) else { return false };
-        if peer_link.failures > 0 || peer_link.congested || peer_link.out.len() > BULK_BACKLOG_BYTES {
-            return false;
+    /// Sends a Raft message. It is dropped if the link is not established.
+    pub(crate) fn send(&mut self, to: StoreId, link: Link, message: PeerMessage) {
+        if let Some(PeerLink { state: LinkState::Up { .. }, output, .. }) = self.get_or_open(to, link) {
+            output.push_raft(message);
         }
-        frame::encode(kind, 0, body, &mut peer_link.out);
-        true
     }
 
-    /// Queues `message`, which holds the current map, unless the connection has carried that map already.
+    /// Returns the output of a link that is established or is connecting for the first time.
+    fn usable_output(&mut self, to: StoreId, link: Link) -> Option<&mut LinkOutput> {
+        self.get_or_open(to, link).filter(|peer_link| peer_link.failures == 0).map(|peer_link| &mut peer_link.output)
+    }
+
+    /// Sends a snapshot message. It is dropped if the bulk link has failed.
+    pub(crate) fn send_snapshot(&mut self, to: StoreId, body: &[u8]) {
+        if let Some(output) = self.usable_output(to, Link::Bulk) {
+            output.push_snapshot(body);
+        }
+    }
+
+    /// Sends a meta message. Returns `false` and drops it if the append link has failed or is congested.
+    pub(crate) fn send_meta(&mut self, to: StoreId, body: &[u8]) -> bool {
+        self.usable_output(to, Link::Append).is_some_and(|output| output.push_meta(body))
+    }
+
+    /// Tells every store with an established control link that this one is about to process `bytes` bytes.
+    pub(super) fn send_progress(&mut self, bytes: u64) {
+        for ((_, link), peer_link) in &mut self.by_peer {
+            if let (Link::Control, LinkState::Up { .. }) = (link, &peer_link.state) {
+                peer_link.output.push_progress(bytes);
+            }
+        }
+    }
+
+    /// Sends `message`, which holds the current map, unless the connection has carried that map already.
     pub(super) fn send_map(&mut self, to: StoreId, message: &[u8]) {
         let epoch = self.map.epoch;
-        let is_new = self.get_or_open(to, Link::Bulk).is_some_and(|peer_link| peer_link.sent_epoch < epoch);
-        if is_new && self.send_bulk(to, Kind::Meta, message) {
-            self.by_peer.entry((to, Link::Bulk)).and_modify(|peer_link| peer_link.sent_epoch = epoch);
+        let is_new = self.get_or_open(to, Link::Append).is_some_and(|peer_link| peer_link.sent_epoch < epoch);
+        if is_new && self.send_meta(to, message) {
+            self.by_peer.entry((to, Link::Append)).and_modify(|peer_link| peer_link.sent_epoch = epoch);
         }
     }
 
-    /// Passes this iteration's output to the host, and updates each link's congestion flag.
-    pub(super) fn send_buffered<H: Host>(&mut self, host: &H) {
-        for (&(_, link), peer_link) in &mut self.by_peer {
-            peer_link.close_frame();
+    /// Passes this iteration's output to the host.
+    pub(super) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
+        self.next_send_ns = u64::MAX;
+        for peer_link in self.by_peer.values_mut() {
             let LinkState::Up { conn } = peer_link.state else { continue };
-            if !peer_link.out.is_empty() {
-                peer_link.last_out_bytes = peer_link.out.len();
-                host.send(conn, Bytes::from(std::mem::take(&mut peer_link.out)));
-            } else if !peer_link.congested {
-                continue;
+            peer_link.output.send(host, conn);
+            if peer_link.output.has_queue() {
+                self.next_send_ns = now.boot_ns + QUEUE_POLL_NS;
             }
-            let max = if link == Link::Bulk { BULK_BACKLOG_BYTES } else { CONTROL_BACKLOG_BYTES };
-            peer_link.congested = host.backlog_bytes(conn) > max;
-        }
-    }
-}
-
-impl PeerLink {
-    fn close_frame(&mut self) {
-        if let Some(start) = self.open_frame.take() {
-            frame::finish(Kind::Peer, 0, start, &mut self.out);
         }
     }
 }
@@ -307,6 +295,7 @@ impl<H: Host> Store<H> {
         let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else { return self.host.close(conn) };
         if hello.status == HandshakeStatus::Accepted && hello.from == peer {
             (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
+            self.net.links.retry_now(peer);
             self.consensus.on_link_up(now, peer);
             return self.compare_epochs(peer, hello.epoch);
         }

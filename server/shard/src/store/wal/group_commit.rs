@@ -11,6 +11,7 @@ use crate::store::{Store, TaskResult};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::Record;
+use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::PeerMessage;
 use std::collections::VecDeque;
@@ -19,6 +20,8 @@ use std::pin::Pin;
 /// The actions that wait for one batch to become durable.
 #[derive(Default)]
 struct AfterSync {
+    /// Size of the batch's entries.
+    bytes: usize,
     /// The sequence number to report as persisted to each shard's Raft replica.
     persist_seqs: Vec<(ReplicaKey, u64)>,
     /// Messages that promise durability, such as votes and acknowledgments.
@@ -31,6 +34,8 @@ struct AfterSync {
 pub(super) struct WalBatches {
     /// Batches in flight with their sequence numbers, oldest first.
     pending: VecDeque<(u64, AfterSync)>,
+    /// Size of the entries in those batches.
+    pending_bytes: usize,
     /// The records of the batch being built. `current` holds its follow-up actions.
     records: Vec<Record>,
     current: AfterSync,
@@ -43,6 +48,7 @@ impl WalBatches {
     pub(super) fn new() -> WalBatches {
         WalBatches {
             pending: VecDeque::new(),
+            pending_bytes: 0,
             records: Vec::new(),
             current: AfterSync::default(),
             next_seq: 1,
@@ -54,6 +60,7 @@ impl WalBatches {
     fn push(&mut self, after_sync: AfterSync) -> u64 {
         let batch_seq = self.next_seq;
         self.next_seq += 1;
+        self.pending_bytes += after_sync.bytes;
         self.pending.push_back((batch_seq, after_sync));
         batch_seq
     }
@@ -65,9 +72,10 @@ impl WalBatches {
     fn release_up_to(&mut self, batch_seq: u64) -> Vec<AfterSync> {
         assert!(batch_seq < self.next_seq, "a WAL batch was synced before it was submitted");
         let count = self.pending.iter().take_while(|(seq, _)| *seq <= batch_seq).count();
-        let release = |(seq, after_sync)| {
+        let release = |(seq, after_sync): (u64, AfterSync)| {
             assert_eq!(seq, self.released_seq + 1, "WAL batches must be released in submission order");
             self.released_seq = seq;
+            self.pending_bytes -= after_sync.bytes;
             after_sync
         };
         self.pending.drain(..count).map(release).collect()
@@ -77,6 +85,11 @@ impl WalBatches {
 impl<D: Disk> WalState<D> {
     pub(crate) fn batches_in_flight(&self) -> usize {
         self.batches.pending.len()
+    }
+
+    /// Returns the size of the entries that are submitted but not durable yet.
+    pub(crate) fn unsynced_bytes(&self) -> usize {
+        self.batches.pending_bytes
     }
 
     /// Returns whether no record is queued and no batch is in flight.
@@ -112,8 +125,8 @@ impl<H: Host> Store<H> {
     /// Submits the queued records as one batch. If there are none, the queued messages wait for the newest batch in
     /// flight, or are sent at once if there is no such batch.
     pub(crate) fn submit_wal_batch(&mut self) {
-        self.wal.unsubmitted_bytes = 0;
-        let current = std::mem::take(&mut self.wal.batches.current);
+        let bytes = std::mem::take(&mut self.wal.unsubmitted_bytes);
+        let current = AfterSync { bytes, ..std::mem::take(&mut self.wal.batches.current) };
         let records = std::mem::take(&mut self.wal.batches.records);
         if self.failed.is_some() {
             return;
@@ -122,7 +135,7 @@ impl<H: Host> Store<H> {
             assert!(current.persist_seqs.is_empty(), "a replica awaits a sync but queued no record");
             match self.wal.batches.pending.back_mut() {
                 Some((_, batch)) => batch.messages.extend(current.messages),
-                None => current.messages.iter().for_each(|(to, message)| self.net.links.send(*to, message)),
+                None => self.send_promises(current.messages),
             }
             return;
         }
@@ -137,6 +150,11 @@ impl<H: Host> Store<H> {
         });
     }
 
+    /// Sends votes and acknowledgments whose state is durable.
+    fn send_promises(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
+        messages.into_iter().for_each(|(to, message)| self.net.links.send(to, Link::Control, message));
+    }
+
     /// Releases the follow-up actions of all batches up to `batch_seq`. A WAL error is fatal for the store.
     pub(crate) fn on_wal_synced(&mut self, now: Now, batch_seq: u64, result: Result<(), StorageError>) {
         if let Err(error) = result {
@@ -149,9 +167,7 @@ impl<H: Host> Store<H> {
 
         self.wal.request_maintenance();
         for batch in self.wal.batches.release_up_to(batch_seq) {
-            for (to, message) in &batch.messages {
-                self.net.links.send(*to, message);
-            }
+            self.send_promises(batch.messages);
             for task in batch.tasks {
                 self.host.spawn(task);
             }

@@ -80,7 +80,7 @@ impl Connections {
             NetEvent::Received { bytes, .. } => {
                 link.decoder.feed(&bytes);
                 while let Some(message) = link.decoder.next().expect("the probe's links must not corrupt data") {
-                    messages.push(message);
+                    messages.extend(Some(message).filter(|message| message.kind != frame::Kind::Progress));
                 }
             }
             NetEvent::Closed { .. } => {

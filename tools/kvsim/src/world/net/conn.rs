@@ -4,6 +4,7 @@
 
 use super::datagram::Socket;
 use super::dns::Dns;
+use super::interface::Interfaces;
 use super::retransmit::Unacked;
 use super::{LinkQuality, Machine, Transport};
 use crate::world::executor::{Executor, TaskGroup};
@@ -51,6 +52,10 @@ pub struct Endpoint {
     pub in_flight_bytes: usize,
     pub unacked: Unacked,
     pub last_arrival_ns: u64,
+    /// The virtual time at which the last segment has passed the network interfaces.
+    pub sending_until_ns: u64,
+    /// Whether a transmission is scheduled for that time.
+    pub is_scheduled: bool,
     /// On the connecting side, the part of the peer's hello received so far. `None` once the hello is complete.
     pub hello: Option<BytesMut>,
 }
@@ -68,6 +73,8 @@ impl Endpoint {
             in_flight_bytes: 0,
             unacked: Unacked::default(),
             last_arrival_ns: 0,
+            sending_until_ns: 0,
+            is_scheduled: false,
             hello,
         }
     }
@@ -122,6 +129,7 @@ pub struct State {
     pub blocked: BTreeSet<(Transport, Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
     pub default_quality: LinkQuality,
+    pub interfaces: Interfaces,
 }
 
 /// The state shared by all [`Net`] handles.
@@ -157,6 +165,7 @@ impl Net {
             blocked: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,
+            interfaces: Interfaces::default(),
         };
         Net(Rc::new(Inner { exec, rng: SimRng::new(seed, Stream::Net, 0), state: RefCell::new(state) }))
     }

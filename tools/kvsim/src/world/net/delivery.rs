@@ -1,6 +1,6 @@
 //! Data transfer: transmits queued bytes over a link and delivers them to the other end of the connection.
 
-use super::conn::{EventSink, Net, State, conn_id};
+use super::conn::{Endpoint, EventSink, Net, State, conn_id};
 use super::{LinkQuality, Machine, Transport};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
@@ -56,16 +56,26 @@ impl Net {
         }
         let (from, to) = (end.machine, other.machine);
         let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to));
-        let Some(end) = state.conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
+        let State { conns, interfaces, .. } = &mut *state;
+        let Some(end) = conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
+        if end.sending_until_ns > self.0.exec.now_ns() {
+            return self.schedule_transmit(end, id, side);
+        }
         if !reachable {
             end.unacked.on_lost(first_ns);
             drop(state);
             return self.arm_user_timeout(id, side);
         }
-        let mut bytes = concat_queued(&mut end.queued);
-        end.in_flight_bytes += std::mem::take(&mut end.queued_bytes);
-        let (fin, last) = (std::mem::take(&mut end.fin_pending), end.last_arrival_ns);
-        let (now, sending) = (self.0.exec.now_ns(), transmission_ns(&quality, bytes.len()));
+        let mut bytes = take_queued(&mut end.queued, interfaces.segment_bytes());
+        end.queued_bytes -= bytes.len();
+        end.in_flight_bytes += bytes.len();
+        let (fin, last) = (end.queued.is_empty() && std::mem::take(&mut end.fin_pending), end.last_arrival_ns);
+        let now = self.0.exec.now_ns();
+        end.sending_until_ns = interfaces.pass(now, from, to, bytes.len());
+        let sending = end.sending_until_ns - now + transmission_ns(&quality, bytes.len());
+        if !end.queued.is_empty() {
+            self.schedule_transmit(end, id, side);
+        }
         // A slow link acknowledges data incrementally, so the transmission time does not count toward the user timeout.
         end.unacked.on_sent(first_ns.max(now + sending));
         if quality.corruptions_per_10k > 0 && !bytes.is_empty() && self.0.rng.ratio(quality.corruptions_per_10k, 10_000)
@@ -78,6 +88,19 @@ impl Net {
         drop(state);
         self.arm_user_timeout(id, side);
         self.run_after(arrival - now, move |net| net.on_arrival(id, 1 - side, bytes, fin));
+    }
+
+    /// Transmits the next segment of `end` once the previous one has passed the network interfaces.
+    fn schedule_transmit(&self, end: &mut Endpoint, id: u64, side: usize) {
+        if std::mem::replace(&mut end.is_scheduled, true) {
+            return;
+        }
+        self.run_after(end.sending_until_ns - self.0.exec.now_ns(), move |net| {
+            if let Some(end) = net.0.state.borrow_mut().conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) {
+                end.is_scheduled = false;
+            }
+            net.transmit(id, side, net.0.exec.now_ns());
+        });
     }
 
     /// Returns a copy of `bytes` with one random byte changed.
@@ -170,11 +193,17 @@ fn transmission_ns(quality: &LinkQuality, bytes: usize) -> u64 {
     bytes as u64 * 1_000_000_000 / quality.bytes_per_s.max(1)
 }
 
-fn concat_queued(queued: &mut Vec<Bytes>) -> Bytes {
-    if queued.len() == 1 {
-        return queued.pop().unwrap_or_default();
+/// Removes up to `bytes_max` bytes from the front of `queued`.
+fn take_queued(queued: &mut Vec<Bytes>, bytes_max: usize) -> Bytes {
+    match &mut queued[..] {
+        [first, ..] if first.len() > bytes_max => return first.split_to(bytes_max),
+        [_] => return queued.pop().unwrap_or_default(),
+        _ => {}
     }
-    let mut all = BytesMut::with_capacity(queued.iter().map(Bytes::len).sum());
-    queued.drain(..).for_each(|bytes| all.extend_from_slice(&bytes));
-    all.freeze()
+    let mut taken = BytesMut::with_capacity(queued.iter().map(Bytes::len).sum::<usize>().min(bytes_max));
+    queued.retain_mut(|bytes| {
+        taken.extend_from_slice(&bytes.split_to(bytes.len().min(bytes_max - taken.len())));
+        !bytes.is_empty()
+    });
+    taken.freeze()
 }

@@ -98,6 +98,11 @@ impl Net {
         };
     }
 
+    /// Sets the quality of all links that have none of their own.
+    pub fn set_default_quality(&self, quality: LinkQuality) {
+        self.0.state.borrow_mut().default_quality = quality;
+    }
+
     /// Returns a random connection between two machines, if there is one.
     fn random_conn_between(&self, a: Machine, b: Machine) -> Option<u64> {
         let state = self.0.state.borrow();

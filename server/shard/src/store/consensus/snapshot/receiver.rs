@@ -15,6 +15,8 @@ use std::rc::Rc;
 
 /// Time without a chunk after which the receiver repeats its requests, or sends a keepalive if it has none, ns.
 const RESEND_NS: u64 = 500_000_000;
+/// Time without a chunk after which the receiver repeats its requests even though the link is busy, ns.
+const QUEUED_NS: u64 = 4_000_000_000;
 /// Time without a reply after which an offer from another replica displaces a transfer, ns.
 const DISPLACE_NS: u64 = 4 * RESEND_NS;
 /// Time for which a complete snapshot waits for its replica, not counting a running compaction, ns.
@@ -42,6 +44,8 @@ pub(in crate::store::consensus) struct IncomingSnapshot<D: Disk> {
     heard_ns: u64,
     requested_ns: u64,
     resend_ns: u64,
+    /// Time of the last chunk.
+    chunk_ns: u64,
     /// Time since which the snapshot is complete and waits for its replica.
     pub(super) complete_ns: Option<u64>,
 }
@@ -127,6 +131,7 @@ impl<H: Host> Store<H> {
             heard_ns: now.boot_ns,
             requested_ns: 0,
             resend_ns: now.boot_ns,
+            chunk_ns: now.boot_ns,
             complete_ns: None,
         };
         self.consensus.snapshots.incoming.insert(key, incoming);
@@ -224,6 +229,7 @@ impl<H: Host> Store<H> {
         let bytes = data.len() as u64;
         incoming.heard_ns = now.boot_ns;
         if incoming.window.on_chunk(at.0, at.1, data) {
+            incoming.chunk_ns = now.boot_ns;
             incoming.received_bytes += bytes;
             incoming.resend_ns = now.boot_ns + RESEND_NS;
             self.counters.snapshot_bytes_received += bytes;
@@ -345,7 +351,10 @@ impl<H: Host> Store<H> {
         let Some(incoming) = incoming.filter(|incoming| now.boot_ns >= incoming.resend_ns) else { return };
         // Back off while the sender is silent, because the first replies may only be slow.
         incoming.resend_ns = now.boot_ns + RESEND_NS.max(now.boot_ns.saturating_sub(incoming.heard_ns) / 2);
-        let mut fetches: Vec<_> = incoming.window.unanswered().collect();
+        // While the link is busy, the chunks are probably queued behind other data, and not lost.
+        let is_queued =
+            now.boot_ns < incoming.chunk_ns + QUEUED_NS && self.net.conns.is_receiving_bulk(now, from.store);
+        let mut fetches: Vec<_> = incoming.window.unanswered().filter(|_| !is_queued).collect();
         if fetches.is_empty() {
             fetches.push(SnapshotBody::Fetch { table: [0; 16], offset: 0, bytes: 0 });
         }

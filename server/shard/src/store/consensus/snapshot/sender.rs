@@ -11,7 +11,6 @@ use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{CompactionHold, TableSet};
-use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::snapshot::{CHUNK_BYTES_MAX, SnapshotBody};
@@ -194,7 +193,7 @@ impl<H: Host> Store<H> {
             (Phase::Offered(offer), _) => {
                 if offer.resend_ns.is_some_and(|resend_ns| now.boot_ns >= resend_ns) {
                     offer.resend_ns = Some(now.boot_ns + REOFFER_NS);
-                    self.net.links.send_bulk(route.1.store, Kind::Snapshot, &offer.message);
+                    self.net.links.send_snapshot(route.1.store, &offer.message);
                 }
             }
             (&mut Phase::Idle { until_ns }, _) => {
@@ -259,7 +258,7 @@ impl<H: Host> Store<H> {
             tables: list,
         };
         let message = self.encode_snapshot_message(slot, to, snapshot, body);
-        self.net.links.send_bulk(to.store, Kind::Snapshot, &message);
+        self.net.links.send_snapshot(to.store, &message);
         let Some(outgoing) = self.consensus.snapshots.outgoing.get_mut(&route) else { return false };
         (outgoing.hold, outgoing.table_bytes) = (Some(state.tree.hold_compactions()), table_bytes);
         let (resend_ns, heard_ns) = (Some(now.boot_ns + REOFFER_NS), now.boot_ns);
