@@ -18,10 +18,11 @@ use std::time::Duration;
 pub struct CallOptions {
     timeout: Option<Duration>,
     level: Option<ReadLevel>,
+    max_result_bytes: Option<u32>,
 }
 
 impl CallOptions {
-    pub(crate) const DEFAULT: CallOptions = CallOptions { timeout: None, level: None };
+    pub(crate) const DEFAULT: CallOptions = CallOptions { timeout: None, level: None, max_result_bytes: None };
 
     /// Creates options that use the client's defaults.
     pub fn new() -> CallOptions {
@@ -41,8 +42,16 @@ impl CallOptions {
         CallOptions { level: Some(level), ..self }
     }
 
+    /// Bounds the memory of a multi-key read whose value sizes are unknown. Other calls ignore it.
+    ///
+    /// The call ends with the value that takes the total above `bytes`, so it returns at least one value. The keys that
+    /// have no result by then, which can be any of the keys, fail with [`crate::Error::ResultLimit`].
+    pub fn max_result_bytes(self, bytes: u32) -> CallOptions {
+        CallOptions { max_result_bytes: Some(bytes), ..self }
+    }
+
     pub(crate) fn call(&self, command: Command) -> Call {
         let timeout_ms = self.timeout.map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        Call { command, timeout_ms, level: self.level }
+        Call { command, timeout_ms, level: self.level, max_result_bytes: self.max_result_bytes }
     }
 }

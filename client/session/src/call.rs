@@ -37,6 +37,8 @@ pub struct Call {
     pub timeout_ms: Option<u64>,
     /// Consistency level of a read. `None` selects [`crate::SessionConfig::read_level`].
     pub level: Option<ReadLevel>,
+    /// Ends a [`Command::GetMany`] once its values exceed this size. The other keys get [`Error::ResultLimit`].
+    pub max_result_bytes: Option<u32>,
 }
 
 /// An operation that a session can perform.
@@ -98,7 +100,7 @@ pub enum Command {
 impl Call {
     /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
-        Call { command, timeout_ms: None, level: None }
+        Call { command, timeout_ms: None, level: None, max_result_bytes: None }
     }
 }
 

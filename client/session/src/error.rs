@@ -53,6 +53,9 @@ pub enum Error {
         /// The limit in bytes.
         limit: usize,
     },
+    /// The key was not read, because the values of other keys exceeded the size limit that the caller set for the call.
+    #[error("the values of the call exceed its size limit; read this key in another call")]
+    ResultLimit,
     /// The client shut down before the call completed, for example because its runtime was dropped.
     #[error("client is closed ({})", outcome_text(*outcome))]
     Closed {

@@ -172,7 +172,7 @@ impl Session {
                 self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
             }
             Command::GetMany { keyspace, keys } => {
-                let results = MultiGetResults::new(keys.len());
+                let results = MultiGetResults::new(keys.len()).with_limit(call.max_result_bytes);
                 self.submit_read(keyspace, keys, Completion::GetMany(results), level, times)
             }
             Command::Put { keyspace, key, value } => self.submit_writes(

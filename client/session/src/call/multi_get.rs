@@ -16,6 +16,8 @@ pub struct MultiGetResults {
     locations: Vec<Location>,
     messages: Vec<Bytes>,
     errors: Vec<Error>,
+    /// The call's size limit minus the size of the values so far, or `None` if the call has no limit.
+    room_bytes: Option<i64>,
 }
 
 /// The location of one key's result.
@@ -83,7 +85,18 @@ impl MultiGetResults {
             locations: vec![Location { message: FAILED, offset: 0 }; keys],
             messages: Vec::new(),
             errors: Vec::new(),
+            room_bytes: None,
         }
+    }
+
+    /// Sets the size above which [`MultiGetResults::exceeds_limit`] is true.
+    pub(crate) fn with_limit(self, max_bytes: Option<u32>) -> MultiGetResults {
+        MultiGetResults { room_bytes: max_bytes.map(i64::from), ..self }
+    }
+
+    /// Returns whether the values so far exceed the call's size limit.
+    pub(crate) fn exceeds_limit(&self) -> bool {
+        self.room_bytes.is_some_and(i64::is_negative)
     }
 
     /// Creates `keys` results that all hold `error`.
@@ -127,6 +140,9 @@ impl MultiGetResults {
             *location = Location { message: ABSENT, offset: 0 };
             return;
         };
+        if let Some(room_bytes) = &mut self.room_bytes {
+            *room_bytes -= value_at(message, offset).map_or(0, |(_, value)| value.len() as i64);
+        }
         // The results of one message are set consecutively, so only the last message can be the same one.
         if self.messages.last().is_none_or(|last| last.as_ptr() != message.as_ptr()) {
             self.messages.push(message.clone());

@@ -247,13 +247,20 @@ impl CallTable {
     /// Completes a read key with the value at `offset` in `message`. `None` means that the key is absent.
     #[inline]
     pub fn complete_read(&mut self, call: CallId, at: u32, message: &Bytes, offset: Option<usize>) {
+        let mut exceeds_limit = false;
         self.complete_key(call, at, |results| match results {
             Completion::Get(result) => {
                 *result = Ok(offset.and_then(|at| value_ref_at(message, at)).map(ValueRef::to_value))
             }
-            Completion::GetMany(values) => values.set_value(at, message, offset),
+            Completion::GetMany(values) => {
+                values.set_value(at, message, offset);
+                exceeds_limit = values.exceeds_limit();
+            }
             _ => {}
         });
+        if exceeds_limit {
+            self.abort(call, |_| Error::ResultLimit);
+        }
     }
 
     /// Completes a write that was applied.

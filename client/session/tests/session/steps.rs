@@ -303,6 +303,23 @@ fn rejected_multi_shard_read_is_retried_per_shard() {
 }
 
 #[test]
+fn get_many_ends_with_the_value_that_exceeds_its_size_limit() {
+    let mut w = World::ready();
+    let keys = (0..100).map(|i| format!("k{i}")).collect();
+    let call = Call { max_result_bytes: Some(25), ..Call::new(Command::GetMany { keyspace: KEYSPACE, keys }) };
+    let call = w.session.submit(w.now, call);
+    w.poll();
+    while let Some(request) = w.requests.pop_front() {
+        let found = ReadResult::Found { value: bytes("0123456789"), version: 1 };
+        w.reply_read(&request, &vec![found; request.read().keys.len()]);
+    }
+    w.poll();
+    let Some(Completion::GetMany(results)) = w.done.remove(&call) else { panic!("call did not complete") };
+    assert_eq!(results.iter().flatten().count(), 3);
+    assert_eq!(results.iter().filter(|result| *result == Err(&Error::ResultLimit)).count(), 97);
+}
+
+#[test]
 fn get_many_returns_per_key_results_in_order() {
     let mut w = World::ready();
     let keys: Vec<Bytes> = (0..3_000).map(|i| bytes(&format!("k{i}"))).collect();

@@ -84,7 +84,7 @@ impl Client {
     /// Submits a call and waits for its completion.
     pub async fn call(&self, command: Command, timeout_ms: u64, level: Option<ReadLevel>) -> Completion {
         let inner = &self.0;
-        let call = Call { command, timeout_ms: Some(timeout_ms), level };
+        let call = Call { timeout_ms: Some(timeout_ms), level, ..Call::new(command) };
         let id = inner.session.borrow_mut().submit(inner.host.now(), call);
         inner.calls.borrow_mut().insert(id, CallState::Waiting(None));
         inner.host.wake();
